@@ -133,7 +133,8 @@ pub enum BackupError {
     },
     /// This node no longer serves its part of the backup's snapshot. The backup restarts with a new snapshot when
     /// this happens, and returns this error only after five attempts.
-    #[error("node {} is away, or has lost its part of the snapshot; `floe status` and its log say why", .0.0)]
+    #[error("node {} is unavailable, or has lost its part of the snapshot; see `floe status` and that node's \
+             log", .0.0)]
     CheckpointLost(NodeId),
     /// The range to be restored is not empty: the cluster has a row with this key. Nothing was changed.
     #[error("the cluster already has the row \"{}\": restore into an empty range, or resume", escape(.0))]

@@ -303,7 +303,7 @@ impl Config {
             }
             if let Some(other) = self.members[..at].iter().find(|other| other.address == member.address) {
                 return fail(format!(
-                    "nodes {} and {} have one address, {}",
+                    "nodes {} and {} have the same address, {}",
                     other.node, member.node, member.address
                 ));
             }
@@ -318,7 +318,8 @@ impl Config {
             }
             if member.address.ends_with(":0") {
                 return fail(format!(
-                    "address `{}` of node {} has no port that others could know: give it a port above 0",
+                    "address `{}` of node {} has no fixed port that other nodes could connect to: give it a port above \
+                     0",
                     member.address, member.node
                 ));
             }

@@ -120,7 +120,7 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
             Ok(0) => self.send_again(),
             Ok(pause) => match alarm(clock::now() + pause) {
                 Ok(mut due) => due.push(Box::new(|| self.send_again())),
-                Err(error) => self.give_up(format!("no thread to try again with: {error}")),
+                Err(error) => self.give_up(format!("can't start a thread to retry: {error}")),
             },
             Err(answer) => self.end(answer),
         }
@@ -175,7 +175,7 @@ impl<S: RequestSink> Port for SinkPort<S> {
         let until = clock::now() + ns;
         begin(until, |slot| {
             let no_thread =
-                |error| Refusal::Unavailable { reason: format!("no thread to wait with: {error}") };
+                |error| Refusal::Unavailable { reason: format!("can't start a thread to wait: {error}") };
             alarm(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Reply::Done)));
             Ok(())
         })

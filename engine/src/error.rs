@@ -97,15 +97,15 @@ pub enum ProbeError {
     Forbidden,
     /// The limit on locked memory (`RLIMIT_MEMLOCK`) is too low.
     #[error(
-        "io_uring finds no memory that it may lock: raise RLIMIT_MEMLOCK (`ulimit -l 8192`, LimitMEMLOCK= in \
-         a systemd unit, --ulimit memlock= for a container)"
+        "io_uring cannot lock enough memory: raise RLIMIT_MEMLOCK (`ulimit -l 8192`, LimitMEMLOCK= in a systemd unit, \
+         --ulimit memlock= for a container)"
     )]
     LockedMemory,
     /// The kernel is too old and lacks the named feature.
     #[error("this kernel's io_uring lacks {0}: Linux 5.11 or newer is needed")]
     Lacks(&'static str),
     /// Any other error.
-    #[error("setting io_uring up: {0}")]
+    #[error("setting up io_uring: {0}")]
     Other(String),
 }
 

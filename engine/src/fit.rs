@@ -62,7 +62,7 @@ pub(crate) fn pins(config: &Config) -> io::Result<Vec<Option<usize>>> {
         return Ok(vec![None; cores]);
     }
     let allowed = sched_getaffinity(None).map_err(|error| {
-        io::Error::other(format!("can't tell which processors may be used: {error}; turn pin_cores off"))
+        io::Error::other(format!("can't determine which CPUs are available: {error}; turn pin_cores off"))
     })?;
     Ok((0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).cycle().take(cores).map(Some).collect())
 }
@@ -84,8 +84,8 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
 
     if rustix::fs::statfs(&config.dir).is_ok_and(|found| i128::from(found.f_type) == TMPFS_MAGIC) {
         tracing::warn!(
-            "{} is on tmpfs: its files take memory, and are gone when the machine restarts. For data that is to \
-             last, choose a `dir` on a disk",
+            "{} is on tmpfs: its files use memory, and are lost when the machine restarts. For durable data, choose a \
+             `dir` on a disk",
             config.dir.display()
         );
     }

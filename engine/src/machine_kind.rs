@@ -100,7 +100,7 @@ fn encode(kind: &str) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<&str, String> {
-    let damaged = || "it is damaged, or no file of Floe's".to_owned();
+    let damaged = || "it is damaged, or not a Floe file".to_owned();
     let (body, crc) = bytes.split_last_chunk().ok_or_else(damaged)?;
     let rest = body.strip_prefix(MAGIC).filter(|_| checksum(body) == u32::from_le_bytes(*crc));
     let (version, name) = rest.and_then(<[u8]>::split_first_chunk).ok_or_else(damaged)?;

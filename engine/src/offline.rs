@@ -28,7 +28,8 @@ pub enum OfflineError {
         holder: String,
     },
     /// The directory has no boot record (`node.floe`), so it is not a node's data directory.
-    #[error("{} is no data directory of a node: it has no file node.floe; name the `dir` of the node's configuration", dir.display())]
+    #[error("{} is not a node's data directory: it has no file node.floe; specify the `dir` from the node's \
+             configuration", dir.display())]
     NoNode {
         /// The directory.
         dir: PathBuf,

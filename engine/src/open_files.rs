@@ -43,7 +43,7 @@ pub(crate) fn clients_served(config: &Config) -> usize {
             limit,
             needed,
             clients_max = served,
-            "this process may open too few files for its settings{REMEDY}, or lower `clients_max` or \
+            "this process's open file limit is too low for its settings{REMEDY}, or lower `clients_max` or \
              `store.open_files_max`"
         );
     }

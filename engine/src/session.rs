@@ -329,7 +329,7 @@ impl Session {
         let mut state = self.state.lock();
         state.questions += 1;
         match state.questions > QUESTIONS_MAX {
-            true => Err(format!("a client asked more than {QUESTIONS_MAX} questions at once")),
+            true => Err(format!("a client sent more than {QUESTIONS_MAX} control requests at once")),
             false => Ok(()),
         }
     }

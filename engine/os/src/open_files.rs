@@ -37,7 +37,7 @@ pub fn note(error: &io::Error) -> &'static str {
     let now = clock::now();
     // Log only at the start of a shortage, not for every retry.
     if now.saturating_sub(LACKED_AT.swap(now, Ordering::Relaxed)) > LACKING_NS {
-        tracing::error!(%error, "no file descriptor is left: files and connections wait for one{REMEDY}");
+        tracing::error!(%error, "no file descriptor is left: files and connections are waiting for one{REMEDY}");
     }
     REMEDY
 }

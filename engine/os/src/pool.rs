@@ -82,7 +82,10 @@ impl Pool {
     /// Queues a task like `run`, but runs it on the calling thread if that fails.
     pub fn run_anyway(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
         if let Err((task, reason)) = self.hand_in(Box::new(task)) {
-            tracing::warn!(reason, "a core waits for the disk itself: raise the limit of processes");
+            tracing::warn!(
+                reason,
+                "a core is blocking on disk I/O because it has no I/O thread: raise the process limit"
+            );
             task();
         }
     }
@@ -98,7 +101,7 @@ impl Pool {
         if state.serving == 0 {
             match self.spawn() {
                 Ok(thread) => state.keep(thread),
-                Err(error) => return Err((task, format!("no thread can be started: {error}"))),
+                Err(error) => return Err((task, format!("cannot start a thread: {error}"))),
             }
             state.serving = 1;
             state.is_calling = true;
@@ -143,12 +146,13 @@ impl Pool {
 
     fn serve(self: &Arc<Self>) {
         if let Some(Err(error)) = self.processors.as_ref().map(|all| sched_setaffinity(None, all)) {
-            tracing::debug!(%error, "a thread keeps the processors of the one that started it");
+            tracing::debug!(%error, "cannot reset a thread's CPU affinity; it keeps that of the thread that started \
+                                     it");
         }
         self.lock().is_calling = false;
         while let Some(task) = self.next_task() {
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
-                tracing::error!(pool = self.name, "work panicked; its requests end at their deadlines");
+                tracing::error!(pool = self.name, "a background job panicked; its requests will time out");
             }
         }
     }

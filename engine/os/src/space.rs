@@ -197,7 +197,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     let measured = match Measured::of(dir) {
         Ok(measured) => measured,
         Err(error) => {
-            tracing::warn!(dir = %dir.display(), %error, "the disk's free space isn't known");
+            tracing::warn!(dir = %dir.display(), %error, "cannot determine the disk's free space");
             return PAUSE_MAX;
         }
     };
@@ -213,7 +213,7 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
             Fill::Roomy => tracing::warn!(dir = %dir.display(), free_mib, "the disk has space again"),
             _ => tracing::error!(
                 dir = %dir.display(), free_mib, ?needs,
-                "the disk is nearly full: until space is freed, only deletes are taken"
+                "the disk is nearly full: only deletes are accepted until space is freed"
             ),
         }
     }
@@ -238,7 +238,8 @@ pub fn keep_spare(dir: &Path) {
         file.sync_all().map(|()| is_full)
     });
     if !matches!(kept, Ok(false)) {
-        tracing::warn!(dir = %dir.display(), ?kept, "the disk is full: little of it can be kept for the next start");
+        tracing::warn!(dir = %dir.display(), ?kept, "the disk is full: little space can be reserved for the next \
+                                                     start");
     }
 }
 

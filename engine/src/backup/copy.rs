@@ -57,8 +57,8 @@ pub fn create(
                 if attempts_left == 0 {
                     return Err(lost);
                 }
-                reporter.begin("beginning anew", 0);
-                reporter.warn(format!("the backup begins anew: {lost}"));
+                reporter.begin("starting over", 0);
+                reporter.warn(format!("the backup is starting over: {lost}"));
             }
             Err(error) => return Err(error),
             Ok(()) => break,
@@ -85,22 +85,23 @@ fn open(
     if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         return refuse("is being written by another backup");
     } else if dir.join(MANIFEST).exists() {
-        return refuse("has a whole backup already: name a new directory");
+        return refuse("already contains a complete backup: choose a new directory");
     }
 
     let (mut manifest, damaged) = match Manifest::read_unfinished(dir)? {
         Some((it, _)) if it.range != *range => {
-            return refuse("has an unfinished backup of other keys: name a new directory");
+            return refuse("contains an unfinished backup of other keys: choose a new directory");
         }
         Some(unfinished) => unfinished,
         None if files::names_in(dir)?.iter().any(|name| name != DRAFT && name != "lost+found") => {
-            return refuse("isn't empty: name a new directory");
+            return refuse("isn't empty: choose a new directory");
         }
         None => (Manifest::new(dir, id, range.clone()), None),
     };
 
     if let Some(path) = &damaged {
-        reporter.warn(format!("the backup begins anew: {} isn't what was written", path.display()));
+        reporter
+            .warn(format!("the backup is starting over: {} does not match what was written", path.display()));
     }
     match damaged.is_some() || manifest.shards.is_empty() {
         true => manifest.begin_anew()?,

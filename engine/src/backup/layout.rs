@@ -46,8 +46,8 @@ pub(super) fn lay_out(
         manifest.splitting.filter(|it| *it != Splitting::of(&cluster.policy))
     {
         reporter.warn(format!(
-            "this cluster splits and merges by other settings than the backup's source; `floe balance --split-size {} \
-             --split-load {split_load} --merge-after {merge_after_seconds}` sets the source's",
+            "this cluster's split and merge settings differ from those of the backup's source; to match them, run \
+             `floe balance --split-size {} --split-load {split_load} --merge-after {merge_after_seconds}`",
             split_bytes >> 20
         ));
     }
@@ -106,7 +106,7 @@ fn set_pins<'a>(
             }
         } else if own.is_none() {
             reporter.warn(format!(
-                "the pin {pin} reaches beyond these keys, and isn't restored; `floe pin` sets it"
+                "the pin {pin} extends beyond these keys, and isn't restored; set it with `floe pin`"
             ));
         }
     }
@@ -124,7 +124,7 @@ pub(super) fn release_automatic(
     let released =
         in_requests(keys).try_for_each(|keys| reporter.retry(|| client.make_automatic(&keys).wait()));
     if let Some(why) = refusal_of(released)? {
-        reporter.warn(format!("no restored boundary goes by itself: {why}"));
+        reporter.warn(format!("restored boundaries will not be merged automatically: {why}"));
     }
     Ok(())
 }

@@ -19,8 +19,9 @@ use std::path::Path;
 
 /// The maximum number of batches in flight.
 const BATCHES_MAX: usize = 16;
-const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may get versions that they had before, and no \
-                           restored boundary goes by itself; `floe upgrade finish` before a restore avoids both";
+const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may reuse earlier versions, and restored \
+                           boundaries will not be merged automatically; run `floe upgrade finish` before a restore to \
+                           avoid both";
 
 /// The index of a file, and the range of its keys to restore.
 type Piece = (usize, KeyRange);
@@ -88,7 +89,7 @@ pub fn restore(
         None => reporter.warn(OLD_CLUSTER.into()),
         // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
         Some(Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why)))) => {
-            reporter.warn(format!("rows may get versions that they had before: {why}"));
+            reporter.warn(format!("rows may reuse earlier versions: {why}"));
         }
         Some(raised) => raised?,
     }

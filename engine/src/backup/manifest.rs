@@ -135,8 +135,8 @@ impl Manifest {
         let path = dir.join(MANIFEST);
         let Some(text) = read_if_there(&path)? else {
             let why = match dir.join(UNFINISHED).exists() {
-                true => "has an unfinished backup: run that backup again, and it goes on",
-                false => "is no backup: it has no file `manifest`",
+                true => "has an unfinished backup: run that backup again to resume it",
+                false => "is not a backup: it has no `manifest` file",
             };
             return Err(BackupError::Directory { dir: dir.into(), why });
         };
@@ -144,7 +144,7 @@ impl Manifest {
         let (body, last) = text.split_at(text.len().saturating_sub(last_line(b"").len()));
         if last != last_line(body).as_bytes() {
             let why = match text.ends_with(b"\r\n") {
-                true => "its line ends were changed to CR LF, as by a copy in text mode",
+                true => "its line endings were converted to CR LF, for example by a copy in text mode",
                 false => "its checksum is wrong",
             };
             return Err(BackupError::Damaged { path, why: why.into() });
@@ -152,7 +152,7 @@ impl Manifest {
 
         check_format(dir, body)?;
         let whole = Self::parse(dir, body).filter(|it| it.files.len() == it.shards.len());
-        whole.ok_or(BackupError::Damaged { path, why: "its lines make no sense".into() })?.with_moment()
+        whole.ok_or(BackupError::Damaged { path, why: "its contents are malformed".into() })?.with_moment()
     }
 
     /// Reads the manifest of an interrupted backup, if there is one. If the manifest or one of its files is
@@ -368,7 +368,7 @@ fn check_format(dir: &Path, text: &[u8]) -> Result<(), BackupError> {
     match text.starts_with(HEAD.as_bytes()) && Format::of(text).is_none() {
         true => Err(BackupError::Directory {
             dir: dir.into(),
-            why: "has a backup of a later release: use that release",
+            why: "has a backup from a newer release: use that release",
         }),
         false => Ok(()),
     }

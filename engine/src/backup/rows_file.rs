@@ -190,7 +190,8 @@ impl Reader {
         {
             self.rows += 1;
             rows.push(
-                parse(&text[begins..]).ok_or_else(|| damaged(format!("line {} is no row", self.rows)))?,
+                parse(&text[begins..])
+                    .ok_or_else(|| damaged(format!("line {} is not a valid row", self.rows)))?,
             );
         }
 

@@ -102,13 +102,13 @@ fn obstacle(client: &Client, range: &KeyRange) -> ReadError {
         for (shard, read) in reads {
             if let Err(error @ (ReadError::TimedOut | ReadError::Unavailable(_))) = read.wait() {
                 return ReadError::Unavailable(format!(
-                    "shard {shard} has no leader that serves ({error}); `floe status` shows its replicas"
+                    "shard {shard} has no leader that is serving ({error}); `floe status` shows its replicas"
                 ));
             }
         }
     }
     ReadError::Unavailable(
-        "the shards don't pause their writers in time; `floe status` names keys that stay locked".into(),
+        "the shards did not pause their writers in time; `floe status` lists keys that stay locked".into(),
     )
 }
 

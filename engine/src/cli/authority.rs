@@ -55,7 +55,7 @@ impl Authority {
         let file = dir.join("ca.crt");
         let key_file = dir.join("ca.key");
         if let Some(there) = [&file, &key_file].into_iter().find(|path| path.exists()) {
-            return Err(format!("{} exists already: use that CA, or choose another --dir", there.display()));
+            return Err(format!("{} already exists: use that CA, or choose another --dir", there.display()));
         }
         // Revocation lists are matched to their CA by name, so the name must be unique.
         let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
@@ -122,10 +122,10 @@ impl Authority {
                 uses.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
             Holder::Client { name, role } => check_client(name, role.as_deref())?,
-            Holder::Authority(_) => return Err("a CA issues no other CA".into()),
+            Holder::Authority(_) => return Err("a CA cannot issue another CA".into()),
         }
         if self.expires_at < wall_s() {
-            return Err(format!("the CA has expired on {}: make a new one", date(self.expires_at)));
+            return Err(format!("the CA expired on {}: create a new one", date(self.expires_at)));
         }
 
         let key = new_key()?;
@@ -184,7 +184,7 @@ impl Authority {
         let (_, it) = parse_x509_certificate(&bytes).map_err(unmade)?;
         if it.issuer() != own.subject() || it.is_ca() {
             return Err(format!(
-                "{} is no node's or client's of the CA in {}",
+                "{} is not a node or client certificate issued by the CA in {}",
                 file.display(),
                 self.dir.display()
             ));
@@ -257,7 +257,7 @@ fn check_client(name: &str, role: Option<&str>) -> Result<(), String> {
     let is_plain = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_plain) {
         return Err(format!(
-            "{name:?} is no name for a client: use 1 to {NAME_BYTES_MAX} letters, digits and -_.@"
+            "{name:?} is not a valid client name: use 1 to {NAME_BYTES_MAX} letters, digits and -_.@"
         ));
     }
     role.map_or(Ok(()), |role| role.parse::<Role>().map(drop))
@@ -284,7 +284,7 @@ fn moment(seconds: i64) -> Result<OffsetDateTime, String> {
 }
 
 fn unmade(error: impl std::fmt::Display) -> String {
-    format!("the certificate can't be made: {error}")
+    format!("can't create the certificate: {error}")
 }
 
 /// Replaces a file atomically and durably.

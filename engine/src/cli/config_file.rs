@@ -42,14 +42,14 @@ fn read_file(path: &Path, needs_members: bool) -> Result<Settings, String> {
     let name = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| {
         let hint = match error.kind() {
-            io::ErrorKind::NotFound => format!("; `floe config > {name}` makes one to begin with"),
+            io::ErrorKind::NotFound => format!("; `floe config > {name}` creates one to start from"),
             _ => String::new(),
         };
         format!("can't read the configuration {name}: {error}{hint}")
     })?;
     if text.len() > FILE_BYTES_MAX {
         return Err(format!(
-            "{name} has {} bytes: that is no configuration; `floe config` prints one",
+            "{name} has {} bytes, which is too large for a configuration; `floe config` prints one",
             text.len()
         ));
     }
@@ -117,7 +117,7 @@ fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), Stri
         .map_err(|error| name.rsplit('.').next().and_then(misplaced).unwrap_or_else(|| error.to_string()))?;
     let text = match value {
         Value::String(text) => text.clone(),
-        _ if setting.unit() == Unit::Text => return Err(format!("{name}: {value} is not a text in quotes")),
+        _ if setting.unit() == Unit::Text => return Err(format!("{name}: {value} is not a quoted string")),
         _ => value.to_string(),
     };
     setting.assign(settings, &text).map_err(|error| error.to_string())
@@ -329,7 +329,7 @@ mod tests {
             ("colour = 2", "colour"),
             ("[store]\nkind = \"tape\"", "`lsm`"),
             ("[store]\nkind = \"lsm\"\nopen_files_max = 3", "store.open_files_max"),
-            ("timeout = 3", "is no duration"),
+            ("timeout = 3", "is not a valid duration"),
             ("timeout = \"3 weeks\"", "\"150ms\""),
             ("frames_in_flight = 2", "did you mean `wal.frames_in_flight`?"),
             ("[[members]]\nnode = 2\naddress = \"h:2\"\ncores = 2", "`cores` is a setting of the node"),
@@ -338,12 +338,12 @@ mod tests {
             ("cores = 0", "cores: must be 1 to 1024"),
             ("cluster = \"ice\"", "up to 32 hexadecimal digits"),
             ("[wal]\ncores = 2", "`cores` is a setting of the node: move it above the first heading"),
-            ("[[members]]\nnode = 2\naddress = \"h:1\"", "have one address, h:1"),
-            ("[[members]]\nnode = 2\naddress = \"h:0\"", "`h:0` of node n2 has no port"),
+            ("[[members]]\nnode = 2\naddress = \"h:1\"", "have the same address, h:1"),
+            ("[[members]]\nnode = 2\naddress = \"h:0\"", "`h:0` of node n2 has no fixed port"),
             ("node = 2", "members: must name this node"),
             ("driver = \"steam\"", "\"ring\""),
             ("send_queue_bytes_max = \"1 MiB\"", "send_queue_bytes_max: must be at least 32 MiB"),
-            ("[wal]\nsegment_bytes_min = \"3 KB\"", "is no size"),
+            ("[wal]\nsegment_bytes_min = \"3 KB\"", "is not a valid size"),
             ("[wal]\nframes_in_flight = 65", "wal.frames_in_flight: must be 1 to 64"),
         ] {
             assert!(error(text).contains(names), "{text}: {}", error(text));

@@ -25,7 +25,7 @@ pub struct RecordPosition {
 
 /// Compressed data that cannot be decompressed, or that fails its checksum.
 #[derive(Debug, thiserror::Error)]
-#[error("its packed data is damaged or cut off ({0})")]
+#[error("its compressed data is damaged or truncated ({0})")]
 pub struct Damaged(pub std::io::Error);
 
 /// How the text is divided into records.
@@ -168,10 +168,12 @@ impl<R: BufRead> Records<R> {
         Err(match self.layout {
             Layout::Lines => format!("line {line} is longer than any row can be ({RECORD_BYTES_MAX} bytes)"),
             Layout::Csv { .. } => {
-                format!("what begins in line {line} is longer than any row can be: is a quote never closed?")
+                format!(
+                    "the row that begins in line {line} is longer than any row can be: is a quote never closed?"
+                )
             }
             Layout::Values => format!(
-                "what begins in line {line} is longer than any row can be: is a bracket never closed?"
+                "the row that begins in line {line} is longer than any row can be: is a bracket never closed?"
             ),
         })
     }
@@ -214,7 +216,7 @@ impl<R: BufRead> Records<R> {
                         Ok(Some((from, self.text.len())))
                     }
                     _ => Err(format!(
-                        "the JSON that goes on in line {} has no end: is the file whole?",
+                        "the JSON that continues in line {} is unterminated: is the file truncated?",
                         self.lines + 1
                     )),
                 };
@@ -240,8 +242,8 @@ fn unmarked(text: &[u8]) -> &[u8] {
 fn unreadable(error: std::io::Error) -> String {
     if error.get_ref().is_some_and(|cause| cause.is::<Damaged>()) {
         return format!(
-            "reading the file: {error}\n  rows that were already imported may be wrong, in keys and values: import a \
-             sound copy, and look for keys that it doesn't have"
+            "reading the file: {error}\n  rows that were already imported may be wrong, in keys and values: import an \
+             intact copy, and look for keys that it doesn't have"
         );
     }
     format!("reading the file: {error}")
@@ -523,7 +525,7 @@ mod tests {
             assert_eq!((records.place().lines, records.place().offset), (lines, text.len() as u64), "{text}");
         }
         for cut in ["[{}, {}", "[{}", "{", "[{}, \"a"] {
-            assert!(texts(cut).is_err_and(|reason| reason.contains("no end")), "{cut}");
+            assert!(texts(cut).is_err_and(|reason| reason.contains("is unterminated")), "{cut}");
         }
     }
 }

@@ -55,7 +55,8 @@ impl Shape {
         let columns = [Some(&self.key), self.value.as_ref()];
         match columns.into_iter().flatten().find(|column| column_number(column).is_none()) {
             Some(column) if self.format == Format::Tsv => Err(format!(
-                "\"{column}\" is no column of a TSV file: columns are numbered from 1; --header skips a first line with names"
+                "\"{column}\" is not a column of a TSV file: columns are numbered from 1; --header skips a first line \
+                 with names"
             )),
             _ => Ok(()),
         }
@@ -116,10 +117,10 @@ impl<'a> Json<'a> {
     fn parse(text: &'a [u8]) -> Result<Self, String> {
         if text.trim_ascii_start().starts_with(b"[") {
             let array = serde_json::from_slice(text).map(Self::Array);
-            return array.map_err(|error| format!("it is no JSON array: {}", mistake(text, &error)));
+            return array.map_err(|error| format!("it is not a JSON array: {}", mistake(text, &error)));
         }
         let object = serde_json::from_slice(text).map(Self::Object);
-        object.map_err(|error| format!("it is no JSON object: {}", mistake(text, &error)))
+        object.map_err(|error| format!("it is not a JSON object: {}", mistake(text, &error)))
     }
 
     /// Returns a field by name, or an array element by number. Binary data is read from the field with the suffix
@@ -164,7 +165,7 @@ fn text(value: &RawValue) -> Result<Option<Vec<u8>>, String> {
         "null" => Ok(None),
         quoted if quoted.starts_with('"') => {
             let text = serde_json::from_str(quoted).map(String::into_bytes);
-            text.map(Some).map_err(|error| format!("it is no JSON: {error}"))
+            text.map(Some).map_err(|error| format!("it is not valid JSON: {error}"))
         }
         other => Ok(Some(other.into())),
     }
@@ -260,10 +261,10 @@ mod tests {
         assert!(error(shape(Format::Tsv, "1", None), b"a\\q\tb").contains("backslash"));
         assert!(error(shape(Format::Tsv, "1", None), b"a\\x+1\tb").contains("hexadecimal"));
         assert!(error(shape(Format::Ndjson, "id", None), b"{}").contains("no field \"id\""));
-        assert!(error(shape(Format::Ndjson, "id", None), b"[").contains("no JSON"));
-        assert!(error(shape(Format::Ndjson, "id", None), b"7").contains("no JSON object"));
+        assert!(error(shape(Format::Ndjson, "id", None), b"[").contains("not a JSON array"));
+        assert!(error(shape(Format::Ndjson, "id", None), b"7").contains("not a JSON object"));
         let nan = error(shape(Format::Ndjson, "id", None), b"{\"id\": 7,\n\"n\": NaN, \"m\": 1}");
-        assert_eq!(nan, "it is no JSON object: expected value at \"NaN, \"m\": 1}\"");
+        assert_eq!(nan, "it is not a JSON object: expected value at \"NaN, \"m\": 1}\"");
         assert!(error(shape(Format::Ndjson, "id", None), b"[1]").contains("numbered"));
         assert!(error(shape(Format::Ndjson, "2", None), b"[1]").contains("no column 2"));
         assert!(shape(Format::Tsv, "name", None).check().is_err());

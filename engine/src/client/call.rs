@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 ///
 /// The request starts when the method is called, not when the future is first polled. Dropping a `Call` stops the
 /// wait, but does not cancel the request.
-#[must_use = "a call does its work either way, but only awaiting it tells the outcome"]
+#[must_use = "a call is executed even if it is not awaited, but only awaiting it reveals the outcome"]
 pub struct Call<T, E> {
     state: State<T, E>,
 }
@@ -65,7 +65,7 @@ impl<T, E> Call<T, E> {
             State::Known(outcome) => outcome,
             State::Shares(completion, decide) => decide(completion.wait()),
             State::Waits(wait, decide) => decide(wait.wait()),
-            State::Taken => panic!("a call is awaited again after it was done"),
+            State::Taken => panic!("a call was awaited again after it completed"),
         }
     }
 }
@@ -126,7 +126,7 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
         }
         match std::mem::replace(&mut self.state, State::Taken) {
             State::Known(outcome) => Poll::Ready(outcome),
-            _ => panic!("a call is awaited again after it was done"),
+            _ => panic!("a call was awaited again after it completed"),
         }
     }
 }

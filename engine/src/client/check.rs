@@ -134,7 +134,8 @@ pub(super) fn run(
     let version = client.cluster().wait()?.version;
     if version < ClusterVersion::V0_4 {
         return Err(ClusterError::Refused(format!(
-            "the cluster's version is {version}, which has no checks: upgrade all nodes, then run `floe upgrade finish`"
+            "the cluster's version is {version}, which does not support checks: upgrade all nodes, then run `floe \
+             upgrade finish`"
         )));
     }
     let mut run = Run {
@@ -173,7 +174,7 @@ impl Run<'_> {
             }
             if clock::now() > until {
                 return Err(ClusterError::Unanswered(format!(
-                    "the nodes name only {} of {listed} shards",
+                    "the nodes report only {} of {listed} shards",
                     known.len()
                 )));
             }

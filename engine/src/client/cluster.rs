@@ -33,5 +33,5 @@ impl Client {
 }
 
 pub(super) fn misfit() -> ClusterError {
-    ClusterError::Unanswered("the answer doesn't fit the question".into())
+    ClusterError::Unanswered("the response does not match the request".into())
 }

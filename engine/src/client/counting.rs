@@ -53,7 +53,7 @@ impl Client {
         Call::new(self.start_batch(WriteBatch::new().add(&key.as_ref(), amount)), |answer| {
             match receipt(answer)? {
                 Receipt { outcome: WriteOutcome::ConditionFailed { .. }, .. } => Err(WriteError::Refused(
-                    "the key's value is no whole number in decimal, or the sum overflows 64 bits".into(),
+                    "the key's value is not a decimal integer, or the sum overflows 64 bits".into(),
                 )),
                 Receipt { mut sums, .. } => {
                     sums.pop().ok_or(WriteError::OutcomeUnknown(UnknownReason::BadAnswer))

@@ -13,7 +13,7 @@ impl Client {
         // The response is paged by position in the key list, so the keys must be sorted and unique.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
         self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
-            decide_ranges(reply, "a split is still under way,")
+            decide_ranges(reply, "a split is still in progress,")
         })
     }
 

@@ -48,7 +48,7 @@ pub(super) async fn size_of(
             Reply::Leader(reply) if let LeaderReply::Size { bytes, rows } = *reply => {
                 sum = RangeSize { bytes: sum.bytes + bytes, rows: sum.rows + rows }
             }
-            _ => return Err(read_failure(Reply::bad("the leader's reply is no size".into()))),
+            _ => return Err(read_failure(Reply::bad("the leader's reply is not a size".into()))),
         }
     }
     Ok(sum)

@@ -33,7 +33,9 @@ impl Settings {
     pub(crate) fn boundaries(&self) -> Result<Vec<Vec<u8>>, ConfigError> {
         let refuse = |reason| ConfigError { field: "boundaries", reason };
         let no_key = |text| {
-            refuse(format!("\"{text}\" is no key: it needs 1 to {KEY_BYTES_MAX} bytes, and \\ begins \\xNN"))
+            refuse(format!(
+                "\"{text}\" is not a valid key: it needs 1 to {KEY_BYTES_MAX} bytes, and \\ must begin an escape \\xNN"
+            ))
         };
         let texts = self.boundaries.iter().flat_map(|list| list.split(',')).map(str::trim);
         let keys: BTreeSet<_> =
@@ -41,7 +43,7 @@ impl Settings {
         match keys.iter().map(|key| 4 + key.len()).sum() {
             ..=BYTES_MAX => Ok(keys.into_iter().collect()),
             bytes => Err(refuse(format!(
-                "they take {bytes} bytes of {BYTES_MAX}; make further ones with `floe split`"
+                "they take {bytes} bytes, and the limit is {BYTES_MAX}; create the rest with `floe split`"
             ))),
         }
     }

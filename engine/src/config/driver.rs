@@ -50,7 +50,7 @@ impl Value for Option<DriverKind> {
         let all = [None, Some(DriverKind::Ring), Some(DriverKind::Epoll), Some(DriverKind::Glommio)];
         let found = all.into_iter().find(|named| named.text(unit) == text);
         *self = found.ok_or_else(|| {
-            format!("`{text}` is no driver: choose \"auto\", \"ring\", \"epoll\" or \"glommio\"")
+            format!("`{text}` is not a valid driver: choose \"auto\", \"ring\", \"epoll\" or \"glommio\"")
         })?;
         Ok(())
     }

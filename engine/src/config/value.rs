@@ -40,13 +40,13 @@ impl Unit {
             Self::Time if text == "never" => return Ok(u64::MAX),
             Self::Time => (
                 scaled(&TIME_UNITS),
-                "no duration: write a whole number and a unit, such as \"150ms\" (ns, us, ms, s)",
+                "not a valid duration: write a whole number and a unit, such as \"150ms\" (ns, us, ms, s)",
             ),
             Self::Bytes => (
                 scaled(&SIZE_UNITS),
-                "no size: write a number of bytes, or a text such as \"64 MiB\" (KiB, MiB, GiB)",
+                "not a valid size: write a number of bytes, or a string such as \"64 MiB\" (KiB, MiB, GiB)",
             ),
-            _ => (text.parse().ok(), "not a whole number from 0"),
+            _ => (text.parse().ok(), "not a non-negative integer"),
         };
         number.ok_or_else(|| format!("`{text}` is {otherwise}"))
     }
@@ -191,7 +191,7 @@ impl Value for Compression {
         *self = match text {
             "lz4" => Self::Lz4,
             "none" => Self::None,
-            _ => return Err(format!("`{text}` is no compression: choose `lz4` or `none`")),
+            _ => return Err(format!("`{text}` is not a valid compression: choose `lz4` or `none`")),
         };
         Ok(())
     }
@@ -208,7 +208,7 @@ impl Value for Store {
             ("lsm", Self::Lsm(_)) => {}
             ("lsm", Self::Memory) => *self = Self::default(),
             ("memory", _) => *self = Self::Memory,
-            _ => return Err(format!("`{text}` is no kind of store: choose `lsm` or `memory`")),
+            _ => return Err(format!("`{text}` is not a valid store kind: choose `lsm` or `memory`")),
         }
         Ok(())
     }

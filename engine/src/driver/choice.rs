@@ -28,9 +28,9 @@ fn decide(
     check: impl Fn(&[Need]) -> Result<(), ProbeError>,
 ) -> Result<(DriverKind, Option<String>), ProbeError> {
     const NO_GLOMMIO: &str =
-        "this node runs on the ring, because Floe was built without glommio: turn its feature `glommio` on";
-    const GAIN: &str = "this node runs on epoll. The ring answers single writes sooner, with less processor time, \
-                        and needs no threads for the log. `driver = \"epoll\"` ends this warning";
+        "this node runs on the ring, because Floe was built without glommio: enable its feature `glommio`";
+    const GAIN: &str = "this node runs on epoll. The ring has lower latency for single writes, uses less CPU, and \
+                        needs no threads for the WAL. Set `driver = \"epoll\"` to silence this warning";
     match named {
         None => Ok(match check(probe::FOR_RING) {
             Ok(()) => (DriverKind::Ring, None),

@@ -299,7 +299,7 @@ impl CoreHost {
             match dialer {
                 Ok(dialer) => drop(self.dialers.insert(*peer, dialer)),
                 Err(error) => {
-                    tracing::error!(%peer, %error, "the thread that connects to this peer can't be started")
+                    tracing::error!(%peer, %error, "can't start the thread that connects to this peer")
                 }
             }
         }

@@ -51,7 +51,7 @@ pub(super) fn probe(path: &Path) -> Result<Verdict, DiskError> {
             if error.kind != DiskErrorKind::Full {
                 return Err(error);
             }
-            tracing::warn!(error = error.message, "the disk is full: direct writes are taken for granted");
+            tracing::warn!(error = error.message, "the disk is full: assuming that it supports direct I/O");
             Verdict::TakenForGranted
         }
     };
@@ -83,7 +83,7 @@ pub(super) fn conclude(root: &Path, path: &Path, is_direct: bool) -> Result<(), 
     if !is_direct {
         tracing::warn!(
             directory = %root.display(),
-            "the file system doesn't take O_DIRECT: writes are buffered and synced, which is slower"
+            "the file system doesn't support O_DIRECT: writes are buffered and synced, which is slower"
         );
     }
     Ok(())

@@ -33,7 +33,7 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     let name = format!("{}-log", setup.thread_name());
     let writers = Pool::new(name, FRAMES_IN_FLIGHT_MAX as usize);
     proactor::spawn(setup, || {
-        Poller::new(writers).map_err(|error| io::Error::other(format!("setting epoll up: {error}")))
+        Poller::new(writers).map_err(|error| io::Error::other(format!("setting up epoll: {error}")))
     })
 }
 

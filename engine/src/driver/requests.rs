@@ -95,7 +95,7 @@ impl Requests {
 
     fn end(&mut self, id: RequestId, tell: impl FnOnce(&Arc<dyn Recipient>, u32)) {
         let Some((at, group, offset)) = self.find(id) else {
-            return tracing::error!(id = id.0, "answer to a request that doesn't wait");
+            return tracing::error!(id = id.0, "response to a request that is not pending");
         };
         tell(&group.recipient, group.first + offset);
         self.len -= usize::from(group.arrival.is_some());

@@ -70,7 +70,7 @@ impl CheckpointFiles {
         let (backup, number) = path
             .file_name()
             .and_then(|it| parse(it.to_str()?.split_once('-')?))
-            .ok_or("its name is none of Floe's")?;
+            .ok_or("its name is not one that Floe uses")?;
 
         let bytes = fs::read(path).map_err(|error| error.to_string())?;
         let (head, body) = open_dump(&bytes.into()).map_err(|error| error.to_string())?;

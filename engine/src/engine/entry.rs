@@ -133,7 +133,8 @@ fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenEr
     let bound =
         listener.local_addr().map_err(|source| OpenError::Listen { address: listen.clone(), source })?;
     if bound.ip().is_unspecified() {
-        let reason = format!("others can't reach this node at {listen}: name the address at which they can");
+        let reason =
+            format!("other nodes can't reach this node at {listen}: specify an address that they can reach");
         if config.is_joining() {
             return Err(ConfigError { field: "advertise", reason }.into());
         }
@@ -151,7 +152,8 @@ fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), F
         None => Ok(()),
         Some(other) => Err(Failure::Boot(format!(
             "other nodes have joined this one, so start it as they are started: with `--join {}`, or \
-             `Config::joining`. As it is configured, it would found a second cluster if it lost its directory",
+             `Config::joining`. With its current configuration, it would bootstrap a second cluster if it lost its \
+             directory",
             other.node_info.address
         ))),
     }
@@ -210,7 +212,7 @@ fn join(
                     let owner = registry.owner_of(node_info.store).filter(|_| node_info.store != fresh.store);
                     if owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
                         tracing::warn!(
-                            "{} is that of a node that has run before, so it is made anew",
+                            "{} belongs to a node that has run before, so it is recreated",
                             JOIN.0
                         );
                         std::fs::remove_file(config.dir.join(JOIN.0)).map_err(unwritable)?;
@@ -220,7 +222,7 @@ fn join(
                     notes::write(&config.dir, COPY, &registry.encode()).map_err(unwritable)?;
                     return Ok(registry);
                 }
-                Ok(_) => reasons.push(format!("{seed}: the answer doesn't fit the question")),
+                Ok(_) => reasons.push(format!("{seed}: the response does not match the request")),
                 Err(ClusterError::Refused(why) | ClusterError::Denied(why)) => {
                     return Err(OpenError::Join(why));
                 }
@@ -230,7 +232,7 @@ fn join(
 
         if Duration::from_nanos(clock::now() - began) >= config.timeout {
             return Err(OpenError::Join(format!(
-                "{}. Name a node that runs, and start again",
+                "{}. Specify a running node, and start again",
                 reasons.join("; ")
             )));
         }
@@ -253,5 +255,5 @@ pub(super) fn addresses_of(name: &str, bound: impl Into<Option<SocketAddr>>) -> 
 fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
     let place =
         || Some((NodeId(registry.owner_of(store)?.node_info.node), registry.cluster, registry.founding()?));
-    place().ok_or_else(|| OpenError::Join("the cluster's answer makes no sense".into()))
+    place().ok_or_else(|| OpenError::Join("the cluster's response is invalid".into()))
 }

@@ -42,9 +42,9 @@ pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<
         if name == COPY.0
             && sound.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
         {
-            return Err(format!("a later release wrote {name}: start the node with that release"));
+            return Err(format!("a newer release wrote {name}: start the node with that release"));
         }
-        tracing::warn!("{name} is damaged, so the node goes on without it");
+        tracing::warn!("{name} is damaged, so the node continues without it");
     }
     Ok(noted)
 }

@@ -61,7 +61,7 @@ impl RecoveryNotes {
             Ok(()) => self.has_failed = false,
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
             Err(error) => {
-                tracing::error!(%error, "can't note a recovery in {}; it is tried again", dir.display())
+                tracing::error!(%error, "can't record a recovery in {}; will retry", dir.display())
             }
         }
     }

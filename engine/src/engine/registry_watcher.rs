@@ -142,7 +142,7 @@ impl Saved {
         match notes::write(dir, COPY, &registry.encode()) {
             Ok(()) => *self = Self { nodes: registry.nodes.clone(), version, has_failed: false },
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
-            Err(error) => tracing::warn!(%error, "can't write {}; it is tried again", COPY.0),
+            Err(error) => tracing::warn!(%error, "can't write {}; will retry", COPY.0),
         }
     }
 }
@@ -158,8 +158,8 @@ fn check_seed(connector: &Connector, cluster_state: &ClusterState, seed: &str, b
     let is_another = hello.cluster != cluster_state.setup.cluster || are_known && hello.origin != own;
     if is_another {
         tracing::warn!(
-            "this node is told to join {seed}, but its directory belongs to another cluster, {own:032x}, and it stays \
-             in that. To join the cluster at {seed}, start it with an empty directory"
+            "this node is configured to join {seed}, but its directory belongs to another cluster, {own:032x}, and it \
+             stays in that cluster. To join the cluster at {seed}, start it with an empty directory"
         );
     }
     is_another || are_known

@@ -80,7 +80,7 @@ impl RowScrub {
     fn check(&self, shard: ShardId, bytes_per_second: u64) {
         let options = CheckOptions { shards: vec![shard], repair: true, bytes_per_second };
         match self.client.admin().check_blocking(&options, |_| {}) {
-            Err(error) => tracing::info!(%shard, "the scrub leaves the shard out this time: {error}"),
+            Err(error) => tracing::info!(%shard, "the scrub skips the shard this time: {error}"),
             Ok(report) => report.findings.iter().for_each(|finding| match finding.kind {
                 FindingKind::Unchecked => tracing::info!("scrub: {finding}"),
                 FindingKind::Minority | FindingKind::NoMajority => tracing::error!("scrub: {finding}"),

@@ -183,8 +183,9 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn merge(&mut self, _: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
-        let lacking =
-            || BadPayload::Malformed("this node's machines lack `with_merges`: upgrade the program".into());
+        let lacking = || {
+            BadPayload::Malformed("this node's machines lack `with_merges`: upgrade the application".into())
+        };
         let merge = self.kind.merge.ok_or_else(lacking)?;
         let mut right = (self.kind.make)(self.shard);
         right.restore(snapshot).map_err(|error| BadPayload::Malformed(reason(error)))?;

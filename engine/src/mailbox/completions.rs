@@ -59,7 +59,7 @@ impl CompletionState {
             Self::Written(version) => Some(Reply::Written { version }),
             Self::Value(value) => Some(Reply::Value(value)),
             Self::Other(answer) => Some(*answer),
-            _ => panic!("a call is awaited again after it was done"),
+            _ => panic!("a call was awaited again after it completed"),
         }
     }
 }

@@ -185,7 +185,7 @@ impl FrameWriter {
         for frame in TransactionMessage::group(transactions).map(|it| it.encode()).chain(encoded) {
             match frame {
                 Some(bytes) => self.parts.push_back(bytes.into()),
-                None => tracing::error!("what a client asked for doesn't fit into a frame"),
+                None => tracing::error!("the response to a client's request doesn't fit into a frame"),
             }
         }
     }
@@ -200,7 +200,7 @@ impl FrameWriter {
                 Ok(()) => has_moved = true,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
                 Err(error) => {
-                    tracing::debug!(%error, "a connection between a client and a node is gone");
+                    tracing::debug!(%error, "a connection between a client and a node was lost");
                     self.parts.clear();
                     self.sealed.clear();
                     sys::shutdown(socket.as_fd());

@@ -129,7 +129,7 @@ fn check_issuer(list: &CertificateRevocationList<'_>, cas: &[X509Certificate<'_>
         return cas.iter().find(|ca| has_signed(ca, list)).map_or(Ok(()), |ca| {
             Err(format!(
                 "has a list of revoked certificates that revokes nothing: it names its issuer \"{name}\", but the CA \
-                 that signed it is \"{}\". Make the list anew with the tool that made the CA",
+                 that signed it is \"{}\". Recreate the list with the tool that made the CA",
                 ca.subject()
             ))
         });
@@ -142,8 +142,8 @@ fn check_issuer(list: &CertificateRevocationList<'_>, cas: &[X509Certificate<'_>
     }
     if !has_signed(first, list) {
         return Err(format!(
-            "has a list of revoked certificates that its CA \"{name}\" hasn't signed: it is damaged, or of another CA \
-             of that name"
+            "has a list of revoked certificates that its CA \"{name}\" hasn't signed: it is damaged, or comes from \
+             another CA with that name"
         ));
     }
     Ok(())

@@ -92,8 +92,11 @@ impl Certificate {
             Holder::Authority(name)
         } else if units.contains(&NODE_UNIT) {
             let number = name.strip_prefix("node-").and_then(|number| number.parse().ok());
-            let unnumbered =
-                || TlsError(format!("a node's common name is as \"node-3\", but this one is {name:?}"));
+            let unnumbered = || {
+                TlsError(format!(
+                    "a node's common name must have the form \"node-3\", but this one is {name:?}"
+                ))
+            };
             Holder::Node(NodeId(number.filter(|&number| number > 0).ok_or_else(unnumbered)?))
         } else {
             Holder::Client { name, role: (!units.is_empty()).then(|| units.join(",")) }

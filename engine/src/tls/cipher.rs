@@ -63,7 +63,7 @@ impl Cipher {
         state.check()?;
         while !received.is_empty() {
             if state.tls.read_tls(&mut received).map_err(|error| TlsError(error.to_string()))? == 0 {
-                return Err(TlsError("the other end goes on after its last record".into()).into());
+                return Err(TlsError("the other end sent data after its last record".into()).into());
             }
             state.tls.process_new_packets().map_err(|error| reasons::of_connection(&error))?;
             let mut reader = state.tls.reader();

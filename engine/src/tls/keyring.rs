@@ -85,7 +85,9 @@ impl Keyring {
         let mut keyring = Self { is_required, default_role, ..Self::of_client(files)? };
         let holder = keyring.state.get_mut().loaded.own.holder.clone();
         let Holder::Node(node) = holder else {
-            return Err(keyring.about_own(format!("is of {holder}: a node needs one by `floe cert node`")));
+            return Err(
+                keyring.about_own(format!("belongs to {holder}: a node needs one from `floe cert node`"))
+            );
         };
         keyring.node = Some(node);
         let checked = check_own(&keyring.state.get_mut().loaded);
@@ -106,7 +108,7 @@ impl Keyring {
     pub(crate) fn check_node(&self, node: NodeId) -> Result<(), TlsError> {
         match self.node.filter(|&named| named != node) {
             Some(NodeId(named)) => Err(self.about_own(format!(
-                "is of node {named}, but this is node {0}: `floe cert node {0}` makes its own",
+                "belongs to node {named}, but this is node {0}: create its own with `floe cert node {0}`",
                 node.0
             ))),
             None => Ok(()),
@@ -161,7 +163,7 @@ impl Keyring {
             && state.roleless.insert(name.clone())
         {
             tracing::warn!(
-                "the certificate of client {name:?} has no role, so it is taken for an admin's. Some issuers drop the \
+                "the certificate of client {name:?} has no role, so it is treated as an admin's. Some issuers drop the \
                  organisational unit: check it with `floe cert show`, or narrow tls.default_role"
             );
         }
@@ -177,7 +179,7 @@ impl Keyring {
         } else if let Err(error) = self.reload(&mut state, stamps)
             && state.unusable.replace(error.clone()).as_ref() != Some(&error)
         {
-            tracing::warn!(%error, "the files for TLS have changed, but the ones before stay in use");
+            tracing::warn!(%error, "the TLS files have changed, but the previous ones remain in use");
         }
         if self.node.is_some() && wall_s() >= state.remind_at_s {
             self.maybe_remind(&mut state);
@@ -218,7 +220,7 @@ impl Keyring {
 
         let Certificate { serial, expires_at, .. } = &loaded.own;
         let lists = Vec::from_iter(loaded.trust_status.lists.iter().map(ToString::to_string)).join("; ");
-        tracing::info!(serial, expires = date(*expires_at), %lists, "the files for TLS were loaded again");
+        tracing::info!(serial, expires = date(*expires_at), %lists, "the TLS files were reloaded");
         state.loaded = loaded;
         state.stamps = stamps;
         state.unusable = None;
@@ -231,7 +233,7 @@ impl Keyring {
     fn judge_own(&self, new: &Loaded, old: &Loaded) -> Result<Option<TlsError>, TlsError> {
         let Some(node) = self.node else { return Ok(None) };
         if new.own.holder != Holder::Node(node) {
-            return Err(self.about_own(format!("is of {}, but this is node {}", new.own.holder, node.0)));
+            return Err(self.about_own(format!("belongs to {}, but this is node {}", new.own.holder, node.0)));
         }
         let Err(error) = check_own(new) else { return Ok(None) };
         let is_over = matches!(

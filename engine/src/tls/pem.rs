@@ -62,7 +62,9 @@ impl<'a> Pem<'a> {
                 let (body, end) = rest.split_once(END)?;
                 end.strip_prefix(label)?.starts_with(DASHES).then_some((label, body))
             });
-            sections.push(section.ok_or_else(|| self.fault("has a section without its end: is it whole?"))?);
+            sections.push(
+                section.ok_or_else(|| self.fault("has an unterminated section: is the file truncated?"))?,
+            );
         }
         Ok(sections)
     }
@@ -132,7 +134,7 @@ impl<'a> Pem<'a> {
         }
         let bytes = self.decode(body)?;
         let key =
-            PrivateKeyDer::try_from(&bytes[..]).map_err(|_| self.fault("has a key of an unknown form"))?;
+            PrivateKeyDer::try_from(&bytes[..]).map_err(|_| self.fault("has a key in an unknown format"))?;
         Ok(take(&key))
     }
 }

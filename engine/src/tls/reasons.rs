@@ -9,15 +9,17 @@ pub(super) fn of_connection(error: &Error) -> TlsError {
         Error::InvalidCertificate(_) | Error::InvalidCertRevocationList(_) => {
             format!("the other end's certificate {}", of_certificate(error))
         }
-        Error::NoCertificatesPresented => "the other end has shown no certificate".into(),
+        Error::NoCertificatesPresented => "the other end presented no certificate".into(),
         Error::PeerIncompatible(why) => format!("the other end must speak TLS 1.3 ({why:?})"),
         Error::AlertReceived(alert) => {
             let why = match alert {
                 Alert::CertificateExpired => "has expired, or isn't valid yet: renew it, or check the clocks",
                 Alert::CertificateRevoked => "was revoked: get a new one",
-                Alert::UnknownCA | Alert::DecryptError => "is of a CA that the other end doesn't trust",
+                Alert::UnknownCA | Alert::DecryptError => {
+                    "was issued by a CA that the other end doesn't trust"
+                }
                 Alert::UnsupportedCertificate | Alert::BadCertificate | Alert::CertificateUnknown => {
-                    "isn't made for this use: `floe cert show` says whose it is"
+                    "isn't valid for this purpose: `floe cert show` shows its holder"
                 }
                 other => return TlsError(format!("the other end has ended the connection ({other:?})")),
             };
@@ -39,13 +41,14 @@ pub(super) fn of_certificate(error: &Error) -> String {
         }
         CertificateError::Revoked => "was revoked".into(),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is of a CA that the CA file here doesn't have".into()
+            "was issued by a CA that is not in the local CA file".into()
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("is no node's: it lacks the DNS name {NODE_NAME}")
+            format!("is not a node certificate: it lacks the DNS name {NODE_NAME}")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "isn't made for this use: a node's needs serverAuth and clientAuth, a client's clientAuth".into()
+            "isn't valid for this purpose: a node's needs serverAuth and clientAuth, and a client's needs clientAuth"
+                .into()
         }
         other => format!("can't be used: {other}"),
     }

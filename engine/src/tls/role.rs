@@ -63,7 +63,7 @@ impl FromStr for Role {
         }
         let grants = text.split(',').map(str::trim).map(|part| {
             grant(part).ok_or_else(|| {
-                format!("{part:?} is no role: write read, write or admin, alone or as read:PREFIX")
+                format!("{part:?} is not a valid role: write read, write or admin, alone or as read:PREFIX")
             })
         });
         Ok(Self { grants: grants.collect::<Result<_, _>>()?, text: text.into() })
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn a_slip_of_the_hand_is_no_role() {
         for text in ["", "raed", "Admin", "read:", "read,", r"write:a\", "node", "none,admin"] {
-            assert!(text.parse::<Role>().unwrap_err().contains("is no role"), "{text}");
+            assert!(text.parse::<Role>().unwrap_err().contains("is not a valid role"), "{text}");
         }
         assert!(!"none".parse::<Role>().unwrap().allows_key(Right::Read, b"a"));
     }

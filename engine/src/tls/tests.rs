@@ -111,8 +111,8 @@ fn mistakes_in_the_files_are_named() {
         (Tls::new(ca, cert, &other.key), "client-app.key isn't the key of"),
         (Tls::new(ca, cert, &locked), "has a password"),
         (Tls::new(ca, cert, &text), "the name of a file, not as its text"),
-        (Tls::new(&foreign.ca, cert, key), "is of a CA that the CA file here doesn't have"),
-        (other.clone(), "is of client \"app\": a node needs"),
+        (Tls::new(&foreign.ca, cert, key), "was issued by a CA that is not in the local CA file"),
+        (other.clone(), "belongs to client \"app\": a node needs"),
         (expired, "node-2.crt has expired on 2"),
     ] {
         let said = node(&files).unwrap_err().0;
@@ -157,9 +157,9 @@ fn a_node_takes_new_files_only_if_it_can_work_with_them() {
     let app = issue(&client("app"));
     for (from, names) in [
         ([&second.cert, &app.key], "isn't the key of"),
-        ([&second.cert, &second.key], "is of node 2, but this is node 1"),
-        ([&app.cert, &app.key], "is of client"),
-        ([&foreign.cert, &foreign.key], "is of a CA that"),
+        ([&second.cert, &second.key], "belongs to node 2, but this is node 1"),
+        ([&app.cert, &app.key], "belongs to client"),
+        ([&foreign.cert, &foreign.key], "was issued by a CA that"),
     ] {
         from.into_iter()
             .zip([&files.cert, &files.key])
@@ -208,7 +208,7 @@ fn a_ca_is_replaced_by_way_of_a_file_with_both() {
     let text = fs::read_to_string(&new.ca).unwrap();
     fs::write(&new.ca, &text[text.rfind("-----BEGIN CERTIFICATE").unwrap()..]).unwrap();
     after.refresh();
-    assert!(pass(&near, &far, b"in", 100).unwrap_err().0.contains("is of a CA that"));
+    assert!(pass(&near, &far, b"in", 100).unwrap_err().0.contains("was issued by a CA that"));
 }
 
 #[test]

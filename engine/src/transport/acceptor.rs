@@ -149,7 +149,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
 /// Starts a thread for the connection's hello, unless too many handshakes are pending.
 fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
     let Some(seat) = shared.handshakes.enter(&socket, from.ip()) else {
-        return tracing::warn!(%from, "connection closed: {SEATS} others wait for the answer to their hello");
+        return tracing::warn!(%from, "connection closed: {SEATS} others are waiting for a response to their hello");
     };
     let thread = std::thread::Builder::new().name("floe-hello".into()).stack_size(STACK_BYTES).spawn({
         let shared = Arc::clone(shared);
@@ -163,7 +163,7 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
         }
     });
     if let Err(error) = thread {
-        tracing::warn!(%from, %error, "connection closed: no thread for its hello");
+        tracing::warn!(%from, %error, "connection closed: can't start a thread for its hello");
     }
 }
 
@@ -298,7 +298,7 @@ impl AcceptorState {
         if hello.node == own.node {
             return refuse(
                 RefusalCode::OwnNode,
-                format!("this node is {} itself: each needs an id of its own", own.node),
+                format!("this node is {} itself: each node needs a unique id", own.node),
             );
         }
         if !self.known.contains(&hello.node) && !self.stores.is_registered(hello.node) {
@@ -306,7 +306,7 @@ impl AcceptorState {
             all.sort_unstable();
             let all: Vec<_> = all.iter().map(NodeId::to_string).collect();
             let text = format!(
-                "{} is none of this cluster's members, {}: `members` must be alike on all nodes",
+                "{} is not one of this cluster's members, {}: `members` must be the same on all nodes",
                 hello.node,
                 all.join(" ")
             );
@@ -342,10 +342,13 @@ impl AcceptorState {
 
     /// Reads the dialer's *last word*, which accepts or rejects this node's hello.
     fn hear_last_word(&self, hello: &Hello, channel: &mut Channel) -> Result<(), String> {
-        let bytes = channel.read(HELLO_TIMEOUT).map_err(|e| format!("reading the last word: {e}"))?;
+        let bytes =
+            channel.read(HELLO_TIMEOUT).map_err(|e| format!("reading the final handshake message: {e}"))?;
         match HelloReply::parse(&bytes).map_err(|e| e.to_string())? {
             HelloReply::Accepted(_) => Ok(()),
-            HelloReply::GoOn => Err(format!("the last word of {} is no verdict", hello.node)),
+            HelloReply::GoOn => {
+                Err(format!("the final handshake message of {} is not a verdict", hello.node))
+            }
             HelloReply::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);
                 self.maybe_leave_peers();

@@ -116,11 +116,13 @@ impl Channel {
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(io::Error::new(ErrorKind::TimedOut, "no whole hello within the time limit"));
+                return Err(io::Error::new(ErrorKind::TimedOut, "no complete hello within the time limit"));
             }
             self.socket.set_read_timeout(Some(left))?;
             match read(&self.socket) {
-                Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "closed before a whole hello")),
+                Ok(0) => {
+                    return Err(io::Error::new(ErrorKind::UnexpectedEof, "closed before a complete hello"));
+                }
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
                 read => return read,
             }
@@ -150,7 +152,7 @@ impl Channel {
     /// Removes the timeouts and returns the socket and cipher, ready for frames.
     pub(crate) fn hand_over(self) -> io::Result<(TcpStream, Option<Cipher>)> {
         if !self.opened.is_empty() {
-            return Err(io::Error::other("a record has more in it than a hello"));
+            return Err(io::Error::other("a record contains more than a hello"));
         }
         let socket =
             Arc::into_inner(self.socket).expect("a handshake is no longer pending when it is handed over");

@@ -187,7 +187,7 @@ impl Peer {
             Err(error) => {
                 if let Some(reason) = self.complaints.add(&error, Instant::now()) {
                     let DialSetup { peer, address, core, .. } = &**setup;
-                    tracing::warn!(%peer, address, core, reason, "no connection; it is tried again");
+                    tracing::warn!(%peer, address, core, reason, "no connection; will retry");
                 }
                 self.due.insert(id, target.next_try());
             }

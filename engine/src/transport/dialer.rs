@@ -108,7 +108,9 @@ impl DialSetup {
                     Ok(()) => HelloReply::Accepted(own),
                     Err((code, text)) => HelloReply::Refused { code: *code, text: text.clone() },
                 };
-                channel.write(&word.encode()).map_err(DialError::during("having the last word"))?;
+                channel
+                    .write(&word.encode())
+                    .map_err(DialError::during("sending the final handshake message"))?;
             }
             verdict.map_err(|(_, text)| DialError::Wrong(text))?;
             super::peer_socket(&hello, channel).map_err(|error| DialError::Io("socket", error))
@@ -198,12 +200,16 @@ fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Opt
         |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
     match shaken {
         Ok(Certificate { holder: holder @ Holder::Node(_), .. }) => Ok((channel, Some(holder))),
-        Ok(Certificate { holder, .. }) => Err(DialError::Tls(format!("{holder} answers there, and no node"))),
+        Ok(Certificate { holder, .. }) => {
+            Err(DialError::Tls(format!("{holder} answers there, which is not a node")))
+        }
         Err(ChannelError::NoTls) if !keyring.is_required() => Ok((open(address)?, None)),
         Err(ChannelError::Io(error)) if !keyring.is_required() && is_closed(&error) => {
             Ok((open(address)?, None))
         }
-        Err(error) => Err(DialError::during("shaking hands for TLS, which older releases lack")(error)),
+        Err(error) => {
+            Err(DialError::during("performing the TLS handshake, which older releases don't support")(error))
+        }
     }
 }
 

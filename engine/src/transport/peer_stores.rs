@@ -74,7 +74,7 @@ impl PeerStores {
     pub fn open(dir: &Path) -> Result<Self, String> {
         let incarnations = match fs::read(dir.join(FILE)) {
             Ok(bytes) if !is_sealed(MAGIC, &bytes) => {
-                tracing::warn!("{FILE} is damaged, so it is made anew");
+                tracing::warn!("{FILE} is damaged, so it is recreated");
                 Ok(PeerIncarnations::default())
             }
             Ok(bytes) => PeerIncarnations::decode(&bytes),
@@ -83,7 +83,8 @@ impl PeerStores {
         };
         let explain = |why| {
             format!(
-                "{FILE} can't be used: {why}. Restore it; or, if no node has lost its disk, remove it: it is made anew"
+                "{FILE} can't be used: {why}. Restore it; or, if no node has lost its disk, remove it and it will be \
+                 recreated"
             )
         };
         let incarnations = incarnations.map_err(explain)?;
@@ -107,7 +108,7 @@ impl PeerStores {
     /// make this node conclude that its own directory is stale.
     pub(crate) fn with_cluster_state(mut self, cluster_state: Arc<ClusterState>) -> Self {
         if self.incarnations.get_mut().knows_store_of(NodeId(cluster_state.setup.node_info.node)) {
-            tracing::warn!("{FILE} is another node's, so it is made anew");
+            tracing::warn!("{FILE} belongs to another node, so it is recreated");
             (self.incarnations, self.is_older_copy, self.barred) = Default::default();
         }
         cluster_state.locked().is_older_copy = self.is_older_copy();
@@ -181,7 +182,8 @@ impl PeerStores {
             let mut next = incarnations.clone();
             next.begin(self.start);
             if let Err(error) = self.replace(&mut incarnations, next) {
-                tracing::warn!(%error, "can't note in {FILE} that this node has started; peers aren't told which start it is");
+                tracing::warn!(%error, "can't record in {FILE} that this node has started; peers are not told its boot \
+                                        epoch");
                 return Hello { start: 0, ..incarnations.introduce(hello, peer) };
             }
         }
@@ -236,11 +238,11 @@ impl PeerStores {
         let knows_store = incarnations.knows_store_of(peer.node);
         match self.replace(&mut incarnations, next) {
             Err(error) if knows_store && error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(peer = %peer.node, %error, "can't note in {FILE} that this peer has started anew");
+                tracing::warn!(peer = %peer.node, %error, "can't record in {FILE} that this peer has restarted");
                 Ok(())
             }
             noted => noted.map_err(|error| {
-                (RefusalCode::NotReady, format!("can't note the directory id of {}: {error}", peer.node))
+                (RefusalCode::NotReady, format!("can't record the directory id of {}: {error}", peer.node))
             }),
         }
     }
@@ -291,7 +293,7 @@ impl PeerStores {
             let mut next = incarnations.clone();
             next.give_up();
             if let Err(error) = self.replace(&mut incarnations, next) {
-                tracing::warn!(%error, "can't note in {FILE} that this node runs on an older copy");
+                tracing::warn!(%error, "can't record in {FILE} that this node runs on an older copy");
                 incarnations.give_up();
             }
         }

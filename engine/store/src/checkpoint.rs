@@ -86,7 +86,7 @@ pub(super) struct Saved {
 impl Saved {
     /// Reads the bytes after [`CHECKPOINT_MAGIC`].
     pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let cut = || "a checkpoint of the durable store is cut short".to_owned();
+        let cut = || "a checkpoint of the durable store is truncated".to_owned();
         let (numbers, mut rest) = bytes.split_first_chunk::<32>().ok_or_else(cut)?;
         let [hash, index, tree, tree_index] =
             [0, 1, 2, 3].map(|at: usize| u64::from_le_bytes(numbers.as_chunks::<8>().0[at]));

@@ -75,7 +75,10 @@ impl Compactors {
                 .run(move || std::iter::from_fn(|| this.due.next()).for_each(|home| _ = this.step(&home)))
             {
                 Ok(()) => *left -= 1,
-                Err(reason) => tracing::warn!(reason, "a compactor is missing; the next flush tries again"),
+                Err(reason) => tracing::warn!(
+                    reason,
+                    "a compaction thread is missing; the next flush will try to start it again"
+                ),
             }
         }
     }

@@ -189,7 +189,7 @@ impl Download {
         if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
             fs::remove_file(part)?;
             return Err(io::Error::other(format!(
-                "file {:032x} has come damaged, and is pulled again",
+                "file {:032x} arrived damaged, and will be pulled again",
                 content.checksum
             )));
         }

@@ -148,10 +148,7 @@ impl Limiter {
         if self.has_room(path, 0)? {
             return Ok(());
         }
-        Err(io::Error::new(
-            io::ErrorKind::StorageFull,
-            "too little of the disk is free for a merge of tables",
-        ))
+        Err(io::Error::new(io::ErrorKind::StorageFull, "too little of the disk is free for a compaction"))
     }
 
     /// Reserves `bytes` of the rate, and sleeps until all earlier reservations have elapsed.

@@ -44,7 +44,7 @@ pub(super) fn remove_at_once(dir: &Path) {
     if let Err(error) = remove_any(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %dir.display(), %error, "tables that nothing names could not be removed");
+        tracing::warn!(path = %dir.display(), %error, "unreferenced tables could not be removed");
     }
 }
 

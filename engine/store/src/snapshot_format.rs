@@ -121,7 +121,7 @@ impl RowReader {
     /// Fails if the header has not arrived.
     pub(super) fn hash(&self) -> Result<u64, String> {
         self.hash
-            .ok_or_else(|| format!("the snapshot ends after {} bytes, within its head", self.bytes.len()))
+            .ok_or_else(|| format!("the snapshot ends after {} bytes, within its header", self.bytes.len()))
     }
 
     /// Checks that no bytes are left, after all parts were added and all rows were read.

@@ -129,8 +129,8 @@ impl Body {
     fn finish(&mut self, tree: &StagedTree, head: &DumpHead) -> Result<Option<Bytes>, String> {
         match self {
             Self::Unread(bytes) => {
-                let manifest =
-                    Manifest::decode(bytes).ok_or("the snapshot ends within its head, or is no manifest")?;
+                let manifest = Manifest::decode(bytes)
+                    .ok_or("the snapshot ends within its header, or is not a manifest")?;
                 *self = Self::Tables(tree.stores.download(head.shard, manifest).into(), Vec::new());
                 self.finish(tree, head)
             }

@@ -119,7 +119,7 @@ fn a_node_joins_under_the_number_that_its_certificate_names() {
     await_rest(&client, 3);
     next_round(&second.client().with_consistency(Consistency::LinearizableLocal).exactly_once(), 1);
     drop(third);
-    assert!(join("3", ca.node(4)).err().unwrap().contains("is of node 4, but this is node 3"));
+    assert!(join("3", ca.node(4)).err().unwrap().contains("belongs to node 4, but this is node 3"));
     let _again = (join("3", ca.node(3)).unwrap(), join("4", ca.node(4)).unwrap());
     drain(&client, second);
     assert!(join("5", ca.node(2)).err().unwrap().contains("the next node gets number 5"));

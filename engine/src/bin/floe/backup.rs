@@ -84,7 +84,7 @@ pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure>
     tell(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()));
     tell(&moment_of(&done));
     if done.is_resumed {
-        tell("this run has resumed the backup of an earlier run, so later writes aren't in it\n");
+        tell("this run resumed the backup of an earlier run, so it does not contain later writes\n");
     }
     if *verify { common.verify().map(drop) } else { Ok(()) }
 }
@@ -127,7 +127,7 @@ fn moment_of(done: &Progress) -> String {
         let at = time::OffsetDateTime::from_unix_timestamp(seconds.try_into().ok()?).ok()?;
         Some((at, SystemTime::from(at).elapsed().unwrap_or_default()))
     });
-    let Some((at, age)) = known else { return "the backup has no note of its moment\n".into() };
+    let Some((at, age)) = known else { return "the backup does not record when it was taken\n".into() };
     let date = at.date();
     let (hour, minute, second) = at.to_hms();
     let age = HumanDuration(age);
@@ -156,7 +156,7 @@ fn with_progress(
         BackupError::Damaged { .. } | BackupError::ForeignRow(_) | BackupError::NoRows(_) => {
             Failure::No(error.to_string())
         }
-        _ if error.is_retryable() => Failure::Trouble(format!("{error}\n      go on with {again}")),
+        _ if error.is_retryable() => Failure::Trouble(format!("{error}\n      resume with {again}")),
         _ => Failure::Trouble(error.to_string()),
     })
 }

@@ -155,7 +155,7 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     let authority = Authority::open(dir)?;
     let mut files = holders.iter().map(|holder| Authority::files_in(dir, holder).cert);
     if let Some(file) = files.find(|file| !terms.renew && file.exists()) {
-        return Err(format!("{} exists already; --renew replaces it", file.display()).into());
+        return Err(format!("{} already exists; use --renew to replace it", file.display()).into());
     }
 
     let lasts_s = i64::from(terms.days) * DAY_S;
@@ -167,8 +167,8 @@ fn issue(dir: &Path, holders: &[Holder], hosts: &[String], terms: &Terms) -> Res
     }
     if is_capped {
         eprintln!(
-            "floe: {} days were asked for, but no certificate outlasts its CA, which is valid until {}. For more, \
-             replace the CA: `floe cert ca --dir NEW`",
+            "floe: {} days were requested, but no certificate can outlast its CA, which is valid until {}. For a \
+             longer validity, replace the CA: `floe cert ca --dir NEW`",
             terms.days,
             date(authority.expires_at())
         );

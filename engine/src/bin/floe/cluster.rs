@@ -67,8 +67,8 @@ impl Cluster {
     pub fn named(&self) -> Result<&[String], String> {
         if self.endpoints.is_empty() {
             return Err(
-                "no cluster is named: give the address of one of its nodes as --endpoints HOST:PORT, or set \
-                        FLOE_ENDPOINTS; `floe local` starts a cluster to try"
+                "no cluster specified: give the address of one of its nodes as --endpoints HOST:PORT, or set \
+                 FLOE_ENDPOINTS; `floe local` starts a test cluster"
                     .into(),
             );
         }

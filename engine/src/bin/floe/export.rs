@@ -179,7 +179,7 @@ fn csv_line(key: &[u8], value: &[u8]) -> Result<String, String> {
     match (cell(key), cell(value)) {
         (Some(key), Some(value)) => Ok(format!("{key},{value}\n")),
         _ => Err(format!(
-            "key '{}' or its value isn't text, and CSV holds text only: export to .ndjson",
+            "key '{}' or its value isn't text, and CSV holds only text: export to .ndjson",
             escape(key)
         )),
     }
@@ -197,7 +197,7 @@ fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
         Left::Part(len) => {
             let more = if args.append.is_some() { " more" } else { "" };
             let held = format!("{rows}{more} rows are in {name}.floe-part");
-            (format!("{held}; this command goes on there:\n  {}", go_on(Some(len))), Some(len))
+            (format!("{held}; resume with this command:\n  {}", go_on(Some(len))), Some(len))
         }
         Left::Printed if can_print_rest => {
             (format!("{rows} rows were printed; this command prints the rest:\n  {}", go_on(None)), None)

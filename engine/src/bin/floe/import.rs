@@ -103,7 +103,7 @@ pub struct ImportArgs {
 
 fn encoding(label: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label(label.as_bytes())
-        .ok_or_else(|| "no such encoding; as windows-1252, utf-16le, shift_jis".into())
+        .ok_or_else(|| "unknown encoding; valid examples are windows-1252, utf-16le and shift_jis".into())
 }
 
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
@@ -130,9 +130,11 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         load.save();
         let lines = load.mark.end.lines;
         return Err(Failure::Trouble(match load.note {
-            Some(_) => format!("{reason}\n  the same command goes on after line {lines}"),
+            Some(_) => format!("{reason}\n  the same command resumes after line {lines}"),
             None => {
-                format!("{reason}\n  rows up to line {lines} were imported; the same command begins anew")
+                format!(
+                    "{reason}\n  rows up to line {lines} were imported; the same command restarts from the beginning"
+                )
             }
         }));
     }
@@ -141,7 +143,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     match load.mark.bad {
         0 => Ok(()),
         bad => Err(Failure::No(format!(
-            "{bad} rows of {name} were not imported: mend them and import them again"
+            "{bad} rows of {name} were not imported: fix them and import them again"
         ))),
     }
 }
@@ -206,12 +208,9 @@ fn note(args: &ImportArgs) -> Option<Note> {
     });
     let note = Note::new(&args.file, request, first_map(&args.cluster, args.cluster.limit()).ok());
     match &note {
-        None => eprintln!("progress can be noted nowhere: if this import is cut, the next one begins anew"),
+        None => eprintln!("cannot save progress; an interrupted import will restart from the beginning"),
         Some(note) if note.path().parent() != args.file.parent() => {
-            eprintln!(
-                "nothing can be written beside the file: progress is noted in {}",
-                note.path().display()
-            );
+            eprintln!("cannot write next to the file, so progress is saved in {}", note.path().display());
         }
         Some(_) => {}
     }
@@ -236,7 +235,7 @@ fn resume(
             Ok(()) => {
                 load.mark = mark;
                 eprintln!(
-                    "going on after line {} of {name}, where an earlier import was cut",
+                    "resuming after line {} of {name}, where an earlier import was interrupted",
                     mark.end.lines
                 );
                 return Ok(true);
@@ -244,7 +243,7 @@ fn resume(
             Err(reason) => reason,
         },
     };
-    eprintln!("beginning anew, not where an earlier import of {name} was cut: {useless}");
+    eprintln!("starting over instead of resuming an earlier import of {name}: {useless}");
     load.bad = Vec::new();
     load.repeats = Repeats::default();
     Ok(false)

@@ -83,7 +83,7 @@ impl RangeArgs {
         }
         let range = self.parse_unchecked()?;
         if !range.contains(&range.start) {
-            return Err("the range is empty: --end must lie above its first key".into());
+            return Err("the range is empty: --end must be greater than its first key".into());
         }
         Ok(range)
     }

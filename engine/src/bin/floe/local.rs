@@ -84,7 +84,7 @@ pub fn run(args: &LocalArgs) -> Result<(), Failure> {
     crate::output::spool()?;
 
     fs::create_dir_all(&args.dir)
-        .map_err(|error| format!("can't make {}: {error}; choose another --dir", args.dir.display()))?;
+        .map_err(|error| format!("can't create {}: {error}; choose another --dir", args.dir.display()))?;
     let dir = fs::canonicalize(&args.dir).map_err(|error| format!("{}: {error}", args.dir.display()))?;
     if args.add {
         return Ok(run_nodes(&resize::add(&dir)?, signals)?);
@@ -173,7 +173,10 @@ fn admin_of(dir: &Path) -> Result<Option<Tls>, String> {
 fn addresses(files: &Files) -> Result<Vec<String>, String> {
     let address = |(number, file): (&u16, &PathBuf)| {
         let config = config_file::read_settings(file)?.config;
-        config.listen_address().map(str::to_owned).ok_or_else(|| format!("node {number} listens nowhere"))
+        config
+            .listen_address()
+            .map(str::to_owned)
+            .ok_or_else(|| format!("node {number} has no listen address"))
     };
     files.iter().map(address).collect()
 }
@@ -183,7 +186,8 @@ fn addresses(files: &Files) -> Result<Vec<String>, String> {
 fn check_ports(addresses: &[String]) -> Result<(), String> {
     for address in addresses {
         TcpListener::bind(address).map_err(|error| {
-            format!("can't listen on {address}: {error}; stop what serves there, or choose another --port and a new --dir")
+            format!("can't listen on {address}: {error}; stop the process that uses it, or choose another --port and a \
+                     new --dir")
         })?;
     }
     Ok(())

@@ -38,14 +38,14 @@ pub fn run(args: &MayStopArgs) -> Result<(), Failure> {
     let nodes = match (&args.nodes[..], args.cluster.named()?) {
         ([], [only]) => vec![connector.ask_status(only, limit).map_err(|error| error.to_string())?.node],
         ([], _) => {
-            return Err("name the node that is to stop, or give its address as the only endpoint".into());
+            return Err("specify the node to stop, or give its address as the only endpoint".into());
         }
         (nodes, _) => nodes.to_vec(),
     };
 
     let members = first_map(&args.cluster, limit)?.nodes;
     if let Some(node) = nodes.iter().find(|node| !members.contains(node)) {
-        return Err(format!("node {node} is no member; `floe status` shows the cluster's nodes").into());
+        return Err(format!("node {node} is not a member; `floe status` shows the cluster's nodes").into());
     }
 
     let ask = || {

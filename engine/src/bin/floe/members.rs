@@ -117,7 +117,7 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
     for other in task.nodes.iter().filter(|other| other.id != node) {
         if task.is_excused(other) {
             eprintln!(
-                "node {} is in no shard and doesn't answer, so it isn't told. If it is to come back, empty its \
+                "node {} is in no shard and doesn't answer, so it was not notified. If it will return, empty its \
                  directory first",
                 other.id
             );
@@ -128,8 +128,8 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
 
     if is_founded && task.cluster.is_none() && task.ask_cluster().is_none() {
         eprintln!(
-            "the meta shard doesn't answer, and hasn't noted the eviction. If it comes back, evict and admit node \
-             {node} once more"
+            "the meta shard doesn't answer, and hasn't recorded the eviction. If it comes back, evict and admit node \
+             {node} again"
         );
     }
 
@@ -139,15 +139,16 @@ pub fn evict(args: &EvictArgs) -> Result<(), Failure> {
         json!({ "node": node, "founded": is_founded, "voters_min": left, "replication": replication });
     if !is_founded {
         let text = format!(
-            "the cluster isn't founded yet, so nothing depends on node {node}: the other nodes accept it with an empty \
-             directory"
+            "the cluster isn't bootstrapped yet, so nothing depends on node {node}: the other nodes accept it with an \
+             empty directory"
         );
         return args.tell(&outcome, &text);
     }
 
     let text = format!(
         "node {node} is a member of no shard; each shard has at least {left} of its {replication} replicas. The node \
-         may stop for good. To bring it back, even with an empty directory, start it, then run `floe admit {node}`"
+         can be stopped permanently. To bring it back, even with an empty directory, start it, then run `floe admit \
+         {node}`"
     );
     args.tell(&outcome, &text)
 }
@@ -162,7 +163,9 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
     }
 
     if !task.is_founded() {
-        return Err("the cluster isn't founded yet; `floe status` names the nodes that it waits for".into());
+        return Err(
+            "the cluster isn't bootstrapped yet; `floe status` lists the nodes that it is waiting for".into(),
+        );
     }
 
     task.tell_cluster(|client| client.readmit(NodeId(node)).wait())?;
@@ -173,13 +176,13 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
         match () {
             () if !task.answers(node) => Next::Wait(format!("node {node} doesn't answer any more: start it again")),
             () if leader.voters.contains(&node) && replica.is_none() => Next::Wait(format!(
-                "node {node} is a member of shard {shard} and hears of no leader. If it has lost its directory, run \
-                 `floe evict {node}` first. Otherwise the other nodes' logs say why they don't talk to it"
+                "node {node} is a member of shard {shard} but knows no leader. If it has lost its directory, run `floe \
+                 evict {node}` first. Otherwise, the other nodes' logs explain why they don't talk to it"
             )),
             () if leader.voters.contains(&node) => Next::Nothing,
             () if leader.others.contains(&node) && is_fed && has_caught_up => Next::Change(Seat::Voter),
             () if leader.others.contains(&node) => Next::Wait(
-                task.hindrance(node).unwrap_or_else(|| format!("node {node} is yet to catch up in shard {shard}")),
+                task.hindrance(node).unwrap_or_else(|| format!("node {node} has not yet caught up in shard {shard}")),
             ),
             () if leader.voters.len() + leader.others.len() < task.map.replication as usize => {
                 task.hindrance(node).map_or(Next::Change(Seat::Learner), Next::Wait)
@@ -277,10 +280,11 @@ impl<'a> Task<'a> {
                 told = Instant::now();
                 left_before = left;
             }
-            let trouble = format!("{left} shards are left, and nothing moves: {trouble}{}", self.absent());
+            let trouble =
+                format!("{left} shards are left, and there is no progress: {trouble}{}", self.absent());
             if progress.elapsed() > Duration::from_secs(self.args.patience) {
                 return Err(format!(
-                    "{trouble}. Run the same command again to go on; `floe status` shows how far it is"
+                    "{trouble}. Run the same command again to continue; `floe status` shows the progress"
                 ));
             }
             if told.elapsed() > TELL_AFTER {
@@ -294,7 +298,7 @@ impl<'a> Task<'a> {
     }
 
     fn change_once(&self, next: impl Fn(&Self, ShardId, &ReplicaStatus) -> Next) -> Result<Look, String> {
-        let mut look = Look { left: 0, done: 0, trouble: "changes are under way".into() };
+        let mut look = Look { left: 0, done: 0, trouble: "changes are in progress".into() };
         let mut calls = Vec::new();
         for shard in self.map.shards.iter() {
             let shard = floe::Descriptor::decode(shard).map_err(|error| error.to_string())?.shard;
@@ -390,11 +394,11 @@ impl<'a> Task<'a> {
         let connector = self.args.cluster.connector()?.for_node(NodeId(id));
         while let Err(reason) = connector.ask_to_forget_store(address, NodeId(self.args.node), ASK_LIMIT) {
             let reason = format!(
-                "node {id} at {address} must run, and accept another directory for node {}: {reason}",
+                "node {id} at {address} must be running, and must accept a new directory for node {}: {reason}",
                 self.args.node
             );
             if begun.elapsed() > Duration::from_secs(self.args.patience) {
-                return Err(format!("{reason}. When it runs, run the same command again to go on"));
+                return Err(format!("{reason}. When it runs, run the same command again to continue"));
             }
             if told.elapsed() > TELL_AFTER {
                 told = Instant::now();

@@ -85,11 +85,13 @@ impl NodeArgs {
             Some(file) => config_file::read_settings(file)?,
             None if names_cluster => of_new_node(),
             None => {
-                return Err("name the node's cluster with --new, --join HOST:PORT or --config FILE".into());
+                return Err("specify the node's cluster with --new, --join HOST:PORT or --config FILE".into());
             }
         };
         if self.new && !settings.config.members.iter().all(|member| member.node == settings.config.node) {
-            return Err("--new founds a cluster alone, but the configuration names other nodes".into());
+            return Err(
+                "--new bootstraps a single-node cluster, but the configuration names other nodes".into()
+            );
         }
 
         let config = &mut settings.config;
@@ -153,7 +155,9 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
     let metrics = args.metrics.as_deref().map(crate::scrape::listen).transpose()?;
     let begun = Instant::now();
     if args.recheck && Engine::recheck_directory(&settings.config.dir).map_err(|error| error.to_string())? {
-        tracing::info!("an earlier release took this directory for an older copy; the peers judge it anew");
+        tracing::info!(
+            "an earlier release marked this directory as an older copy; the peers will check it again"
+        );
     }
 
     let Some(engine) = open(settings, &signals)? else { return Ok(()) };
@@ -205,7 +209,7 @@ fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, Str
     loop {
         match opened.recv_timeout(LOOK_EVERY) {
             Ok(engine) => return engine.map(Some).map_err(|error| error.to_string()),
-            Err(RecvTimeoutError::Disconnected) => return Err("the node's start has panicked".into()),
+            Err(RecvTimeoutError::Disconnected) => return Err("the node panicked while starting".into()),
             Err(RecvTimeoutError::Timeout) => {}
         }
         if let Some(signal) = signals.wait_for(Duration::ZERO).map_err(no_signals)? {

@@ -192,7 +192,7 @@ pub fn cancel(args: &CancelArgs) -> Result<(), Failure> {
     let shard = args.shard;
     client.cancel_order(ShardId(shard)).wait()?;
     crate::output::tell(&format!(
-        "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows what comes of it\n"
+        "any move or split of shard {shard} is cancelled; `floe explain {shard}` shows the outcome\n"
     ));
     Ok(())
 }

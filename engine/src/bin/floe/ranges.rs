@@ -97,7 +97,7 @@ pub fn merge(args: MergeArgs) -> Result<(), Failure> {
                 "shard {} is merged into its left neighbour: \"{text}\" is no boundary any more\n",
                 shard.0
             ),
-            None => format!("\"{text}\" is no boundary; `floe split` lists them\n"),
+            None => format!("\"{text}\" is not a boundary; `floe split` lists them\n"),
         });
     }
     Ok(())

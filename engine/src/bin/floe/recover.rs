@@ -56,7 +56,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     crate::print(&args.describe(&plan, &options))?;
     if !args.accept_loss {
         return say(
-            "Nothing was changed. To carry this out, make sure that the lost nodes stay off, and add --accept-loss",
+            "Nothing was changed. To execute this plan, make sure that the lost nodes stay off, and add --accept-loss",
         );
     }
 
@@ -83,7 +83,7 @@ pub fn hint(absent: &[(u64, Duration)]) -> Option<String> {
     let seconds = absent.iter().map(|(_, away)| *away).min().filter(|away| *away >= LONG_AWAY)?.as_secs();
     let nodes = Vec::from_iter(absent.iter().map(|(node, _)| node.to_string())).join(",");
     Some(format!(
-        "a majority has been away for {seconds} s. If it is lost for good: `floe recover --lost {nodes}`"
+        "a majority has been unreachable for {seconds} s. If it is lost permanently, run `floe recover --lost {nodes}`"
     ))
 }
 
@@ -98,7 +98,7 @@ impl RecoverArgs {
 
     fn missing(&self, range: &KeyRange) -> String {
         format!(
-            "nobody has {}: it isn't served, unless you add --found-empty {}",
+            "no surviving replica holds {}; it will not be served unless you add --found-empty {}",
             self.range(range),
             self.key(&range.start)
         )
@@ -111,7 +111,7 @@ impl RecoverArgs {
         )];
         if plan.founds_meta {
             lines.push(
-                "the meta shard begins anew from a copy of the registry; automatic merges are turned off"
+                "the meta shard will be recreated from a copy of the registry; automatic merges are turned off"
                     .into(),
             );
         }
@@ -123,25 +123,29 @@ impl RecoverArgs {
                 format!("shard {} ({ranges})", lost.shard)
             };
             lines.push(format!(
-                "{name} goes on from node {}, with {} uncommitted entries",
+                "{name} continues from node {}, with {} uncommitted entries",
                 lost.node, lost.uncommitted
             ));
         }
         lines.extend(plan.missing.iter().map(|range| {
             match options.found_empty.iter().any(|key| *key == range.start) {
-                true => format!("nobody has {}: it begins anew, without rows", self.range(range)),
+                true => {
+                    format!("no surviving replica holds {}; it will be recreated empty", self.range(range))
+                }
                 false => self.missing(range),
             }
         }));
         lines.extend(plan.parts_in_doubt.iter().map(|(key, primary)| {
             format!(
-                "the transaction on {} and {} is aborted if its commit is lost, and may be half done",
+                "the transaction on {} and {} is aborted if its commit is lost, and may be partially applied",
                 self.key(primary),
                 self.key(key)
             )
         }));
-        lines.push("Writes that only the lost nodes had are gone, also their parts of transactions.".into());
-        lines.push("The lost nodes are barred for good, and repair is turned on.\n".into());
+        lines.push(
+            "Writes that only the lost nodes had are gone, including their parts of transactions.".into(),
+        );
+        lines.push("The lost nodes are permanently barred, and repair is turned on.\n".into());
         lines.join("\n")
     }
 }

@@ -49,7 +49,7 @@ pub fn start(
                 Ok((client, _)) => Arc::new(client),
                 Err(error) => {
                     if open_files::note(&error).is_empty() {
-                        tracing::warn!(%error, "can't accept a client that asks for metrics");
+                        tracing::warn!(%error, "can't accept a metrics connection");
                     }
                     thread::sleep(PAUSE);
                     continue;
@@ -72,11 +72,11 @@ pub fn start(
                 if let Err(error) =
                     converse(&client, keyring.as_deref(), |head| answer(head, node, &engine, &probes))
                 {
-                    tracing::debug!(%error, "a client that asked for metrics is gone");
+                    tracing::debug!(%error, "a metrics client disconnected");
                 }
             };
             if let Err(error) = thread::Builder::new().name("floe-metrics".into()).spawn(serve_one) {
-                tracing::warn!(%error, "can't start a thread for a client that asks for metrics");
+                tracing::warn!(%error, "can't start a thread for a metrics client");
             }
         }
     };
@@ -199,7 +199,7 @@ fn health(engine: &Engine) -> Result<String, String> {
     let mut wrong = String::new();
     // Writing to a String can't fail.
     if !ended.is_empty() {
-        let _ = writeln!(wrong, "cores {ended:?} don't run; the node's log says why");
+        let _ = writeln!(wrong, "cores {ended:?} are not running; see the node's log");
     }
     if let Some(notice) = engine.notice().filter(|notice| notice.waits) {
         let _ = writeln!(wrong, "{}", notice.text);
@@ -208,7 +208,7 @@ fn health(engine: &Engine) -> Result<String, String> {
         let _ = writeln!(wrong, "{why}");
     }
     if let Some(why) = engine.tls_status().and_then(|tls| tls.refused) {
-        let _ = writeln!(wrong, "nobody can connect by TLS: {why}");
+        let _ = writeln!(wrong, "TLS connections are impossible: {why}");
     }
     if counted.disk_full > 0 {
         let left = counted.disk_free_bytes >> 20;
@@ -216,11 +216,11 @@ fn health(engine: &Engine) -> Result<String, String> {
         let _ = writeln!(wrong, "the disk has {left} MiB left: {taken} are accepted until space is freed");
     }
     if open_files::are_lacking() {
-        wrong.push_str("no file descriptor is left: files and connections wait for one\n");
+        wrong.push_str("no file descriptor is left: files and connections are waiting for one\n");
     }
     if counted.replicas_standing > 0 {
         for replica in status.shards.iter().filter(|replica| !replica.fault.is_empty()) {
-            let _ = writeln!(wrong, "shard {} stands still here: {}", replica.shard, replica.fault);
+            let _ = writeln!(wrong, "shard {} is stalled on this node: {}", replica.shard, replica.fault);
         }
     }
     match wrong.is_empty() {

@@ -241,7 +241,7 @@ impl ClusterSummary {
         let cut_off = self.shards.iter().filter(|shard| shard.leader > 0 && lacks_majority(shard)).count();
         if cut_off > 0 && !down.is_empty() {
             wrong.push(format!(
-                "shards whose leader lacks a majority, so that they take no writes: {cut_off}"
+                "shards whose leader lacks a majority, so that they accept no writes: {cut_off}"
             ));
         }
         wrong.extend(
@@ -259,8 +259,8 @@ impl ClusterSummary {
             let unled = self.shards.iter().filter(|shard| shard.unled.contains(&node.id)).count();
             if unled > 0 {
                 wrong.push(format!(
-                    "node {} hears of no leader of {unled} shards that have one: if that lasts, the other nodes' logs \
-                     say why they don't talk to it",
+                    "node {} knows no leader for {unled} shards that have one: if this persists, the other nodes' logs \
+                     explain why they don't talk to it",
                     node.id
                 ));
             }
@@ -382,7 +382,7 @@ impl ClusterSummary {
             && cluster.version.max(ClusterVersion::V0_3) < oldest
         {
             out += &format!(
-                "all nodes run release {oldest}: `floe upgrade finish` ends the upgrade, for good\n"
+                "all nodes run release {oldest}: `floe upgrade finish` finalizes the upgrade, which cannot be undone\n"
             );
         }
         let should = self.replication;
@@ -569,7 +569,7 @@ mod tests {
         assert!(said.contains("no answer from node 2, 4: is") && said.contains("that answers: 1."), "{said}");
         for (node, is_majority) in [(2, false), (4, true)] {
             summary.absent.push((node, Duration::ZERO));
-            assert_eq!(summary.verdict().unwrap_err().contains("take no writes: 1"), is_majority);
+            assert_eq!(summary.verdict().unwrap_err().contains("accept no writes: 1"), is_majority);
         }
         summary.absent.clear();
         summary.nodes.truncate(1);
@@ -577,7 +577,7 @@ mod tests {
         summary.shards.remove(0);
         assert_eq!(summary.verdict(), Ok(()));
         summary.shards[0].unled.push(1);
-        assert!(summary.verdict().unwrap_err().starts_with("node 1 hears of no leader of 1 shards"));
+        assert!(summary.verdict().unwrap_err().starts_with("node 1 knows no leader for 1 shards"));
         summary.shards[0].unled.clear();
         summary.shards[0].replicas = vec![(1, 0, "table 9 is damaged".into()), (2, 3, String::new())];
         assert_eq!(summary.verdict().unwrap_err(), "node 1, replicas of shards 1: table 9 is damaged");

@@ -15,7 +15,7 @@ use std::time::Duration;
 ///
 /// A row never expires early, but it may outlive its TTL by a tenth plus a few seconds.
 ///
-/// A new or shorter rule deletes nothing immediately. For existing rows, the TTL starts now.
+/// A new or shorter rule deletes nothing immediately. Rows that are there already count from now.
 #[derive(Args)]
 #[command(group = ArgGroup::new("range").args(["prefix", "all"]))]
 #[command(group = ArgGroup::new("change").args(["duration", "remove"]).requires("range"))]

@@ -106,7 +106,7 @@ fn show(names: &[String], nodes: &Nodes, json: bool) -> Result<(), Failure> {
     }
     let text = if json { format!("{:#}\n", replies.json()) } else { replies.table() };
     crate::show(text.as_bytes())?;
-    replies.verdict("not all nodes have told their settings").map_err(Failure::No)
+    replies.verdict("not all nodes reported their settings").map_err(Failure::No)
 }
 
 fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
@@ -144,7 +144,8 @@ fn set(changes: &[(String, String)], nodes: &Nodes) -> Result<(), Failure> {
              {hasty}: expect needless elections until it is"
         );
     }
-    Ok(after.verdict("not all nodes have confirmed the change; `floe tune show` tells how they stand")?)
+    Ok(after
+        .verdict("not all nodes have confirmed the change; `floe tune show` shows their current values")?)
 }
 
 impl Replies {

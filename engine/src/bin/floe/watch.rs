@@ -61,7 +61,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
     let of_cursor = |cursor: Cursor| format!("\"cursor\",\"cursor\":\"{cursor}\"");
     while let Ok(Some(event)) = interrupt.wait(probe.guard(stream.next())) {
         let event = event.map_err(|error| match error.is_retryable() {
-            true => format!("a shard was silent for {} s: {error}; see `floe status`", args.patience),
+            true => format!("a shard was unresponsive for {} s: {error}; see `floe status`", args.patience),
             false => error.to_string(),
         })?;
         say(match &event {
@@ -84,7 +84,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
 
 fn read_cursor(path: &Path) -> Result<Cursor, String> {
     let text = std::fs::read(path)
-        .map_err(|error| format!("{}: {error}; the first watch takes no --resume", path.display()))?;
+        .map_err(|error| format!("{}: {error}; omit --resume for the first watch", path.display()))?;
     String::from_utf8_lossy(&text).parse().map_err(|error| format!("{}: {error}", path.display()))
 }
 

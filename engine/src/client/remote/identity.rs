@@ -86,7 +86,10 @@ impl Connector {
         if let Some(kept) = self.expected.origin.as_ref().filter(|_| hello.origin != 0)
             && *kept.get_or_init(|| hello.origin) != hello.origin
         {
-            return Err(format!("node {node} of another cluster, {:032x}, answers there", hello.origin));
+            return Err(format!(
+                "the address belongs to node {node} of another cluster, {:032x}",
+                hello.origin
+            ));
         }
         if for_rows && hello.origin == 0 && hello.knows_origins() && self.origin().is_some() {
             return Err(format!("node {node} doesn't know its cluster yet"));

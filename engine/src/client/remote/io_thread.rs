@@ -188,7 +188,7 @@ impl IoThread {
                 inner.event_fd.ring();
             });
             if let Err(error) = attempt {
-                self.on_down(at, format!("no thread to connect with: {error}"));
+                self.on_down(at, format!("can't start a thread to connect: {error}"));
             }
         }
     }
@@ -383,7 +383,7 @@ impl IoThread {
         let sockets = self.wires().map(|(_, wire)| (wire.socket.as_fd(), interest(wire)));
         let all = sockets.chain([(self.inner.event_fd.as_fd(), Interest::READ)]);
         let mut readable = poll::wait(all, Duration::from_nanos(limit)).unwrap_or_else(|error| {
-            tracing::warn!(%error, "a client can't wait for its connections");
+            tracing::warn!(%error, "the client failed to poll its connections");
             thread::sleep(Duration::from_nanos(BACKOFF_MIN_NS));
             Vec::new()
         });

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The minimum timeout for a response.
 const LIMIT_MIN: Duration = Duration::from_millis(10);
 
-pub(super) const MISFIT: &str = "the node's answer doesn't fit the question";
+pub(super) const MISFIT: &str = "the node's response does not match the request";
 
 /// The reason why a client could not connect to a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -74,9 +74,9 @@ impl ConnectError {
 fn advice(failures: &[(String, String)]) -> &'static str {
     let any = |is_so: fn(&str) -> bool| failures.iter().any(|(_, reason)| is_so(reason));
     match () {
-        () if any(is_full) => "end other clients, or raise `clients_max` in the nodes' configurations",
-        () if any(|reason| reason.contains(GIVEN_UP)) => "name a node that has survived",
-        () if any(is_about_tls) => "the node's log has its side of it",
+        () if any(is_full) => "disconnect other clients, or raise `clients_max` in the nodes' configurations",
+        () if any(|reason| reason.contains(GIVEN_UP)) => "specify a surviving node",
+        () if any(is_about_tls) => "see the node's log for details",
         () => "check that `floe node` runs there and serves on this address",
     }
 }

@@ -43,7 +43,7 @@ impl MapPages {
         // and is fetched again.
         self.setbacks += 1;
         if self.setbacks > SETBACKS_MAX {
-            return Err("the shards change faster than they can be listed: ask again".into());
+            return Err("the shards are changing faster than they can be listed: try again".into());
         }
         Ok(())
     }
@@ -101,6 +101,6 @@ mod tests {
 
     #[test]
     fn pages_that_never_fit_end_the_listing() {
-        assert!(list(|page| ["b d f", "a"][page % 2]).is_err_and(|why| why.contains("ask again")));
+        assert!(list(|page| ["b d f", "a"][page % 2]).is_err_and(|why| why.contains("try again")));
     }
 }

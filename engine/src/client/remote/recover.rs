@@ -80,7 +80,7 @@ impl Connector {
                 got_on_at = clock::now();
             } else if Duration::from_nanos(clock::now() - got_on_at) > TIMEOUT {
                 return Err(ClusterError::Refused(format!(
-                    "the recovery doesn't get on: {why}. Mend that, and run it again"
+                    "the recovery is making no progress: {why}. Fix that, and run it again"
                 )));
             }
             match run.recoverer.next(&surveys).map_err(ClusterError::Refused)? {
@@ -162,7 +162,7 @@ impl<'a> Run<'a> {
         let is_missing = |key: &[u8]| plan.missing.iter().any(|range| range.start == key);
         match options.found_empty.iter().find(|key| !plan.is_begun && !is_missing(key)) {
             Some(key) => Err(refused(format!(
-                "no range that nobody has begins at \"{}\"; the plan lists them",
+                "no lost range begins at \"{}\"; the plan lists the ranges that no surviving replica holds",
                 escape(key)
             ))),
             None => Ok((run, plan)),
@@ -230,6 +230,8 @@ impl<'a> Run<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(ClusterError::Unanswered(format!("A core or the disk hangs at {address}: see that node's log")))
+        Err(ClusterError::Unanswered(format!(
+            "A core or the disk is hanging at {address}: see that node's log"
+        )))
     }
 }

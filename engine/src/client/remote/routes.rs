@@ -584,7 +584,7 @@ impl RequestTable {
     ) -> Result<Vec<Done>, String> {
         if let PageState::Awaited(position) = std::mem::take(&mut self.links[at].page) {
             if !position.lies_in(span) {
-                return Err("the node has told other ranges than it was asked for".into());
+                return Err("the node returned different ranges than were requested".into());
             }
             if position.entry_in(map).is_some_and(|entry| entry.epoch.range == 0) {
                 self.links.want_all();
@@ -629,11 +629,12 @@ fn unanswered(pending: Pending) -> Done {
 
 /// Builds the result for a response that does not match its request. The outcome of a write is then unknown.
 fn bad_answer(pending: &Pending) -> Reply {
-    tracing::warn!(shard = ?pending.call.shard(), "a node's answer doesn't fit the request; is it faulty?");
+    tracing::warn!(shard = ?pending.call.shard(), "a node's response does not match the request; the node may be \
+                                                   faulty");
     match pending.call.changes_something() {
         true => Reply::Unknown(UnknownReason::BadAnswer),
         false => Reply::Refused(Refusal::Unavailable {
-            reason: "the node's answer doesn't fit the request".into(),
+            reason: "the node's response does not match the request".into(),
         }),
     }
 }

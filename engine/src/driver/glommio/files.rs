@@ -142,7 +142,7 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
         let blocks = wrote / BLOCK * BLOCK;
         stuck = if blocks == 0 { stuck + 1 } else { 0 };
         if stuck > STUCK_MAX {
-            let error = io::Error::new(io::ErrorKind::WriteZero, "the device takes no more bytes");
+            let error = io::Error::new(io::ErrorKind::WriteZero, "the device accepts no more bytes");
             return Err(disk_error(&what(), path, &error));
         }
         if blocks > 0 {

@@ -44,7 +44,7 @@ impl<P: Proactor> CoreLoop<P> {
         let files = Files::new(setup.data_dir.clone(), setup.me.core)?;
         let event_fd = EventFd::new().map(Arc::new).map_err(|error| DiskError {
             kind: DiskErrorKind::Io,
-            message: format!("making an eventfd: {error}"),
+            message: format!("creating an eventfd: {error}"),
         })?;
         proactor.start(Work::wake(&event_fd));
         Ok(Self {

@@ -161,7 +161,7 @@ impl Files {
 
         write.stuck = if blocks == 0 { write.stuck + 1 } else { 0 };
         if write.stuck > STUCK_MAX {
-            let error = io::Error::new(io::ErrorKind::WriteZero, "the device takes no more bytes");
+            let error = io::Error::new(io::ErrorKind::WriteZero, "the device accepts no more bytes");
             return Some(self.fail(&write, &error));
         }
         proactor.start(Work::Write(write));

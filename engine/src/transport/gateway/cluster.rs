@@ -138,11 +138,11 @@ impl Gateway {
         let standing = cluster_state.record_of(self.node)?.standing;
         let text = match (standing, cluster_state.registry()?.policy.balance) {
             (MemberState::Gone, _) => {
-                format!("node {node} was drained and is no member any more: stop it for good")
+                format!("node {node} was drained and is no longer a member: stop it permanently")
             }
             (MemberState::Active, balance) if is_newcomer && balance < Balance::Full => format!(
-                "node {node} has joined, but the cluster's balance is {balance}. To give the node its part of the \
-                 shards: `floe balance --mode full`"
+                "node {node} has joined, but the cluster's balance is {balance}. To give the node its share of the \
+                 shards, run `floe balance --mode full`"
             ),
             _ => return None,
         };

@@ -54,7 +54,9 @@ impl Permit {
             Holder::Authority(_) => Role::default(),
         };
         if role == Role::default() {
-            return Err(format!("{holder} has no role: `floe cert client --role` gives a certificate one"));
+            return Err(format!(
+                "{holder} has no role: issue a certificate with one using `floe cert client --role`"
+            ));
         }
         Ok(Self { holder, role })
     }
@@ -214,9 +216,10 @@ impl Permit {
             | MetaRequest::Load(_)
             | MetaRequest::Ranges(_)
             | MetaRequest::Change(Change::Join(..))
-            | MetaRequest::ChangeAt(_, Change::Join(..)) => {
-                Err(format!("{} can't speak for a node: that takes the node's own certificate", self.holder))
-            }
+            | MetaRequest::ChangeAt(_, Change::Join(..)) => Err(format!(
+                "{} can't speak for a node: that requires the node's own certificate",
+                self.holder
+            )),
             MetaRequest::Change(_)
             | MetaRequest::ChangeAt(..)
             | MetaRequest::Merge(..)

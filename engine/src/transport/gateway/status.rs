@@ -79,7 +79,7 @@ impl Gateway {
 
         let lacking = || {
             open_files::are_lacking()
-                .then(|| "the node waits for file descriptors: raise its limit of open files".into())
+                .then(|| "the node is waiting for file descriptors: raise its limit of open files".into())
         };
         let disk = || self.metrics.first().and_then(|core| disk_fault(core));
         // Report a node-level fault on each healthy replica, because clients of all versions display those.
@@ -109,8 +109,8 @@ fn disk_fault(core: &CoreMetrics) -> Option<String> {
     let left = core.disk_free_bytes.load(Ordering::Relaxed) >> 20;
     match core.disk_full.load(Ordering::Relaxed) {
         0 => None,
-        1 => Some(format!("the node's disk is nearly full, {left} MiB are left: only deletes are taken in")),
-        _ => Some(format!("the node's disk is full, {left} MiB are left: no writes are taken in")),
+        1 => Some(format!("the node's disk is nearly full, {left} MiB are left: only deletes are accepted")),
+        _ => Some(format!("the node's disk is full, {left} MiB are left: no writes are accepted")),
     }
 }
 

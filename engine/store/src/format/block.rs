@@ -49,7 +49,7 @@ pub(crate) enum Compressed {
 }
 
 pub(crate) fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the block there isn't what was written")
+    io::Error::new(io::ErrorKind::InvalidData, "corrupt block (it differs from what was written)")
 }
 
 /// Appends a block whose content had `plain_len` bytes before compression.

@@ -88,7 +88,7 @@ impl LsmStore {
                 self.retire_home();
                 self.hash = 0;
                 self.found = None;
-                return Err(format!("tree {number} stands at index {index}, but was flushed up to {needed}"));
+                return Err(format!("tree {number} is at index {index}, but was flushed up to {needed}"));
             }
         }
         self.hash = saved.hash;

@@ -88,7 +88,7 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     saved(store.flush(&head(1)).unwrap());
     drop(store);
     let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
-    assert!(refused.contains("tree 1 stands at index 1, but was flushed up to 2"), "{refused}");
+    assert!(refused.contains("tree 1 is at index 1, but was flushed up to 2"), "{refused}");
 }
 
 #[test]

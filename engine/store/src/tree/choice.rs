@@ -203,7 +203,7 @@ impl Tree {
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
         if !has_room {
-            compactions.give_order_up("too little of the disk is free for a merge of tables");
+            compactions.give_order_up("too little of the disk is free for a compaction");
         }
 
         let mut picker = tables.picker(self.limiter.compact_after_tables());

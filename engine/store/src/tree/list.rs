@@ -253,7 +253,8 @@ fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
 
 fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), StoreError> {
     let path = pair::path_of(&folder.path, 0);
-    let unknown = || StoreError::corrupt_at(&path, 0, "it is no list of tables that this release knows");
+    let unknown =
+        || StoreError::corrupt_at(&path, 0, "it is not a table list in a format that this release knows");
     let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
     let extent = |ListedExtent { table, part }| {

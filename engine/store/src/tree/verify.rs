@@ -41,14 +41,14 @@ impl<'a> Sections<'a> {
         let (place, checksum) =
             sections::contents_by(&read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?, end)
                 .ok_or_else(|| {
-                    StoreError::corrupt_at(path, end, "its trailer isn't there, so it may be cut short")
+                    StoreError::corrupt_at(path, end, "its trailer is missing, so it may be truncated")
                 })?;
         let sections = Self { path, contents: read(place)?, offset: place.offset };
         if xxh3_128(&sections.contents) == checksum { Ok(sections) } else { Err(sections.corruption()) }
     }
 
     fn corruption(&self) -> StoreError {
-        StoreError::corrupt_at(self.path, self.offset, "its list of sections isn't what was written")
+        StoreError::corrupt_at(self.path, self.offset, "its list of sections is corrupt")
     }
 
     pub(super) fn find(&self, name: &str) -> Option<FileSpan> {

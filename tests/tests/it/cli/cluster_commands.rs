@@ -69,8 +69,8 @@ fn who_makes_a_mistake_is_told_what_to_do() {
         (&[&["import", "--key", "1", "Cargo.toml"], &at_nobody[..]].concat(), &["--format tsv"]),
         (&[&["import", "--key", "1", "/"], &at_nobody[..]].concat(), &["/ is a directory"]),
         (&["evict", "one"], &["a node's number is 1 or more; `floe status` shows them"]),
-        (&["wal", "verify", "nowhere"], &["no data directory of a node"]),
-        (&["wal", "verify", "/dev/null"], &["no data directory of a node"]),
+        (&["wal", "verify", "nowhere"], &["not a node's data directory"]),
+        (&["wal", "verify", "/dev/null"], &["not a node's data directory"]),
     ] {
         let output = floe().env_remove("FLOE_ENDPOINTS").args(command).output().unwrap();
         assert!(!output.status.success(), "{command:?}: {output:?}");

@@ -41,9 +41,12 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
     std::fs::write(&file, "{\"id\": \"a\"}\nnonsense\n\n{\"no\": 1}\n{\"id\": \"\"}\n{\"id\": \"b\"}")
         .unwrap();
     let complaint = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
-    for part in
-        ["line 2: it is no JSON", "line 4: it has no field \"id\"", "line 5: a key needs", "floe: 3 rows"]
-    {
+    for part in [
+        "line 2: it is not valid JSON",
+        "line 4: it has no field \"id\"",
+        "line 5: a key needs",
+        "floe: 3 rows",
+    ] {
         assert!(complaint.contains(part), "{part}: {complaint}");
     }
     assert_eq!(says(&address, &["scan"]).lines().count(), 2);
@@ -81,11 +84,11 @@ fn an_import_that_was_cut_goes_on_where_it_was() {
     importing.args(import).args(["--endpoints", &address]).stderr(std::process::Stdio::piped());
     let importing = importing.spawn().unwrap();
     let sidecar = dir.path().join("rows.tsv.floe-import");
-    await_that("progress is noted", || sidecar.exists());
+    await_that("progress is saved", || sidecar.exists());
     drop(running);
     let output = importing.wait_with_output().unwrap();
     let complaint = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && complaint.contains("goes on after line"), "{complaint}");
+    assert!(!output.status.success() && complaint.contains("resumes after line"), "{complaint}");
     let done: Value = serde_json::from_slice(&std::fs::read(&sidecar).unwrap()).unwrap();
     let lines = done["done"]["lines"].as_u64().unwrap() as u32;
     assert!((1..3_000_000).contains(&lines), "{done}");
@@ -107,7 +110,7 @@ fn cut(address: &str, file: &Path, import: &[&str], rows: &str, mended: &str) {
     std::fs::write(file, [rows, &"x".repeat(60 << 20)].concat()).unwrap();
     let complaint = fails(address, import);
     let lines = rows.lines().count();
-    assert!(complaint.contains(&format!("goes on after line {lines}")), "{complaint}");
+    assert!(complaint.contains(&format!("resumes after line {lines}")), "{complaint}");
     std::fs::write(file, mended).unwrap();
 }
 
@@ -124,19 +127,19 @@ fn an_import_goes_on_only_in_the_same_file_and_the_same_cluster() {
     cut(&address, &file, &import, rows, &[rows, "three\t3\n"].concat());
     says(&address, &["delete", "one"]);
     let said = again();
-    assert!(said.contains("going on after line 4") && said.contains("line 2: it has no column 2"), "{said}");
+    assert!(said.contains("resuming after line 4") && said.contains("line 2: it has no column 2"), "{said}");
     assert_eq!(held(), "three\t3\ntwo\t2\n", "what was done isn't sent again");
 
     let other = rows.replace("\t1", "\tI");
     cut(&address, &file, &import, rows, &other);
     let said = again();
-    assert!(said.contains("beginning anew") && said.contains("the file isn't what it was"), "{said}");
+    assert!(said.contains("starting over") && said.contains("the file has changed"), "{said}");
     assert_eq!(held(), "one\tI\nthree\t3\ntwo\t2\n", "the new file has another value, and the same length");
 
     cut(&address, &file, &import, rows, rows);
     says(&address, &["delete", "two"]);
     let said = again();
-    assert!(said.contains("beginning anew") && said.contains("isn't in this cluster"), "{said}");
+    assert!(said.contains("starting over") && said.contains("isn't in this cluster"), "{said}");
     assert_eq!(held(), "one\t1\nthree\t3\ntwo\t2\n");
 
     cut(&address, &file, &import, rows, rows);
@@ -144,7 +147,7 @@ fn an_import_goes_on_only_in_the_same_file_and_the_same_cluster() {
     let (_other, other) = node(other_dir.path());
     says(&other, &["put", "two", "2"]);
     let said = String::from_utf8(run(&other, &import).stderr).unwrap();
-    assert!(said.contains("beginning anew") && said.contains("another cluster"), "{said}");
+    assert!(said.contains("starting over") && said.contains("another cluster"), "{said}");
     assert_eq!(says(&other, &["scan"]), "one\t1\ntwo\t2\n");
 }
 
@@ -165,11 +168,12 @@ fn progress_is_noted_elsewhere_if_the_folder_cannot_be_written() {
         std::fs::read_dir(state.join("floe")).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert!(noted.len() == 1 && said.contains(noted[0].to_str().unwrap()), "{noted:?}: {said}");
     let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
-    assert!(said.contains("going on after line 1"), "{said}");
+    assert!(said.contains("resuming after line 1"), "{said}");
     import.env("XDG_STATE_HOME", dir.path().join("rows.tsv")).env("HOME", "/dev/null");
     let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
     assert!(
-        said.contains("progress can be noted nowhere") && said.contains("the same command begins anew"),
+        said.contains("cannot save progress")
+            && said.contains("the same command restarts from the beginning"),
         "{said}"
     );
 }
@@ -325,11 +329,11 @@ fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
     };
     for (text, options, cause) in [
         (&b"PK\x03\x04"[..], &["--key", "1"][..], "XLSX"),
-        (b"id,name\na,b\n", &["--key", "1"], "does line 1, \"id,name\", name the columns? Say --header"),
+        (b"id,name\na,b\n", &["--key", "1"], "does line 1, \"id,name\", name the columns? Specify --header"),
         (b"id,name\n1,b\n", &["--key", "city"], "no header names a column \"city\": line 1 is \"id,name\""),
-        (b"id,name\n1,b\n", &[], "which column or field is the key? Say --key"),
+        (b"id,name\n1,b\n", &[], "which column or field is the key? Specify --key"),
         (b"id,name\n1,\"b\n2,c\n", &["--key", "id"], "line 2 is never closed"),
-        (b"[{\"id\": 1}, {\"id\"", &["--key", "id"], "is the file whole?"),
+        (b"[{\"id\": 1}, {\"id\"", &["--key", "id"], "is the file truncated?"),
         (b"just a text\n", &["--key", "1"], "is it TSV, CSV or NDJSON?"),
     ] {
         let said = refused(text, options);
@@ -385,7 +389,7 @@ fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
         "all rows are there, each once: {complaint}{said}"
     );
     let (is_done, said) = shell(go_on);
-    assert!(!is_done && said.contains("can't go on in"), "there is nothing to go on with: {said}");
+    assert!(!is_done && said.contains("can't resume writing to"), "there is nothing to go on with: {said}");
 }
 
 #[test]

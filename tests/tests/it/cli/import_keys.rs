@@ -22,7 +22,7 @@ fn an_import_says_how_many_rows_have_replaced_others() {
     std::fs::write(&file, format!("{RAIN}\"never closed")).unwrap();
     fails(&address, &[&["import", file.to_str().unwrap()], &options[..]].concat());
     let (_, said) = imported(&address, &file, format!("{RAIN}south,1972,1\n").as_bytes(), &options);
-    assert!(said.contains("going on after line 4") && said.contains("2 of 4 rows replaced"), "{said}");
+    assert!(said.contains("resuming after line 4") && said.contains("2 of 4 rows replaced"), "{said}");
 }
 
 #[test]

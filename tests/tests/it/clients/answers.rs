@@ -49,6 +49,6 @@ fn a_node_that_the_others_dont_know_is_told_so() {
     let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
     await_that("it says so", || {
         let notice = ask_notice(&own, GUARD).unwrap();
-        notice.is_some_and(|notice| notice.text.contains("n4 is none of this cluster's members, n1 n2 n3"))
+        notice.is_some_and(|notice| notice.text.contains("n4 is not one of this cluster's members, n1 n2 n3"))
     });
 }

@@ -91,11 +91,11 @@ fn what_cannot_be_is_refused_with_its_reason() {
     assert!(refusal(Config { store: Store::Memory, ..joining(dir, "memory", at) }).contains("state machine"));
     assert!(refusal(Config::joining(dir.join("2"), address(), &[""; 0])).contains("join: must be"));
     let impatient = Config { timeout: Duration::from_millis(1), ..joining(dir, "2", &address()) };
-    assert!(refusal(impatient).contains("Name a node that runs"));
+    assert!(refusal(impatient).contains("Specify a running node"));
     assert_eq!(join(dir, "2", &first).node(), NodeId(2), "no refused node has used up a number");
     let later = [&b"floemet9"[..], &floe_core::protocol::codec::checksum(b"floemet9").to_le_bytes()].concat();
     std::fs::write(dir.join("2/cluster.floe"), later).unwrap();
-    assert!(refusal(joining(dir, "2", at)).contains("a later release wrote cluster.floe"));
+    assert!(refusal(joining(dir, "2", at)).contains("a newer release wrote cluster.floe"));
     std::fs::remove_file(dir.join("2/cluster.floe")).unwrap();
     next_round(&join(dir, "2", &first).client(), 0);
 }

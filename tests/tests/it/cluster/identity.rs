@@ -197,7 +197,7 @@ fn a_node_does_not_ask_itself_to_join() {
     nodes[1].log_filter = "info";
     nodes[1].begin();
     await_that("it says why it waits", || nodes[1].log().contains("that is this node's own address"));
-    assert!(!nodes[1].log().contains("no whole hello"), "{}", nodes[1].log());
+    assert!(!nodes[1].log().contains("no complete hello"), "{}", nodes[1].log());
 }
 
 #[test]

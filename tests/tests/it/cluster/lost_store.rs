@@ -81,7 +81,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
     cluster[1].kill();
     write_and_read(&cluster, 3);
     let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
-    for part in ["16 shards are left, and nothing moves", "node 1 doesn't answer at", "start it"] {
+    for part in ["16 shards are left, and there is no progress", "node 1 doesn't answer at", "start it"] {
         assert!(refused.contains(part), "two of three can't lose one: {refused}");
     }
     assert!(cluster.fails(&["admit", "1"]).contains("start it first"));
@@ -156,7 +156,7 @@ fn a_node_is_evicted_and_admitted_without_the_meta_shard() {
     cluster[2].start();
     let evicted = cluster.run(&["evict", "2"]);
     let said = String::from_utf8_lossy(&evicted.stderr);
-    assert!(evicted.status.success() && said.contains("hasn't noted the eviction"), "{evicted:?}");
+    assert!(evicted.status.success() && said.contains("hasn't recorded the eviction"), "{evicted:?}");
     assert!(cluster.says(&["admit", "2"]).contains("has caught up, and votes"));
     // The shard needs both nodes now.
     cluster[1].start();

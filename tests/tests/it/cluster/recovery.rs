@@ -93,7 +93,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
         said(&nodes[1].address, &format!("recover --lost {names}{rest}{empty}"))
     });
     assert!(
-        plan.contains("the meta shard goes on from node") && plan.contains("Nothing was changed"),
+        plan.contains("the meta shard continues from node") && plan.contains("Nothing was changed"),
         "{plan}"
     );
     assert!(done.contains("The shards are recovered"), "{done}");
@@ -281,7 +281,7 @@ fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
     nodes[1].start();
     nodes[2].start();
     let (_, text) = outcome(&nodes, "recover --lost 3,4,5,6 --accept-loss");
-    assert!(text.contains(r#"shard 1 ("\x08".." \x00") goes on from node 2"#), "{text}");
+    assert!(text.contains(r#"shard 1 ("\x08".." \x00") continues from node 2"#), "{text}");
     nodes.kill(&[2]);
     nodes[2].start();
     assert_eq!([4, 16].map(|key| client.get_blocking([key]).unwrap().unwrap()), ["after", "before"]);

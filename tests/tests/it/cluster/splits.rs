@@ -189,7 +189,7 @@ fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
     let open = |keys: &[&str]| Engine::open_tuned(Settings::from(founder(dir.path())).with_boundaries(keys));
     drop(open(&["users/", "a, \\b"]).unwrap());
     assert!(open(&["users/", "other"]).err().unwrap().to_string().contains("was founded with"));
-    assert!(open(&["a", ""]).err().unwrap().to_string().contains("boundaries: \"\" is no key"));
+    assert!(open(&["a", ""]).err().unwrap().to_string().contains("boundaries: \"\" is not a valid key"));
     let first = open(&["a, \\b", "users/"]).unwrap();
     let second = join(dir.path(), "2", &first);
     assert_eq!(starts(&second.client()), ["", "a, \\b", "users/"]);

@@ -89,7 +89,10 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     assert_eq!(said.status.code(), Some(1), "{said:?}");
     assert!(why.contains("node 1, replicas of shards 1: "), "{why}");
     let health = cluster[1].page("/health");
-    assert!(health.starts_with("HTTP/1.1 503") && health.contains("shard 1 stands still here: "), "{health}");
+    assert!(
+        health.starts_with("HTTP/1.1 503") && health.contains("shard 1 is stalled on this node: "),
+        "{health}"
+    );
     assert!(cluster[1].page("/metrics").contains("\nfloe_replicas_standing 1\n"));
     let metrics = cluster[1].page("/metrics");
     assert!(

@@ -62,7 +62,9 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
     await_megabytes(3..5);
     assert_eq!(cluster.client(2).admin().compact_blocking(.., |_| {}).unwrap().replicas, 6);
     await_megabytes(2..3);
-    assert!(fails(&address, &["compact", "--start", "b", "--end", "a"]).contains("--end must lie above"));
+    assert!(
+        fails(&address, &["compact", "--start", "b", "--end", "a"]).contains("--end must be greater than")
+    );
     cluster.stop(3);
     assert!(fails(&address, &["compact"]).contains("node 3: "));
 }

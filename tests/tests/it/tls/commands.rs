@@ -171,12 +171,15 @@ fn floe_cert_overwrites_nothing_unasked_and_names_mistakes() {
         "floe cert ca --days 20; floe cert node 1; floe cert ca --dir other; floe cert node 1 --dir other",
     );
     let before = shell.run("cat certs/*");
-    shell.fails("floe cert ca", "ca.crt exists already");
-    shell.fails("floe cert node 2 1", "node-1.crt exists already; --renew");
-    shell.fails("floe cert client app --role raed", "\"raed\" is no role");
-    shell.fails("floe cert client node-1 --role node", "\"node\" is no role");
-    shell.fails("floe cert client ../app", "is no name for a client");
-    shell.fails("floe cert revoke other/node-1.crt", "is no node's or client's of the CA in certs");
+    shell.fails("floe cert ca", "ca.crt already exists");
+    shell.fails("floe cert node 2 1", "node-1.crt already exists; use --renew");
+    shell.fails("floe cert client app --role raed", "\"raed\" is not a valid role");
+    shell.fails("floe cert client node-1 --role node", "\"node\" is not a valid role");
+    shell.fails("floe cert client ../app", "is not a valid client name");
+    shell.fails(
+        "floe cert revoke other/node-1.crt",
+        "is not a node or client certificate issued by the CA in certs",
+    );
     shell.fails("floe cert show certs/ca.key", "has no certificate");
     shell.fails("floe node --new --ca certs/ca.crt", "tls.cert: is missing");
     assert_eq!(shell.run("cat certs/*"), before);

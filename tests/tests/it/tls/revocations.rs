@@ -117,9 +117,9 @@ fn a_client_leaves_a_revoked_node_that_it_is_connected_to() {
 fn a_renewal_says_when_the_ca_caps_it() {
     let mut shell = Shell::new();
     shell.run("floe cert ca --days 2");
-    assert!(!shell.run("floe cert node 1 --days 1 2>&1").contains("outlasts"));
+    assert!(!shell.run("floe cert node 1 --days 1 2>&1").contains("outlast"));
     let said = shell.run("floe cert node 1 --renew 2>&1");
-    assert!(said.contains("365 days were asked for, but no certificate outlasts its CA"), "{said}");
+    assert!(said.contains("365 days were requested, but no certificate can outlast its CA"), "{said}");
 }
 
 #[test]

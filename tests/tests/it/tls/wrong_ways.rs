@@ -132,7 +132,7 @@ fn a_certificate_of_another_ca() {
     );
     target.refuses(
         &Tls::new(&foreign.ca, &target.app.cert, &target.app.key),
-        "the other end's certificate is of a CA",
+        "the other end's certificate was issued by a CA",
     );
     target.still_serves();
 }
@@ -145,7 +145,7 @@ fn a_client_as_a_node() {
         target.refuses_hello(&target.ca.client(name, Some("admin")), &hello_of(1), RefusalCode::Tls, &why);
     }
     let said = poses_as_node(&target.app, 1, &target.app);
-    assert!(said.contains("the other end's certificate isn't made for this use"), "{said}");
+    assert!(said.contains("the other end's certificate isn't valid for this purpose"), "{said}");
     target.still_serves();
 }
 
@@ -165,7 +165,7 @@ fn a_node_as_another_node() {
         poses_as_node(&second, 1, &target.app).contains("the certificate of node 2 can't speak as node 1")
     );
     let opened = Engine::open_tuned(Config::embedded(target.ca.dir().join("other")).tls(second));
-    assert!(opened.err().unwrap().to_string().contains("is of node 2, but this is node 1"));
+    assert!(opened.err().unwrap().to_string().contains("belongs to node 2, but this is node 1"));
     target.still_serves();
 }
 

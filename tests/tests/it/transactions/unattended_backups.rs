@@ -75,7 +75,10 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
             cluster.client(1).admin().merge_blocking(key).unwrap();
         }
         let (status, text) = outcome(&cluster, &format!("backup {}", dir.path().display()));
-        assert!(status == 0 && text.contains("begins anew") && !text.contains("an earlier run"), "{text}");
+        assert!(
+            status == 0 && text.contains("is starting over") && !text.contains("an earlier run"),
+            "{text}"
+        );
         assert_eq!(values_in(&dir), ["new", "new"]);
         assert_eq!(files_in(dir.path()).len(), 2);
         eventually(|| holds(checkpoints_in(&cluster.dir(1)), |count| *count == 0));
@@ -194,6 +197,6 @@ fn a_backup_begins_anew_if_a_checkpoint_cannot_be_read() {
     let table = fs::File::options().write(true).open(table).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&table, b"damage", 90_000).unwrap();
     let done = backup::create(&client, &dir, &with_patience(Duration::from_secs(6)), |_| {}).unwrap();
-    assert!(!done.is_resumed && done.warnings.concat().contains("begins anew"), "{done:?}");
+    assert!(!done.is_resumed && done.warnings.concat().contains("is starting over"), "{done:?}");
     assert_eq!(all_rows(&restored(&dir).client(1)), all_rows(&client));
 }

@@ -206,14 +206,14 @@ fn open_part(part: &Path, append: Option<u64>) -> Result<File, String> {
     let name = part.display();
     let fail = |error: std::io::Error| format!("can't write to {name}: {error}");
     let mut file = match OpenOptions::new().write(true).create(append.is_none()).truncate(false).open(part) {
-        Err(error) if append.is_some() => return Err(format!("can't go on in {name}: {error}")),
+        Err(error) if append.is_some() => return Err(format!("can't resume writing to {name}: {error}")),
         file => file.map_err(fail)?,
     };
 
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => {
             return Err(format!(
-                "another export is writing to {name}: wait for its end, or choose another --output"
+                "another export is writing to {name}: wait for it to finish, or choose another --output"
             ));
         }
         // Ignore other errors, because some file systems do not support locks.
@@ -226,7 +226,7 @@ fn open_part(part: &Path, append: Option<u64>) -> Result<File, String> {
         Some(expected) if expected == len => drop(file.seek(SeekFrom::End(0)).map_err(fail)?),
         Some(_) => {
             return Err(format!(
-                "can't go on in {name}: another export has written to it since. Start again without --append"
+                "can't resume writing to {name}: another export has written to it since. Start again without --append"
             ));
         }
     }

@@ -113,7 +113,7 @@ impl Columns {
             }
             ([], _) if exported || sample.is_empty() => Ok(of_export()),
             ([], _) => Err(format!(
-                "it isn't what `floe export` writes: which column or field is the key? Say --key; line {} is {}",
+                "it was not written by `floe export`: which column or field is the key? Specify --key; line {} is {}",
                 sample[0].line,
                 short(&sample[0].text)
             )),
@@ -345,7 +345,8 @@ fn table(
             _ => {
                 let Sample { line, text, .. } = &sample[first];
                 return Err(format!(
-                    "does line {line}, {}, name the columns? Say --header, or --header=false if the file begins with a row",
+                    "does line {line}, {}, name the columns? Specify --header, or --header=false if the file begins \
+                     with a row",
                     short(text)
                 ));
             }
@@ -408,7 +409,8 @@ impl Head<'_> {
                 None if is_tsv || text.is_empty() => Format::Tsv,
                 None => {
                     return Err(
-                        "is it TSV, CSV or NDJSON? Say --format tsv, --format csv or --format ndjson".into(),
+                        "is it TSV, CSV or NDJSON? Specify --format tsv, --format csv or --format ndjson"
+                            .into(),
                     );
                 }
             },
@@ -421,7 +423,7 @@ impl Head<'_> {
                 Layout::Csv { separator, is_spaced: is_spaced(self.text, separator) }
             }
             Format::Ndjson if text.starts_with(b"/") => {
-                return Err("it begins with a comment, which JSON doesn't have: take that out".into());
+                return Err("it begins with a comment, which JSON does not allow: remove the comment".into());
             }
             Format::Ndjson => json_layout(text, self.is_whole),
         };

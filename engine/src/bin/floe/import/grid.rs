@@ -45,7 +45,7 @@ impl Grid {
         let Layout::Csv { separator, is_spaced } = self.layout else { return None };
         let at = stray_quote(record.text, separator, is_spaced)?;
         let cure = match separator {
-            b'\t' => "--format tsv takes quotes as text",
+            b'\t' => "--format tsv treats quotes as text",
             _ => "a quote within quotes is written \"\"",
         };
         Some(match lines(&record.text[..at]) {
@@ -104,9 +104,11 @@ impl Grid {
 /// A reason a row may have been misinterpreted. Each kind is reported once, after the line number.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum Doubt {
-    #[error("isn't UTF-8, and taken as it is; --encoding windows-1252 or another one converts the text")]
+    #[error(
+        "isn't UTF-8, and is imported unchanged; to convert it, specify an encoding such as --encoding windows-1252"
+    )]
     Encoding,
-    #[error("has a column in quotes, which belong to it; --format csv takes them off")]
+    #[error("has a column in quotes, which are kept as part of it; --format csv removes them")]
     KeptQuotes,
     #[error("has {width} columns where most rows have {usual}, and is imported: check that none is shifted")]
     Width { width: usize, usual: usize },

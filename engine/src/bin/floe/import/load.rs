@@ -179,7 +179,7 @@ impl Load {
     pub fn save(&mut self) {
         let Some(Err(reason)) = self.note.as_ref().map(|note| note.save(&self.mark)) else { return };
         self.note = None;
-        self.say(&format!("{reason}: if this import is cut, the next one begins anew"));
+        self.say(&format!("{reason}: an interrupted import will restart from the beginning"));
     }
 
     /// Warns that a line may have been misinterpreted, once per kind of warning.

@@ -78,9 +78,11 @@ impl Note {
             Some(Mark { end, rows: number("rows")?, bad: number("bad")? })
         })();
         Ok(match mark {
-            None => EarlierImport::Useless("its note doesn't say what it had read"),
+            None => EarlierImport::Useless("its progress file doesn't record what it had read"),
             Some(_) if found["request"] != self.request => {
-                return Err(format!("{name} is of an import with other settings: --restart begins anew"));
+                return Err(format!(
+                    "{name} belongs to an import with other settings: use --restart to start over"
+                ));
             }
             Some(_) if found["cluster"] != self.cluster => {
                 EarlierImport::Useless("it went into another cluster")

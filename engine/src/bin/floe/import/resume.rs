@@ -23,7 +23,7 @@ pub fn go_on<R: BufRead>(
     load: &mut Load,
 ) -> Result<Result<(), &'static str>, String> {
     let mut last = Vec::new();
-    let changed = Ok(Err("the file isn't what it was"));
+    let changed = Ok(Err("the file has changed"));
     while records.place().offset < mark.end.offset {
         let Ok(Some(record)) = records.next() else { return changed };
         match form.row(&record) {

@@ -60,7 +60,8 @@ pub fn open(path: &Path, encoding: Option<&'static Encoding>, bar: &ProgressBar)
     }
     source = source.decoded(encoding).map_err(fail)?.ok_or_else(|| {
         format!(
-            "{name} is no text: it has NUL bytes and isn't UTF-8. If it is UTF-16 without a mark, say --encoding utf-16le"
+            "{name} is not text: it has NUL bytes and isn't UTF-8. If it is UTF-16 without a byte-order mark, specify \
+             --encoding utf-16le"
         )
     })?;
     source.with_line_ends().map_err(fail)
@@ -147,7 +148,7 @@ fn foreign(head: &[u8]) -> Option<&'static str> {
 
 fn foreign_binary(head: &[u8]) -> Option<&'static str> {
     const SPREADSHEET: &str =
-        "no text, but a ZIP archive, as XLSX and ODS files are: save the sheet as CSV, or unpack it";
+        "not text, but a ZIP archive, as XLSX and ODS files are: save the sheet as CSV, or unpack it";
     /// Each of these formats has a control character within this many bytes, unless its magic number is not ASCII.
     const START_BYTES: usize = 32;
     let kinds: [(&[u8], &str); 14] = [
@@ -158,10 +159,10 @@ fn foreign_binary(head: &[u8]) -> Option<&'static str> {
         (b"Obj\x01", "an Avro file: convert it to one JSON object per line"),
         (b"ORC", "an ORC file: convert it to CSV or to one JSON object per line"),
         (b"SQLite format 3\0", "a SQLite database: export its tables as CSV"),
-        (b"\xfd7zXZ\0", "packed with xz: unpack it first, or pack it with gzip or zstd"),
-        (b"BZh", "packed with bzip2: unpack it first, or pack it with gzip or zstd"),
+        (b"\xfd7zXZ\0", "compressed with xz: unpack it first, or compress it with gzip or zstd"),
+        (b"BZh", "compressed with bzip2: unpack it first, or compress it with gzip or zstd"),
         (b"7z\xbc\xaf", "a 7z archive: unpack it first"),
-        (b"\x04\x22\x4d\x18", "packed with lz4: unpack it first, or pack it with gzip or zstd"),
+        (b"\x04\x22\x4d\x18", "compressed with lz4: unpack it first, or compress it with gzip or zstd"),
         (b"\x89PNG", "a picture"),
         (b"\xff\xfe\0\0", "text in UTF-32: save it as UTF-8"),
         (b"\0\0\xfe\xff", "text in UTF-32: save it as UTF-8"),
@@ -182,7 +183,7 @@ fn foreign_text(head: &[u8]) -> Option<&'static str> {
     let kinds: [(&[u8], &str); 5] = [
         (b"%PDF-", "a PDF: export its data as CSV"),
         (b"{\\rtf", "a formatted text (RTF): save it as plain text"),
-        (b"```", "a Markdown code block: leave out its first and its last line"),
+        (b"```", "a Markdown code block: remove its first and last lines"),
         (b"<?xml", MARKUP),
         (b"<!DOCTYPE", MARKUP),
     ];
@@ -335,7 +336,7 @@ mod tests {
             (&[&[0; 257][..], b"ustar  \0"].concat(), "tar"),
             (&[&[0; 257][..], b"ustar\x0000"].concat(), "tar"),
             (b"\n<HTML><body>", "HTML"),
-            (b"ab\0\xff\xfe\0\x01", "no text"),
+            (b"ab\0\xff\xfe\0\x01", "not text"),
         ] {
             assert!(read(bytes, None).is_err_and(|reason| reason.contains(named)), "{named}");
         }

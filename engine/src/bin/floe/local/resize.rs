@@ -28,8 +28,9 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     let mut settings = config_file::read_settings(&file_of(dir, 1))?;
     let first_port =
         settings.config.listen_address().and_then(|address| address.rsplit(':').next()?.parse::<u16>().ok());
-    let port =
-        first_port.and_then(|port| port.checked_add(number - 1)).ok_or("node 1 has no port to count from")?;
+    let port = first_port
+        .and_then(|port| port.checked_add(number - 1))
+        .ok_or("node 1 has no port from which to derive the new node's port")?;
     let listen = format!("127.0.0.1:{port}");
     check_ports(std::slice::from_ref(&listen))?;
 
@@ -37,7 +38,7 @@ pub(super) fn add(dir: &Path) -> Result<Files, Failure> {
     if std::mem::replace(&mut policy.balance, Balance::Full) != Balance::Full {
         client.set_policy(policy).wait()?;
         crate::output::tell(
-            "the cluster's balance is full from now on, so that the new node gets its part\n",
+            "the cluster's balance mode is now full, so that the new node receives its share of the replicas\n",
         );
     }
 

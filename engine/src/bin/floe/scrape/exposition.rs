@@ -42,19 +42,19 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         (
             "request_duration_seconds",
             "request_seconds",
-            "Time from a request to its answer, as the cores see it.",
+            "Time from a request's arrival at a core to its response.",
             &counted.request_latency,
         ),
         (
             "wal_write_duration_seconds",
             "wal_write_seconds",
-            "Time from the start of a write to the log to its completion.",
+            "Time from submitting a WAL write to its completion.",
             &counted.wal_write_latency,
         ),
         (
             "apply_duration_seconds",
             "apply_seconds",
-            "Time that the durable store kept a core busy with a command; one command in 61 is measured.",
+            "Time that a core spent applying a command to the durable store, sampled for one command in 61.",
             &counted.apply_latency,
         ),
     ] {
@@ -80,7 +80,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
 fn damage(out: &mut String, engine: &Engine) {
     let found = engine.damage_found();
     if !found.is_empty() {
-        let about = "1 for each of the last replicas that were found damaged here.";
+        let about = "1 for each replica that was recently found to be corrupt on this node.";
         describe(out, "damage_found", about, "gauge");
     }
     for (shard, reason) in found {
@@ -98,7 +98,7 @@ fn tls(out: &mut String, status: &TlsStatus) {
     }
     let about = "1 if the CA of the node's certificate is in the last tenth of its lifetime.";
     gauge(out, "tls_ca_expires_soon", about, u8::from(status.trust.ca_expires_soon()));
-    let about = "1 if the files for TLS have changed and can't be used, so that the ones before stay in use.";
+    let about = "1 if the TLS files have changed but can't be used, so the previous ones remain in use.";
     gauge(out, "tls_files_unusable", about, u8::from(status.unusable.is_some()));
     gauge(out, "tls_plain_clients", "Clients that are connected without TLS.", status.plain_clients);
 }
@@ -110,15 +110,15 @@ fn cluster(out: &mut String, cluster: &ClusterStatus) {
         let count = cluster.nodes.iter().filter(|node| node.state == state).count();
         let _ = writeln!(out, "floe_cluster_nodes{{state=\"{state}\"}} {count}");
     }
-    let about = "Shards of the cluster with too few voters on nodes that are heard.";
+    let about = "Shards in the cluster with too few voters on responsive nodes.";
     gauge(out, "cluster_under_replicated_shards", about, cluster.under_replicated);
-    gauge(out, "cluster_moves", "Moves of replicas under way in the cluster.", cluster.moves.len());
+    gauge(out, "cluster_moves", "Replica moves in progress in the cluster.", cluster.moves.len());
     gauge(out, "cluster_shards", "Shards of the cluster.", cluster.shards);
-    let about = "Boundaries that were asked for, or are being made.";
+    let about = "Shard boundaries that have been requested or are being created.";
     gauge(out, "cluster_splits_pending", about, cluster.splits_pending);
     let left: u64 =
         cluster.moves.iter().map(|it| it.bytes / 100 * u64::from(100 - it.percent.min(100))).sum();
-    gauge(out, "cluster_moves_left_bytes", "Bytes that the moves under way have yet to send.", left);
+    gauge(out, "cluster_moves_left_bytes", "Bytes that moves in progress have yet to send.", left);
 }
 
 fn single(out: &mut String, name: &str, about: &str, kind: &str, value: impl Display) {
@@ -170,7 +170,7 @@ fn sum_and_count(out: &mut String, name: &str, latencies: &Histogram<u64>) {
 /// core receives no messages during a turn.
 fn turns(out: &mut String, cores: &[TurnsCounted]) {
     let name = "core_turn_seconds";
-    describe(out, name, "Time that a core was busy before it looked for new input.", "histogram");
+    describe(out, name, "Time that a core was busy before it polled for new input.", "histogram");
     for (core, TurnsCounted { counts, sum_ns, .. }) in cores.iter().enumerate() {
         let mut so_far = 0;
         let bounds = TURN_BOUNDS_NS.iter().map(|&bound| (bound as f64 / 1e9).to_string());

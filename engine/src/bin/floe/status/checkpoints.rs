@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 pub fn text(node: u64, HeldCheckpoints { count, unused_for, dropped_in, .. }: HeldCheckpoints) -> String {
     let [unused_for, dropped_in] = [unused_for, dropped_in].map(|it| uptime(it.as_secs()));
     format!(
-        "node {node} holds {count} checkpoints of an unfinished backup, last used {unused_for} ago; they go when that \
-         backup ends, or in {dropped_in}\n"
+        "node {node} holds {count} checkpoints of an unfinished backup, last used {unused_for} ago; they are removed \
+         when that backup ends, or in {dropped_in}\n"
     )
 }
 

@@ -61,7 +61,10 @@ impl Load<'_> {
         if let Some(longest) = links.into_values().max().filter(|ns| *ns > allowed) {
             let fitting_ms = longest / 100_000;
             let longest = ms(longest);
-            warnings.push(format!("no lease lasts at a round trip of {longest}: raise election_timeout_min to about {fitting_ms} ms"));
+            warnings.push(format!(
+                "leases cannot hold with a round trip of {longest}: raise election_timeout_min to \
+                                   about {fitting_ms} ms"
+            ));
         }
         warnings
     }
