@@ -25,7 +25,7 @@ pub enum EmptyBound {
 pub struct RangeArgs {
     #[command(flatten)]
     pub form: Form,
-    /// The range of the keys that begin with this.
+    /// Select the keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
     pub prefix: Option<OsString>,
     /// The first key of the range.
@@ -83,7 +83,7 @@ impl RangeArgs {
         }
         let range = self.parse_unchecked()?;
         if !range.contains(&range.start) {
-            return Err("the range is empty: --end must lie above its first key".into());
+            return Err("the range is empty: --end must be greater than its first key".into());
         }
         Ok(range)
     }

@@ -15,10 +15,11 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// Recovery is suggested only after an absence this long, which is longer than a restart takes.
 const LONG_AWAY: Duration = Duration::from_secs(30);
 
-/// Brings shards back whose majority is lost for good. Without --accept-loss it only shows the plan.
+/// Recovers shards that have permanently lost their majority. Without --accept-loss it only shows the plan.
 ///
-/// Each such shard goes on from the survivor with the newest log. Writes that only the lost nodes had are gone, even
-/// acknowledged ones. If the nodes can still be started, do that instead. After a break, run the command again.
+/// Each such shard continues from the surviving replica with the newest log. Writes that only the lost nodes had are
+/// lost, even if they were acknowledged, so restart those nodes instead if you can. After an interruption, run the
+/// command again.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe recover --endpoints 127.0.0.1:7401 --lost 2,3")]
 pub struct RecoverArgs {
@@ -26,13 +27,13 @@ pub struct RecoverArgs {
     cluster: Cluster,
     #[command(flatten)]
     form: Form,
-    /// The nodes that are lost. All others must run.
+    /// The lost nodes. All other nodes must be running.
     #[arg(long, required = true, value_delimiter = ',', value_name = "NODE,...")]
     lost: Vec<u64>,
-    /// Carry the plan out. This also confirms that the lost nodes stay off.
+    /// Execute the plan. This also confirms that the lost nodes will stay off.
     #[arg(long)]
     accept_loss: bool,
-    /// The first key of a range that nobody has, and that is to begin anew without rows. May be given several times.
+    /// The first key of a range that no surviving replica holds and that should be recreated empty. May be repeated.
     #[arg(long, allow_negative_numbers = true, value_name = "KEY")]
     found_empty: Vec<std::ffi::OsString>,
 }
@@ -55,7 +56,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     crate::print(&args.describe(&plan, &options))?;
     if !args.accept_loss {
         return say(
-            "Nothing was changed. To carry this out, make sure that the lost nodes stay off, and add --accept-loss",
+            "Nothing was changed. To execute this plan, make sure that the lost nodes stay off, and add --accept-loss",
         );
     }
 
@@ -82,7 +83,7 @@ pub fn hint(absent: &[(u64, Duration)]) -> Option<String> {
     let seconds = absent.iter().map(|(_, away)| *away).min().filter(|away| *away >= LONG_AWAY)?.as_secs();
     let nodes = Vec::from_iter(absent.iter().map(|(node, _)| node.to_string())).join(",");
     Some(format!(
-        "a majority has been away for {seconds} s. If it is lost for good: `floe recover --lost {nodes}`"
+        "a majority has been unreachable for {seconds} s. If it is lost permanently, run `floe recover --lost {nodes}`"
     ))
 }
 
@@ -97,7 +98,7 @@ impl RecoverArgs {
 
     fn missing(&self, range: &KeyRange) -> String {
         format!(
-            "nobody has {}: it isn't served, unless you add --found-empty {}",
+            "no surviving replica holds {}; it will not be served unless you add --found-empty {}",
             self.range(range),
             self.key(&range.start)
         )
@@ -110,7 +111,7 @@ impl RecoverArgs {
         )];
         if plan.founds_meta {
             lines.push(
-                "the meta shard begins anew from a copy of the registry; automatic merges are turned off"
+                "the meta shard will be recreated from a copy of the registry; automatic merges are turned off"
                     .into(),
             );
         }
@@ -122,25 +123,29 @@ impl RecoverArgs {
                 format!("shard {} ({ranges})", lost.shard)
             };
             lines.push(format!(
-                "{name} goes on from node {}, with {} uncommitted entries",
+                "{name} continues from node {}, with {} uncommitted entries",
                 lost.node, lost.uncommitted
             ));
         }
         lines.extend(plan.missing.iter().map(|range| {
             match options.found_empty.iter().any(|key| *key == range.start) {
-                true => format!("nobody has {}: it begins anew, without rows", self.range(range)),
+                true => {
+                    format!("no surviving replica holds {}; it will be recreated empty", self.range(range))
+                }
                 false => self.missing(range),
             }
         }));
         lines.extend(plan.parts_in_doubt.iter().map(|(key, primary)| {
             format!(
-                "the transaction on {} and {} is aborted if its commit is lost, and may be half done",
+                "the transaction on {} and {} is aborted if its commit is lost, and may be partially applied",
                 self.key(primary),
                 self.key(key)
             )
         }));
-        lines.push("Writes that only the lost nodes had are gone, also their parts of transactions.".into());
-        lines.push("The lost nodes are barred for good, and repair is turned on.\n".into());
+        lines.push(
+            "Writes that only the lost nodes had are gone, including their parts of transactions.".into(),
+        );
+        lines.push("The lost nodes are permanently barred, and repair is turned on.\n".into());
         lines.join("\n")
     }
 }
