@@ -6,10 +6,16 @@ use std::path::{Path, PathBuf};
 /// All pages: of the guide, and beside it.
 pub fn pages() -> Vec<PathBuf> {
     let root = workspace();
-    let mut pages: Vec<_> =
-        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/results/README.md"]
-            .map(|page| root.join(page))
-            .into();
+    let mut pages: Vec<_> = [
+        "README.md",
+        "ARCHITECTURE.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "bench/results/README.md",
+        "tests/sim/README.md",
+    ]
+    .map(|page| root.join(page))
+    .into();
     pages.extend(pages_below(&root.join("docs/src")));
     assert!(pages.len() > 8, "{pages:?}");
     pages
@@ -82,6 +88,19 @@ fn no_link_is_dead() {
     }
     assert!(dead.is_empty(), "{dead:#?}");
     assert!(count > 20, "only {count} links were found");
+}
+
+/// The built book has only the files below docs/src, so any other relative link would be dead there.
+#[test]
+fn the_manual_links_to_no_file_outside_of_it() {
+    let manual = workspace().join("docs/src").canonicalize().unwrap();
+    for page in pages_below(&manual) {
+        for link in links(&std::fs::read_to_string(&page).unwrap()) {
+            let file = link.split('#').next().unwrap();
+            let target = page.parent().unwrap().join(file).canonicalize();
+            assert!(target.is_err() || target.unwrap().starts_with(&manual), "{}: {link}", page.display());
+        }
+    }
 }
 
 #[test]
