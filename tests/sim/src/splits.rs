@@ -275,6 +275,9 @@ impl Cluster {
         let mut calm = 0;
         // The operator's last request may be in flight for a second, so require 1.5 s of calm.
         while self.plan.splits && calm < 15 {
+            if self.now() > end - 30 * SEC {
+                self.restore_lost_majorities();
+            }
             self.run_for(100 * MS)?;
             calm = match self.splits_left().or_else(|| self.merges_left()) {
                 None => calm + 1,

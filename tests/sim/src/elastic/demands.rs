@@ -43,6 +43,9 @@ impl Cluster {
             if self.elastic.registry.is_some() && self.active_nodes().len() < self.plan.voters.max(2 * lost) {
                 self.join();
             }
+            if self.now() > end - PATIENCE_NS / 2 {
+                self.restore_lost_majorities();
+            }
             self.run_for(LOOK_EVERY_NS)?;
             calm = match self.unrest() {
                 None => calm + 1,

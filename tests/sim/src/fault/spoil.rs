@@ -2,7 +2,9 @@
 //! report of corruption or of lost entries is explained by an injected fault.
 
 use crate::checker::Violation;
-use crate::cluster::Cluster;
+use crate::clock::MS;
+use crate::cluster::{Cluster, index};
+use crate::disk::Crash;
 use crate::plan::FaultKind;
 use floe_shard::{MultiRaft, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
@@ -39,6 +41,25 @@ impl Cluster {
     pub(crate) fn maybe_give_up_on(&mut self, node: usize) {
         if self.damaged.contains(&node) && self.has_older() && self.is_beyond_repair(node) {
             self.condemn(node, "an older leader doesn't repair its replica".into());
+        }
+    }
+
+    /// Acts as an operator whose shard has no leader because half of its voters or more have lost their state.
+    ///
+    /// Such replicas never campaign, so the shard stays down if the healthy ones have shorter logs. Like the loss of a
+    /// majority of nodes, that is outside of Floe's promises. The manual's remedy is to put one replica's files back
+    /// and restart its node. The simulator only marks replicas as corrupt, so the restart alone does that.
+    pub(crate) fn restore_lost_majorities(&mut self) {
+        for shard in Vec::from_iter(self.shard_ids()) {
+            let replicas =
+                self.multis().filter_map(|(node, multi)| Some((node.id, multi, multi.raft(shard)?)));
+            let lost = Vec::from_iter(replicas.filter(|(_, multi, _)| multi.is_damaged(shard)));
+            if let [(id, _, raft), _, ..] = lost[..]
+                && 2 * lost.len() >= raft.membership().voters.len()
+                && self.leader(shard).is_none()
+            {
+                self.crash_node(index(id), Crash::Process, 10 * MS);
+            }
         }
     }
 

@@ -172,6 +172,16 @@ fn an_old_rejection_is_not_reported_as_lost_entries() {
     passes(plan);
 }
 
+/// Two of three replicas lose their state while the third lags behind them.
+#[test]
+fn a_shard_with_a_corrupt_majority_returns_once_one_replica_is_restored() {
+    let mut plan = Plan::draw(1_798_900_000_025);
+    plan.make_transacting();
+    plan.add_merges();
+    plan.combine();
+    passes(plan);
+}
+
 fn passes_with_merges(seed: u64) {
     let mut plan = Plan::draw(seed);
     plan.make_transacting();
