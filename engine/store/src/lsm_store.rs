@@ -581,7 +581,14 @@ impl StateMachine for LsmStore {
     }
 
     fn preread(&self, payload: &[u8]) -> Option<Job> {
-        self.preread_job(payload)
+        if as_plain(payload).is_some() {
+            return None;
+        }
+        with_batch(payload, |batch| self.preread_job(&mut batch.keys_read())).ok()?
+    }
+
+    fn preread_keys(&self, keys: &mut dyn Iterator<Item = &[u8]>) -> Option<Job> {
+        self.preread_job(keys)
     }
 
     fn takes_despite_damage(&self, payload: &[u8]) -> bool {

@@ -12,17 +12,21 @@ use super::replica::Replica;
 use crate::command::CommandHead;
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::request::{Answer, Refusal, RequestId};
-use crate::transaction::STEP_VERSION;
+use crate::transaction::{STEP_VERSION, with_keys_read};
 use floe_raft::Nanos;
 
 impl Replica {
     /// Starts reading the command's rows if that is needed. Returns whether the command has to wait for it.
     #[inline]
     pub(super) fn start_preread(&mut self, id: RequestId, command: &[u8], outbox: &mut TurnOutbox) -> bool {
-        if self.raft.membership().voters.len() > 1 || CommandHead::version_of(command) >= STEP_VERSION {
+        if self.raft.membership().voters.len() > 1 {
             return false;
         }
-        let job = CommandHead::split(command).and_then(|(_, payload)| self.machine.preread(payload));
+        let job = if CommandHead::version_of(command) >= STEP_VERSION {
+            with_keys_read(command, |keys| self.machine.preread_keys(keys))
+        } else {
+            CommandHead::split(command).and_then(|(_, payload)| self.machine.preread(payload))
+        };
         let Some(job) = job else { return false };
         outbox.start_job(Waiter::Preread(self.shard, self.id, id), job);
         self.work.prereading = Some(id);

@@ -346,6 +346,12 @@ pub trait StateMachine: Send {
         None
     }
 
+    /// The same as `preread`, for the rows of these keys.
+    #[doc(hidden)]
+    fn preread_keys(&self, _keys: &mut dyn Iterator<Item = &[u8]>) -> Option<Job> {
+        None
+    }
+
     /// Whether the machine is certain to be able to apply and flush this command although it is corrupt.
     #[doc(hidden)]
     fn takes_despite_damage(&self, _payload: &[u8]) -> bool {

@@ -154,3 +154,22 @@ impl<'a> Payload<'a> {
         }
     }
 }
+
+/// Calls `use_keys` with the single keys whose rows are needed to apply the step in `command`: those of its conditions
+/// and additions. Ranges are left out, because the transaction has just scanned them.
+pub(crate) fn with_keys_read<T>(
+    command: &[u8],
+    use_keys: impl FnOnce(&mut dyn Iterator<Item = &[u8]>) -> Option<T>,
+) -> Option<T> {
+    let mut room = None;
+    let part = Payload::of(command, &mut room).step()?.part()?;
+    let checked = part.checks().filter_map(|check| match check.span() {
+        Span::Key(key) => Some(key),
+        Span::Range(..) => None,
+    });
+    let counters = part.changes.iter().filter_map(|change| match change {
+        ArchivedChange::Add(key, _) => Some(&key[..]),
+        _ => None,
+    });
+    use_keys(&mut checked.chain(counters))
+}

@@ -2,8 +2,7 @@
 //! replica has nobody to repair it (`shard/src/group/preread.rs`).
 
 use bytes::Bytes;
-use floe_shard::command::as_plain;
-use floe_shard::{Batch, Job, JobDone, StateMachine, View, with_batch};
+use floe_shard::{Job, JobDone, StateMachine, View};
 
 use super::LsmStore;
 
@@ -11,11 +10,12 @@ use super::LsmStore;
 const INLINE_ROWS_MAX: usize = 64;
 
 impl LsmStore {
-    pub(super) fn preread_job(&self, payload: &[u8]) -> Option<Job> {
-        if as_plain(payload).is_some() || self.published_tables().is_none() {
-            return None;
-        }
-        let keys = with_batch(payload, |batch| self.unverified_keys(batch)).ok()?;
+    /// Returns a job that reads the rows of those keys that the core can't read without blocking, if there are any.
+    pub(super) fn preread_job(&self, keys: &mut dyn Iterator<Item = &[u8]>) -> Option<Job> {
+        self.published_tables()?;
+        let unverified =
+            keys.enumerate().filter(|(at, key)| *at >= INLINE_ROWS_MAX || self.version_now(key).is_none());
+        let keys = Vec::from_iter(unverified.map(|(_, key)| Bytes::copy_from_slice(key)));
         if keys.is_empty() {
             return None;
         }
@@ -26,13 +26,5 @@ impl LsmStore {
             }
             Ok(JobDone::Done)
         }))
-    }
-
-    /// The keys that the batch reads, without those that were just read successfully.
-    fn unverified_keys(&self, batch: &Batch<'_>) -> Vec<Bytes> {
-        let keys = batch.keys_read().enumerate();
-        keys.filter(|(at, key)| *at >= INLINE_ROWS_MAX || self.version_now(key).is_none())
-            .map(|(_, key)| Bytes::copy_from_slice(key))
-            .collect()
     }
 }

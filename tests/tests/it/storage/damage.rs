@@ -462,6 +462,22 @@ fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
     assert_eq!(cluster.client(1).get_blocking("b").unwrap().unwrap(), "second");
 }
 
+#[test]
+fn a_transaction_whose_addition_meets_a_bad_block_does_not_stop_an_only_copy() {
+    let mut cluster = filled(1, &[]);
+    cluster.stop(1);
+    flip(&largest_table(&cluster, 1));
+    cluster.restart(1).unwrap();
+
+    let transaction = cluster.client(1).begin();
+    transaction.add(key(CORRUPT_ROW), 1);
+    let error = transaction.commit_blocking().unwrap_err();
+    assert!(error.to_string().contains("is damaged"), "{error:?}");
+    cluster.client(1).put_blocking("c", "").unwrap();
+    cluster.restart(1).unwrap();
+    assert!(cluster.client(1).get_blocking("c").unwrap().is_some());
+}
+
 /// Returns the exit status and the output of `floe salvage` for node 1.
 fn salvage(cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {
     let output = floe().arg("salvage").arg(cluster.dir(1)).args(options).output().unwrap();
