@@ -21,7 +21,7 @@ use floe_wal::{Recovered, Recovery, RecoveryError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Reading a snapshot must fail this many times before it is considered corrupt.
+/// Reading a snapshot must fail this many times before the start is given up.
 const READ_TRIES: u8 = 3;
 
 /// One shard as it was found on disk.
@@ -179,12 +179,12 @@ impl Start {
             (Load::Dump { at, len, tries }, Err(_)) if tries < READ_TRIES => {
                 self.read(at, len, tries + 1, calls)
             }
-            // A permission error says nothing about the file's contents, so its replica must not be replaced.
-            (Load::Dump { .. }, Err(error)) if error.kind == DiskErrorKind::ReadOnly => {
-                return Err(Failure::Disk(format!("a snapshot can't be read: {error}")));
+            (Load::Dump { at, .. }, Err(error)) if error.kind == DiskErrorKind::NotFound => {
+                self.found[at].dump = Some(Err("the file is missing".into()))
             }
-            (Load::Dump { at, .. }, Err(error)) => {
-                self.found[at].dump = Some(Err(format!("it can't be read: {error}")))
+            // Any other error says nothing about the file's contents, so its replica must not be replaced.
+            (Load::Dump { .. }, Err(error)) => {
+                return Err(Failure::Disk(format!("a snapshot can't be read: {error}")));
             }
             (Load::Stray, Ok(DiskDone::Done)) => {}
             (Load::Stray, Err(error)) => tracing::warn!(%error, "a stray snapshot can't be removed"),
@@ -319,6 +319,15 @@ mod tests {
             (replica.get(), home_epoch, found.moved)
         });
         (found, all.tombstones.get(&SHARD).copied())
+    }
+
+    #[test]
+    fn an_io_error_on_a_snapshot_stops_the_start_instead_of_condemning_the_replica() {
+        let mut start = Start::default();
+        start.loads.insert(1, Load::Dump { at: 0, len: 1, tries: READ_TRIES });
+        let error = floe_wal::disk::DiskError { kind: DiskErrorKind::Io, message: "out of memory".into() };
+        let failure = start.on_snapshot(1, Err(error), &mut Vec::new()).unwrap_err();
+        assert!(matches!(&failure, Failure::Disk(why) if why.contains("out of memory")), "{failure:?}");
     }
 
     #[test]
