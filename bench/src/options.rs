@@ -52,9 +52,6 @@ pub struct Endpoints {
     /// rows sort after that]
     #[arg(long, requires = "endpoints")]
     pub prefix: Option<String>,
-    /// Run even if the benchmark's shard boundaries can't be removed afterwards
-    #[arg(long, requires = "endpoints")]
-    pub leave_boundaries: bool,
     /// CA certificate file of the cluster, for --endpoints with TLS
     #[arg(long, env = "FLOE_CA", hide_env_values = true, value_name = "FILE")]
     pub ca: Option<String>,

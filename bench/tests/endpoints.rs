@@ -54,13 +54,14 @@ fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
     }
     let before = contents(&cluster);
     let line = format!("cluster {SMALL} --phases put --seconds 0.2 --warmup 0");
-    let rejected =
-        start(&cluster, dir.path(), &format!("{line} --prefix bench/")).wait_with_output().unwrap();
-    let why = String::from_utf8(rejected.stderr).unwrap();
-    assert!(rejected.status.code() == Some(2) && why.contains("--leave-boundaries"), "{why}");
     output_of(start(&cluster, dir.path(), &line));
     await_shards(&cluster, &before.1);
     assert_eq!(contents(&cluster), before);
+
+    // A prefix that the user has chosen is used even if its last boundary has to stay.
+    let warned = start(&cluster, dir.path(), &format!("{line} --prefix bench/")).wait_with_output().unwrap();
+    let warning = String::from_utf8(warned.stderr).unwrap();
+    assert!(warned.status.success() && warning.contains("a boundary will stay"), "{warning}");
 }
 
 #[test]

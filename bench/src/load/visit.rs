@@ -87,7 +87,7 @@ impl Visit {
         let status = clients[0].admin().status().wait()?;
         let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
 
-        prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running, shards)?);
+        prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
         shards::check_role(&client, shards)?;
 

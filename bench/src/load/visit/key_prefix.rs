@@ -18,13 +18,11 @@ const DEFAULT_PREFIXES: [&str; 2] = ["floe-bench/", "~floe-bench/"];
 /// are estimates and the data may grow during the run.
 const ROWS_BEHIND_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns an unused prefix whose shard boundaries can be removed afterwards. If they can't be, it fails, unless
-/// there is only one shard or `--leave-boundaries` was given.
+/// Returns an unused prefix whose shard boundaries can be removed afterwards. Warns if there is no such prefix.
 pub(super) fn choose_prefix(
     client: &Client,
     status: &ClusterStatus,
     options: &Endpoints,
-    shards: u32,
 ) -> Result<String, BenchError> {
     let number = RandomState::new().hash_one(0) as u32;
     let starts = options.prefix.as_deref().map_or(DEFAULT_PREFIXES.to_vec(), |start| vec![start]);
@@ -46,15 +44,8 @@ pub(super) fn choose_prefix(
     } else {
         None
     };
-    match obstacle {
-        Some(why) if shards > 1 && !options.leave_boundaries => {
-            return Err(failed(format!(
-                "the benchmark's shard boundaries could not be removed afterwards, because {why}. To run anyway, use \
-                 --shards 1 or --leave-boundaries"
-            )));
-        }
-        Some(why) => warn(format!("if the benchmark's prefix is split, a boundary will stay, because {why}")),
-        None => {}
+    if let Some(why) = obstacle {
+        warn(format!("if the benchmark's prefix is split, a boundary will stay, because {why}"));
     }
 
     let prefix = suitable.unwrap_or(&candidates[0]);

@@ -68,11 +68,8 @@ pub fn run(args: PinArgs) -> Result<(), Failure> {
     if args.remove {
         remove(&client, &range.parse_unchecked()?.start)?;
     } else if args.start.is_some() || args.all {
-        // These rules can remove replicas, so an empty argument must not apply them to the whole cluster by
-        // accident.
-        let places_replicas = args.replication.is_some() || !args.label.is_empty();
-        let empty_start = if places_replicas { EmptyBound::Reject } else { EmptyBound::Warn };
-        let range = range.parse(empty_start, EmptyBound::Allow)?;
+        // Release 0.4 had no --all, so scripts pass an empty prefix on purpose.
+        let range = range.parse(EmptyBound::Warn, EmptyBound::Allow)?;
         let mut pin = RangePin::range(range.start, range.end);
         pin.may_split = !args.no_split;
         pin.replication = args.replication;

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 ///
 /// With `--drop`, rows in the listed ranges are deleted permanently, except for those that were written after the
 /// corrupt table. Watches don't report these deletions. The shard's tables are rewritten, so the disk needs room for a
-/// second copy of them.
+/// second copy of them, and for a temporary copy of the corrupt tables' readable rows.
 ///
 /// Exit status 1 if corruption remains.
 #[derive(Args)]

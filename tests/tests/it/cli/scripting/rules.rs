@@ -30,15 +30,7 @@ fn pins(cluster: &Cluster) -> Vec<RangePin> {
 #[test]
 fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
     let cluster = one_node();
-    for line in [
-        "ttl  2s",
-        "ttl  2s --accept-loss",
-        "ttl  2s --end m",
-        "ttl --hex  2s",
-        "pin  --replication 1",
-        "pin  --label zone=a",
-        "delete --prefix=",
-    ] {
+    for line in ["ttl  2s", "ttl  2s --accept-loss", "ttl  2s --end m", "ttl --hex  2s", "delete --prefix="] {
         assert!(messages(&cluster, line, 2).contains("use --all"), "{line}");
     }
     for line in ["ttl --all", "ttl --all 1h --remove", "ttl a/ 1h --all", "pin a/ --all"] {
@@ -46,7 +38,7 @@ fn an_empty_prefix_never_selects_all_keys_for_a_destructive_command() {
     }
     assert!(ttls(&cluster).is_empty() && pins(&cluster).is_empty());
 
-    assert!(messages(&cluster, "pin  --no-split", 0).contains("contains every key"));
+    assert!(messages(&cluster, "pin  --no-split --replication 1", 0).contains("contains every key"));
     assert_eq!(messages(&cluster, "pin --all --no-split --replication 1", 0), "");
     assert_eq!(pins(&cluster), [RangePin::range("", "").no_split().replication(1)]);
     assert_eq!(said(cluster.address(1), "pin --all --remove"), "no range is pinned\n");
