@@ -3,7 +3,8 @@
 //!
 //! Between a forced quorum and the `Release`, a shard applies entries that may never have been committed. Nobody
 //! can read it during that time, so the history ignores them. At the `Release`, the shard's rows become the
-//! history's next state.
+//! history's next state. A shard that turns out to be frozen gets no `Release`. Its rows come back when its left
+//! neighbour absorbs it, which a recovered neighbour does only after its own `Release`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +21,12 @@ pub(crate) struct Rewinds {
     held: BTreeSet<ShardId>,
     /// The version that each ordered `Release` continues from, by shard and new range epoch.
     releases: BTreeMap<(ShardId, u64), u64>,
+    /// The rows of frozen shards that the history has yet to record, each with the recovery's version.
+    frozen: Vec<(u64, StateView)>,
 }
 
 impl Rewinds {
-    pub(super) fn on_plan(&mut self, plan: &Plan) {
+    fn on_plan(&mut self, plan: &Plan) {
         for (_, shard, order) in &plan.orders {
             match order {
                 RecoveryOrder::ForceQuorum(_) | RecoveryOrder::Salvage(_) => {
@@ -45,13 +48,31 @@ impl Rewinds {
 }
 
 impl Cluster {
+    /// Records the orders of a plan that is about to be stored.
+    pub(super) fn follow_plan(&mut self, plan: &Plan) {
+        self.disaster.rewinds.on_plan(plan);
+        let Some(&version) = self.disaster.rewinds.releases.values().max() else { return };
+        for shard in self.disaster.rewinds.held.clone() {
+            let is_released = self.disaster.rewinds.releases.keys().any(|(released, _)| *released == shard);
+            let survivors = self.multis().filter(|(node, _)| !node.is_condemned);
+            let rows = survivors
+                .filter(|(_, multi)| multi.raft(shard).is_some_and(|raft| raft.is_leader()))
+                .filter(|(_, multi)| !is_released && multi.service(shard) == Some(Service::Frozen))
+                .find_map(|(_, multi)| multi.rows(shard));
+            if let Some(rows) = rows {
+                self.disaster.rewinds.held.remove(&shard);
+                self.disaster.rewinds.frozen.push((version, rows));
+            }
+        }
+    }
+
     /// Returns the starting version and the rows of each shard that this node is the first to serve after its
-    /// `Release`.
+    /// `Release`, and of the frozen shards that were found since the last call.
     pub(crate) fn take_released(&mut self, node: usize) -> Vec<(u64, StateView)> {
-        let mut released = Vec::new();
+        let mut released = std::mem::take(&mut self.disaster.rewinds.frozen);
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
         for multi in cores.filter_map(|core| core.worker.multi()) {
-            let Rewinds { held, releases } = &mut self.disaster.rewinds;
+            let Rewinds { held, releases, .. } = &mut self.disaster.rewinds;
             releases.retain(|&(shard, range_epoch), &mut version| {
                 let is_released = multi.service(shard) == Some(Service::Serving)
                     && multi.descriptor(shard).is_some_and(|it| it.epoch.range == range_epoch);

@@ -175,7 +175,17 @@ fn an_old_rejection_is_not_reported_as_lost_entries() {
 /// Two of three replicas lose their state while the third lags behind them.
 #[test]
 fn a_shard_with_a_corrupt_majority_returns_once_one_replica_is_restored() {
-    let mut plan = Plan::draw(1_798_900_000_025);
+    passes_combined(1_798_900_000_025);
+}
+
+/// The only survivor has missed the end of a merge, and the writes after it.
+#[test]
+fn a_watch_reloads_the_rows_of_a_shard_that_is_recovered_frozen() {
+    passes_combined(1_798_900_000_290);
+}
+
+fn passes_combined(seed: u64) {
+    let mut plan = Plan::draw(seed);
     plan.make_transacting();
     plan.add_merges();
     plan.combine();
