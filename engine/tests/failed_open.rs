@@ -7,6 +7,8 @@
 use floe::Engine;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::{self, File};
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 /// The threads of this process that run a core. Their names look like `floe-n1-c0`.
@@ -33,14 +35,21 @@ fn running_out_of_descriptors_at_any_step_leaves_no_core_running() {
 
     for spare in 0.. {
         let files = use_up_descriptors(spare);
+        let (finish, finished) = mpsc::channel::<()>();
+        // Once all cores run, they wait for descriptors instead of failing, so the shortage has to end at some point.
+        let shortage = thread::spawn(move || {
+            _ = finished.recv_timeout(Duration::from_secs(5));
+            drop(files);
+        });
         let opened = open();
-        drop(files);
-        let Err(error) = opened else { return assert!(spare > 3, "a node needs several descriptors") };
+        drop(finish);
+        shortage.join().unwrap();
+        let Err(error) = opened else { return assert!(spare > 0, "a node needs descriptors") };
         // The kernel may still list a thread for a moment after it has been joined.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !running_cores().is_empty() {
             assert!(Instant::now() < deadline, "{:?} still run after: {error}", running_cores());
-            std::thread::sleep(Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(10));
         }
     }
 }
