@@ -67,6 +67,8 @@ pub(crate) struct Leader {
     pub(crate) peers: Vec<Progress>,
     /// All other members while the group is quiesced, sorted by id.
     pub(crate) asleep: Box<[Asleep]>,
+    /// When the group last left quiescence; 0 = never.
+    pub(crate) woken_at: Nanos,
     pub(crate) reads: Reads,
     /// The index of this term's first entry. Once it is committed, the leader's commit index is up to date.
     pub(crate) term_start: Index,
@@ -94,6 +96,7 @@ impl Leader {
         Self {
             peers: others.map(|id| Progress::new(id, next, view.now)).collect(),
             asleep: Box::default(),
+            woken_at: 0,
             reads: Reads::default(),
             term_start: next,
             told: 0,
@@ -547,7 +550,13 @@ impl Raft {
 
         // This must come before `heard`, which overwrites the `answered_at` that it compares with.
         self.with_leader(|leader, _, _| {
-            leader.peer(from).map(|peer| peer.maybe_forget(prev.index, stamp.echo_ns))
+            // A quiet leader forgets which appends were answered, so one from before it woke up may well be older
+            // than the follower's acknowledgement.
+            if stamp.echo_ns >= leader.woken_at
+                && let Some(peer) = leader.peer(from)
+            {
+                peer.maybe_forget(prev.index, stamp.echo_ns);
+            }
         });
         let Some(peer) = self.heard(from, stamp).filter(|peer| peer.rejection_is_current(prev.index)) else {
             return;

@@ -51,8 +51,6 @@ pub(crate) struct Progress {
     pub(crate) stamps: Stamps,
     /// The send time of the newest message of this term that it has responded to, or 0 if there is none.
     pub(crate) answered_at: Nanos,
-    /// When the leader began to track it: at the election, when it joined, or when quiescence ended.
-    tracked_since: Nanos,
     /// The time on our clock until which it is guaranteed not to help elect anybody else, or 0 if it has promised
     /// nothing (`lease.rs`).
     pub(crate) promised_until: Nanos,
@@ -150,7 +148,6 @@ impl Progress {
             support: None,
             stamps: Stamps::NONE,
             answered_at: 0,
-            tracked_since: now,
             promised_until: 0,
             snapshot_not_before: 0,
             full_until: None,
@@ -235,9 +232,7 @@ impl Progress {
     /// `sent_at`, although it had acknowledged that entry before. The leader then forgets its progress, as if it
     /// were newly elected.
     pub(crate) fn maybe_forget(&mut self, prev_index: Index, sent_at: Nanos) {
-        // A quiet leader keeps only `matched`. An append from before then may well be older than the acknowledgement.
-        let is_newest = sent_at > self.answered_at && sent_at >= self.tracked_since;
-        if prev_index == self.matched && is_newest {
+        if prev_index == self.matched && sent_at > self.answered_at {
             self.matched = 0;
         }
     }

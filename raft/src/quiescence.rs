@@ -200,6 +200,7 @@ impl Leader {
     /// Restores the followers' progress, and restarts the CheckQuorum timer. The log ends at `last`.
     fn wake(&mut self, last: Index, now: Nanos, timeout: Nanos) {
         self.check_quorum_at = now.saturating_add(timeout);
+        self.woken_at = now;
         let asleep = std::mem::take(&mut self.asleep);
         self.peers = asleep.iter().map(|peer| peer.awake(last, now)).collect();
     }
