@@ -42,7 +42,7 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
         .unwrap();
     let complaint = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
     for part in [
-        "line 2: it is not valid JSON",
+        "line 2: it is not a JSON object",
         "line 4: it has no field \"id\"",
         "line 5: a key needs",
         "floe: 3 rows",
