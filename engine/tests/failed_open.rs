@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that can't continue says where")]
 
-use floe::Engine;
+use floe::{Engine, OpenError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::{self, File};
 use std::sync::mpsc;
@@ -33,6 +33,7 @@ fn running_out_of_descriptors_at_any_step_leaves_no_core_running() {
     let open = || Engine::builder(dir.path()).set("cores", 3).open();
     open().unwrap().shutdown();
 
+    let mut failed_spawns = 0;
     for spare in 0.. {
         let files = use_up_descriptors(spare);
         let (finish, finished) = mpsc::channel::<()>();
@@ -44,7 +45,8 @@ fn running_out_of_descriptors_at_any_step_leaves_no_core_running() {
         let opened = open();
         drop(finish);
         shortage.join().unwrap();
-        let Err(error) = opened else { return assert!(spare > 0, "a node needs descriptors") };
+        let Err(error) = opened else { break };
+        failed_spawns += usize::from(matches!(error, OpenError::Spawn(_)));
         // The kernel may still list a thread for a moment after it has been joined.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !running_cores().is_empty() {
@@ -52,4 +54,5 @@ fn running_out_of_descriptors_at_any_step_leaves_no_core_running() {
             thread::sleep(Duration::from_millis(10));
         }
     }
+    assert!(failed_spawns >= 2, "no attempt failed after the first core had started");
 }
