@@ -175,7 +175,7 @@ fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, s
                 // Count the bytes before the other end can see them.
                 state.passed.fetch_add(got as u64, Ordering::AcqRel);
                 let spoil = state.spoil[way].swap(0, Ordering::AcqRel);
-                if to.write_all(spoilt(spoil, &mut chunk, got)).is_err() {
+                if to.write_all(corrupted(spoil, &mut chunk, got)).is_err() {
                     break;
                 }
             }
@@ -189,7 +189,7 @@ fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, s
 }
 
 /// Applies the fault `how` to the first `got` bytes of `chunk`, and returns the bytes to forward.
-fn spoilt(how: u8, chunk: &mut [u8], got: usize) -> &[u8] {
+fn corrupted(how: u8, chunk: &mut [u8], got: usize) -> &[u8] {
     match how {
         0 => &chunk[..got],
         how if how == Spoil::Lost as u8 => &[],

@@ -39,7 +39,7 @@ impl Shape {
 
 /// The kind of violation that was injected into a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Spoilt {
+pub enum Corruption {
     /// A read returns a value that was never written.
     ThinAir,
     /// A read returns a value whose write began only after the read had completed.
@@ -52,7 +52,7 @@ pub enum Spoilt {
     TwoWinners,
 }
 
-impl Spoilt {
+impl Corruption {
     /// All kinds of violation.
     pub const ALL: [Self; 5] = [Self::ThinAir, Self::Future, Self::Stale, Self::BackAgain, Self::TwoWinners];
 }
@@ -137,8 +137,8 @@ impl Key {
 
 /// Injects one violation of a random kind at a random position. Returns `None` if the history offers no opportunity
 /// for any kind.
-pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> Option<Spoilt> {
-    let mut ways = Spoilt::ALL;
+pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> Option<Corruption> {
+    let mut ways = Corruption::ALL;
     random.shuffle(&mut ways);
     let mut order: Vec<u32> = keys.keys().copied().collect();
     random.shuffle(&mut order);
@@ -155,7 +155,7 @@ pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> O
 }
 
 /// Finds a way to inject this kind of violation. Returns the index of the operation to change and its new action.
-fn wrong_answer(random: &mut Random, history: &[Operation], way: Spoilt) -> Option<(usize, Action)> {
+fn wrong_answer(random: &mut Random, history: &[Operation], way: Corruption) -> Option<(usize, Action)> {
     let is_read = |at: &usize| matches!(history[*at].action, Action::Read(_));
     let mut reads: Vec<usize> = (0..history.len()).filter(is_read).collect();
     random.shuffle(&mut reads);
@@ -164,11 +164,11 @@ fn wrong_answer(random: &mut Random, history: &[Operation], way: Spoilt) -> Opti
     reads.into_iter().find_map(|at| {
         let read = &history[at];
         match way {
-            Spoilt::ThinAir => Some((at, Action::Read(Some(u64::MAX - 1)))),
-            Spoilt::Future => future(history, read).map(|value| (at, Action::Read(Some(value)))),
-            Spoilt::Stale => stale(history, read).map(|value| (at, Action::Read(Some(value)))),
-            Spoilt::BackAgain => back_again(history, read).map(|value| (at, Action::Read(Some(value)))),
-            Spoilt::TwoWinners => two_winners(random, history),
+            Corruption::ThinAir => Some((at, Action::Read(Some(u64::MAX - 1)))),
+            Corruption::Future => future(history, read).map(|value| (at, Action::Read(Some(value)))),
+            Corruption::Stale => stale(history, read).map(|value| (at, Action::Read(Some(value)))),
+            Corruption::BackAgain => back_again(history, read).map(|value| (at, Action::Read(Some(value)))),
+            Corruption::TwoWinners => two_winners(random, history),
         }
     })
 }
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn random_histories_are_judged_right() {
-        let mut spoilt: BTreeMap<Spoilt, u32> = BTreeMap::new();
+        let mut corrupted: BTreeMap<Corruption, u32> = BTreeMap::new();
         for seed in 0..120 {
             let mut random = Random::new(seed);
             let shape = Shape::draw(&mut random, 2_000, 50);
@@ -246,12 +246,12 @@ mod tests {
             let verdict = check_keys(&keys, BUDGET);
             match (way, &verdict) {
                 (None, Verdict::Linearizable) | (Some(_), Verdict::NotLinearizable { .. }) => {}
-                _ => panic!("seed {seed}, {shape:?}, spoilt: {way:?}, but the verdict is {verdict:?}"),
+                _ => panic!("seed {seed}, {shape:?}, corrupted: {way:?}, but the verdict is {verdict:?}"),
             }
             if let Some(way) = way {
-                *spoilt.entry(way).or_default() += 1;
+                *corrupted.entry(way).or_default() += 1;
             }
         }
-        assert_eq!(spoilt.len(), Spoilt::ALL.len(), "not every way was taken: {spoilt:?}");
+        assert_eq!(corrupted.len(), Corruption::ALL.len(), "not every way was taken: {corrupted:?}");
     }
 }

@@ -4,7 +4,7 @@
 use floe_checker::history::{History, Judgement, Model};
 use floe_checker::linearizability::{Verdict, check_keys_while};
 use floe_checker::random::Random;
-use floe_checker::random_history::{Shape, Spoilt, draw, spoil};
+use floe_checker::random_history::{Corruption, Shape, draw, spoil};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -102,7 +102,7 @@ struct Tally {
     unknown: u64,
     operations: u64,
     slowest: (Duration, u64),
-    spoilt: BTreeMap<Spoilt, u64>,
+    corrupted: BTreeMap<Corruption, u64>,
 }
 
 /// Checks the random histories of these seeds, which have up to 10,000 operations and 50 clients. Every second one
@@ -122,9 +122,9 @@ pub fn check_random(seeds: Range<u64>, seconds: u64, jobs: usize) -> ExitCode {
             });
         }
     });
-    let Tally { right, wrong, unknown, operations, slowest, spoilt } =
+    let Tally { right, wrong, unknown, operations, slowest, corrupted } =
         tally.into_inner().expect("no thread of the scope panicked");
-    println!("{count} random histories, {operations} operations; spoilt ones: {spoilt:?}");
+    println!("{count} random histories, {operations} operations; corrupted ones: {corrupted:?}");
     println!("judged right: {right}, wrong: {wrong}, unknown after {seconds} s: {unknown}");
     let (slowest, seed) = slowest;
     println!(
@@ -141,25 +141,25 @@ fn judge_random(seed: u64, limit: Duration, tally: &Mutex<Tally>) {
     let mut random = Random::new(seed);
     let shape = Shape::draw(&mut random, 10_000, 50);
     let mut keys = draw(&mut random, shape);
-    let spoilt = if seed % 2 == 1 { spoil(&mut random, &mut keys) } else { None };
+    let corrupted = if seed % 2 == 1 { spoil(&mut random, &mut keys) } else { None };
     let started = Instant::now();
     let verdict = check_keys_while(&keys, STEPS_BETWEEN_LOOKS, &mut |_| started.elapsed() < limit);
     let took = started.elapsed();
     let mut tally = tally.lock().expect("no other thread panicked");
-    match (&verdict, spoilt) {
+    match (&verdict, corrupted) {
         (Verdict::Linearizable, None) | (Verdict::NotLinearizable { .. }, Some(_)) => tally.right += 1,
         (Verdict::Unknown, _) => {
             tally.unknown += 1;
-            println!("{seed}: unknown; spoilt: {spoilt:?}, {shape:?}");
+            println!("{seed}: unknown; corrupted: {corrupted:?}, {shape:?}");
         }
         _ => {
             tally.wrong += 1;
-            println!("{seed}: WRONG, {verdict:?}; spoilt: {spoilt:?}, {shape:?}");
+            println!("{seed}: WRONG, {verdict:?}; corrupted: {corrupted:?}, {shape:?}");
         }
     }
     tally.operations += shape.operations;
     tally.slowest = tally.slowest.max((took, seed));
-    if let Some(way) = spoilt {
-        *tally.spoilt.entry(way).or_default() += 1;
+    if let Some(way) = corrupted {
+        *tally.corrupted.entry(way).or_default() += 1;
     }
 }
