@@ -294,11 +294,23 @@ impl Raft {
         let Role::Follower(follower @ Follower { leader: Some(_), .. }) = &mut self.role else { return };
         follower.known = follower.known.max(matched).max(commit);
         follower.ack_owed |= durable >= matched;
+        // An early acknowledgement (`steady.rs`) may have been dropped, and it doesn't respond to this message anyway.
+        follower.acked = follower.acked.min(durable);
     }
 
     /// Takes the pending acknowledgement, if any. It covers all appends since the previous one.
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
-        let durable = self.writes.durable();
+        self.take_ack_up_to(self.writes.durable())
+    }
+
+    /// Builds the acknowledgement that will be due once the log is durable up to `last`.
+    pub(crate) fn take_early_ack(&mut self, last: Index) -> Option<Message> {
+        let Role::Follower(follower) = &mut self.role else { return None };
+        follower.log_persisted(last, self.commit);
+        self.take_ack_up_to(last)
+    }
+
+    fn take_ack_up_to(&mut self, durable: Index) -> Option<Message> {
         let commit = self.commit;
         let Role::Follower(follower) = &mut self.role else { return None };
         let leader = follower.leader.filter(|_| follower.ack_owed)?;

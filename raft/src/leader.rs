@@ -76,7 +76,7 @@ pub(crate) struct Leader {
     pub(crate) told: Index,
     /// Whether TimeoutNow was sent in this term, regardless of its target and outcome.
     pub(crate) has_told_successor: bool,
-    transfer: Option<Transfer>,
+    transfer: Option<Box<Transfer>>,
     /// When to run CheckQuorum next. The check moves this forward if a quorum was heard in the meantime.
     pub(crate) check_quorum_at: Nanos,
     /// The leader must hear from a quorum after this time, or step down (rule 7 of `support.rs`).
@@ -155,7 +155,7 @@ impl Leader {
             "transfer to {to} while another is in progress: {:?}",
             self.transfer
         );
-        self.transfer = Some(Transfer { to, abort_at, told: false });
+        self.transfer = Some(Box::new(Transfer { to, abort_at, told: false }));
         self.needs_flush = true;
     }
 
@@ -323,7 +323,7 @@ impl Leader {
 
     /// Sends TimeoutNow once the transfer's target has the whole log on disk.
     fn maybe_tell_successor(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
-        let Some(Transfer { to, told: false, .. }) = self.transfer else { return };
+        let Some(&Transfer { to, told: false, .. }) = self.transfer.as_deref() else { return };
         let last = view.log.last_index();
         if self.peer(to).is_some_and(|peer| peer.matched == last) {
             outbox.send(view, to, Body::TimeoutNow);

@@ -184,9 +184,9 @@ impl Leader {
 /// Returns the time on the leader's clock until which a voter is guaranteed to be bound, given that it responded
 /// with `promise_ns` to a message sent at `sent_at`. This subtracts the drift, but not the slack.
 pub(crate) fn promised_until(sent_at: Nanos, promise_ns: Nanos, config: &Config) -> Nanos {
-    const MILLION: u128 = 1_000_000;
-    let drift = u128::from(promise_ns) * u128::from(config.lease_drift_ppm);
-    let drift = if planted::is(Planted::LeaseWithoutDrift) { 0 } else { drift.div_ceil(MILLION) };
-    let drift = u64::try_from(drift).expect("the drift is at most half of the promise");
+    const MILLION: u64 = 1_000_000;
+    let ppm = if planted::is(Planted::LeaseWithoutDrift) { 0 } else { u64::from(config.lease_drift_ppm) };
+    // This runs for every response. Splitting the product avoids both an overflow and a slow 128-bit division.
+    let drift = promise_ns / MILLION * ppm + (promise_ns % MILLION * ppm).div_ceil(MILLION);
     sent_at.saturating_add(promise_ns.saturating_sub(drift))
 }

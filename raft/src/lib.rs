@@ -172,6 +172,7 @@ mod ready;
 mod restored;
 mod short_queue;
 mod status;
+mod steady;
 mod step;
 mod support;
 mod timer;
@@ -204,6 +205,8 @@ pub use restored::Restored;
 #[doc(hidden)]
 pub use short_queue::ShortQueue;
 pub use status::{PeerStatus, RoleKind, Status};
+#[doc(hidden)]
+pub use steady::SteadyReady;
 #[doc(hidden)]
 pub use support::{GrantedSupport, Support};
 pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId, mix};

@@ -28,11 +28,11 @@ pub(crate) struct Log {
 
 impl Log {
     /// Creates a log whose entries follow `base`.
-    pub(crate) fn new(base: Mark, mut entries: Vec<Entry>) -> Self {
-        let buffer = VecDeque::with_capacity(entries.len());
-        let mut log = Self { base, entries: buffer, bytes: 0 };
-        log.extend(&mut entries);
-        log
+    pub(crate) fn new(base: Mark, entries: Vec<Entry>) -> Self {
+        let mut log = Self { base, entries: VecDeque::new(), bytes: 0 };
+        log.check_and_count_all(&entries);
+        // The log takes over the vector's buffer, which can be very large after a crash.
+        Self { entries: entries.into(), ..log }
     }
 
     /// The mark right before the first entry.
@@ -90,12 +90,16 @@ impl Log {
 
     /// Moves `entries` to the end of the log.
     pub(crate) fn extend(&mut self, entries: &mut Vec<Entry>) {
+        self.check_and_count_all(entries);
+        self.entries.extend(entries.drain(..));
+    }
+
+    fn check_and_count_all(&mut self, entries: &[Entry]) {
         let mut last = self.last_mark();
-        for entry in &*entries {
+        for entry in entries {
             self.check_and_count(last, entry);
             last = entry.mark;
         }
-        self.entries.extend(entries.drain(..));
     }
 
     /// Appends one entry.
@@ -193,6 +197,7 @@ impl Log {
 
     /// Returns the entries `from..=to`, up to a total size of `max_bytes`, but always at least one. The result is
     /// empty if `from > to` or if `from` is not in memory.
+    #[inline]
     pub(crate) fn slice(
         &self,
         from: Index,

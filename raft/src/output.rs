@@ -116,7 +116,7 @@ impl Raft {
 
         // This comes first, because followers are only told the commit index that has been handed out to be
         // applied.
-        self.put_committed(out);
+        out.committed = self.take_committed();
 
         let led_at = self.with_leader(|leader, view, outbox| {
             // Messages go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
@@ -167,14 +167,14 @@ impl Raft {
 
     /// Hands out the next entries to apply. They never go beyond this replica's durable index. Otherwise the state
     /// could be ahead of the log after a crash, and the difference would be applied twice.
-    fn put_committed(&mut self, out: &mut Ready) {
+    pub(crate) fn take_committed(&mut self) -> Range<Index> {
         if self.installing.is_some() {
-            return;
+            return 0..0;
         }
         let from = self.applying + 1;
         let count = self.log.slice(from, self.may_apply_to(), self.config.apply_bytes_max).len() as u64;
-        out.committed = from..from + count;
         self.applying += count;
+        from..from + count
     }
 
     /// Moves the outbox into `out`. Messages that reveal the term or the vote wait until these are durable.
@@ -206,7 +206,7 @@ impl Raft {
         if Bug::FlushAheadOfLog.is_planted() { self.commit } else { self.commit.min(self.writes.durable()) }
     }
 
-    fn ballot(&self) -> Ballot {
+    pub(crate) fn ballot(&self) -> Ballot {
         Ballot { term: self.term, vote: self.vote }
     }
 

@@ -451,6 +451,10 @@ bugs! {
     MarkKeptByShard,
     /// A recovery computes its versions only from the surviving replicas, and so misses the jumps of lost ranges.
     JumpFromSurvivorsOnly,
+    /// The fast path sends a follower's acknowledgement before its entries are durable.
+    HeldAckSentEarly,
+    /// The fast path treats a replica's last write as durable without comparing its frame.
+    UnreportedWriteTrusted,
 }
 
 impl Bug {

@@ -75,6 +75,11 @@ impl Writes {
         self.handed
     }
 
+    /// The newest write that was handed out.
+    pub(crate) fn last_id(&self) -> WriteId {
+        self.last_id
+    }
+
     /// The last ballot that was handed out.
     pub(crate) fn handed_ballot(&self) -> Ballot {
         self.handed_ballot

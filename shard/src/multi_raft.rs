@@ -5,7 +5,7 @@
 //!
 //! - This file handles peer connections, time, and completed disk work.
 //! - `submit` takes requests from callers, and `receive` takes messages from peers.
-//! - `turn` steps each queued replica once.
+//! - `turn` steps each queued replica once, and `steady` is its fast path.
 //! - `replicas` creates and destroys replicas.
 //! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
 //! - `calls` has the methods that only delegate to one component.
@@ -16,6 +16,7 @@ mod planted;
 mod receive;
 mod repair;
 mod replicas;
+mod steady;
 mod submit;
 mod turn;
 
@@ -38,6 +39,7 @@ use crate::transaction::LockMonitor;
 use floe_raft::{Nanos, ReplicaId, WriteId};
 use std::io;
 use std::sync::Arc;
+use steady::FastPath;
 use submit::Admission;
 use turn::Turn;
 
@@ -58,6 +60,7 @@ pub struct MultiRaft {
     recorders: Recorders,
     admission: Admission,
     turn: Turn,
+    fast_path: FastPath,
 }
 
 impl MultiRaft {
@@ -83,6 +86,7 @@ impl MultiRaft {
             recorders: Recorders::default(),
             admission: Admission::default(),
             turn: Turn::new(boot_epoch),
+            fast_path: FastPath::default(),
         }
     }
 
@@ -136,6 +140,7 @@ impl MultiRaft {
             }
         }
 
+        self.fast_path.on_peer_down(peer);
         self.leadership.on_peer_down(peer);
         self.table.drop_routes_to(peer);
     }
@@ -225,6 +230,7 @@ impl MultiRaft {
 
     /// Reports that these writes, and all earlier ones, are durable.
     pub fn persisted(&mut self, tokens: &[PersistToken]) {
+        self.fast_path.slow_visits += tokens.len() as u64;
         for (at, &PersistToken { shard, write }) in tokens.iter().enumerate() {
             self.table.prefetch(at == 0, false, |ahead| Some(tokens.get(at + ahead)?.shard));
             match self.table.slot(shard) {
@@ -241,8 +247,11 @@ impl MultiRaft {
         if replica.incoming.is_committed_by(write) {
             self.finish_install(slot);
         } else if replica.raft.owes_only_ack() && !replica.work.is_there() {
-            // This is the common case on a follower, and the acknowledgement can be sent without a full turn.
+            // The follower's acknowledgement can be sent without a full turn.
             return self.turn.owe_ack(slot);
+        } else if !replica.leads && !replica.raft.has_ready() && self.is_steady(slot) {
+            // The follower built its acknowledgement when it wrote the entries, and has nothing to apply.
+            return;
         }
         self.touch_if_ready(slot);
     }

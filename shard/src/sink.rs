@@ -20,6 +20,11 @@ pub trait Sink {
     /// Appends a [`LogWrite::Entries`]. There is at least one entry.
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>);
 
+    /// The number of the WAL frame that holds the last record, counted from 1. Only the fast path needs it.
+    fn last_frame(&self) -> u64 {
+        0
+    }
+
     /// Hints that a record of this shard may follow soon. `depth` is the number of pointers to follow, first 1 and
     /// then 2.
     fn prefetch(&self, _shard: ShardId, _depth: u8) {}

@@ -34,6 +34,30 @@ pub struct CoreTuning {
     pub write_wait_ns_max: Nanos,
 }
 
+/// Optimizations that are not settings. Nodes use the defaults, and the simulator varies them.
+#[derive(Clone, Copy, Debug)]
+pub struct Shortcuts {
+    /// Whether steady replicas take the fast path (`shard/src/multi_raft/steady.rs`).
+    pub fast_path: bool,
+    /// A shard's view is withdrawn after this many consecutive publications that nobody has read.
+    pub unread_views_max: u8,
+    /// A clean shutdown trims a WAL of at least this size. A smaller one is replayed in a moment anyway.
+    pub trimmed_wal_bytes_min: u64,
+    /// The syncs of one snapshot take about as long as replaying this much of the WAL.
+    pub snapshot_cost_bytes: u64,
+}
+
+impl Default for Shortcuts {
+    fn default() -> Self {
+        Self {
+            fast_path: true,
+            unread_views_max: 8,
+            trimmed_wal_bytes_min: 32 << 20,
+            snapshot_cost_bytes: 128 << 10,
+        }
+    }
+}
+
 impl Default for CoreTuning {
     fn default() -> Self {
         Self {

@@ -66,7 +66,7 @@ use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Reply};
 use crate::placement::ClusterState;
 use crate::seam::{CoreMessage, Effects, Event, Failure, Input};
-use crate::tuning::CoreTuning;
+use crate::tuning::{CoreTuning, Shortcuts};
 use crate::views::read_cell::ReadCells;
 use crate::worker::boot::{Boot, Identity};
 use crate::worker::core::{Core, Progress};
@@ -102,6 +102,8 @@ pub struct WorkerConfig {
     pub shard: ShardConfig,
     /// The WAL's settings. `bytes_max` is this core's share of the node's limit.
     pub wal: WalSettings,
+    /// Which optimizations the core uses.
+    pub shortcuts: Shortcuts,
     /// The cluster's initial shards. At the first start, the core creates its replicas of them. After that the list
     /// only says which shards exist.
     pub bootstrap: Arc<Vec<Descriptor>>,

@@ -149,6 +149,7 @@ impl Parts {
             founding: self.entry.cluster_state.setup.founding.clone(),
             shard: self.tuning.shard.clone(),
             wal: self.tuning.wal.clone(),
+            shortcuts: Default::default(),
             bootstrap: self.descriptors.clone(),
             machines: self.machines.clone(),
             requests_max: config.requests_max,

@@ -155,6 +155,11 @@ impl SegmentAllocator {
         matches!(self.step, AllocationStep::Idle) && !self.ready.is_empty() && self.too_large().is_none()
     }
 
+    /// Whether files that were freed are still on the disk.
+    pub fn has_freed_files(&self) -> bool {
+        !self.pool.is_empty() || self.bytes_removing > 0
+    }
+
     fn too_large(&self) -> Option<usize> {
         self.ready.iter().position(|file| file.bytes > self.config.segment_bytes_min)
     }

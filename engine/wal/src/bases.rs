@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 /// Shards with ids below this are stored in the vector.
 const INDEXED: u64 = 1 << 20;
 
+#[derive(Clone, Debug)]
 struct Base {
     bounds: Bounds,
     /// The size of the shard's last reset, without its entries.
@@ -19,7 +20,7 @@ struct Base {
 }
 
 /// The shards that have a base.
-#[derive(Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Bases {
     table: Vec<Option<Box<Base>>>,
     others: BTreeMap<ShardId, Box<Base>>,
@@ -33,8 +34,13 @@ impl Bases {
     /// # Panics
     /// If the state is inconsistent.
     pub fn set(&mut self, state: &ShardState) {
+        let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{}: {reason}", state.shard));
+        self.set_checked(state, bounds);
+    }
+
+    /// Like [`Bases::set`], for a state whose bounds are already known.
+    pub fn set_checked(&mut self, state: &ShardState, bounds: Bounds) {
         let shard = state.shard;
-        let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{shard}: {reason}"));
         let base = Box::new(Base { bounds, bytes: bare_reset_len(state) as u64 });
         self.remove(shard);
         self.bytes += base.bytes;
@@ -76,16 +82,6 @@ impl Bases {
     /// Returns the minimum number of bytes that rewriting all bases would take.
     pub fn bytes(&self) -> u64 {
         self.bytes
-    }
-}
-
-impl<'a> FromIterator<&'a ShardState> for Bases {
-    fn from_iter<States: IntoIterator<Item = &'a ShardState>>(states: States) -> Self {
-        let mut bases = Self::default();
-        for state in states {
-            bases.set(state);
-        }
-        bases
     }
 }
 

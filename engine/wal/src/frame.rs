@@ -142,6 +142,18 @@ pub fn parse_frame(
     offset: u64,
     bytes: &[u8],
 ) -> Result<Vec<Item>, FrameFault> {
+    parse_frame_for(|_| true, header, salt, offset, bytes)
+}
+
+/// Like [`parse_frame`], but may leave the `Entries` records of a shard empty unless it `has_base`. Their checksums are
+/// still verified.
+pub(super) fn parse_frame_for(
+    has_base: impl Fn(ShardId) -> bool,
+    header: &FrameHeader,
+    salt: u64,
+    offset: u64,
+    bytes: &[u8],
+) -> Result<Vec<Item>, FrameFault> {
     let body_end = FRAME_HEAD + header.body_bytes as usize;
     let damaged = |reason, shards| Err(FrameFault { fault: RecordFault::Damaged(reason), shards });
     if bytes.len() as u64 != header.frame_bytes() {
@@ -158,10 +170,14 @@ pub fn parse_frame(
     let mut items = Vec::with_capacity(header.records as usize);
     let mut crcs = Vec::with_capacity(header.records as usize * 4);
     let mut at = FRAME_HEAD;
+    // A reset in this frame gives its shard a base that the caller does not know of yet.
+    let mut has_reset = false;
     while at < body_end {
         let seed = record_seed(salt, header.seq, offset + at as u64);
-        let (item, crc, len) = record::parse_item(&bytes[at..body_end], seed)
-            .map_err(|fault| FrameFault { fault, shards: claimed_shards(&bytes[at..body_end]) })?;
+        let (item, crc, len) =
+            record::parse_item_for(|shard| has_reset || has_base(shard), &bytes[at..body_end], seed)
+                .map_err(|fault| FrameFault { fault, shards: claimed_shards(&bytes[at..body_end]) })?;
+        has_reset |= matches!(item, Item::Reset(_));
         items.push(item);
         crcs.extend_from_slice(&crc.to_le_bytes());
         at += len;

@@ -95,7 +95,7 @@
 //! shard from its base, and needs no index. A segment can be freed once every shard has its base in a later
 //! segment. To get a new base, a shard with few entries copies them forward, and any other shard is flushed first
 //! (`writer/freeing.rs`). Freed segments are reused (`allocator.rs`). Flushes aim to keep the log at `wal.bytes_max`,
-//! and writes are rejected at four times that size.
+//! and writes are rejected at four times that size. A clean shutdown frees all of them (`writer/trimming.rs`).
 
 #![forbid(unsafe_code)]
 

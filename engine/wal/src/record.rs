@@ -285,16 +285,25 @@ fn shard_field(bytes: &[u8]) -> ShardId {
 /// # Errors
 /// If the record is corrupt, or of an unknown kind that this version must not skip.
 pub fn parse_item(bytes: &[u8], seed: u64) -> Result<(Item, u32, usize), RecordFault> {
+    parse_item_for(|_| true, bytes, seed)
+}
+
+/// Like [`parse_item`], but leaves an `Entries` record empty unless its shard `needs_entries`.
+pub(super) fn parse_item_for(
+    needs_entries: impl FnOnce(ShardId) -> bool,
+    bytes: &[u8],
+    seed: u64,
+) -> Result<(Item, u32, usize), RecordFault> {
     let len = claimed_len(bytes).ok_or(Damaged("a record has an invalid length"))?;
     let bytes = &bytes[..len];
     let crc = checksum(seed, &bytes[4..]);
     if u32_at(bytes, 0) != crc {
         return Err(Damaged("a record's checksum does not match"));
     }
-    Ok((parse_sound(bytes)?, crc, len))
+    Ok((parse_sound(bytes, needs_entries(shard_field(bytes)))?, crc, len))
 }
 
-fn parse_sound(bytes: &[u8]) -> Result<Item, RecordFault> {
+fn parse_sound(bytes: &[u8], needs_entries: bool) -> Result<Item, RecordFault> {
     let shard = shard_field(bytes);
     let mark = Mark::new(u64_at(bytes, 40), u64_at(bytes, 32));
     let body = &bytes[RECORD_HEAD..];
@@ -302,6 +311,9 @@ fn parse_sound(bytes: &[u8]) -> Result<Item, RecordFault> {
         kind::SEAL => return Ok(Item::Seal),
         kind::PROMISE => Record::Promise { largest_ns: number(body, 0)? },
         kind::SHARD_TOMBSTONE => Record::ShardTombstone { shard, lowest_replica: number(body, 0)? },
+        kind::ENTRIES if !needs_entries => {
+            Record::Entries { shard, replica: replica(bytes)?, entries: Vec::new() }
+        }
         kind::ENTRIES => {
             let entries = parse_entries(body, u32_at(bytes, 12), mark.index)?;
             Record::Entries { shard, replica: replica(bytes)?, entries }

@@ -1,5 +1,6 @@
 //! The result of a recovery: either the stream's state, or why the stream cannot be used.
 
+use super::bases::Bases;
 use super::pins::Pins;
 use super::segment::SegmentFile;
 use super::{FrameSeq, ShardState, StreamEnd};
@@ -113,6 +114,8 @@ pub struct RecoveredSegments {
     /// The id of the next segment, above that of every file.
     pub(super) next_id: u64,
     pub(super) pins: Pins,
+    /// What the writer must know of each shard, so that the caller can take the entries out of `Recovered::shards`.
+    pub(super) bases: Bases,
 }
 
 impl Default for RecoveredSegments {
@@ -123,6 +126,7 @@ impl Default for RecoveredSegments {
             discarded: Vec::new(),
             next_id: 1,
             pins: Pins::default(),
+            bases: Bases::default(),
         }
     }
 }

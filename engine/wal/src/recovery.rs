@@ -15,7 +15,7 @@
 //! Recovery writes only after it has decided where the log ends, and it writes no new data. It can therefore crash
 //! at any point, and the next attempt reaches the same result.
 
-use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, parse_frame, parse_frame_header};
+use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, parse_frame_for, parse_frame_header};
 use super::record::{Item, RecordFault};
 use super::recovered::{Recovered, RecoveredSegments, RecoveryError};
 use super::replay::{Contradiction, Replay};
@@ -370,7 +370,9 @@ impl Recovery {
 
         let whole = Wanted { found, offset, len };
         let Some(bytes) = self.at_hand(whole) else { return Ok(Probe::Unread(whole)) };
-        match parse_frame(&header, salt, offset, &bytes) {
+        // Entries that precede their shard's first remaining base are superseded by it, so they are only verified.
+        match parse_frame_for(|shard| self.replay.shards.contains_key(&shard), &header, salt, offset, &bytes)
+        {
             Ok(items) => Ok(Probe::Sound(header, items)),
             Err(FrameFault { fault: RecordFault::Damaged(reason), shards }) => {
                 Ok(Probe::Bad(BadFrame { shards, ..bad(reason, len) }))
@@ -576,6 +578,7 @@ impl Recovery {
         }
         for (&shard, live) in &replay.shards {
             segments.pins.bases.set(shard, live.base);
+            segments.bases.set_checked(&live.state, live.bounds);
         }
 
         Ok(Recovered {

@@ -30,7 +30,7 @@ pub(super) struct Shard {
     pub state: ShardState,
     /// The segment of its base.
     pub base: u64,
-    bounds: Bounds,
+    pub bounds: Bounds,
     /// The first index and the size of each buffer that live entries point into.
     buffers: VecDeque<(Index, usize)>,
 }

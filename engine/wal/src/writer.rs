@@ -59,10 +59,12 @@ use floe_raft::{Nanos, Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use trimming::Trimming;
 
 mod append;
 mod freeing;
 mod planted;
+mod trimming;
 
 const LATENCIES_MAX: usize = 65_536;
 /// A frame smaller than this waits for the group commit delay.
@@ -155,6 +157,7 @@ pub struct Wal {
     queued_bytes: usize,
     sealed: bool,
     sealing: bool,
+    trimming: Trimming,
     /// Whether the next frame is waiting for a segment.
     blocked: bool,
     active_at: Nanos,
@@ -199,7 +202,7 @@ impl Wal {
             durable: seq_next - 1,
             link: end.link,
             pins: left.pins,
-            bases: recovered.map(|found| found.shards.values().collect()).unwrap_or_default(),
+            bases: left.bases,
             tombstones: recovered.map(|found| found.tombstones.clone()).unwrap_or_default(),
             promise: recovered.map(|found| found.promise_ns),
             discarded: left.discarded,
@@ -208,6 +211,7 @@ impl Wal {
             queued_bytes: 0,
             sealed: true,
             sealing: false,
+            trimming: Trimming::Off,
             blocked: false,
             active_at: now,
             has_entries: false,
@@ -260,7 +264,7 @@ impl Wal {
         if std::mem::take(&mut self.has_entries) {
             self.written_at = now;
         }
-        self.allocator.set_at_rest(self.is_at_rest(now));
+        self.allocator.set_at_rest(self.wants_to_shrink(now));
 
         self.commit_delay_ends_at = None;
         // Closed frames go first, because they have lower sequence numbers than the open one.
@@ -534,10 +538,14 @@ impl Wal {
         !self.has_entries && now >= self.written_at.saturating_add(REST_NS)
     }
 
+    fn wants_to_shrink(&self, now: Nanos) -> bool {
+        self.is_at_rest(now) || self.trimming != Trimming::Off
+    }
+
     /// Makes a log at rest move from a large segment to a small one, and free the segments that it no longer needs.
     /// Returns whether a new frame is needed for that.
     fn may_shrink(&mut self, now: Nanos) -> bool {
-        if !self.is_at_rest(now) {
+        if !self.wants_to_shrink(now) {
             return false;
         }
 
@@ -551,7 +559,7 @@ impl Wal {
         }
 
         // Unneeded segments are freed only after a durable frame has declared them so.
-        self.segments.front().is_some_and(|oldest| oldest.id < self.oldest)
+        self.segments.front().is_some_and(|oldest| oldest.id < self.oldest) || self.trimming_needs_frame()
     }
 
     /// Returns the latest time at which [`Wal::tick`] must be called next.

@@ -122,6 +122,8 @@ pub(crate) struct Replica {
     pub(crate) base: Base,
     /// The id of the next own write. It wraps around.
     own_write_next: u32,
+    /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
+    pub(crate) unreported_frame: Option<NonZeroU64>,
     /// Proposals whose outcome is not known yet.
     pub(crate) proposals: Lazy<Proposals>,
     /// Bytes proposed since the last turn.
@@ -189,6 +191,7 @@ impl Replica {
             descriptor,
             lifecycle: Lifecycle::Running,
             own_write_next: 0,
+            unreported_frame: None,
             proposals: Lazy::default(),
             turn_bytes: 0,
             work: Lazy::default(),
@@ -271,6 +274,14 @@ impl Replica {
     /// Whether it is the leader right now. [`Replica::leads`] is updated only in its next turn.
     pub(crate) fn is_leading(&self) -> bool {
         self.takes_part() && self.raft.is_leader()
+    }
+
+    /// Whether `leads`, `led_term` and the releases are up to date with Raft's role.
+    #[inline]
+    pub(crate) fn is_role_recorded(&self) -> bool {
+        self.leads == self.is_leading()
+            && !self.owes_releases
+            && (!self.leads || self.led_term == self.raft.term())
     }
 
     /// When its timer expires. A leader has no timer, because the lists in `leadership/lists.rs` schedule its work.

@@ -341,6 +341,14 @@ impl MultiRaft {
         self.snapshots.schedule.free_bases(pinning, &mut self.table);
     }
 
+    /// Estimates the bytes that [`MultiRaft::free_bases`] would write for all replicas, counting `snapshot_bytes` for
+    /// the syncs of each snapshot. It takes O(shards of this core).
+    #[doc(hidden)]
+    pub fn rebase_bytes(&self, snapshot_bytes: u64) -> u64 {
+        let costs = self.table.range(..).map(|(_, replica)| replica.rebase_cost());
+        costs.map(|(bytes, snapshots)| bytes + snapshots * snapshot_bytes).sum()
+    }
+
     /// The memory pressure from unflushed data. All state machines of a node share that memory, so it is enough to
     /// ask one.
     pub fn pressure(&self) -> Pressure {

@@ -181,6 +181,7 @@ impl MultiRaft {
         mut peer: CoreAddr,
         message: &mut Message,
     ) -> Result<bool, Nonsense> {
+        self.catch_up(slot);
         let now = self.table.now();
         let replica = &mut self.table[slot];
         let supports = self.leadership.supports();

@@ -6,7 +6,7 @@
 //!
 //! 1. It emits the replica's own records, proposes held commands, and starts a ReadIndex round if reads are
 //!    waiting.
-//! 2. It takes Raft's `Ready`, and emits its log writes and messages.
+//! 2. It takes Raft's `Ready`, and emits its log writes and messages. `steady.rs` is the fast path for this.
 //! 3. It applies committed entries, and answers the writes and reads that were waiting for them.
 //! 4. It updates the budgets, and queues the replica again if work remains (`end_step`).
 //!
@@ -64,6 +64,7 @@ impl MultiRaft {
         self.date_applied();
         self.turn.applied_bytes = 0;
         self.leadership.hand_over_next(&mut self.table);
+        self.fast_path.release_acks(sink);
         self.send_acks(sink);
         self.serve_deferred_reads();
 
@@ -152,6 +153,7 @@ impl MultiRaft {
 
     /// Gives one replica its turn.
     fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
+        self.catch_up(slot);
         let replica = &mut self.table[slot];
         replica.take_own_records(out, sink);
         out.turned.push(replica.shard);
@@ -189,9 +191,22 @@ impl MultiRaft {
             self.outbox.stats.read_rounds += u64::from(is_asked);
         }
 
+        replica.turn_bytes = 0;
+        if self.is_steady(slot) {
+            self.replicate_steady(slot, out, sink);
+        } else {
+            self.fast_path.slow_visits += 1;
+            self.handle_ready(slot, ready, out, sink);
+        }
+        self.end_step(slot);
+    }
+
+    /// The general path: takes Raft's `Ready`, and does everything that it asks for.
+    #[inline(never)]
+    fn handle_ready(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
+        let now = self.table.now();
         let written = self.take_ready(slot, ready, out, sink);
         let replica = &mut self.table[slot];
-        replica.turn_bytes = 0;
         if let Some(leadership) = ready.leadership {
             self.leadership.local_balancer.on_change();
             self.outbox.stats.elections += u64::from(leadership.is_self && replica.shard != ShardId::META);
@@ -200,7 +215,7 @@ impl MultiRaft {
 
         self.write(slot, ready, written, out, sink);
         self.send(slot, ready, out, sink);
-        self.apply(slot, ready, out);
+        self.apply(slot, ready.committed.clone(), out);
 
         if !ready.reads.is_empty() && self.table[slot].leads {
             self.leadership.record_use(slot, false, &self.table);
@@ -213,8 +228,6 @@ impl MultiRaft {
             let takes_files = core.is_some_and(|it| self.leadership.supports().given(it).is_some());
             self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
         }
-
-        self.end_step(slot);
     }
 
     /// Fills `ready`, and returns the indexes of the entries to write. A leader's appends are sent during this
@@ -272,7 +285,8 @@ impl MultiRaft {
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
 
         let now = table.now();
-        if table[slot].advance_merge(now, &mut self.outbox) {
+        let may_merge = table[slot].work.is_there() || table[slot].system.is_there();
+        if may_merge && table[slot].advance_merge(now, &mut self.outbox) {
             table.watch(slot);
         }
 
@@ -300,8 +314,9 @@ impl MultiRaft {
     }
 
     /// Records a change of role. A replica that has lost its leadership stops sending snapshots.
+    #[inline]
     fn record_role(&mut self, slot: usize) {
-        if self.leadership.record_role(slot, &mut self.table[slot]) {
+        if !self.table[slot].is_role_recorded() && self.leadership.record_role(slot, &mut self.table[slot]) {
             end_transfers(slot, "the sender lost its leadership", &mut self.table, &mut self.outbox);
         }
     }
@@ -348,14 +363,19 @@ impl MultiRaft {
             sink.write(LogWrite::HardState { shard, replica, state });
         }
         if !written.is_empty() {
-            let entries = self.table[slot].raft.lend(written);
-            self.leadership.on_appended(slot, entries, &self.table);
-            sink.write_entries(shard, replica, entries);
+            self.write_entries(slot, written, sink);
         }
         if let Some(install) = install {
             self.install(slot, write, install, out, sink);
         }
         out.persists.push(PersistToken { shard, write });
+    }
+
+    pub(super) fn write_entries(&mut self, slot: usize, indexes: Range<Index>, sink: &mut dyn Sink) {
+        let replica = &self.table[slot];
+        let entries = replica.raft.lend(indexes);
+        self.leadership.on_appended(slot, entries, &self.table);
+        sink.write_entries(replica.shard, replica.id, entries);
     }
 
     /// Replaces the replica's state with a received snapshot, and emits the record that commits the replacement.
@@ -393,11 +413,11 @@ impl MultiRaft {
     }
 
     /// Applies committed entries. It stops at a command that has to wait for the disk.
-    fn apply(&mut self, slot: usize, ready: &Ready, out: &mut Output) {
+    pub(super) fn apply(&mut self, slot: usize, committed: Range<Index>, out: &mut Output) {
         let Self { table, outbox, leadership, .. } = self;
         let now = table.now();
         let replica = &mut table[slot];
-        if let Some(last) = ready.committed.clone().last() {
+        if let Some(last) = committed.last() {
             replica.apply_to = last;
         }
         if replica.apply_to <= replica.applied.index

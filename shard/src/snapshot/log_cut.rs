@@ -75,6 +75,17 @@ impl Schedule {
     }
 }
 
+impl Replica {
+    /// Estimates what a new base in the WAL would cost: the bytes to write, and the number of snapshots to save.
+    pub(crate) fn rebase_cost(&self) -> (u64, u64) {
+        match self.save.copyable_bytes(self.base.flushed, &self.raft) {
+            Some(bytes) => (bytes as u64, 0),
+            None if self.machine.has_files() => (self.machine.unflushed_bytes(), 1),
+            None => (self.machine.size_bytes(), 1),
+        }
+    }
+}
+
 impl LogBudget {
     /// Drops applied entries that no follower needs from memory, unless the shard may still be copied forward.
     pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut ReplicaTable) {

@@ -6,13 +6,15 @@ use std::ops::RangeBounds;
 
 /// Shard ids are assigned in ascending order, so most are small. Those below this limit index a vector directly.
 const INDEXED_MAX: u64 = 1 << 22;
+/// Marks a shard that has no replica here.
+const NO_SLOT: u32 = u32::MAX;
 
 /// The slot of each shard. Every message needs [`Slots::get`], which takes O(1) for all but very high ids.
 #[derive(Default)]
 pub(super) struct Slots {
     ordered: BTreeMap<ShardId, usize>,
-    /// Indexed by shard id. `usize::MAX` means that there is no replica.
-    indexed: Vec<usize>,
+    /// Indexed by shard id.
+    indexed: Vec<u32>,
 }
 
 impl Slots {
@@ -20,7 +22,7 @@ impl Slots {
         if shard.0 >= INDEXED_MAX {
             return self.ordered.get(&shard).copied();
         }
-        self.indexed.get(shard.0 as usize).copied().filter(|&slot| slot != usize::MAX)
+        self.indexed.get(shard.0 as usize).filter(|&&slot| slot != NO_SLOT).map(|&slot| slot as usize)
     }
 
     pub(super) fn prefetch(&self, shard: ShardId) {
@@ -32,19 +34,19 @@ impl Slots {
     }
 
     pub(super) fn insert(&mut self, shard: ShardId, slot: usize) {
-        self.index(shard, slot);
+        self.index(shard, u32::try_from(slot).expect("a core has far fewer than 2^32 replicas"));
         self.ordered.insert(shard, slot);
     }
 
     pub(super) fn remove(&mut self, shard: ShardId) {
-        self.index(shard, usize::MAX);
+        self.index(shard, NO_SLOT);
         self.ordered.remove(&shard);
     }
 
-    fn index(&mut self, shard: ShardId, slot: usize) {
+    fn index(&mut self, shard: ShardId, slot: u32) {
         if shard.0 < INDEXED_MAX {
             let at = shard.0 as usize;
-            self.indexed.resize(self.indexed.len().max(at + 1), usize::MAX);
+            self.indexed.resize(self.indexed.len().max(at + 1), NO_SLOT);
             self.indexed[at] = slot;
         }
     }

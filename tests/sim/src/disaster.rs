@@ -214,7 +214,7 @@ impl Cluster {
             let applied = version_of(multi, shard, key)?;
             let is_committed =
                 |index: &u64| self.safety.committed(shard, *index).map(|it| it.term) == raft.term_at(*index);
-            let through = (raft.first_index()..=raft.durable())
+            let through = (raft.first_index()..=multi.durable_index(shard)?)
                 .rev()
                 .find(is_committed)
                 .map_or(0, |it| self.safety.version(shard, it));

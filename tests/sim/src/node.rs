@@ -269,6 +269,7 @@ impl Process {
                 founding: founding.clone(),
                 shard: ShardConfig { cores, ..shard.clone() },
                 wal: plan.wal.clone(),
+                shortcuts: plan.shortcuts(),
                 bootstrap: shards.clone(),
                 machines: machines.clone(),
                 requests_max: plan.requests_max,

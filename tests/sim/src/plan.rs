@@ -12,7 +12,7 @@ use crate::disk::DiskProfile;
 use crate::network::NetworkProfile;
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
-use floe_core::tuning::CoreTuning;
+use floe_core::tuning::{CoreTuning, Shortcuts};
 use floe_raft::Nanos;
 use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
@@ -251,6 +251,8 @@ pub struct Plan {
     pub retunes: bool,
     /// Whether settings change while nodes run.
     pub tunes_live: bool,
+    /// Whether cores use the fast path and their other [`Shortcuts`].
+    pub takes_shortcuts: bool,
     /// Which nodes behave like an older release, and give no support (store liveness).
     pub older: Older,
     /// The role of the meta shard.
@@ -359,6 +361,14 @@ impl Plan {
         plan
     }
 
+    /// The cores' optimizations. Simulated WALs are small, so a shutdown trims them whatever their size.
+    pub(crate) fn shortcuts(&self) -> Shortcuts {
+        let all = Shortcuts { trimmed_wal_bytes_min: 0, snapshot_cost_bytes: 0, ..Shortcuts::default() };
+        let none =
+            Shortcuts { fast_path: false, unread_views_max: 1, trimmed_wal_bytes_min: u64::MAX, ..all };
+        if self.takes_shortcuts { all } else { none }
+    }
+
     /// Sets the options that rotate with the seed's number, rather than being drawn at random.
     fn vary_in_turn(&mut self) {
         let seed = self.seed;
@@ -370,6 +380,8 @@ impl Plan {
         self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Mismatched election timeouts depose leaders, which leaves outcomes unknown.
         self.tunes_live = seed % 7 >= 5 && self.stops_are_felt;
+        // Real nodes always take them, so most seeds do. The modulus is coprime to those of the other options.
+        self.takes_shortcuts = seed % 17 < 13;
         self.machine = Machine::of_seed(seed);
         self.machine.suit(self);
         match seed % 11 {
@@ -542,6 +554,7 @@ impl Plan {
             drift_ppm_max: 5_000,
             retunes: true,
             tunes_live: false,
+            takes_shortcuts: true,
             older: Older::None,
             meta: Meta::Absent,
             splits: false,

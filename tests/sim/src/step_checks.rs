@@ -163,7 +163,7 @@ impl Cluster {
                     incarnation,
                     ballot: (term, vote),
                     durable_ballot: raft.durable_ballot(),
-                    durable: raft.durable(),
+                    durable: multi.durable_index(shard).expect("the replica exists"),
                     first: raft.first_index(),
                     term_at: &|index| raft.term_at(index),
                 };

@@ -26,9 +26,9 @@
 //! Invariant: a core publishes before anything from its turn leaves. That is before writers get their responses,
 //! and before any node can act on a vote, a `TimeoutNow` or a new descriptor that ends the grant.
 //!
-//! A view forces later writes to copy the data that it shares, so views are published only on demand. One that has
-//! not been read since it was published is withdrawn at the next write. A reader that finds no view sends its
-//! request to the core, and sets a flag that asks for one.
+//! A view forces later writes to copy the data that it shares, so views are published only on demand. When several
+//! consecutive views of a shard were not read, the next write withdraws the last one. A reader that finds no view sends
+//! its request to the core, and sets a flag that asks for one.
 
 mod planted;
 
@@ -43,7 +43,7 @@ use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Shard ids are allocated sequentially. Shards from 2^24 on have no cell, and are always read through their cores.
@@ -126,6 +126,8 @@ pub struct Open {
     fresh_at: AtomicU64,
     /// Whether the view has been read since it was published.
     used: AtomicBool,
+    /// How many consecutive views before this one were never read.
+    unread_before: u8,
 }
 
 /// The state that one shard's core shares with its readers.
@@ -145,6 +147,8 @@ pub struct ReadCells {
     /// A lock-free growable array. Shelf n holds the cells of the shards from 2^n up to 2^(n+1). It is allocated
     /// for the first of them, and never moves.
     shelves: [OnceLock<Box<[Cell]>>; SHELVES],
+    /// See [`ReadCells::keep_unread_views`].
+    unread_max: AtomicU8,
     /// Maps keys to shards.
     pub routing_table: RoutingTable,
     /// The views that scans in progress continue to read.
@@ -160,6 +164,7 @@ impl ReadCells {
     pub fn new(node: NodeId, seed: u64, shards: &[Descriptor]) -> Arc<Self> {
         let cells = Self {
             shelves: Default::default(),
+            unread_max: AtomicU8::new(1),
             routing_table: RoutingTable::new(shards),
             views: HeldViews::new(node, seed),
             checks: Checks::default(),
@@ -169,6 +174,12 @@ impl ReadCells {
             cells.cell_or_new(descriptor.shard);
         }
         Arc::new(cells)
+    }
+
+    /// Withdraws a shard's view only after `count` consecutive unread ones. If it were withdrawn after the first, a
+    /// third of all gets would have to go through the core when gets and puts are equally frequent.
+    pub fn keep_unread_views(&self, count: u8) {
+        self.unread_max.store(count, Ordering::Relaxed);
     }
 
     /// Reads a key if that needs no waiting. `None` means that the read must be sent as a request. `clock` is
@@ -281,9 +292,19 @@ impl ReadCells {
         }
         match (Current::of(multi, shard), cell.open.load_full()) {
             (None, open) => cell.close(open),
-            (Some(now), Some(open)) => cell.renew(&now, open),
-            (Some(now), None) if cell.is_wanted(&now) => cell.publish(&now, Grant::new(&now)),
+            (Some(now), Some(open)) => cell.renew(&now, open, self.unread_max.load(Ordering::Relaxed)),
+            (Some(now), None) if cell.is_wanted(&now) => cell.publish(&now, Grant::new(&now), 0),
             (Some(_), None) => {}
+        }
+    }
+
+    /// Calls [`ReadCells::refresh`] for each shard. The cells are prefetched first, so that their cache misses overlap.
+    pub(crate) fn refresh_all(&self, shards: &[ShardId], multi: &MultiRaft) {
+        for cell in shards.iter().filter_map(|&shard| self.cell(shard)) {
+            floe_raft::prefetch(cell);
+        }
+        for &shard in shards {
+            self.refresh(shard, multi);
         }
     }
 
@@ -304,16 +325,20 @@ impl ReadCells {
 
 impl Cell {
     /// Updates a published view, or withdraws it if it is outdated and nobody reads it.
-    fn renew(&self, now: &Current<'_>, open: Arc<Open>) {
+    fn renew(&self, now: &Current<'_>, open: Arc<Open>, unread_max: u8) {
         let goes_on = open.grant.is_of(now);
         // Update or end the grant first, because readers may still hold the old `Open`.
         open.grant.until.store(if goes_on { now.until() } else { 0 }, Ordering::SeqCst);
         let is_same = goes_on && open.applied == now.readable.applied;
         if is_same && !open.state.view.is_outdated() {
-            open.fresh_at.store(now.readable.fresh_at, Ordering::Relaxed);
-        } else if is_same || open.used.load(Ordering::Relaxed) || self.is_wanted(now) {
+            return open.fresh_at.store(now.readable.fresh_at, Ordering::Relaxed);
+        }
+
+        let is_in_use = is_same || open.used.load(Ordering::Relaxed) || self.is_wanted(now);
+        let unread = if is_in_use { 0 } else { open.unread_before + 1 };
+        if unread < unread_max {
             let grant = if goes_on { open.grant.clone() } else { Grant::new(now) };
-            self.publish(now, grant);
+            self.publish(now, grant, unread);
         } else {
             self.close(Some(open));
         }
@@ -325,7 +350,7 @@ impl Cell {
         self.wanted.swap(false, Ordering::Relaxed) || leased
     }
 
-    fn publish(&self, now: &Current<'_>, grant: Arc<Grant>) {
+    fn publish(&self, now: &Current<'_>, grant: Arc<Grant>, unread_before: u8) {
         let Some(state) = now.multi.view(now.shard) else { return };
         let applied = now.readable.applied;
         let fresh_at = AtomicU64::new(now.readable.fresh_at);
@@ -336,6 +361,7 @@ impl Cell {
             applied,
             fresh_at,
             used: AtomicBool::new(false),
+            unread_before,
         })));
     }
 
@@ -494,6 +520,19 @@ mod tests {
         run(multi, at..at + 10);
         cells.refresh(SHARD, multi);
         at + 10
+    }
+
+    #[test]
+    fn a_view_is_withdrawn_only_after_consecutive_unread_ones() {
+        let (mut multi, cells) = opened();
+        cells.keep_unread_views(3);
+        let mut now = 30;
+        for (puts, is_published) in [(3, true), (3, true), (4, false)] {
+            for _ in 0..puts {
+                now = put(&mut multi, &cells, now);
+            }
+            assert_eq!(get(&cells, || now).is_some(), is_published, "after {puts} puts");
+        }
     }
 
     #[test]

@@ -6,9 +6,8 @@
 //! 3. It steps the replicas that have work, and publishes their new views.
 //! 4. It submits the WAL frame and sends the network frames.
 //!
-//! A Raft message that may be sent only after a record is durable waits in `HeldBack`. For example, when a follower
-//! appends an entry, its acknowledgement is held until the WAL frame with that entry, and all frames before it, are
-//! durable.
+//! A Raft message that may be sent only after a record is durable waits in `HeldBack`. For example, when a replica
+//! votes, its response is held until the WAL frame with that vote, and all frames before it, are durable.
 
 use super::agent::Agent;
 use super::backpressure::{self, Backpressure, lacks_segments};
@@ -202,7 +201,9 @@ impl Core {
         let calls = &mut effects.disk;
         match op.owner {
             OpOwner::Wal => {
-                wal.on_disk(now, op.number, result, calls).map_err(|it| Failure::Disk(it.to_string()))?
+                wal.on_disk(now, op.number, result, calls).map_err(|it| Failure::Disk(it.to_string()))?;
+                // Report this now, so that the messages of this turn find their replicas' writes durable.
+                multi.frames_persisted(wal.durable());
             }
             OpOwner::Store => self.snapshots.on_disk(op.number, result, multi, calls),
             OpOwner::Boot if !self.founders.is_saving() => self.settling.on_disk(op.number, result, calls)?,
@@ -396,9 +397,7 @@ impl Core {
 
         // Publish the new views before anything else leaves. A writer that gets its response must be able to read
         // its write, and a lease must stop being served before a vote or a transfer ends it.
-        for &shard in output.turned.iter() {
-            cx.config.cells.refresh(shard, cx.multi);
-        }
+        cx.config.cells.refresh_all(&output.turned, cx.multi);
         splits::pass_splits_on(&self.founders, cx);
 
         hold_back(&mut self.held, output, cx.wal);

@@ -18,14 +18,15 @@ use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
 use std::collections::BTreeMap;
 
-/// The number of encoders that are kept in order to reuse their buffers.
+/// The number of empty queues that are kept in order to reuse their buffers.
 const SPARE_MAX: usize = 8;
 
 /// The queued messages, by peer.
 #[derive(Default)]
 pub(crate) struct PeerOutbox {
-    waiting: BTreeMap<CoreAddr, Waiting>,
-    spare: Vec<Encoder>,
+    waiting: BTreeMap<CoreAddr, Box<Waiting>>,
+    #[expect(clippy::vec_box, reason = "a queue is large, and moves to `waiting` and back in every turn")]
+    spare: Vec<Box<Waiting>>,
     /// The protocol versions of the connected peers.
     versions: BTreeMap<CoreAddr, ProtocolVersion>,
 }
@@ -60,13 +61,15 @@ impl Waiting {
             && self.controls.is_empty()
     }
 
-    /// Builds the frames, and leaves the encoder empty. With `is_silent`, it sends an empty frame as a keepalive.
+    /// Builds the frames, and leaves the queue empty. With `is_silent`, it sends an empty frame as a keepalive.
     fn flush(&mut self, is_silent: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
-        let urgent = self.unencoded.take_urgent();
+        self.tells_an_outcome = false;
+        let mut unencoded = std::mem::take(&mut self.unencoded);
+        let urgent = unencoded.take_urgent();
         if !urgent.is_empty() || is_silent {
             send(peer, codec::encode(&urgent), true);
         }
-        self.encoder.push_batch(&self.unencoded);
+        self.encoder.push_batch(&unencoded);
         if !self.encoder.is_empty() {
             send(peer, self.encoder.finish(), false);
         }
@@ -93,10 +96,9 @@ impl PeerOutbox {
     fn of(&mut self, peer: CoreAddr) -> &mut Waiting {
         let begin = || {
             let version = self.versions.get(&peer).copied().unwrap_or(ProtocolVersion::OLDEST);
-            Waiting {
-                encoder: self.spare.pop().unwrap_or_default().for_version(version),
-                ..Waiting::default()
-            }
+            let mut waiting = self.spare.pop().unwrap_or_default();
+            waiting.encoder.set_version(version);
+            waiting
         };
         self.waiting.entry(peer).or_insert_with(begin)
     }
@@ -205,7 +207,7 @@ impl PeerOutbox {
 
             waiting.flush(is_silent, peer, &mut send);
             if self.spare.len() < SPARE_MAX {
-                self.spare.push(waiting.encoder);
+                self.spare.push(waiting);
             }
         }
         for peer in later_farewells {

@@ -38,6 +38,10 @@ pub(super) fn open(
     wal.tune(&config.wal, CoreTuning::default().seal_after_ns, 0);
 
     let mut multi = MultiRaft::new(config.me, config.shard.clone(), record.boot_epoch, seed);
+    if config.shortcuts.fast_path {
+        multi.enable_fast_path();
+    }
+    config.cells.keep_unread_views(config.shortcuts.unread_views_max);
     // Requests that wait for one locked key must not use up all the core's request slots.
     multi.limit_blocked(config.requests_max / 2);
     let promise =

@@ -20,6 +20,10 @@ impl Sink for Encoding<'_> {
         self.wal.append_entries(shard, replica, entries);
     }
 
+    fn last_frame(&self) -> u64 {
+        self.wal.barrier()
+    }
+
     fn prefetch(&self, shard: ShardId, depth: u8) {
         self.wal.prefetch(shard, depth);
     }

@@ -40,7 +40,7 @@ pub struct FoundShard {
 pub struct FoundAtStart {
     /// The shards, ordered by id.
     pub shards: Vec<FoundShard>,
-    /// This core's own stream, if it has one already.
+    /// This core's own stream, if it has one already. Its entries have been moved to `shards`.
     pub own: Option<Recovered>,
     /// For each shard whose replica here was destroyed and not replaced, the lowest replica id that is still
     /// accepted.
@@ -134,8 +134,10 @@ impl Start {
     fn choose(&mut self) {
         let lowest = self.lowest();
         let mut best: BTreeMap<ShardId, FoundShard> = BTreeMap::new();
-        for (&stream, recovered) in &self.recovered {
-            for (&shard, state) in &recovered.shards {
+        for (&stream, recovered) in &mut self.recovered {
+            for (&shard, state) in &mut recovered.shards {
+                // The entries may take hundreds of megabytes, so they are either moved or freed.
+                let entries = std::mem::take(&mut state.entries);
                 let Some(&lowest) = lowest.get(&shard) else { continue };
                 let age = |state: &ShardState| (state.replica, state.home_epoch);
                 let newer = best.get(&shard).is_none_or(|found| {
@@ -143,7 +145,7 @@ impl Start {
                     age(state) > age(&found.state)
                 });
                 if state.replica.get() >= lowest && newer {
-                    let state = ShardState { lowest_replica: lowest, ..state.clone() };
+                    let state = ShardState { lowest_replica: lowest, entries, ..state.clone() };
                     best.insert(shard, FoundShard { state, dump: None, moved: stream != self.own_stream });
                 }
             }

@@ -3,19 +3,23 @@
 //! 1. The core transfers its leaderships ([`floe_shard::MultiRaft::retire`]). Meanwhile it keeps serving, by
 //!    executing requests or forwarding them to the new leaders. This step ends when no leadership is left, or when
 //!    nobody takes the rest, because the other nodes may be stopping too.
-//! 2. The core stops accepting requests, and waits up to [`DRAIN_NS`] for those in flight. Its refusals make
+//! 2. It trims a large WAL by saving snapshots, for up to [`TRIM_NS`], so that the next start has almost nothing to
+//!    replay. It skips this if saving would take longer than replaying, or if its disk is short of space or stalled.
+//! 3. The core stops accepting requests, and waits up to [`DRAIN_NS`] for those in flight. Its refusals make
 //!    callers and peers try another node.
-//! 3. After its last responses, the core sends each peer a *farewell*, which says that all other requests from that
+//! 4. After its last responses, the core sends each peer a *farewell*, which says that all other requests from that
 //!    peer were rejected. So even a request that is in transit on a closing connection has a known outcome. A peer
 //!    for which a frame was dropped may have missed a response, so it gets no farewell and the outcome of its
 //!    requests stays unknown.
-//! 4. The core waits for its peers to echo the farewell, because frames that are still buffered when a connection
+//! 5. The core waits for its peers to echo the farewell, because frames that are still buffered when a connection
 //!    closes can be lost. Then it seals its WAL.
 
 use super::context::Context;
-use super::core::{MS, Progress};
+use super::core::{HOUSEKEEPING_NS, MS, Progress};
 use super::routing::Router;
 use crate::protocol::control::ControlMessage;
+use crate::tuning::Shortcuts;
+use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::CoreAddr;
 
@@ -24,11 +28,50 @@ const DRAIN_NS: Nanos = 3_000 * MS;
 /// How long the core waits for its peers' farewells. Peers of older builds send none.
 const FAREWELL_NS: Nanos = 1_000 * MS;
 
+/// How long the core may spend on trimming its WAL.
+const TRIM_NS: Nanos = 5_000 * MS;
+/// Trimming is abandoned when a WAL write has been waiting for this long.
+const TRIM_STALL_NS: Nanos = 1_000 * MS;
+
+/// The progress of trimming the WAL.
+struct Trim {
+    check_at: Nanos,
+    give_up_at: Nanos,
+}
+
+impl Trim {
+    fn begin(cx: &Context) -> Self {
+        let Shortcuts { trimmed_wal_bytes_min, snapshot_cost_bytes, .. } = cx.config.shortcuts;
+        let wal_bytes = cx.wal.bytes_in_use();
+        let pays =
+            wal_bytes >= trimmed_wal_bytes_min && cx.multi.rebase_bytes(snapshot_cost_bytes) < wal_bytes;
+        Self { check_at: cx.now, give_up_at: if pays { cx.now + TRIM_NS } else { cx.now } }
+    }
+
+    /// Continues to trim. Returns false once that is finished or abandoned.
+    fn advance(&mut self, cx: &mut Context) -> bool {
+        // Trimming replaces the spare segments, which a node with a full disk needs for its next start.
+        let has_room = cx.config.disk.fill() == Fill::Roomy && !cx.wal.is_tight();
+        let is_stalled = cx.wal.waiting_since().is_some_and(|since| cx.now > since + TRIM_STALL_NS);
+        if cx.now >= self.give_up_at || !has_room || is_stalled {
+            return false;
+        }
+        if cx.now >= self.check_at {
+            self.check_at = cx.now + HOUSEKEEPING_NS;
+            let Some(shards) = cx.wal.trim() else { return false };
+            cx.multi.free_bases(&shards);
+        }
+        true
+    }
+}
+
 /// The progress of a core's shutdown.
 pub(crate) struct Stopping {
     /// The number of leaderships that remain. The next one must be transferred by `next_until`.
     leads: usize,
     next_until: Nanos,
+    /// It is set once the transfers are over.
+    trim: Option<Trim>,
     /// When to give up on the requests in flight. It is set once the core stops accepting new ones.
     requests_until: Option<Nanos>,
     /// When to seal the WAL at the latest. It is set once the farewells have been sent.
@@ -40,7 +83,7 @@ impl Stopping {
     /// When the shutdown needs a turn even if there is no input.
     pub(crate) fn deadline(&self) -> Nanos {
         match (self.requests_until, self.seal_at) {
-            (None, _) => self.next_until,
+            (None, _) => self.trim.as_ref().map_or(self.next_until, |trim| trim.check_at),
             (Some(until), _) if self.sealed => until + DRAIN_NS,
             (Some(until), seal_at) => seal_at.unwrap_or(until),
         }
@@ -52,6 +95,7 @@ impl Stopping {
         Self {
             leads: cx.multi.leaders(),
             next_until: next_until(cx),
+            trim: None,
             requests_until: None,
             seal_at: None,
             sealed: false,
@@ -71,9 +115,14 @@ impl Stopping {
             self.leads = cx.multi.leaders();
             self.next_until = next_until(cx);
         }
-        if self.requests_until.is_none() && !cx.multi.has_retired() && now < self.next_until {
+        if self.trim.is_none() && !cx.multi.has_retired() && now < self.next_until {
             return Progress::Running;
         }
+
+        if self.requests_until.is_none() && self.trim.get_or_insert_with(|| Trim::begin(cx)).advance(cx) {
+            return Progress::Running;
+        }
+        cx.wal.stop_trimming();
 
         // Drain the requests in flight.
         router.close(cx);

@@ -66,6 +66,7 @@ impl Core {
             shard: ShardConfig::default(),
             wal: WalSettings::default(),
             cells: ReadCells::new(ME, 1, &shards),
+            shortcuts: Default::default(),
             bootstrap: shards,
             machines: Arc::new(|_| Box::new(MemoryStore::new())),
             requests_max: 10,

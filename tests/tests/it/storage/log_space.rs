@@ -75,3 +75,36 @@ fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
     }
     engine.shutdown();
 }
+
+#[test]
+fn a_clean_shutdown_leaves_almost_no_wal_to_replay() {
+    const ROUNDS: u8 = 200;
+    for store in [Store::default(), Store::Memory] {
+        let dir = temp_dir();
+        let mut config = Config::embedded(dir.path());
+        config.cores = 1;
+        config.shards = 8;
+        config.store = store;
+        let engine = Engine::open(config.clone()).unwrap();
+        let client = engine.client().with_timeout(GUARD);
+        for round in 1..=ROUNDS {
+            for put in Vec::from_iter((0..=u8::MAX).map(|key| client.put([key], vec![round; 1 << 10]))) {
+                put.wait().unwrap();
+            }
+        }
+        assert!(engine.metrics().wal_disk_bytes > 50 << 20);
+        engine.shutdown();
+
+        let streams = fs::read_dir(dir.path().join("wal")).unwrap();
+        let segments = streams.flat_map(|stream| fs::read_dir(stream.unwrap().path()).unwrap());
+        let bytes: u64 = segments.map(|segment| segment.unwrap().metadata().unwrap().len()).sum();
+        assert!(bytes <= 6 * config.wal.segment_bytes_min, "{bytes} bytes of WAL remain");
+
+        let engine = Engine::open(config).unwrap();
+        let client = engine.client().with_timeout(GUARD);
+        for key in 0..=u8::MAX {
+            assert_eq!(client.get_blocking([key]).unwrap().as_deref(), Some(&[ROUNDS; 1 << 10][..]));
+        }
+        engine.shutdown();
+    }
+}

@@ -34,7 +34,8 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
 
 /// Like [`encode`], but in the newest format, as a core encodes for a peer of the same build.
 pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
-    let mut encoder = Encoder::default().for_version(ProtocolVersion::NEWEST);
+    let mut encoder = Encoder::default();
+    encoder.set_version(ProtocolVersion::NEWEST);
     encoder.push_batch(batch);
     encoder.finish()
 }
@@ -125,8 +126,8 @@ pub struct Encoder {
 
 impl Encoder {
     /// Encodes for a receiver with this protocol version. By default, every version can read the frames.
-    pub(crate) fn for_version(self, version: ProtocolVersion) -> Self {
-        Self { may_shorten: version.has(Feature::CompactAppends), ..self }
+    pub(crate) fn set_version(&mut self, version: ProtocolVersion) {
+        self.may_shorten = version.has(Feature::CompactAppends);
     }
 
     /// Whether nothing was added since the last [`Encoder::finish`].

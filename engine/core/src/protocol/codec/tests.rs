@@ -458,7 +458,8 @@ fn short_rows_come_back_exactly_from_a_reused_decoder() {
 #[test]
 fn an_older_peer_gets_no_short_rows() {
     let batch = Prng::new(1).busy_batch();
-    let mut encoder = Encoder::default().for_version(ProtocolVersion(6));
+    let mut encoder = Encoder::default();
+    encoder.set_version(ProtocolVersion(6));
     encoder.push_batch(&batch);
     assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)));
 }

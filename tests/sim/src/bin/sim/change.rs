@@ -46,6 +46,9 @@ pub struct Change {
     /// With each fault, also corrupt a replica, which must then be repaired.
     #[arg(long)]
     pub spoil: bool,
+    /// Override whether cores use the fast path, keep unread views, and trim the WAL at shutdown.
+    #[arg(long)]
+    pub shortcuts: Option<bool>,
     /// Plant this bug (requires the feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -78,6 +81,7 @@ impl Change {
             plan.combine();
         }
         plan.bug = self.bug;
+        plan.takes_shortcuts = self.shortcuts.unwrap_or(plan.takes_shortcuts);
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
         plan.load.keys = self.keys.unwrap_or(plan.load.keys);
@@ -106,6 +110,7 @@ impl Change {
             combined,
             support,
             spoil,
+            shortcuts,
             bug,
         } = self;
         let pairs = [
@@ -115,6 +120,7 @@ impl Change {
             ("--shards", shards.map(|value| value.to_string())),
             ("--nodes", nodes.map(|value| value.to_string())),
             ("--only-faults", only_faults.as_ref().map(show_faults)),
+            ("--shortcuts", shortcuts.map(|value| value.to_string())),
             ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
@@ -186,6 +192,7 @@ mod tests {
                 elastic: true,
                 splits: true,
                 support: true,
+                shortcuts: Some(false),
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

@@ -61,6 +61,8 @@ const MERGES: [RangeInclusive<Bug>; 2] =
     [Bug::FrozenShardThaws..=Bug::ParentKeepsRange, Bug::PiecesShareVersion..=Bug::MarkKeptByShard];
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
+/// Bugs in the fast path. All others are hunted on the general path, unless `--shortcuts true` is given.
+const FAST_PATH: &[Bug] = &[Bug::HeldAckSentEarly, Bug::UnreportedWriteTrusted];
 
 /// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
 /// caught it. Fails if any bug is not found.
@@ -103,6 +105,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
+        shortcuts: options.change.shortcuts.or(Some(FAST_PATH.contains(&bug))),
         ..options.change.clone()
     }
 }
@@ -168,16 +171,13 @@ fn broken_in(finished: &Finished) -> Option<String> {
 /// Whether a seed passes without the bug. If it fails anyway, it proves nothing. Passes are cached, because the
 /// same seeds find many bugs.
 fn passes_without(change: &Change, seed: u64) -> bool {
-    static PASSED: Mutex<BTreeSet<(u64, [bool; 6])>> = Mutex::new(BTreeSet::new());
+    static PASSED: Mutex<BTreeSet<(u64, Change)>> = Mutex::new(BTreeSet::new());
     let passed = || PASSED.lock().expect("nothing panics under it");
-    let run = (
-        seed,
-        [change.elastic, change.splits, change.transactions, change.merges, change.combined, change.support],
-    );
+    let run = (seed, Change { bug: None, ..change.clone() });
     if passed().contains(&run) {
         return true;
     }
-    let plan = Change { bug: None, ..change.clone() }.plan(seed);
+    let plan = run.1.plan(seed);
     let passes = run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none());
     passed().extend(passes.then_some(run));
     passes
