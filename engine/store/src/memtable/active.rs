@@ -26,8 +26,8 @@ const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
 const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
 /// A shard counts as busy if it would fill the long buffer within this time.
 const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
-/// At this many rows, a tree uses about as much memory as one chunk and its index.
-const HASHED_FROM: usize = if cfg!(test) { 6 } else { 256 };
+/// From this many rows on, a small chunk and its index use less memory than the tree.
+const HASHED_FROM: usize = 6;
 /// If one command grows the tree beyond this many rows, they stay in the tree, because moving them would stall the
 /// core.
 const HASHED_UP_TO: usize = if cfg!(test) { 30 } else { 2048 };
@@ -38,7 +38,7 @@ pub(crate) struct Active {
     memtable: Memtable,
     /// The buffer for the hashed layer. It is `Some` while new rows go there, and then the tree and `unsorted` are
     /// empty.
-    batch: Option<Box<Batch>>,
+    batch: Option<Batch>,
     /// The buffer for the tree, oldest first. Its rows are newer than everything in `memtable`.
     unsorted: Vec<(StoredKey, Entry)>,
     /// The memory charged for the rows in `batch` or `unsorted`.
@@ -74,7 +74,7 @@ impl Active {
             return self.unsorted.push((StoredKey::new(key), bytes.and_then(|bytes| value(version, bytes))));
         };
         batch.push(key, version, bytes);
-        if batch.is_full() {
+        if self.memtable.hashed().is_some_and(|hashed| batch.is_full(hashed)) {
             self.settled();
         }
     }
@@ -114,11 +114,11 @@ impl Active {
     /// Moves the tree's rows into a new hashed layer, which also receives subsequent rows.
     fn hash(&mut self) {
         let mut hashed = HashedRows::new();
-        let mut batch = Box::<Batch>::default();
+        let mut batch = Batch::default();
         std::mem::take(self.settled()).rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
             let version = entry.as_ref().map_or(0, |row| row.version);
             batch.push(&key.to_bytes(), version, entry.as_ref().map(|row| &row.value[..]));
-            if batch.is_full() {
+            if batch.is_full(&hashed) {
                 hashed.add(&mut batch);
             }
             true
@@ -168,6 +168,9 @@ impl Active {
 
     /// Prefetches the memory that the next row will be written to.
     pub(crate) fn prefetch(&mut self) {
+        if let Some(hashed) = self.memtable.hashed() {
+            floe_raft::prefetch(hashed);
+        }
         match &mut self.batch {
             Some(batch) => batch.prefetch(),
             None => self.unsorted.spare_capacity_mut().first().into_iter().for_each(floe_raft::prefetch),
@@ -271,6 +274,24 @@ mod tests {
         }
         assert!(bytes < most && most < 2 * bytes, "{most} bytes for rows of {bytes}");
         assert!(active.batch.is_some() && active.memtable.rows.is_empty());
+    }
+
+    #[test]
+    fn views_keep_their_rows_while_the_first_chunk_grows() {
+        let mut rows = HashedRows::new();
+        let mut batch = Batch::default();
+        let mut views = Vec::new();
+        for version in 1..50 {
+            batch.push(&[version as u8 % 9], version, Some(b""));
+            rows.add(&mut batch);
+            views.push((version, rows.clone()));
+        }
+        assert_eq!(views[0].1.garbage_bytes(), 0, "one row needs no more than its own size");
+        for (newest, view) in views {
+            for version in (1..=newest).rev().take(9) {
+                assert_eq!(view.get(&[version as u8 % 9]), Some(value(version, b"")), "view {newest}");
+            }
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@
 //! - The hash has a random seed, so clients cannot choose keys that collide. The seed does not affect results,
 //!   because rows are only ever iterated in sorted order.
 
-use super::packed::{Packed, ROW_WORDS_MAX, pack, rows_of, words_of};
+use super::packed::{Packed, ROW_WORDS_MAX, pack, row_words, rows_of, words_of};
 use super::{Entry, Range};
 use floe_raft::prefetch;
 use floe_shard::StoredKey;
@@ -53,7 +53,8 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, LazyLock, OnceLock};
 
-/// The size of a chunk in words (32 KiB). A row never spans two chunks.
+/// The size of a chunk in words (32 KiB). A row never spans two chunks. The first chunk starts small and grows to
+/// this size, because a node may have thousands of shards with a few rows each.
 const CHUNK_WORDS: usize = if cfg!(test) { 64 } else { 4 << 10 };
 /// At this many keys no more rows are accepted. The limit bounds the time needed to grow the index or sort for a
 /// scan.
@@ -70,6 +71,8 @@ const ROOM_MIN: usize = 4;
 const HASH_MASK: u32 = if cfg!(test) { 0x3F } else { u32::MAX };
 /// The maximum number of rows in a batch. Rows are inserted in batches so that their cache misses overlap.
 const BATCH_ROWS: usize = if cfg!(test) { 4 } else { 16 };
+/// The same limit while the first chunk is still growing. Thousands of longer batches would fill the write buffer.
+const SMALL_BATCH_ROWS: usize = BATCH_ROWS / 2;
 /// A batch is also full once it holds this many words.
 const BATCH_WORDS: usize = 512;
 /// How many rows ahead an iteration prefetches.
@@ -103,6 +106,9 @@ impl Batch {
     /// Appends a row. The caller has checked that it is small enough to be packed.
     #[inline]
     pub(super) fn push(&mut self, key: &[u8], version: u64, value: Option<&[u8]>) {
+        if self.words.capacity() == 0 {
+            self.words.reserve_exact((SMALL_BATCH_ROWS * row_words(key, value)).min(BATCH_WORDS));
+        }
         pack(&mut self.words, hash_of(key), key, version, value);
         self.len += 1;
     }
@@ -111,17 +117,20 @@ impl Batch {
         self.len == 0
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.len >= BATCH_ROWS || self.words.len() >= BATCH_WORDS
+    /// Whether the batch should now be added to `rows`.
+    pub(super) fn is_full(&self, rows: &HashedRows) -> bool {
+        self.len >= if rows.is_small() { SMALL_BATCH_ROWS } else { BATCH_ROWS }
+            || self.words.len() >= BATCH_WORDS
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Packed<'_>> {
         rows_of(&self.words)
     }
 
-    /// Prefetches the memory that the next rows will be written to.
+    /// Prefetches the memory that the next row will be written to.
     pub(super) fn prefetch(&mut self) {
-        prefetch(self.words.spare_capacity_mut());
+        let spare = self.words.spare_capacity_mut();
+        prefetch(&spare[..spare.len().min(24)]);
     }
 }
 
@@ -146,10 +155,15 @@ impl Shared {
         Self { slots, chunks: (0..chunks).map(|_| OnceLock::new()).collect(), is_scanned }
     }
 
-    /// Returns a larger index and chunk directory for the same rows. The rows themselves are not copied.
-    fn grown(&self, slots: usize, chunks: usize) -> Self {
+    /// Returns a larger index and chunk directory for the same rows. The rows themselves are not copied, unless the first
+    /// chunk has to grow to `first_words`. Views then keep the old chunk, in which nothing changes any more.
+    fn grown(&self, slots: usize, chunks: usize, first_words: usize) -> Self {
         let mut grown = Self::new(slots, chunks, self.is_scanned.clone());
         grown.chunks[..self.chunks.len()].clone_from_slice(&self.chunks);
+        let first = self.chunks[0].get().map_or(&[][..], |chunk| chunk);
+        if first.len() < first_words {
+            grown.chunks[0] = new_chunk(first, first_words).into();
+        }
         // Each slot contains its hash, so rehashing reads no rows. `Relaxed` is enough, because only the writer
         // stores slots and no other thread can see `grown` yet.
         for slot in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|&slot| slot != 0) {
@@ -207,9 +221,9 @@ impl Shared {
     fn append(&self, end: &mut usize, row: Packed<'_>, link: u32, (slot, hash): (&AtomicU64, u32)) {
         let fits = *end % CHUNK_WORDS + row.words.len() <= CHUNK_WORDS;
         let address = if fits { *end } else { end.next_multiple_of(CHUNK_WORDS) };
-        let new_chunk = || (0..CHUNK_WORDS).map(|_| AtomicU64::new(0)).collect();
         row.copy_to(
-            &self.chunks[address / CHUNK_WORDS].get_or_init(new_chunk)[address % CHUNK_WORDS..],
+            &self.chunks[address / CHUNK_WORDS].get_or_init(|| new_chunk(&[], CHUNK_WORDS))
+                [address % CHUNK_WORDS..],
             link,
         );
         *end = address + row.words.len();
@@ -217,6 +231,12 @@ impl Shared {
         // Publish the row last, so that a reader who sees the address also sees all of the row, including its link.
         slot.store(u64::from(hash) << 32 | address as u64, Release);
     }
+}
+
+/// Allocates a chunk of `words` that starts with a copy of `contents`.
+fn new_chunk(contents: &[AtomicU64], words: usize) -> Arc<[AtomicU64]> {
+    let copied = contents.iter().map(|word| word.load(Relaxed));
+    copied.chain(std::iter::repeat_n(0, words - contents.len())).map(AtomicU64::new).collect()
 }
 
 /// Totals over the newest row of each key.
@@ -248,6 +268,8 @@ pub(crate) struct HashedRows {
     shared: Arc<Shared>,
     /// Rows at this address or above were written after this view was taken. The writer appends here.
     end: usize,
+    /// The length of the first chunk.
+    first_words: usize,
     counts: Counts,
     /// The sorted keys, which the first scan computes and later scans reuse.
     order: OnceLock<Order>,
@@ -256,18 +278,25 @@ pub(crate) struct HashedRows {
 /// The cached order is not cloned, because the writer clones in order to add rows, which would invalidate it.
 impl Clone for HashedRows {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), end: self.end, counts: self.counts, order: OnceLock::new() }
+        Self { shared: self.shared.clone(), order: OnceLock::new(), ..*self }
     }
 }
 
 impl HashedRows {
     pub(super) fn new() -> Self {
-        Self::with_room(ROOM_MIN, ROOM_MIN)
+        Self::with_room(ROOM_MIN, ROOM_MIN, 0)
     }
 
-    fn with_room(slots: usize, chunks: usize) -> Self {
-        let shared = Arc::new(Shared::new(slots, chunks, Arc::default()));
-        Self { shared, end: NO_ROW as usize + 1, counts: Counts::default(), order: OnceLock::new() }
+    fn with_room(slots: usize, chunks: usize, first_words: usize) -> Self {
+        let mut shared = Shared::new(slots, chunks, Arc::default());
+        shared.chunks[0] = new_chunk(&[], first_words).into();
+        Self {
+            shared: Arc::new(shared),
+            first_words,
+            end: NO_ROW as usize + 1,
+            counts: Counts::default(),
+            order: OnceLock::new(),
+        }
     }
 
     /// Returns the approximate memory used by the live rows.
@@ -275,9 +304,14 @@ impl HashedRows {
         self.counts.bytes
     }
 
-    /// Returns the memory that replaced rows still occupy.
+    /// Returns the memory that replaced rows still occupy, plus the unused part of the first chunk.
     pub(super) fn garbage_bytes(&self) -> u64 {
-        8 * (self.counts.appended_words - self.counts.words) as u64
+        8 * (self.counts.appended_words - self.counts.words + self.first_words.saturating_sub(self.end))
+            as u64
+    }
+
+    fn is_small(&self) -> bool {
+        self.first_words < CHUNK_WORDS
     }
 
     /// Returns the number of tombstones.
@@ -363,24 +397,33 @@ impl HashedRows {
         batch.words.clear();
         batch.len = 0;
 
-        // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying.
+        if self.is_small() {
+            *batch = Batch::default();
+        }
+
+        // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying. A few rows
+        // are copied sooner, so that their chunk stays small.
         let Counts { words, appended_words, bytes, .. } = self.counts;
-        if appended_words > 2 * words + CHUNK_WORDS && bytes <= COLLECTED_BYTES_MAX {
+        if appended_words > 2 * words + CHUNK_WORDS.min(words) && bytes <= COLLECTED_BYTES_MAX {
             *self = self.without_garbage();
         }
     }
 
-    /// Grows the index and the chunk directory, if necessary, so that the whole batch fits.
+    /// Grows the index, the chunk directory and the first chunk, if necessary, so that the whole batch fits.
     fn make_room(&mut self, batch: &Batch) {
         // Assume the worst case: every key is new, and every chunk wastes a maximum-size row at its end.
         let slots = (self.counts.keys + batch.len) * 4 / 3 + 1;
         let chunks = self.end / CHUNK_WORDS + batch.words.len() / (CHUNK_WORDS - ROW_WORDS_MAX) + 2;
         let has_slots = self.shared.slots.len();
         let has_chunks = self.shared.chunks.len();
-        if slots > has_slots || chunks > has_chunks {
+        let first_words = CHUNK_WORDS.min(self.end + batch.words.len());
+        if slots > has_slots || chunks > has_chunks || first_words > self.first_words {
+            if first_words > self.first_words {
+                self.first_words = (self.first_words * 3 / 2).clamp(first_words, CHUNK_WORDS);
+            }
             let [slots, chunks] =
                 [slots.max(has_slots), chunks.max(has_chunks)].map(usize::next_power_of_two);
-            self.shared = Arc::new(self.shared.grown(slots, chunks));
+            self.shared = Arc::new(self.shared.grown(slots, chunks, self.first_words));
         }
     }
 
@@ -388,7 +431,7 @@ impl HashedRows {
     fn without_garbage(&self) -> Self {
         let chunks = self.shared.chunks.len().max(self.counts.words / (CHUNK_WORDS - ROW_WORDS_MAX) + 1);
         let counts = Counts { appended_words: self.counts.words, ..self.counts };
-        let mut new = Self { counts, ..Self::with_room(self.shared.slots.len(), chunks) };
+        let mut new = Self { counts, ..Self::with_room(self.shared.slots.len(), chunks, self.first_words) };
 
         // The new index has the same size, so each key can keep its slot without being rehashed. `self` is the
         // writer, so every slot points to a live row.

@@ -31,6 +31,11 @@ pub(super) fn fits(key_len: usize, value: Option<&[u8]>) -> bool {
     key_len + value.map_or(0, <[u8]>::len) <= ROW_BYTES_MAX
 }
 
+/// The number of words that a row takes.
+pub(super) fn row_words(key: &[u8], value: Option<&[u8]>) -> usize {
+    HEAD_WORDS + key.len().div_ceil(8) + value.map_or(0, <[u8]>::len).div_ceil(8)
+}
+
 /// Appends a row that [`fits`].
 #[inline]
 pub fn pack(out: &mut Vec<AtomicU64>, link: u32, key: &[u8], version: u64, value: Option<&[u8]>) {
