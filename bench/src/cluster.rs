@@ -42,6 +42,9 @@ const LIST_EVERY: Duration = Duration::from_secs(1);
 /// Runs the benchmark. Returns false if a value was lost or wrong, a phase completed no operations, or a soak check
 /// failed.
 pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
+    if options.system_allocator {
+        crate::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
+    }
     options.setup.check_callers(options.concurrency)?;
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
         return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
@@ -192,11 +195,16 @@ fn phase(
 
 /// Returns the job for a workload. `chosen` overrides the default key distribution of a YCSB workload.
 fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
-    let usual = if workload == Workload::YcsbD { Distribution::Latest } else { Distribution::Zipfian };
+    let usual = match workload {
+        Workload::YcsbD => Distribution::Latest,
+        Workload::Insert => Distribution::Uniform,
+        _ => Distribution::Zipfian,
+    };
     let distribution = chosen.unwrap_or(usual);
     let ycsb = |percent, first, second| Job::Ycsb(Mix { percent, first, second, distribution });
     match workload {
         Workload::Put => Job::Work { reads_percent: 0 },
+        Workload::Insert => ycsb(0, Action::Read, Action::Insert),
         Workload::Get | Workload::ColdGet => Job::Work { reads_percent: 100 },
         Workload::Mixed => Job::Work { reads_percent: 90 },
         Workload::YcsbA => ycsb(50, Action::Read, Action::Update),

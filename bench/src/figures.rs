@@ -6,13 +6,14 @@
 //! machine's speed affects them all alike.
 //!
 //! The [`results`] are saved after each run, so an interrupted session can resume. [`tables`] defines which number
-//! goes where, [`peers`] draws the README's plot, and [`documents`] updates the files. Results are only published to
-//! the source tree if they are complete and come from a release build of a clean commit.
+//! goes where, [`peers`] and [`scaling`] draw the plots, and [`documents`] updates the files. Results are only
+//! published to the source tree if they are complete and come from a release build of a clean commit.
 
 mod documents;
 mod jobs;
 mod peers;
 mod results;
+mod scaling;
 mod tables;
 
 use self::documents::RESULTS;
@@ -325,12 +326,12 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn every_job_is_a_command_line_and_all_take_at_most_25_minutes() {
+    fn every_job_is_a_command_line_and_all_take_at_most_30_minutes() {
         for (job, is_quick) in JOBS.iter().flat_map(|job| [(job, false), (job, true)]) {
             let words =
                 [&["floe-bench"][..], &job.arguments(is_quick), &["--json", "a", "--dir", "b"]].concat();
             assert!(crate::Cli::try_parse_from(&words).is_ok(), "{words:?}");
         }
-        assert!(JOBS.iter().map(|job| job.seconds * u32::from(RUNS_MIN)).sum::<u32>() <= 25 * 60);
+        assert!(JOBS.iter().map(|job| job.seconds * u32::from(RUNS_MIN)).sum::<u32>() <= 30 * 60);
     }
 }

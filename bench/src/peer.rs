@@ -6,6 +6,7 @@
 
 mod etcd;
 mod grpc;
+mod librocksdb;
 mod postgres;
 
 use crate::error::BenchError;
@@ -46,6 +47,8 @@ enum Peer {
     Redis,
     /// RocksDB's db_bench: single-threaded random reads from SSTables in the page cache
     Rocksdb,
+    /// The same reads with the RocksDB library that is installed under $ROCKSDB_PREFIX; needs a C++ compiler
+    Librocksdb,
     /// A three-member etcd cluster, with 1,024 requests in flight on one connection to the leader
     Etcd,
     /// Random 4 KiB reads with direct I/O, at queue depth 256
@@ -63,6 +66,7 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
     let (program, measure): (_, fn(&Path, f64, u32) -> _) = match peer {
         Peer::Redis => ("redis-server", redis),
         Peer::Rocksdb => ("db_bench", rocksdb),
+        Peer::Librocksdb => (librocksdb::build(dir)?, librocksdb::measure),
         Peer::Etcd => ("etcd", etcd::measure),
         Peer::Fio => ("fio", fio),
         Peer::Postgres => ("pgbench", postgres::measure),
@@ -70,8 +74,8 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
 
     let (said, _) = run_to_end(dir, &format!("{program} --version"))?;
     let mut words = said.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
-    let version =
-        format!("{program} {}", words.find(|word| word.contains('.')).unwrap_or("of unknown version"));
+    let name = program.trim_start_matches("./");
+    let version = format!("{name} {}", words.find(|word| word.contains('.')).unwrap_or("of unknown version"));
     eprintln!("{:>14}  {version}", "measures");
 
     let phases = measure(dir, seconds, keys)?;

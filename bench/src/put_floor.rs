@@ -1,8 +1,8 @@
 //! `floe-bench put-floor` estimates the minimum CPU time that the put workload of `cluster` needs. It is a
 //! bare-bones replicated store that doesn't use Floe, and serves as a baseline for it.
 //!
-//! One thread simulates 1,024 callers, each with one put in flight. Keys have 16 bytes and values 128, and there
-//! are 100,000 keys in 48 shards. A leader thread groups the puts by shard into a frame with a CRC-32C, and sends
+//! One thread simulates the callers, each with one put in flight. Keys have 16 bytes and values 128, and there
+//! are 100,000 keys in total. A leader thread groups the puts by shard into a frame with a CRC-32C, and sends
 //! it over loopback TCP to two follower threads. All three write the frame with `O_DIRECT | O_DSYNC`, and apply it
 //! to their shards ([`shard`]). At the end, the replicas are compared with each other and with the acknowledged
 //! writes.
@@ -19,12 +19,12 @@
 
 mod shard;
 
-use self::shard::{KEYS, ROW, Row, SHARDS, Shard, Stored, key_number, shard_of};
+use self::shard::{KEYS, ROW, Row, Shard, Stored, key_number, shard_of};
 use crate::error::BenchError;
 use crate::home::Home;
 use crate::load::workload::{KEY_LEN, Random};
 use crate::measure::usage;
-use crate::options::{Output, positive};
+use crate::options::{Output, positive, shard_count};
 use crate::report::Head;
 use crate::report::rate::{self, Rate};
 use clap::Args;
@@ -37,15 +37,14 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const CALLERS: u32 = 1024;
-/// The number of puts per frame, which is about as many as Floe has in one WAL write.
-const BATCH: usize = 220;
+const CALLERS_MAX: u32 = 8192;
 const BLOCK: usize = 4096;
 /// The size of the log, which is one zero-filled file that is used as a ring buffer.
 const LOG_BYTES: usize = 8 << 20;
 const FRAME_HEAD: usize = 8;
 const RUN_HEAD: usize = 16;
-const FRAME_BYTES: usize = (FRAME_HEAD + SHARDS * RUN_HEAD + BATCH * ROW).next_multiple_of(BLOCK);
+/// Enough for the largest batch, even if each row is in its own run.
+const FRAME_BYTES: usize = 256 << 10;
 
 /// The options of `put-floor`.
 #[derive(Args, Clone, Debug)]
@@ -53,14 +52,28 @@ pub struct PutFloorOptions {
     /// Seconds to measure
     #[arg(long, default_value = "5", value_parser = positive)]
     seconds: f64,
+    /// Number of concurrent callers, which determines how many puts share a write
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=i64::from(CALLERS_MAX)))]
+    concurrency: u32,
+    /// Number of shards
+    #[arg(long, default_value_t = 48, value_parser = shard_count())]
+    shards: u32,
     #[command(flatten)]
     output: Output,
+}
+
+/// The number of puts per frame. The curve is fitted to the entries that Floe has in one WAL write: about 7 with 16
+/// callers, 66 with 256, and 220 with 1,024.
+fn batch_len(callers: u32) -> usize {
+    (0.7 * f64::from(callers).powf(0.83)).round() as usize
 }
 
 /// The puts of one frame. A batch goes to the leader, comes back with their versions, and is then reused.
 struct Batch {
     /// The rows for each shard, each with its key's id.
     runs: Vec<Vec<(u32, Row)>>,
+    /// The shards whose runs are not empty.
+    written_shards: Vec<usize>,
     /// Each key's id, with the version that was assigned to its put.
     versions: Vec<(u32, u64)>,
 }
@@ -85,7 +98,8 @@ impl Frame {
     /// Moves the rows from `batch` into the frame, and records their versions in the batch.
     fn encode(&mut self, batch: &mut Batch, shards: &[Shard]) {
         let mut at = FRAME_HEAD;
-        for (shard, run) in batch.runs.iter_mut().enumerate().filter(|(_, run)| !run.is_empty()) {
+        for shard in batch.written_shards.drain(..) {
+            let run = &mut batch.runs[shard];
             let first = shards[shard].applied + 1;
             let head = shard as u128 | (run.len() as u128) << 32 | u128::from(first) << 64;
             self.0[at..at + RUN_HEAD].copy_from_slice(&head.to_le_bytes());
@@ -122,11 +136,11 @@ struct Replica {
 }
 
 impl Replica {
-    fn open(path: &Path) -> io::Result<Self> {
+    fn open(path: &Path, shards: usize) -> io::Result<Self> {
         fs::write(path, vec![0; LOG_BYTES])?;
         let log = File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC).open(path)?;
         log.sync_all()?;
-        Ok(Self { shards: (0..SHARDS).map(Shard::warm).collect(), log, offset: 0 })
+        Ok(Self { shards: Shard::all_warm(shards), log, offset: 0 })
     }
 
     fn write(&mut self, frame: &Frame) -> io::Result<()> {
@@ -200,29 +214,38 @@ struct Called {
 }
 
 /// Simulates the callers, each with its own keys, until the time is up or the leader has failed.
-fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
-    let new_batch = || Batch { runs: vec![Vec::new(); SHARDS], versions: Vec::new() };
+fn call(options: &PutFloorOptions, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
+    let length = Duration::from_secs_f64(options.seconds);
+    let callers = options.concurrency;
+    let shards = options.shards as usize;
+    let batch_len = batch_len(callers);
+    let new_batch =
+        || Batch { runs: vec![Vec::new(); shards], written_shards: Vec::new(), versions: Vec::new() };
     let mut open = new_batch();
     let mut filled = 0;
     let mut spare = None;
     let mut acknowledged = vec![0; KEYS as usize];
     let mut random = Random::new(0);
     let mut puts = 0;
-    let mut turn = Vec::from_iter((0..CALLERS).map(|caller| (caller, 0u64)));
+    let mut turn = Vec::from_iter((0..callers).map(|caller| (caller, 0u64)));
     let begun = Instant::now();
     let cpu = usage::cpu_time();
 
     while begun.elapsed() < length {
         for (done, version) in turn.drain(..) {
             acknowledged[done as usize] = version;
-            let caller = done % CALLERS;
-            let id = caller + CALLERS * random.below((KEYS - caller).div_ceil(CALLERS));
+            let caller = done % callers;
+            let id = caller + callers * random.below((KEYS - caller).div_ceil(callers));
             let key = key_number(id);
             let mut row = [0; ROW];
             row[..KEY_LEN].copy_from_slice(&key.to_be_bytes());
             row[KEY_LEN..].as_chunks_mut().0.fill(version.to_le_bytes());
-            open.runs[shard_of(key)].push((id, row));
-            filled = (filled + 1) % BATCH;
+            let shard = shard_of(key, shards);
+            if open.runs[shard].is_empty() {
+                open.written_shards.push(shard);
+            }
+            open.runs[shard].push((id, row));
+            filled = (filled + 1) % batch_len;
             if filled == 0 {
                 // If the leader has failed, `recv` below notices.
                 let _ = batches.send(std::mem::replace(&mut open, spare.take().unwrap_or_else(new_batch)));
@@ -238,8 +261,8 @@ fn call(length: Duration, batches: SyncSender<Batch>, answers: Receiver<Batch>) 
 
 /// Runs the measurement. Returns the callers' results, and whether all replicas agree and hold every acknowledged
 /// put.
-fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
-    let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")));
+fn measure(dir: &Path, options: &PutFloorOptions) -> io::Result<(Called, bool)> {
+    let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")), options.shards as usize);
     let leader = open(1)?;
     let second = open(2)?;
     let third = open(3)?;
@@ -251,14 +274,15 @@ fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
     };
     let (to_second, of_second) = connect()?;
     let (to_third, of_third) = connect()?;
-    let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(CALLERS as usize / BATCH));
+    let batches_max = options.concurrency as usize / batch_len(options.concurrency);
+    let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(batches_max));
 
     let threads = [
         thread::spawn(move || leader.lead([to_second, to_third], to_lead, led)),
         thread::spawn(move || second.follow(of_second)),
         thread::spawn(move || third.follow(of_third)),
     ];
-    let called = call(length, batches, answers);
+    let called = call(options, batches, answers);
     let [rows, second, third] = threads.map(|thread| thread.join().expect("a replica doesn't panic"));
     let second = second?;
     let third = third?;
@@ -275,9 +299,22 @@ fn measure(dir: &Path, length: Duration) -> io::Result<(Called, bool)> {
 pub fn run(options: &PutFloorOptions) -> Result<bool, BenchError> {
     let home = Home::new(options.output.dir.as_deref(), false)?;
     let (Called { puts, elapsed, cpu, .. }, is_sound) =
-        measure(home.path(), Duration::from_secs_f64(options.seconds))
-            .map_err(BenchError::file(home.path()))?;
+        measure(home.path(), options).map_err(BenchError::file(home.path()))?;
     let rate = Rate::new("put", puts as f64, elapsed.as_secs_f64(), cpu)?;
     rate::report(Head::new("put-floor", home.path()), None, &[rate], options.output.json.as_deref())?;
     Ok(is_sound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_callers_can_fill_a_batch_and_it_fits_a_frame() {
+        for callers in 1..=CALLERS_MAX {
+            let len = batch_len(callers);
+            assert!((1..=callers as usize).contains(&len), "{len} puts for {callers} callers");
+            assert!(FRAME_HEAD + len * (RUN_HEAD + ROW) <= FRAME_BYTES, "{callers} callers");
+        }
+    }
 }

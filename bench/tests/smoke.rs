@@ -140,13 +140,33 @@ fn figures_skip_a_missing_peer_by_name_and_resume_with_the_missing_runs() {
 
 #[test]
 fn each_installed_peer_is_measured() {
-    for peer in ["redis", "rocksdb", "etcd", "fio"] {
+    for peer in ["redis", "rocksdb", "librocksdb", "etcd", "fio"] {
         let (ok, text) = run(&["peer", peer, "--seconds", "0.05", "--keys", "1000"]);
         assert!(
             if ok { text.contains("ops per CPU second") } else { text.contains("is not installed") },
             "{text}"
         );
     }
+}
+
+#[test]
+fn the_floor_verifies_its_rows_with_any_number_of_callers_and_shards() {
+    for (callers, shards) in [("1", "1"), ("64", "10000")] {
+        let (ok, text) =
+            run(&["put-floor", "--seconds", "0.3", "--concurrency", callers, "--shards", shards]);
+        assert!(ok && text.contains("ops per CPU second"), "{text}");
+    }
+}
+
+#[test]
+fn inserted_keys_are_verified_after_the_restart() {
+    let json = file("insert.json");
+    let line = "cluster --phases insert --system-allocator --nodes 1 --keys 100 --concurrency 8 --seconds 1 --warmup 0";
+    let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json]].concat());
+    assert!(ok, "{text}");
+    let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
+    let inserts = report["phases"][0]["ops"].as_u64().unwrap();
+    assert!(report["after_reopen"]["verified"].as_u64().unwrap() >= 100 + inserts, "{report}");
 }
 
 #[test]

@@ -25,7 +25,8 @@ pub struct ClusterOptions {
     /// Warm-up seconds at the start of each phase, which are verified but not measured
     #[arg(long, default_value = "1", value_parser = not_negative)]
     pub warmup: f64,
-    /// Phases to run, in order: put, get, cold-get, mixed (nine reads per write), or YCSB workloads (a means ycsb-a)
+    /// Phases to run, in order: put, insert, get, cold-get, mixed (nine reads per write), or YCSB workloads (a means
+    /// ycsb-a)
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get,mixed")]
     pub phases: Vec<Workload>,
     /// Key distribution for YCSB workloads [default: latest in D, zipfian in the others]
@@ -38,6 +39,9 @@ pub struct ClusterOptions {
     /// Start the first phase at this Unix time (in seconds), to synchronize several load generators; see `sum`
     #[arg(long, requires = "endpoints", value_name = "TIME")]
     pub start_at: Option<u64>,
+    /// Use the system's allocator instead of mimalloc, as an application does by default
+    #[arg(long)]
+    pub system_allocator: bool,
     #[command(flatten)]
     pub setup: Setup,
 }
@@ -48,6 +52,8 @@ pub struct ClusterOptions {
 pub enum Workload {
     /// Writes only.
     Put,
+    /// Writes of new, random keys, in addition to --keys.
+    Insert,
     /// Linearizable reads only.
     Get,
     /// Linearizable reads, with the nodes' files kept out of the page cache.

@@ -5,6 +5,7 @@
 use super::jobs::JOBS;
 use super::peers;
 use super::results::{Origin, Results};
+use super::scaling::SERIES;
 use super::tables::{Column, HEADLINE, Row, TABLES, Table};
 use crate::error::BenchError;
 use crate::load::phase::Point;
@@ -16,14 +17,14 @@ use std::path::{Path, PathBuf};
 
 /// The directory of the published results, relative to the repository root.
 pub const RESULTS: &str = "bench/results";
-/// The README's plot, relative to the repository root.
-const PLOT: &str = "docs/src/images/peers.svg";
+/// The directory of the plots, relative to the repository root.
+const IMAGES: &str = "docs/src/images";
 const END: &str = "<!-- end -->";
 
 type Cells = Vec<Vec<String>>;
 
 /// Returns the new text of each document under `root`, with its blocks regenerated from `results`, followed by the
-/// plot. It writes nothing, and fails if a marker is missing.
+/// plots. It writes nothing, and fails if a marker is missing.
 pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)>, BenchError> {
     let block = |table: &Table| (table.name, markdown(&cells(table, results), "---:"));
     let about = [("method", markdown(&method(results), "---")), ("jobs", markdown(&jobs(results), "---"))];
@@ -45,8 +46,12 @@ pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)
         }
         Ok((path, text))
     };
-    let plot = (root.join(PLOT), peers::svg(results));
-    documents.into_iter().map(rewrite).chain([Ok(plot)]).collect()
+    let plots = SERIES
+        .iter()
+        .map(|series| (series.what, series.svg(results)))
+        .chain([("peers", peers::svg(results))]);
+    let plots = plots.map(|(name, svg)| Ok((root.join(IMAGES).join(format!("{name}.svg")), svg)));
+    documents.into_iter().map(rewrite).chain(plots).collect()
 }
 
 /// Builds the HTML page, which has every table along with plots of its first two columns.

@@ -23,7 +23,7 @@ pub struct Row(pub &'static str, pub &'static str, pub &'static str, pub Unit);
 pub type Unit = fn(f64) -> String;
 
 /// Formats a count with three significant digits, because runs don't agree on more.
-fn count(number: f64) -> String {
+pub fn count(number: f64) -> String {
     let step = 10f64.powi(number.max(100.0).log10() as i32 - 2);
     whole((number / step).round() * step)
 }
@@ -41,7 +41,7 @@ fn megabytes(number: f64) -> String {
 }
 
 /// Formats a time with at most three significant digits.
-fn micros(number: f64) -> String {
+pub fn micros(number: f64) -> String {
     let (number, unit) = match number {
         ..99.95 => return format!("{number:.1} us"),
         ..999.5 => (number, "us"),
@@ -66,18 +66,18 @@ fn percent(number: f64) -> String {
 }
 
 /// Creates a row whose default unit is a plain count.
-const fn row(label: &'static str, job: &'static str, at: &'static str) -> Row {
+pub const fn row(label: &'static str, job: &'static str, at: &'static str) -> Row {
     Row(label, job, at, count)
 }
 
-const FIRST: &str = "/phases/0";
+pub const FIRST: &str = "/phases/0";
 const SECOND: &str = "/phases/1";
 const THIRD: &str = "/phases/2";
 
-const PER_SECOND: Column = Column("per second", "/ops_per_second", None);
+pub const PER_SECOND: Column = Column("per second", "/ops_per_second", None);
 pub const PER_CPU_SECOND: Column = Column("per CPU second", "/ops_per_cpu_second", None);
-const P50: Column = Column("p50", "/latency_us/p50", Some(micros));
-const P99: Column = Column("p99", "/latency_us/p99", Some(micros));
+pub const P50: Column = Column("p50", "/latency_us/p50", Some(micros));
+pub const P99: Column = Column("p99", "/latency_us/p99", Some(micros));
 const RATES: &[Column] = &[PER_SECOND, PER_CPU_SECOND, P50, P99];
 const ONE_FIGURE: &[Column] = &[Column("result", "", None)];
 
@@ -88,6 +88,8 @@ pub const HEADLINE: Table = Table {
     columns: &[PER_SECOND, PER_CPU_SECOND],
     rows: &[
         row("**puts**, synced on a majority; 1,024 callers in the nodes' process", "puts", FIRST),
+        row("**inserts** of new, random keys, otherwise the same", "inserts", FIRST),
+        row("**puts from 64 callers**", "64-callers", FIRST),
         row("**gets from memory**: lease reads of 14 MB; 1,024 callers in the nodes' process", "gets", FIRST),
         row(
             "**gets from SSTables**: 432 MB in the page cache; 256 callers in the nodes' process",
@@ -120,21 +122,21 @@ pub const PEERS: [(&str, &[Row]); 3] = [
     ),
     (
         "In-process gets from SSTables in the page cache, 3 million rows",
-        &[
-            row("Floe, 256 in flight", "tables", FIRST),
-            row("RocksDB with assertions, one at a time", "rocksdb", FIRST),
-        ],
+        &[row("Floe, 256 in flight", "tables", FIRST), row("RocksDB, one at a time", "rocksdb", FIRST)],
     ),
 ];
 
 /// The tables in `docs/src/performance.md`.
-pub const TABLES: [Table; 15] = [
+pub const TABLES: [Table; 16] = [
     Table {
         name: "puts",
         title: "Puts",
         columns: RATES,
         rows: &[
             row("the main job", "puts", FIRST),
+            row("inserts of new, random keys", "inserts", FIRST),
+            row("sent to any node, which forwards them", "route-any", FIRST),
+            row("with glibc's allocator instead of mimalloc", "system-allocator", FIRST),
             row("values of 1 KiB", "1kib", FIRST),
             row("values of 16 B, 8,192 callers", "8192-callers", FIRST),
             row("`store.kind = \"memory\"`", "memory-store", FIRST),
@@ -149,6 +151,7 @@ pub const TABLES: [Table; 15] = [
             row("gets", "gets", FIRST),
             row("gets with `store.kind = \"memory\"`", "memory-store", SECOND),
             row("nine gets to one put", "gets", SECOND),
+            row("one get to one put", "half-gets", FIRST),
         ],
     },
     Table {
@@ -157,7 +160,7 @@ pub const TABLES: [Table; 15] = [
         columns: RATES,
         rows: &[
             row("gets from the page cache", "tables", FIRST),
-            row("*RocksDB: `readrandom` from the page cache*", "rocksdb", FIRST),
+            row("*RocksDB: gets from the page cache*", "rocksdb", FIRST),
             row("nine gets to one put", "tables", THIRD),
             row("cold gets", "tables", SECOND),
             row("*fio: random reads of 4 KiB*", "fio", FIRST),
@@ -193,6 +196,17 @@ pub const TABLES: [Table; 15] = [
         ],
     },
     Table {
+        name: "callers",
+        title: "Fewer callers",
+        columns: RATES,
+        rows: &[
+            row("256 callers", "256-callers", FIRST),
+            row("64 callers", "64-callers", FIRST),
+            row("*the floor with 64 callers*", "floor-64-callers", FIRST),
+            row("16 callers", "16-callers", FIRST),
+        ],
+    },
+    Table {
         name: "one-caller",
         title: "One caller",
         columns: &[P50, P99],
@@ -203,9 +217,15 @@ pub const TABLES: [Table; 15] = [
     },
     Table {
         name: "shards",
-        title: "10,000 shards",
+        title: "Many shards",
         columns: RATES,
-        rows: &[row("puts", "shards", FIRST), row("gets from memory", "shards", SECOND)],
+        rows: &[
+            row("puts, 1,000 shards", "1000-shards", FIRST),
+            row("puts, 10,000 shards", "shards", FIRST),
+            row("the same while snapshots free the WAL", "shards-full-wal", FIRST),
+            row("*the floor with 10,000 shards*", "floor-shards", FIRST),
+            row("gets from memory, 10,000 shards", "shards", SECOND),
+        ],
     },
     Table {
         name: "footprint",
@@ -306,6 +326,12 @@ pub const TABLES: [Table; 15] = [
             Row("import", "import", "/import_mb_per_second", |it| format!("{it:.1} MB/s")),
             Row("a node's peak memory", "import", "/node_memory_peak_bytes", bytes),
             Row("restart after `kill -9`", "import", "/recovery_seconds", seconds),
+            Row(
+                "restart after the main job and a clean shutdown",
+                "puts",
+                "/after_reopen/open_seconds",
+                seconds,
+            ),
         ],
     },
 ];

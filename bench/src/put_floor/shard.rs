@@ -6,11 +6,12 @@
 use crate::load::workload::{KEY_LEN, key, mix};
 
 pub const KEYS: u32 = 100_000;
-pub const SHARDS: usize = 48;
 const VALUE: usize = 128;
 pub const ROW: usize = KEY_LEN + VALUE;
 /// A shard is flushed after as many rows as would fill about 4 MiB of Floe's Raft log, at 244 bytes per entry.
 const FLUSH_ROWS: usize = (4 << 20) / 244;
+/// With more than 48 shards, each is flushed sooner, so that they need no more memory in total.
+const UNFLUSHED_ROWS_MAX: usize = 48 * FLUSH_ROWS;
 const CHUNK_ROWS: usize = 2048;
 
 /// A key and its value.
@@ -23,8 +24,8 @@ pub fn key_number(id: u32) -> u128 {
     u128::from_be_bytes(key(id))
 }
 
-pub fn shard_of(key: u128) -> usize {
-    (((key >> 64) * SHARDS as u128) >> 64) as usize
+pub fn shard_of(key: u128, shards: usize) -> usize {
+    (((key >> 64) * shards as u128) >> 64) as usize
 }
 
 /// One replica of a shard.
@@ -32,6 +33,8 @@ pub fn shard_of(key: u128) -> usize {
 pub struct Shard {
     /// The version of the last row.
     pub applied: u64,
+    /// The shard is flushed when it has this many new rows.
+    flush_rows: usize,
     /// Key and version of each row since the last flush.
     heads: Vec<(u128, u64)>,
     values: Vec<[u8; VALUE]>,
@@ -43,20 +46,28 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates a shard in its steady state, with all keys in its table and its memory already paged in.
+    /// Creates `count` shards in their steady state, with all keys in their tables and their memory already paged in.
     ///
     /// Each shard starts at a different distance from its next flush, so that even a short run includes a
     /// representative number of flushes.
-    pub fn warm(shard: usize) -> Self {
-        let keys = (0..KEYS).map(key_number).filter(|&key| shard_of(key) == shard);
-        let mut table = Vec::from_iter(keys.map(|key| (key, 0, [0; VALUE])));
+    pub fn all_warm(count: usize) -> Vec<Self> {
+        let mut tables = vec![Vec::new(); count];
+        for key in (0..KEYS).map(key_number) {
+            tables[shard_of(key, count)].push((key, 0, [0; VALUE]));
+        }
+        let flush_rows = (UNFLUSHED_ROWS_MAX / count).clamp(1, FLUSH_ROWS);
+        let warm = |(shard, table)| Self::warm(table, flush_rows, flush_rows * shard / count);
+        tables.into_iter().enumerate().map(warm).collect()
+    }
+
+    fn warm(mut table: Vec<Stored>, flush_rows: usize, unflushed_rows: usize) -> Self {
         table.sort_unstable_by_key(|row| row.0);
-        let mut heads = vec![(1, 1); FLUSH_ROWS];
-        let mut values = vec![[1; VALUE]; FLUSH_ROWS];
+        let mut heads = vec![(1, 1); flush_rows];
+        let mut values = vec![[1; VALUE]; flush_rows];
         heads.clear();
         values.clear();
-        let mut this = Self { heads, values, ..Self::default() };
-        for stored in table.iter().cycle().take(FLUSH_ROWS * shard / SHARDS) {
+        let mut this = Self { flush_rows, heads, values, ..Self::default() };
+        for stored in table.iter().cycle().take(unflushed_rows) {
             this.push(stored.0, &stored.2);
         }
         Self { table, ..this }
@@ -71,7 +82,7 @@ impl Shard {
         self.applied += 1;
         self.heads.push((key, self.applied));
         self.values.push(*value);
-        if self.heads.len() == FLUSH_ROWS {
+        if self.heads.len() == self.flush_rows {
             self.flush();
         } else if self.heads.len().is_multiple_of(CHUNK_ROWS) {
             self.index_chunk();
@@ -80,15 +91,16 @@ impl Shard {
 
     /// Builds the hash index for the rows that don't have one yet.
     fn index_chunk(&mut self) {
-        let mut places = vec![(0, 0); 2 * CHUNK_ROWS];
+        let mut places = vec![(0, 0); 2 * self.flush_rows.min(CHUNK_ROWS).next_power_of_two()];
+        let mask = places.len() - 1;
         for (row, &(key, _)) in self.heads.iter().enumerate().skip(self.chunks.len() * CHUNK_ROWS) {
             let hash = mix((key >> 64) as u64 ^ key as u64);
             let tag = (hash >> 32) as u32;
-            let mut at = hash as usize % (2 * CHUNK_ROWS);
+            let mut at = hash as usize & mask;
             while let (held_tag, held @ 1..) = places[at]
                 && (held_tag != tag || self.heads[held as usize - 1].0 != key)
             {
-                at = (at + 1) % (2 * CHUNK_ROWS);
+                at = (at + 1) & mask;
             }
             places[at] = (tag, row as u32 + 1);
         }

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use plotters::prelude::*;
 
 /// The size of a plot. Three of them fit side by side.
-const SIZE: (u32, u32) = (425, 280);
+pub const SIZE: (u32, u32) = (425, 280);
 const FONT: (&str, u32) = ("sans-serif", 14);
 const INK: RGBColor = RGBColor(31, 105, 170);
 /// Percentiles are drawn up to this many nines, which is p99.99.
@@ -49,7 +49,7 @@ pub fn by_count(what: &str, points: &[(u32, f64)], label: impl Fn(f64) -> String
     let mut points: Vec<_> = points.iter().map(|&(count, value)| (f64::from(count).log10(), value)).collect();
     points.sort_by(|a, b| a.0.total_cmp(&b.0));
     let low = points.first().map_or(0.0, |at| at.0.floor());
-    let high = points.last().map_or(0.0, |at| at.0.ceil()).max(low + 1.0);
+    let high = points.last().map_or(0.0, |at| at.0).max(low + 1.0);
     svg(SIZE, |builder| {
         let mut chart = builder.build_cartesian_2d(low..high, axis(points.iter().map(|at| at.1)))?;
         let mut mesh = chart.configure_mesh();
