@@ -48,8 +48,8 @@ pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)
     };
     let plots = SERIES
         .iter()
-        .map(|series| (series.what, series.svg(results)))
-        .chain([("peers", peers::svg(results))]);
+        .map(|series| (format!("puts-by-{}", series.what), series.svg(results)))
+        .chain([("peers".into(), peers::svg(results))]);
     let plots = plots.map(|(name, svg)| Ok((root.join(IMAGES).join(format!("{name}.svg")), svg)));
     documents.into_iter().map(rewrite).chain(plots).collect()
 }
