@@ -95,7 +95,7 @@ fn a_running_cluster_changes_to_tls_without_a_failed_request() {
                 }
                 // Any other block shows output that `floe status` must eventually print, apart from the dates.
                 _ => block.lines().map(|line| line.split(" until ").next().unwrap()).for_each(|line| {
-                    eventually(|| holds(shell.run("floe status"), |said| said.contains(line)));
+                    eventually(|| holds(shell.try_run("floe status")?, |said| said.contains(line)));
                 }),
             }
         }
