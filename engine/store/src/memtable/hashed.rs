@@ -155,8 +155,8 @@ impl Shared {
         Self { slots, chunks: (0..chunks).map(|_| OnceLock::new()).collect(), is_scanned }
     }
 
-    /// Returns a larger index and chunk directory for the same rows. The rows themselves are not copied, unless the first
-    /// chunk has to grow to `first_words`. Views then keep the old chunk, in which nothing changes any more.
+    /// Returns a larger index and chunk directory for the same rows. The rows themselves are not copied, unless the
+    /// first chunk has to grow to `first_words`. Views then keep the old chunk, in which nothing changes any more.
     fn grown(&self, slots: usize, chunks: usize, first_words: usize) -> Self {
         let mut grown = Self::new(slots, chunks, self.is_scanned.clone());
         grown.chunks[..self.chunks.len()].clone_from_slice(&self.chunks);
@@ -401,8 +401,8 @@ impl HashedRows {
             *batch = Batch::default();
         }
 
-        // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying. A few rows
-        // are copied sooner, so that their chunk stays small.
+        // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying. A few
+        // rows are copied sooner, so that their chunk stays small.
         let Counts { words, appended_words, bytes, .. } = self.counts;
         if appended_words > 2 * words + CHUNK_WORDS.min(words) && bytes <= COLLECTED_BYTES_MAX {
             *self = self.without_garbage();
