@@ -43,7 +43,7 @@ pub struct Shortcuts {
     pub unread_views_max: u8,
     /// A clean shutdown trims a WAL of at least this size. A smaller one is replayed in a moment anyway.
     pub trimmed_wal_bytes_min: u64,
-    /// The syncs of one snapshot take about as long as replaying this much of the WAL.
+    /// An estimate of how much WAL can be replayed in the time that the syncs of one snapshot take.
     pub snapshot_cost_bytes: u64,
 }
 

@@ -285,6 +285,7 @@ impl MultiRaft {
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
 
         let now = table.now();
+        // A merge's state is in these lazy parts, which most replicas have not allocated.
         let may_merge = table[slot].work.is_there() || table[slot].system.is_there();
         if may_merge && table[slot].advance_merge(now, &mut self.outbox) {
             table.watch(slot);

@@ -397,6 +397,7 @@ impl HashedRows {
         batch.words.clear();
         batch.len = 0;
 
+        // Free the buffer, because a shard with few rows may not be written again for a long time.
         if self.is_small() {
             *batch = Batch::default();
         }
