@@ -16,9 +16,11 @@
 
 pub(crate) mod client_poller;
 pub(crate) mod frames;
+pub(crate) mod hits;
 
 use crate::session::client_poller::PollerHandle;
 use crate::session::frames::{FrameWriter, Outgoing};
+use crate::session::hits::Hits;
 use crate::tls::Cipher;
 use floe_core::compat::v5;
 use floe_core::features::{Feature, ProtocolVersion};
@@ -31,7 +33,7 @@ use floe_os::sys::poll::Interest;
 use floe_os::throttled;
 use floe_os::{clock, sys};
 use floe_raft::Nanos;
-use floe_shard::{BusyReason, Refusal, Versioned};
+use floe_shard::{BusyReason, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -161,7 +163,9 @@ impl State {
                 }
                 self.waiting.plain.written(id, version);
             }
-            Reply::Value(found) if bytes < COPY_BYTES_MAX => self.waiting.plain.value(id, found.as_ref()),
+            Reply::Value(found) if bytes < COPY_BYTES_MAX => {
+                self.waiting.plain.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
+            }
             answer => self.waiting.push(Message::of_reply(id, class, answer)),
         }
     }
@@ -218,7 +222,8 @@ impl Session {
         poller_handle: Arc<PollerHandle>,
     ) -> Arc<Self> {
         let writer = Some(FrameWriter::new(cipher.clone()));
-        let state = Mutex::new(State { writer, interest: Interest::READ, ..State::default() });
+        let waiting = Outgoing::new(protocol);
+        let state = Mutex::new(State { waiting, writer, interest: Interest::READ, ..State::default() });
         let heard_at = AtomicU64::new(clock::now());
         Arc::new(Self { number, socket, cipher, protocol, poller_handle, heard_at, state })
     }
@@ -312,19 +317,20 @@ impl Session {
     }
 
     /// Queues the responses to admitted gets. The caller must call `send` later.
-    pub(crate) fn finish_gets(&self, gets: Vec<(Ticket, Option<Versioned>)>) {
-        let bytes_of = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.value.len());
-        let Some((_, first)) = gets.first() else { return };
+    pub(crate) fn finish_gets(&self, hits: &Hits) {
+        let bytes_of = |found: Option<(u64, &[u8])>| found.map_or(0, |(_, value)| value.len());
+        let Some((_, first)) = hits.all.first() else { return };
         let mut state = self.state.lock();
-        state.waiting.plain.reserve(gets.len(), bytes_of(first));
-        for (ticket, found) in &gets {
+        state.waiting.plain.reserve(hits.all.len(), bytes_of(hits.row(first)));
+        for (ticket, hit) in &hits.all {
+            let found = hits.row(hit);
             let bytes = bytes_of(found);
             if bytes < COPY_BYTES_MAX && state.has_room_for(bytes) {
                 state.count_out(*ticket);
                 state.waiting_bytes += bytes;
-                state.waiting.plain.value(ticket.id, found.as_ref());
+                state.waiting.plain.value(ticket.id, found);
             } else {
-                state.finish(*ticket, Reply::Value(found.clone()));
+                state.finish(*ticket, Reply::Value(hits.to_owned(hit)));
             }
         }
     }
@@ -382,7 +388,7 @@ impl Session {
         loop {
             let mut outgoing = Outgoing::default();
             if writer.is_empty() {
-                outgoing = std::mem::take(&mut state.waiting);
+                outgoing = std::mem::replace(&mut state.waiting, Outgoing::new(self.protocol));
                 state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
                 state.questions -= std::mem::take(&mut state.questions_replied);
                 if outgoing.is_empty() {

@@ -102,6 +102,14 @@ pub fn frame(bytes: &[u8]) {
         let again = decode(aligned(&again[codec::HEADER_LEN..])).expect("what was encoded can be decoded");
         assert_eq!(again, batch, "a batch changed on its way");
     }
+    for message in codec::decode_client_batch(body.clone()).map_or(Vec::new(), |batch| batch.messages) {
+        if let codec::ClientMessage::Request { request, payload, .. } = message {
+            assert!(
+                request.shard() != ShardId::META && payload.end <= body.len(),
+                "{request:?} at {payload:?}"
+            );
+        }
+    }
     if let Ok(message) = ControlMessage::decode(&body) {
         let again = message.encode().expect("it came in a frame");
         assert_eq!(
@@ -133,7 +141,7 @@ fn frames() -> Vec<Vec<u8>> {
     let nodes = MapInfo { nodes: vec![1], addresses: vec!["host:1".into()], ..MapInfo::default() };
     let infos = [Info::AskMap { known: 3 }, Info::Map(nodes), Info::Status(NodeStatus::default())];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
-    infos.chain([on_the_wire(&batch), short_rows()]).chain(control_frames()).collect()
+    infos.chain([on_the_wire(&batch), short_rows(), short_client_rows()]).chain(control_frames()).collect()
 }
 
 fn short_rows() -> Vec<u8> {
@@ -150,6 +158,18 @@ fn short_rows() -> Vec<u8> {
         message: Message { from: id, to: id, term: 2, body },
     });
     codec::encode_for_peer(&PeerBatch { messages: messages.collect(), ..PeerBatch::default() }).parts.concat()
+}
+
+fn short_client_rows() -> Vec<u8> {
+    let shard = ShardId(1);
+    let get = codec::PlainRequest::Get { shard, range_epoch: 2, consistency: Consistency::Linearizable };
+    let mut frames = codec::PlainFrames::new(floe_core::features::ProtocolVersion::NEWEST);
+    frames.request(1, 1_000_000, get, b"key");
+    frames.request(2, 1_000_000, codec::PlainRequest::Write { shard }, b"command");
+    frames.written(3, 9);
+    frames.value(4, Some((9, b"value")));
+    frames.value(5, None);
+    frames.finish().concat()
 }
 
 fn control_frames() -> [Vec<u8>; 2] {

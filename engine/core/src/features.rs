@@ -78,6 +78,8 @@ pub enum Feature {
     // Release 0.5.0, protocol 8.
     /// A restore records its floor of row versions in the meta shard.
     RecordedVersionFloors,
+    /// Shorter encodings of a client's gets and writes, and of their responses.
+    CompactClientRows,
 }
 
 impl Feature {
@@ -110,7 +112,7 @@ impl Feature {
             | Self::ManualCompaction
             | Self::ContendedKeys
             | Self::NodeMetrics => 7,
-            Self::RecordedVersionFloors => 8,
+            Self::RecordedVersionFloors | Self::CompactClientRows => 8,
         })
     }
 }

@@ -5,6 +5,7 @@
 
 use crate::tls::{Cipher, TlsError};
 use bytes::{Buf, Bytes};
+use floe_core::features::ProtocolVersion;
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
     ClientBatch, CodecError, FrameHead, FrameKind, HEADER_LEN, Info, PlainFrames,
@@ -143,6 +144,11 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
+    /// Creates an empty list for a receiver with this protocol version.
+    pub(crate) fn new(version: ProtocolVersion) -> Self {
+        Self { plain: PlainFrames::new(version), ..Self::default() }
+    }
+
     pub(crate) fn push(&mut self, message: Message) {
         match message {
             Message::Batch(message) => self.messages.push(message),

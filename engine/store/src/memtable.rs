@@ -146,6 +146,12 @@ impl Memtable {
         above.or_else(|| self.hashed()?.find(key).map(|row| (!row.is_deleted()).then(|| row.version())))
     }
 
+    /// Appends a key's value to `out` and returns its version, if its newest row is a hashed row with a value.
+    pub(super) fn append_hashed(&self, key: &[u8], out: &mut Vec<u8>) -> Option<u64> {
+        let row = self.hashed()?.find(key).filter(|_| self.above_hashed(key).is_none())?;
+        row.append_value(out)
+    }
+
     fn above_hashed(&self, key: &[u8]) -> Option<&Entry> {
         let key = (!self.rows.is_empty() || !self.ranges.is_empty()).then(|| StoredKey::new(key))?;
         self.rows.get(&key).or_else(|| self.ranges.covering(&key).map(|_| &None))

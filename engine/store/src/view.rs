@@ -267,6 +267,16 @@ impl View for LsmView {
         }
     }
 
+    fn append_now(&self, key: &[u8], out: &mut Vec<u8>) -> Option<u64> {
+        self.active.append_hashed(key, out)
+    }
+
+    fn prefetch(&self, key: &[u8], depth: u8) {
+        if let Some(hashed) = self.active.hashed() {
+            hashed.prefetch(key, depth);
+        }
+    }
+
     fn buffered_bytes(&self) -> u64 {
         self.memtables().map(Memtable::bytes).sum()
     }

@@ -372,6 +372,17 @@ pub trait View: Send + Sync {
         false
     }
 
+    /// A shortcut for [`View::get_now`] that appends the value to `out` and returns its version. If it returns
+    /// `None`, it has appended nothing, and says nothing about the key.
+    #[doc(hidden)]
+    fn append_now(&self, _key: &[u8], _out: &mut Vec<u8>) -> Option<u64> {
+        None
+    }
+
+    /// Hints that the key will be read soon. `depth` is the number of pointers to follow, first 1 and then 2.
+    #[doc(hidden)]
+    fn prefetch(&self, _key: &[u8], _depth: u8) {}
+
     /// The memory that the view's unflushed rows use.
     #[doc(hidden)]
     fn buffered_bytes(&self) -> u64 {

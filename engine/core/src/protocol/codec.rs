@@ -32,7 +32,7 @@
 //!
 //! - Input from a peer is not trusted. Decoding never panics, and never allocates according to a length that has
 //!   not been checked against the bytes received.
-//! - Decoding returns exactly what was encoded.
+//! - Decoding returns exactly what was encoded, except that a short request rounds its timeout down to microseconds.
 //! - A receiver must understand bits 0 to 3 of the flags, and may ignore bits 4 to 7.
 //!
 //! The driver calls [`parse_header`] and [`check_body`]. The worker calls `encode` and `decode`.

@@ -393,6 +393,12 @@ fn raise(flag: &AtomicBool) {
 }
 
 impl Open {
+    /// See [`View::prefetch`]. It needs no lease, because it returns nothing.
+    #[inline]
+    pub fn prefetch(&self, key: &[u8], depth: u8) {
+        self.state.view.prefetch(key, depth);
+    }
+
     /// Whether the view may be read with this consistency. `now` must have been read after the view was loaded.
     fn may_be_read(&self, range_epoch: u64, consistency: Consistency, now: Nanos) -> bool {
         if range_epoch != self.grant.range_epoch {

@@ -178,7 +178,7 @@ impl RequestTable {
     /// Takes the requests for a connection's next frame. From now on they count as sent.
     pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Outgoing {
         let link = &mut self.links[at];
-        let mut out = Outgoing::default();
+        let mut out = Outgoing::new(link.protocol);
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
             // Skip a request that has expired or has been moved since it was queued.

@@ -12,7 +12,8 @@
 
 use super::requests::{Plain, Taken};
 use super::{Gateway, Visit};
-use crate::session::{Session, SessionError, Ticket};
+use crate::session::hits::Hits;
+use crate::session::{Session, SessionError};
 use bytes::Bytes;
 use floe_core::features::ProtocolVersion;
 use floe_core::protocol::codec::PlainRequest;
@@ -20,13 +21,13 @@ use floe_core::views::read_cell::{Open, ReadCells};
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
-use floe_shard::request::Versioned;
+use floe_shard::request::Consistency;
 use std::sync::Arc;
 
 /// How long a thread serves gets before it yields to other work. This applies to a core per turn, and to a helper
 /// per frame.
 const TURN_NS: Nanos = 1_000_000;
-/// The number of gets between two clock readings.
+/// The number of gets between two clock readings, which are also prefetched together.
 const GETS_PER_LOOK: usize = 16;
 /// The size of a direct-mapped cache of views, which is indexed by shard id.
 const VIEWS_MAX: usize = 64;
@@ -45,6 +46,34 @@ struct Loaded {
     at: Nanos,
 }
 
+/// A direct-mapped cache of the views that a frame's gets have used.
+struct Views<'a> {
+    cells: &'a ReadCells,
+    loaded: [Option<Loaded>; VIEWS_MAX],
+}
+
+impl Views<'_> {
+    /// Returns the view for a get, and loads it first if it is not in the cache.
+    fn load(
+        &mut self,
+        shard: ShardId,
+        consistency: Consistency,
+        clock: impl FnOnce() -> Nanos,
+    ) -> Option<&Loaded> {
+        let loaded = &mut self.loaded[shard.0 as usize % VIEWS_MAX];
+        // Read the clock after loading the view, so that the lease is checked at a time when the view was already
+        // held.
+        if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
+            *loaded = self.cells.load(shard, consistency).map(|open| Loaded { shard, open, at: clock() });
+        }
+        loaded.as_ref()
+    }
+
+    fn cached(&self, shard: ShardId) -> Option<&Loaded> {
+        self.loaded[shard.0 as usize % VIEWS_MAX].as_ref().filter(|loaded| loaded.shard == shard)
+    }
+}
+
 impl Gets {
     /// Serves gets until the clock reaches `until`. Returns the results that were available without blocking, and
     /// passes the other gets to `on_miss`.
@@ -54,38 +83,51 @@ impl Gets {
         until: Nanos,
         mut clock: impl FnMut() -> Nanos,
         mut on_miss: impl FnMut(Plain, Bytes),
-    ) -> Vec<(Ticket, Option<Versioned>)> {
-        let mut views = [const { None::<Loaded> }; VIEWS_MAX];
-        let mut hits = Vec::with_capacity(self.left.len());
+    ) -> Hits {
+        let mut views = Views { cells, loaded: [const { None }; VIEWS_MAX] };
+        let mut hits = Hits::with_capacity(self.left.len());
         while self.left.len() > 0
             && let now = clock()
             && now < until
         {
+            self.prefetch(&mut views, &mut clock);
             for get in self.left.by_ref().take(GETS_PER_LOOK) {
-                let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
-                    unreachable!("a write is among the gets")
-                };
-                let loaded = &mut views[shard.0 as usize % VIEWS_MAX];
+                let (shard, range_epoch, consistency) = target(&get);
                 let key = &self.body[get.payload.clone()];
-                // Read the clock after loading the view, so that the lease is checked at a time when the view was
-                // already held.
-                if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
-                    *loaded = cells.load(shard, consistency).map(|open| Loaded { shard, open, at: clock() });
-                }
-                let in_time = loaded.as_ref().filter(|_| now < get.deadline);
-                match in_time
-                    .and_then(|it| it.open.view_with(range_epoch, key, consistency, it.at)?.get_now(key))
-                {
-                    Some(found) => hits.push((get.ticket, found)),
-                    None => {
-                        let key = self.body.slice(get.payload.clone());
-                        on_miss(get, key);
-                    }
+                let in_time = views.load(shard, consistency, &mut clock).filter(|_| now < get.deadline);
+                let view = in_time.and_then(|it| it.open.view_with(range_epoch, key, consistency, it.at));
+                if !view.is_some_and(|view| hits.read(get.ticket, view, key)) {
+                    let key = self.body.slice(get.payload.clone());
+                    on_miss(get, key);
                 }
             }
         }
         hits
     }
+
+    /// Prefetches the index slots of the next gets, and then their rows, so that their cache misses overlap.
+    fn prefetch(&self, views: &mut Views, clock: &mut impl FnMut() -> Nanos) {
+        let next = &self.left.as_slice()[..self.left.len().min(GETS_PER_LOOK)];
+        for get in next {
+            let (shard, _, consistency) = target(get);
+            if let Some(loaded) = views.load(shard, consistency, &mut *clock) {
+                loaded.open.prefetch(&self.body[get.payload.clone()], 1);
+            }
+        }
+        for get in next {
+            if let Some(loaded) = views.cached(get.request.shard()) {
+                loaded.open.prefetch(&self.body[get.payload.clone()], 2);
+            }
+        }
+    }
+}
+
+/// Returns a get's shard, range epoch and consistency.
+fn target(get: &Plain) -> (ShardId, u64, Consistency) {
+    let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
+        unreachable!("a write is among the gets")
+    };
+    (shard, range_epoch, consistency)
 }
 
 impl Visit {
@@ -117,7 +159,7 @@ impl Gateway {
         let post = |Plain { ticket, deadline, request, .. }, key| {
             self.post(session, Taken { ticket, request: request.with(key).into(), deadline, protocol });
         };
-        session.finish_gets(gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
+        session.finish_gets(&gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
         if gets.left.len() == 0 || session.is_closed() {
             return Ok(());
         }
@@ -136,8 +178,8 @@ impl Gateway {
 mod tests {
     use super::*;
     use crate::client::Backend;
+    use crate::session::Ticket;
     use crate::{Config, Engine};
-    use floe_shard::request::Consistency;
 
     /// Builds a group of gets. Each is given as a one-byte key, the shard that it is sent to, and its deadline.
     fn gets(all: &[(u8, u64, Nanos)]) -> Gets {
@@ -176,7 +218,8 @@ mod tests {
                 now
             };
             let hits = gets.read(&node.cells, until, clock, |_, key| missed.push(key[0]));
-            (Vec::from_iter(hits.into_iter().map(|(_, found)| found.map(|it| it.value[0]))), missed, now)
+            let found = hits.all.iter().map(|(_, hit)| hits.row(hit).map(|(_, value)| value[0]));
+            (Vec::from_iter(found), missed, now)
         };
 
         let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * GETS_PER_LOOK));

@@ -277,6 +277,21 @@ mod tests {
     }
 
     #[test]
+    fn the_shortcut_for_gets_appends_only_a_value_that_nothing_hides() {
+        let mut active = Active::default();
+        overwrite(&mut active, 7);
+        active.set(&[1], 8, None);
+        active.settled();
+        active.delete_range(StoredKey::new(&[2]), Some(StoredKey::new(&[3])));
+        active.set(&[3], 9, Some(b"in the tree"));
+        let view = active.settled();
+        let mut out = vec![0xFF];
+        let versions = [0, 1, 2, 3, KEYS].map(|key| view.append_hashed(&[key], &mut out));
+        assert_eq!(versions, [Some(7), None, None, None, None]);
+        assert_eq!(out, [&[0xFF], [7_u64.to_le_bytes(); 4].as_flattened()].concat());
+    }
+
+    #[test]
     fn views_keep_their_rows_while_the_first_chunk_grows() {
         let mut rows = HashedRows::new();
         let mut batch = Batch::default();

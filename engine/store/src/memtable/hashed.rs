@@ -77,6 +77,8 @@ const SMALL_BATCH_ROWS: usize = BATCH_ROWS / 2;
 const BATCH_WORDS: usize = 512;
 /// How many rows ahead an iteration prefetches.
 const ROWS_AHEAD: usize = 8;
+/// A get prefetches this much of its row, whose length it does not know yet.
+const GET_PREFETCH_WORDS: usize = 20;
 /// The null address. The first word of the first chunk is unused, so no row has it. An empty slot is also 0.
 const NO_ROW: u32 = 0;
 
@@ -340,6 +342,16 @@ impl HashedRows {
     pub(super) fn find(&self, key: &[u8]) -> Option<Packed<'_>> {
         let of_key = |newest| Some(self.shared.row(self.own(newest)?)).filter(|row| row.has_key(key));
         self.shared.probe(hash_of(key), of_key).1
+    }
+
+    /// Prefetches a key's index slot at depth 1, and the start of its newest row at depth 2.
+    pub(crate) fn prefetch(&self, key: &[u8], depth: u8) {
+        let hash = hash_of(key);
+        if depth == 1 {
+            prefetch(&self.shared.slots[self.shared.first_slot(hash)]);
+        } else if let Some(address) = self.shared.probe(hash, Some).1 {
+            self.shared.prefetch(address, GET_PREFETCH_WORDS);
+        }
     }
 
     /// Given the address of a key's newest row, returns the address of the row that this view sees. Returns `None`

@@ -144,6 +144,20 @@ impl<'a> Packed<'a> {
     /// Copies out the version and value, so that a caller who keeps them does not pin the chunk.
     pub(super) fn entry(self) -> Entry {
         let mut value = vec![0; self.value_len()?];
+        self.copy_value(&mut value);
+        Some(Versioned { version: self.version(), value: value.into() })
+    }
+
+    /// Appends the value to `out` and returns the version, or returns `None` for a tombstone.
+    pub(super) fn append_value(self, out: &mut Vec<u8>) -> Option<u64> {
+        let start = out.len();
+        out.resize(start + self.value_len()?, 0);
+        self.copy_value(&mut out[start..]);
+        Some(self.version())
+    }
+
+    #[inline]
+    fn copy_value(self, value: &mut [u8]) {
         let words = &self.words[self.value_at()..];
         let (whole, rest) = value.as_chunks_mut();
         for (bytes, word) in whole.iter_mut().zip(words) {
@@ -152,7 +166,6 @@ impl<'a> Packed<'a> {
         if let Some(last) = words.get(whole.len()) {
             rest.copy_from_slice(&last.load(Relaxed).to_le_bytes()[..rest.len()]);
         }
-        Some(Versioned { version: self.version(), value: value.into() })
     }
 
     /// Copies the row to the start of `place`, replacing its link.

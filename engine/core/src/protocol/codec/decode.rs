@@ -169,6 +169,9 @@ impl<'a> Columns<'a> {
                 PeerMessage::Placement { shard, from, to, descriptor }
             }
             Row::ShortRows(_) => return Err(CodecError::Inconsistent("only cores exchange short rows")),
+            Row::ShortRequests(_) | Row::ShortAnswers(_) => {
+                return Err(CodecError::Inconsistent("only clients and gateways exchange these rows"));
+            }
             Row::Answer { id, answer } => {
                 PeerMessage::Answer { id: id.to_native(), answer: self.answer(answer)? }
             }

@@ -1,13 +1,15 @@
 //! The fast path for *plain* messages: gets, writes and their successful responses. These make up most of the
 //! traffic between clients and nodes.
 //!
-//! On the wire they are ordinary rows of a batch. In memory they take a third of the space of a
+//! On the wire they are short rows of 24 bytes, or ordinary rows of 120 bytes for a receiver before protocol 8 and for
+//! a request whose numbers are too large. In memory they take a third of the space of a
 //! [`PeerMessage`](floe_shard::peer::PeerMessage), and their keys and commands need no separate allocation.
 
 use super::archive::frame_head;
 use super::encode::wire_consistency;
-use super::wire::{ROOT_BYTES, ROW_BYTES, WireAnswer, WireBatch, WireMessage, WireRequest};
+use super::wire::*;
 use super::{COPY_BYTES_MAX, FrameKind, HEADER_LEN, PROLOGUE_LEN};
+use crate::features::{Feature, ProtocolVersion};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
@@ -17,6 +19,10 @@ use floe_shard::request::{Answer, Consistency, Query, Request, Versioned};
 const FRAME_BYTES: usize = 1 << 20;
 /// The maximum space that is reserved in advance for a frame's payloads.
 const RESERVED_BYTES_MAX: usize = 128 << 10;
+/// The size of a short request or response.
+const SHORT_ROW_BYTES: usize = size_of::<ArchivedShortRequest>();
+
+const _: () = assert!(COPY_BYTES_MAX <= u16::MAX as usize, "a payload's length must fit a short row");
 
 /// A get without its key, or a write without its command. Those bytes are passed separately, as the request's
 /// payload.
@@ -65,20 +71,31 @@ impl From<PlainAnswer> for Answer {
 }
 
 /// Encodes plain requests or responses into frames, one at a time. It copies every payload, so payloads must be
-/// shorter than [`COPY_BYTES_MAX`].
+/// shorter than [`COPY_BYTES_MAX`]. By default, every protocol version can read the frames.
 #[derive(Default)]
 pub struct PlainFrames {
+    /// Whether the receiver understands short rows.
+    may_shorten: bool,
     /// The buffers of the completed frames.
     parts: Vec<Bytes>,
-    /// The rows of the open frame, and the lengths of their payloads.
+    /// The rows of the open frame, and the lengths of the payloads of its full-size rows.
     rows: Vec<WireMessage>,
     lens: Vec<u32>,
     payloads: Vec<u8>,
+    /// The number of short rows in the open frame.
+    short_rows: usize,
+    /// The capacity for the next run of short rows.
+    expected_rows: usize,
     /// The number of messages in all frames.
     len: usize,
 }
 
 impl PlainFrames {
+    /// Creates an encoder for a receiver with this protocol version.
+    pub fn new(version: ProtocolVersion) -> Self {
+        Self { may_shorten: version.has(Feature::CompactClientRows), ..Self::default() }
+    }
+
     /// The number of messages added.
     pub fn len(&self) -> usize {
         self.len
@@ -91,52 +108,97 @@ impl PlainFrames {
     /// Reserves space for this many more messages, with payloads of about `bytes` each.
     pub fn reserve(&mut self, messages: usize, bytes: usize) {
         let messages = messages.min(FRAME_BYTES / ROW_BYTES);
-        self.rows.reserve(messages);
-        if (1..COPY_BYTES_MAX).contains(&bytes) {
-            self.lens.reserve(messages);
+        let has_payloads = (1..COPY_BYTES_MAX).contains(&bytes);
+        if has_payloads {
             self.payloads.reserve((messages * bytes.next_multiple_of(8)).min(RESERVED_BYTES_MAX));
+        }
+        if self.may_shorten {
+            self.expected_rows = messages;
+        } else {
+            self.rows.reserve(messages);
+            self.lens.reserve(if has_payloads { messages } else { 0 });
         }
     }
 
     /// Adds a client's request.
     pub fn request(&mut self, id: u64, remaining_ns: Nanos, request: PlainRequest, payload: &[u8]) {
+        if self.may_shorten
+            && let Some(row) = short_request(id, remaining_ns, request, payload)
+        {
+            match self.rows.last_mut() {
+                Some(WireMessage::ShortRequests(run)) => run.push(row),
+                _ => self.begin_run(WireMessage::ShortRequests, row),
+            }
+            self.short_rows += 1;
+            return self.end_message(payload);
+        }
         let request = match request {
             PlainRequest::Get { shard, range_epoch, consistency } => {
                 WireRequest::Get { shard: shard.0, range_epoch, consistency: wire_consistency(consistency) }
             }
             PlainRequest::Write { shard } => WireRequest::Write { shard: shard.0 },
         };
-        self.push(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
+        self.push_full(WireMessage::Request { id, origin: 0, remaining_ns, request }, Some(payload));
     }
 
     /// Adds the response to a write.
     pub fn written(&mut self, id: u64, version: u64) {
-        self.push(WireMessage::Answer { id, answer: WireAnswer::Written { version } }, None);
+        if self.may_shorten {
+            return self.push_short_answer(ShortAnswer { id, version, kind: ShortAnswerKind::Written }, &[]);
+        }
+        self.push_full(WireMessage::Answer { id, answer: WireAnswer::Written { version } }, None);
     }
 
-    /// Adds the response to a get.
-    pub fn value(&mut self, id: u64, found: Option<&Versioned>) {
-        let answer = found.map_or(WireAnswer::NoValue, |found| WireAnswer::Value { version: found.version });
-        self.push(WireMessage::Answer { id, answer }, found.map(|found| &found.value[..]));
+    /// Adds the response to a get, which has found a version and a value, or nothing.
+    pub fn value(&mut self, id: u64, found: Option<(u64, &[u8])>) {
+        if self.may_shorten {
+            let (version, value) = found.unwrap_or_default();
+            let len = value.len() as u16;
+            let kind =
+                if found.is_some() { ShortAnswerKind::Value { len } } else { ShortAnswerKind::NoValue };
+            return self.push_short_answer(ShortAnswer { id, version, kind }, value);
+        }
+        let answer = found.map_or(WireAnswer::NoValue, |(version, _)| WireAnswer::Value { version });
+        self.push_full(WireMessage::Answer { id, answer }, found.map(|(_, value)| value));
     }
 
     #[inline]
-    fn push(&mut self, row: WireMessage, payload: Option<&[u8]>) {
-        self.rows.push(row);
-        self.len += 1;
-        if let Some(payload) = payload {
-            assert!(
-                payload.len() < COPY_BYTES_MAX,
-                "a payload of {} bytes is too long to copy",
-                payload.len()
-            );
-            self.lens.push(payload.len() as u32);
-            self.payloads.extend_from_slice(payload);
-            self.payloads.resize(self.payloads.len().next_multiple_of(8), 0);
+    fn push_short_answer(&mut self, row: ShortAnswer, payload: &[u8]) {
+        match self.rows.last_mut() {
+            Some(WireMessage::ShortAnswers(run)) => run.push(row),
+            _ => self.begin_run(WireMessage::ShortAnswers, row),
         }
-        if self.rows.len() * ROW_BYTES + self.payloads.len() >= FRAME_BYTES {
+        self.short_rows += 1;
+        self.end_message(payload);
+    }
+
+    /// Adds the full-size row that holds a run of short ones.
+    fn begin_run<T>(&mut self, full_row: fn(Vec<T>) -> WireMessage, first: T) {
+        let mut run = Vec::with_capacity(std::mem::take(&mut self.expected_rows));
+        run.push(first);
+        self.rows.push(full_row(run));
+    }
+
+    fn push_full(&mut self, row: WireMessage, payload: Option<&[u8]>) {
+        self.rows.push(row);
+        self.lens.extend(payload.map(|payload| payload.len() as u32));
+        self.end_message(payload.unwrap_or_default());
+    }
+
+    /// Adds the payload for the last row, and closes the frame if it is full.
+    #[inline]
+    fn end_message(&mut self, payload: &[u8]) {
+        assert!(payload.len() < COPY_BYTES_MAX, "a payload of {} bytes is too long to copy", payload.len());
+        self.len += 1;
+        self.payloads.extend_from_slice(payload);
+        self.payloads.resize(self.payloads.len().next_multiple_of(8), 0);
+        if self.rows_bytes() + self.payloads.len() >= FRAME_BYTES {
             self.end_frame();
         }
+    }
+
+    fn rows_bytes(&self) -> usize {
+        self.rows.len() * ROW_BYTES + self.short_rows * SHORT_ROW_BYTES
     }
 
     /// Returns the buffers of all frames, to be written back to back.
@@ -149,11 +211,12 @@ impl PlainFrames {
         if self.rows.is_empty() {
             return;
         }
+        let capacity = HEADER_LEN + PROLOGUE_LEN + self.rows_bytes() + 4 * self.lens.len() + 8 + ROOT_BYTES;
         let messages = std::mem::take(&mut self.rows);
         let lens = std::mem::take(&mut self.lens);
+        self.short_rows = 0;
         let meta = WireBatch { messages, lens, ..WireBatch::default() };
         let payloads = &mut self.payloads;
-        let capacity = HEADER_LEN + PROLOGUE_LEN + meta.messages.len() * (ROW_BYTES + 4) + 8 + ROOT_BYTES;
         let head =
             frame_head(FrameKind::Batch, &meta, capacity, payloads.len() as u32, |it| it.update(payloads));
         self.parts.push(head.into());
@@ -161,6 +224,34 @@ impl PlainFrames {
             self.parts.push(std::mem::take(payloads).into());
         }
     }
+}
+
+/// Returns the short row for a request, if its values fit.
+#[inline]
+fn short_request(
+    id: u64,
+    remaining_ns: Nanos,
+    request: PlainRequest,
+    payload: &[u8],
+) -> Option<ShortRequest> {
+    let (kind, range_epoch) = match request {
+        _ if request.shard() == ShardId::META => return None,
+        PlainRequest::Write { .. } => (ShortRequestKind::Write, 0),
+        PlainRequest::Get { consistency, range_epoch, .. } => match consistency {
+            Consistency::Linearizable => (ShortRequestKind::LinearizableGet, range_epoch),
+            Consistency::LinearizableLocal => (ShortRequestKind::LinearizableLocalGet, range_epoch),
+            Consistency::ANY_AGE => (ShortRequestKind::AnyAgeGet, range_epoch),
+            Consistency::Stale { .. } => return None,
+        },
+    };
+    Some(ShortRequest {
+        id,
+        shard: request.shard().0.try_into().ok()?,
+        range_epoch: range_epoch.try_into().ok()?,
+        remaining_us: (remaining_ns / 1_000).try_into().ok()?,
+        len: payload.len().try_into().ok()?,
+        kind,
+    })
 }
 
 #[cfg(test)]

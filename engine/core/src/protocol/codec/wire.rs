@@ -128,6 +128,46 @@ pub(super) enum WireMessage {
     Answer { id: u64, answer: WireAnswer },
     Placement { route: WireRoute, descriptor: WireDescriptor },
     ShortRows(Vec<ShortRow>),
+    ShortRequests(Vec<ShortRequest>),
+    ShortAnswers(Vec<ShortAnswer>),
+}
+
+/// A compact row for a client's get or write, from protocol 8 on. A full-size row is about as long as a typical put.
+#[derive(Archive, Serialize)]
+pub(super) struct ShortRequest {
+    pub(super) id: u64,
+    pub(super) shard: u32,
+    /// It is 0 for a write, whose command contains the epoch.
+    pub(super) range_epoch: u32,
+    /// The timeout, rounded down to microseconds.
+    pub(super) remaining_us: u32,
+    /// The length of the key or command. Short rows take their payloads without using the column `lens`.
+    pub(super) len: u16,
+    pub(super) kind: ShortRequestKind,
+}
+
+#[derive(Archive, Serialize)]
+pub(super) enum ShortRequestKind {
+    Write,
+    LinearizableGet,
+    LinearizableLocalGet,
+    AnyAgeGet,
+}
+
+/// A compact row for the response to a successful get or write, from protocol 8 on.
+#[derive(Archive, Serialize)]
+pub(super) struct ShortAnswer {
+    pub(super) id: u64,
+    /// It is 0 if there is no value.
+    pub(super) version: u64,
+    pub(super) kind: ShortAnswerKind,
+}
+
+#[derive(Archive, Serialize)]
+pub(super) enum ShortAnswerKind {
+    Written,
+    NoValue,
+    Value { len: u16 },
 }
 
 /// A compact row for an append or an acknowledgement whose numbers are small, from protocol 7 on. With thousands of
@@ -410,6 +450,8 @@ pin! {
     ArchivedWireMessage = 120, 8;
     ArchivedWireBody = 64, 8;
     ArchivedShortRow = 56, 8;
+    ArchivedShortRequest = 24, 8;
+    ArchivedShortAnswer = 24, 8;
     ArchivedWireConsistency = 16, 8;
     ArchivedWireRequest = 72, 8;
     ArchivedWireView = 16, 8;

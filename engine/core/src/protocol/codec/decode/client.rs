@@ -2,13 +2,14 @@
 //! responses are decoded into their compact form (`codec/plain.rs`).
 
 use super::{Columns, Result, consistency_of, take};
+use crate::protocol::codec::CodecError;
 use crate::protocol::codec::plain::{PlainAnswer, PlainRequest};
-use crate::protocol::codec::wire::{ArchivedWireAnswer, ArchivedWireMessage, ArchivedWireRequest};
+use crate::protocol::codec::wire::*;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 use floe_shard::peer::PeerMessage;
-use floe_shard::request::Versioned;
+use floe_shard::request::{Consistency, Versioned};
 use std::ops::Range;
 
 /// A batch from or to a client. It should contain only requests or only responses, which the receiver must check.
@@ -57,7 +58,21 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
     let meta = columns.meta;
     let mut messages = Vec::with_capacity(meta.messages.len());
     for row in meta.messages.iter() {
-        messages.push(columns.client_message(row)?);
+        match row {
+            ArchivedWireMessage::ShortRequests(run) => {
+                messages.reserve(run.len());
+                for row in run.iter() {
+                    messages.push(columns.short_request(row)?);
+                }
+            }
+            ArchivedWireMessage::ShortAnswers(run) => {
+                messages.reserve(run.len());
+                for row in run.iter() {
+                    messages.push(columns.short_answer(row)?);
+                }
+            }
+            row => messages.push(columns.client_message(row)?),
+        }
     }
     columns.check_used_up()?;
     let has_heartbeat = meta.beat.is_some() || meta.beat_reply.is_some();
@@ -65,6 +80,40 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
 }
 
 impl Columns<'_> {
+    #[inline]
+    fn short_request(&mut self, row: &ArchivedShortRequest) -> Result<ClientMessage> {
+        let shard = ShardId(row.shard.to_native().into());
+        // The gateway's fast path must never see the meta shard (see `plain_request`).
+        if shard == ShardId::META {
+            return Err(CodecError::Inconsistent("a short request is for the meta shard"));
+        }
+        let range_epoch = row.range_epoch.to_native().into();
+        let get = |consistency| PlainRequest::Get { shard, range_epoch, consistency };
+        let request = match row.kind {
+            ArchivedShortRequestKind::Write => PlainRequest::Write { shard },
+            ArchivedShortRequestKind::LinearizableGet => get(Consistency::Linearizable),
+            ArchivedShortRequestKind::LinearizableLocalGet => get(Consistency::LinearizableLocal),
+            ArchivedShortRequestKind::AnyAgeGet => get(Consistency::ANY_AGE),
+        };
+        let remaining_ns = Nanos::from(row.remaining_us.to_native()) * 1_000;
+        let payload = self.place(row.len.to_native().into())?;
+        Ok(ClientMessage::Request { id: row.id.to_native(), remaining_ns, request, payload })
+    }
+
+    #[inline]
+    fn short_answer(&mut self, row: &ArchivedShortAnswer) -> Result<ClientMessage> {
+        let version = row.version.to_native();
+        let answer = match row.kind {
+            ArchivedShortAnswerKind::Written => PlainAnswer::Written { version },
+            ArchivedShortAnswerKind::NoValue => PlainAnswer::Value(None),
+            ArchivedShortAnswerKind::Value { len } => {
+                let value = self.slice(len.to_native().into())?;
+                PlainAnswer::Value(Some(Versioned { version, value }))
+            }
+        };
+        Ok(ClientMessage::Answer { id: row.id.to_native(), answer })
+    }
+
     #[inline]
     fn client_message(&mut self, row: &ArchivedWireMessage) -> Result<ClientMessage> {
         match row {

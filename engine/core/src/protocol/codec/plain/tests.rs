@@ -11,7 +11,10 @@ use std::time::Duration;
 fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
     let shard = ShardId(id + 1);
     let payload = Bytes::from(vec![id as u8; id as usize % 300]);
-    let consistency = Consistency::Stale { max: Duration::from_nanos(id) };
+    let stale = Consistency::Stale { max: Duration::from_nanos(id) };
+    let consistencies =
+        [Consistency::Linearizable, Consistency::LinearizableLocal, Consistency::ANY_AGE, stale];
+    let consistency = consistencies[id as usize % 4];
     let request = match id % 5 {
         0 => PlainRequest::Get { shard, range_epoch: 2 * id, consistency },
         1 => PlainRequest::Write { shard },
@@ -21,12 +24,12 @@ fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
         }
         kind => {
             let found = (kind == 3).then_some(Versioned { version: 4 * id, value: payload });
-            frames.value(id, found.as_ref());
+            frames.value(id, found.as_ref().map(|it| (it.version, &it.value[..])));
             return PeerMessage::Answer { id, answer: Answer::Value(found) };
         }
     };
-    frames.request(id, 5 * id, request, &payload);
-    PeerMessage::Request { id, origin: NodeId(0), remaining_ns: 5 * id, request: request.with(payload) }
+    frames.request(id, 5_000 * id, request, &payload);
+    PeerMessage::Request { id, origin: NodeId(0), remaining_ns: 5_000 * id, request: request.with(payload) }
 }
 
 /// Decodes a stream of frames. Returns each frame's messages, and the total number that were decoded as plain ones.
@@ -74,6 +77,47 @@ fn many_plain_messages_become_several_frames_in_their_order() {
     let (frames, plain) = decoded(&frames.finish().concat());
     assert_eq!((frames.len(), plain), (3, messages.len()));
     assert!(frames.concat() == messages);
+}
+
+#[test]
+fn short_rows_and_full_ones_keep_their_order_and_their_payloads() {
+    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    // The timeouts, epochs and shards of the large ids do not fit into short rows.
+    let ids = (0..12_000).flat_map(|id| [id, id << (id % 22)]);
+    let messages = Vec::from_iter(ids.map(|id| add(&mut frames, id)));
+    let (frames, plain) = decoded(&frames.finish().concat());
+    assert!(frames.len() > 1 && plain == messages.len());
+    assert!(frames.concat() == messages);
+}
+
+#[test]
+fn only_a_receiver_of_protocol_8_gets_short_rows() {
+    let bytes_per_message = |version| {
+        let mut frames = PlainFrames::new(ProtocolVersion(version));
+        for id in 0..1000 {
+            frames.request(id, 999, PlainRequest::Write { shard: ShardId(1) }, b"");
+        }
+        for id in 0..1000 {
+            frames.written(id, id);
+        }
+        frames.finish().concat().len() / 2000
+    };
+    assert_eq!([7, 8].map(bytes_per_message), [122, 24]);
+}
+
+#[test]
+fn a_short_request_for_the_meta_shard_is_never_sent_and_never_accepted() {
+    let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
+    frames.request(1, 0, PlainRequest::Write { shard: ShardId::META }, b"control");
+    assert_eq!(decoded(&frames.finish().concat()).1, 0);
+
+    let row = short_request(1, 0, PlainRequest::Write { shard: ShardId(1) }, b"").unwrap();
+    let messages = vec![WireMessage::ShortRequests(vec![ShortRequest { shard: 0, ..row }])];
+    let frame = frame_head(FrameKind::Batch, &WireBatch { messages, ..WireBatch::default() }, 0, 0, |_| {});
+    let mut body = AlignedVec::<16>::new();
+    body.extend_from_slice(&frame[HEADER_LEN..]);
+    let error = decode_client_batch(Bytes::from_owner(body)).map(drop).unwrap_err();
+    assert!(error.to_string().contains("meta shard"), "{error}");
 }
 
 #[test]

@@ -1,0 +1,62 @@
+//! [`Hits`] collects the results of a frame's gets, until its session encodes them all under one lock.
+//!
+//! Small values from a memtable are copied into one shared buffer, so that a get needs no allocation.
+
+use super::Ticket;
+use bytes::Bytes;
+use floe_shard::{Versioned, View};
+use std::ops::Range;
+
+/// The space that is reserved in advance for each value.
+const VALUE_BYTES_EXPECTED: usize = 128;
+
+/// The result of one get.
+pub(crate) enum Hit {
+    /// The value is at this position in the shared buffer.
+    Copied {
+        version: u64,
+        value: Range<usize>,
+    },
+    Owned(Option<Versioned>),
+}
+
+/// The results of gets, in order.
+pub(crate) struct Hits {
+    pub(crate) all: Vec<(Ticket, Hit)>,
+    values: Vec<u8>,
+}
+
+impl Hits {
+    pub(crate) fn with_capacity(gets: usize) -> Self {
+        Self { all: Vec::with_capacity(gets), values: Vec::with_capacity(gets * VALUE_BYTES_EXPECTED) }
+    }
+
+    /// Reads a key and adds the result. Returns false if the view cannot read it without blocking.
+    pub(crate) fn read(&mut self, ticket: Ticket, view: &dyn View, key: &[u8]) -> bool {
+        let start = self.values.len();
+        let copied = view.append_now(key, &mut self.values);
+        let copied = copied.map(|version| Hit::Copied { version, value: start..self.values.len() });
+        let Some(hit) = copied.or_else(|| view.get_now(key).map(Hit::Owned)) else { return false };
+        self.all.push((ticket, hit));
+        true
+    }
+
+    /// Returns the version and the value that a get has found.
+    pub(crate) fn row<'a>(&'a self, hit: &'a Hit) -> Option<(u64, &'a [u8])> {
+        match hit {
+            Hit::Copied { version, value } => Some((*version, &self.values[value.clone()])),
+            Hit::Owned(row) => row.as_ref().map(|row| (row.version, &row.value[..])),
+        }
+    }
+
+    /// Like [`Hits::row`], but the result does not borrow. A large value is shared and not copied.
+    pub(super) fn to_owned(&self, hit: &Hit) -> Option<Versioned> {
+        match hit {
+            Hit::Owned(row) => row.clone(),
+            Hit::Copied { version, value } => Some(Versioned {
+                version: *version,
+                value: Bytes::copy_from_slice(&self.values[value.clone()]),
+            }),
+        }
+    }
+}
