@@ -12,7 +12,7 @@
 //! The first two share the event loop in `proactor`, and `choice` selects a node's driver. The simulator has its
 //! own driver in `tests/sim`. All three real drivers share these modules:
 //!
-//! - `core_host` runs the worker and handles its mailbox, with `backlog` and `pacer` to batch writes.
+//! - `core_host` runs the worker and handles its mailbox, with `backlog`, `pacer` and `rounds` to batch writes.
 //! - `requests` tracks the callers that are waiting for a response.
 //! - `links` holds the peer connections, with `send_queue` for outgoing and `assembler` for incoming frames.
 //! - `background` runs blocking file calls on other threads, and `zeros` preallocates WAL segments.
@@ -37,6 +37,7 @@ mod proactor;
 pub mod probe;
 mod requests;
 pub mod ring;
+mod rounds;
 mod send_queue;
 mod zeros;
 

@@ -181,8 +181,8 @@ pub struct Mailbox {
     closed: AtomicBool,
     /// Whether the queue may contain a request other than a write. It is modified only under the queue's lock.
     is_urgent: AtomicBool,
-    /// While this is set, writes alone do not wake the core.
-    writes_wait: AtomicBool,
+    /// Writes alone wake the core only once this many are queued.
+    writes_due_from: AtomicUsize,
     control: SegQueue<Control>,
     asleep: AtomicBool,
     waker: Mutex<Waker>,
@@ -199,7 +199,7 @@ impl Mailbox {
             len: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
-            writes_wait: AtomicBool::new(false),
+            writes_due_from: AtomicUsize::new(1),
             control: SegQueue::new(),
             asleep: AtomicBool::new(false),
             waker: Mutex::new(Waker::noop().clone()),
@@ -307,10 +307,17 @@ impl Mailbox {
     fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize, is_write: bool) {
         let before = self.len();
         self.len.store(before + count, Ordering::Relaxed);
-        let is_first = if is_write { before == 0 } else { !self.is_urgent.swap(true, Ordering::Relaxed) };
+        // A stale threshold may delay a wake-up, but only while writes are held back, and that has a deadline.
+        let reaches_threshold =
+            || (before + 1..=before + count).contains(&self.writes_due_from.load(Ordering::Relaxed));
+        let is_first = if is_write {
+            before == 0 || reaches_threshold()
+        } else {
+            !self.is_urgent.swap(true, Ordering::Relaxed)
+        };
         drop(queue);
         if is_first {
-            // This pairs with the fence in `sleep`. Either this thread sees that `writes_wait` has been cleared, or
+            // This pairs with the fence in `sleep`. Either this thread sees that the threshold has been lowered, or
             // the core sees the request before it sleeps.
             fence(Ordering::SeqCst);
             if self.has_requests_due() {
@@ -319,19 +326,19 @@ impl Mailbox {
         }
     }
 
-    /// Called by the core to start or stop holding back writes. While they are held back, writes do not wake the
-    /// core, so it must check for them itself. Any other request is due immediately, together with the writes ahead
-    /// of it.
-    pub fn let_writes_wait(&self, wait: bool) {
-        if self.writes_wait.load(Ordering::Relaxed) != wait {
-            self.writes_wait.store(wait, Ordering::Relaxed);
+    /// Called by the core to hold back writes until `count` are queued. With a count above 1, the core must set a
+    /// deadline to check for them itself. Any other request is due immediately, together with the writes ahead of it.
+    pub fn hold_writes_until(&self, count: usize) {
+        if self.writes_due_from.load(Ordering::Relaxed) != count {
+            self.writes_due_from.store(count, Ordering::Relaxed);
         }
     }
 
     /// Whether the core should take requests.
     pub fn has_requests_due(&self) -> bool {
         self.has_requests()
-            && (!self.writes_wait.load(Ordering::Relaxed) || self.is_urgent.load(Ordering::Relaxed))
+            && (self.len() >= self.writes_due_from.load(Ordering::Relaxed)
+                || self.is_urgent.load(Ordering::Relaxed))
     }
 
     /// Whether the core should take any requests or control messages.

@@ -175,7 +175,7 @@ impl CoreHost {
         self.pace(now);
         if self.mailbox.has_requests_due() {
             self.take_requests(now, self.posts_max);
-            self.pacer.on_taken(now);
+            self.pacer.on_taken(now, self.writes_in_worker());
         }
 
         collected
@@ -187,15 +187,19 @@ impl CoreHost {
         self.requests.len().saturating_sub(self.worker.blocked_requests())
     }
 
+    fn writes_in_worker(&self) -> usize {
+        self.admission.in_worker(self.under_way(), self.backlog.len())
+    }
+
     /// Publishes this core's load to the other cores, and decides whether new writes stay in the mailbox.
     fn pace(&mut self, now: Nanos) {
-        let in_worker = self.admission.in_worker(self.under_way(), self.backlog.len());
+        let in_worker = self.writes_in_worker();
         self.mailbox.in_worker.store(in_worker, Ordering::Relaxed);
         let others = self.siblings.iter().filter(|other| !Arc::ptr_eq(other, &self.mailbox));
         self.pacer.maybe_count_others(now, || {
             others.map(|it| it.in_worker.load(Ordering::Relaxed) + it.len()).sum()
         });
-        self.mailbox.let_writes_wait(self.pacer.decide(now, in_worker, self.mailbox.len()));
+        self.mailbox.hold_writes_until(self.pacer.decide(now, in_worker, self.mailbox.len()));
     }
 
     fn take_requests(&mut self, now: Nanos, count: usize) {

@@ -10,11 +10,12 @@
 //! requests.
 //!
 //! On a node with many cores, each core may have few writes even though the node is busy. In that case a core takes
-//! no new writes until its previous batch has completed.
+//! no new writes until its previous batch has completed. So does a core under a medium load (`rounds.rs`).
 //!
 //! Under a light load nothing waits, and reads, heartbeats and votes never do. Waiting only for the WAL write in
 //! flight would gain nothing, because appends from other leaders keep the WAL busy anyway.
 
+use super::rounds::Rounds;
 use floe_raft::Nanos;
 
 /// With at most this many writes in flight, latency matters more than batch size.
@@ -29,7 +30,9 @@ pub(super) struct Pacer {
     pub(super) wait_ns_max: Nanos,
     /// When the core last took requests.
     taken_at: Nanos,
-    waits: bool,
+    /// The time until which new writes are held back, or `Nanos::MAX` if they are not.
+    holds_until: Nanos,
+    rounds: Rounds,
     /// The number of writes in flight or queued at the other cores. It is refreshed at `count_at`.
     elsewhere: usize,
     count_at: Nanos,
@@ -37,15 +40,29 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new(wait_ns_max: Nanos) -> Self {
-        Self { wait_ns_max, taken_at: 0, waits: false, elsewhere: 0, count_at: 0 }
+        Self {
+            wait_ns_max,
+            taken_at: 0,
+            holds_until: Nanos::MAX,
+            rounds: Rounds::default(),
+            elsewhere: 0,
+            count_at: 0,
+        }
     }
 
-    /// Returns whether new writes should wait, given how many are in the worker and how many are in the mailbox.
-    pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> bool {
+    /// Returns how many new writes must be queued before the core takes them, given how many are in the worker and
+    /// how many are in the mailbox.
+    pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> usize {
         let is_one_of_many = self.elsewhere > UNPACED_MAX && in_worker > 0 && in_mailbox <= UNPACED_MAX;
-        self.waits = (in_worker > in_mailbox.max(UNPACED_MAX) || is_one_of_many)
-            && now < self.taken_at + self.wait_ns_max;
-        self.waits
+        let has_many_in_flight = in_worker > in_mailbox.max(UNPACED_MAX) || is_one_of_many;
+        let latest = self.taken_at + self.wait_ns_max;
+        let (count, until) = match self.rounds.hold(now, in_worker, in_mailbox, self.wait_ns_max) {
+            Some(hold) => (hold.count, hold.until),
+            None if has_many_in_flight && now < latest => (usize::MAX, latest),
+            None => (1, Nanos::MAX),
+        };
+        self.holds_until = until;
+        count
     }
 
     pub(super) fn maybe_count_others(&mut self, now: Nanos, count: impl FnOnce() -> usize) {
@@ -55,13 +72,15 @@ impl Pacer {
         }
     }
 
-    pub(super) fn on_taken(&mut self, now: Nanos) {
+    /// Records that the core has taken requests, and now has `in_worker` writes in flight.
+    pub(super) fn on_taken(&mut self, now: Nanos, in_worker: usize) {
         self.taken_at = now;
+        self.rounds.on_taken(now, in_worker);
     }
 
     /// Returns the latest time at which the core must decide again, or `Nanos::MAX` if new writes will wake it.
     pub(super) fn deadline(&self) -> Nanos {
-        if self.waits { self.taken_at + self.wait_ns_max } else { Nanos::MAX }
+        self.holds_until
     }
 }
 
@@ -81,11 +100,11 @@ mod tests {
     #[test]
     fn writes_wait_only_behind_many_and_only_until_they_are_as_many_or_the_time_is_over() {
         let mut pacer = Pacer::new(10);
-        pacer.on_taken(100);
-        assert!(pacer.decide(109, 65, 64));
+        pacer.on_taken(100, 1);
+        assert_eq!(pacer.decide(109, 65, 64), usize::MAX);
         assert_eq!(pacer.deadline(), 110);
         for (now, in_worker, in_mailbox) in [(109, 64, 0), (109, 65, 65), (110, 65, 1)] {
-            assert!(!pacer.decide(now, in_worker, in_mailbox), "{now}, {in_worker}, {in_mailbox}");
+            assert_eq!(pacer.decide(now, in_worker, in_mailbox), 1, "{now}, {in_worker}, {in_mailbox}");
             assert_eq!(pacer.deadline(), Nanos::MAX);
         }
     }
@@ -94,7 +113,7 @@ mod tests {
     fn on_a_busy_node_writes_wait_behind_few_and_a_lone_one_does_not() {
         let mut pacer = Pacer::new(10);
         pacer.maybe_count_others(0, || 65);
-        assert_eq!([(1, 64), (1, 65), (0, 1)].map(|it| pacer.decide(0, it.0, it.1)), [true, false, false]);
+        assert_eq!([(1, 64), (1, 65), (0, 1)].map(|it| pacer.decide(0, it.0, it.1)), [usize::MAX, 1, 1]);
     }
 
     #[test]
@@ -111,18 +130,25 @@ mod tests {
         let shard = ShardId(1);
         let post = |request| mailbox.post(Post { request, deadline: 0, park_until: 0, slot: Slot::new() });
         for round in 0..2 {
-            mailbox.let_writes_wait(true);
+            mailbox.hold_writes_until(usize::MAX);
             assert!(mailbox.sleep(&waker));
             post(Op::Write { shard, command: Bytes::new() }).unwrap();
             assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round, true));
-            mailbox.let_writes_wait(false);
+            mailbox.hold_writes_until(1);
             assert!(mailbox.has_due());
-            mailbox.let_writes_wait(true);
+            mailbox.hold_writes_until(usize::MAX);
             post(Op::TransferLeadership { shard, to: NodeId(1) }).unwrap();
             assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round + 1, false));
             let mut taken = Vec::new();
             mailbox.take(9, &mut taken);
             assert_eq!(Vec::from_iter(taken.iter().map(|posting| posting.is_write())), [true, false]);
+        }
+
+        mailbox.hold_writes_until(3);
+        assert!(mailbox.sleep(&waker));
+        for expected in [2, 2, 3] {
+            post(Op::Write { shard, command: Bytes::new() }).unwrap();
+            assert_eq!(wakes.0.load(Relaxed), expected, "the third write wakes the core");
         }
     }
 }
