@@ -30,7 +30,7 @@ use crate::machine::{Dump, DumpHead};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 use floe_raft::{Mark, Membership, Planted, is_planted};
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
 const VERSION: u32 = 2;
@@ -100,10 +100,11 @@ impl SnapshotFile {
 
 impl Dump for SnapshotFile {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let mut summed = Summed { out, digest: new_digest() };
+        // Bodies write a few bytes at a time, and each update of the checksum has a high fixed cost.
+        let mut summed = BufWriter::new(Summed { out, digest: new_digest() });
         summed.write_all(&self.head)?;
         self.body.write(&mut summed)?;
-        let sum = summed.digest.finalize();
+        let sum = summed.into_inner()?.digest.finalize();
         out.write_all(&sum.to_le_bytes())
     }
 }
