@@ -18,7 +18,7 @@ use crate::files;
 use crate::machine::check_files;
 use floe_core::protocol::codec::{checksum, is_sealed};
 use floe_shard::StateMachine;
-use floe_shard::kinds::{is_built_in, refusal};
+use floe_shard::kinds::{LSM_KIND, is_built_in, refusal};
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -84,8 +84,9 @@ fn check(dir: &Path, kind: &str) -> Result<Noted, KindError> {
                     "{FILE} is damaged, so only snapshots show whether the store is the right one"
                 );
             }
-            let has_snapshots =
-                fs::read_dir(dir.join("dump")).is_ok_and(|mut snapshots| snapshots.next().is_some());
+            let has_files = |name| fs::read_dir(dir.join(name)).is_ok_and(|mut files| files.next().is_some());
+            // The durable store's snapshots may all be in the WAL, but no other machine creates trees.
+            let has_snapshots = has_files("dump") || kind == LSM_KIND && has_files("store");
             return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
         }
     };
@@ -131,7 +132,6 @@ fn decode(bytes: &[u8]) -> Result<&str, KindError> {
 mod tests {
     use super::*;
     use floe_shard::MEMORY_KIND;
-    use floe_shard::kinds::LSM_KIND;
 
     #[test]
     fn every_flipped_bit_and_every_cut_of_the_file_is_noticed() {

@@ -455,6 +455,10 @@ bugs! {
     HeldAckSentEarly,
     /// The fast path treats a replica's last write as durable without comparing its frame.
     UnreportedWriteTrusted,
+    /// A replica whose snapshot is in the WAL is copied forward without it.
+    WalSnapshotNotCopied,
+    /// Recovery uses the snapshot in a shard's base, although a later record names a newer one.
+    StaleWalSnapshotRestored,
 }
 
 impl Bug {

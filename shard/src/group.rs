@@ -37,4 +37,4 @@ pub(crate) use reads::{PendingRead, Reading};
 pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OWN_WRITE, OnDurable, Replica};
 pub(crate) use routes::Routes;
 pub(crate) use system_state::SystemState;
-pub(crate) use work::Fetching;
+pub(crate) use work::{Fetching, OwnRecord};

@@ -19,6 +19,7 @@ mod replicas;
 mod steady;
 mod submit;
 mod turn;
+mod wal_snapshots;
 
 use crate::changes::{Found, Recorders};
 use crate::config::{BatchLimits, ShardConfig};
@@ -32,7 +33,7 @@ use crate::output::PersistToken;
 use crate::placement::Placement;
 use crate::repair::Repairs;
 use crate::sessions::Sessions;
-use crate::snapshot::{RETRY_AFTER_NS, Snapshots, finish_install, with_outgoing};
+use crate::snapshot::{RETRY_AFTER_NS, Saved, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
 use crate::table::ReplicaTable;
 use crate::transaction::LockMonitor;
@@ -291,6 +292,18 @@ impl MultiRaft {
         generation: u64,
         ok: Result<u64, String>,
     ) {
+        self.on_snapshot_saved(shard, replica, generation, ok.ok().map(Saved::File));
+    }
+
+    /// Handles the result of a `DumpSave`, which is `None` if it has failed.
+    fn on_snapshot_saved(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        generation: u64,
+        saved: Option<Saved>,
+    ) {
+        let is_saved = saved.is_some();
         let Self { table, outbox, snapshots, .. } = self;
         let Some(slot) = table.slot_of(shard, replica) else {
             // The replica was destroyed in the meantime, so no record will ever refer to its snapshot.
@@ -298,8 +311,8 @@ impl MultiRaft {
         };
 
         if table[slot].save.is_saving(generation) {
-            snapshots.schedule.on_saved(slot, ok.as_ref().ok().copied(), table, outbox);
-            if ok.is_err() {
+            snapshots.schedule.on_saved(slot, saved, table, outbox);
+            if !is_saved {
                 self.repairs.on_save_failed(slot, generation, &self.leadership.peers, table, outbox);
             } else if table[slot].machine.internals().write_pressure() > 0
                 && table[slot].machine.pressure() > crate::Pressure::None
@@ -311,7 +324,7 @@ impl MultiRaft {
             split::advance_order(slot, self.placement.awaits_meta(&table[slot]), table);
         } else {
             // The replica is not saving its own state under this number, so the snapshot came from a leader.
-            snapshots.receiver.on_saved(table.now(), &mut table[slot], generation, ok.is_ok(), outbox);
+            snapshots.receiver.on_saved(table.now(), &mut table[slot], generation, is_saved, outbox);
         }
         table.touch(slot);
     }

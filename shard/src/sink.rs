@@ -8,14 +8,18 @@
 //! [`MultiRaft::collect`](crate::MultiRaft::collect) runs the same code, with a sink that clones.
 
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::output::LogWrite;
+use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
+use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, ReplicaId};
 
 /// Receives what would otherwise go into `Output::writes` and the messages of `Output::sends`, in the same order.
 pub trait Sink {
     /// Appends a record to the core's WAL.
     fn write(&mut self, write: LogWrite);
+
+    /// Appends a [`LogWrite::Reset`] together with the snapshot that it refers to (`snapshot/in_wal.rs`).
+    fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes);
 
     /// Appends a [`LogWrite::Entries`]. There is at least one entry.
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>);

@@ -5,6 +5,7 @@
 //! instead.
 //!
 //! - `schedule` decides when a shard is saved and how many are saved at a time. `saved` handles the finished file.
+//! - `in_wal` stores a small snapshot in the WAL instead of a file.
 //! - `log_cut` truncates the log afterwards.
 //! - `log_budget` limits the memory of all logs of a core, and decides which shard to save or truncate first.
 //! - `sender` and `receiver` are the two sides of a transfer, and `download` assembles the chunks on the follower.
@@ -50,6 +51,7 @@ mod download;
 mod file;
 mod file_pulls;
 mod file_reads;
+mod in_wal;
 mod log_budget;
 mod log_cut;
 mod receiver;
@@ -60,6 +62,7 @@ mod sender;
 pub(crate) use file::SnapshotFile;
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub(crate) use receiver::{Incoming, finish_install};
+pub(crate) use saved::Saved;
 pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
 pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 

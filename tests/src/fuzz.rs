@@ -239,7 +239,8 @@ fn wal_records() -> Vec<Vec<u8>> {
         entries: vec![entry(5), entry(6)],
         lowest_replica: 4,
     };
-    let part = floe_wal::record::ResetPart { state, id: 1, part: 0, last: true };
+    let part =
+        floe_wal::record::ResetPart { state, snapshot: a_snapshot().into(), id: 1, part: 0, last: true };
     let mark = Mark::new(2, 9);
     let descriptor = a_descriptor().encode();
     let records = [

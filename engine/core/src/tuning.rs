@@ -41,10 +41,14 @@ pub struct Shortcuts {
     pub fast_path: bool,
     /// A shard's view is withdrawn after this many consecutive publications that nobody has read.
     pub unread_views_max: u8,
+    /// Whether the WAL is kept shorter than its limit while that is cheap (`worker/backpressure.rs`).
+    pub shortens_wal: bool,
     /// A clean shutdown trims a WAL of at least this size. A smaller one is replayed in a moment anyway.
     pub trimmed_wal_bytes_min: u64,
-    /// An estimate of how much WAL can be replayed in the time that the syncs of one snapshot take.
+    /// An estimate of how much WAL can be replayed in the time that the syncs of one snapshot file take.
     pub snapshot_cost_bytes: u64,
+    /// A snapshot of at most this size is stored in the WAL instead of a file (`shard/src/snapshot/in_wal.rs`).
+    pub wal_snapshot_bytes_max: usize,
 }
 
 impl Default for Shortcuts {
@@ -52,8 +56,10 @@ impl Default for Shortcuts {
         Self {
             fast_path: true,
             unread_views_max: 8,
+            shortens_wal: true,
             trimmed_wal_bytes_min: 32 << 20,
             snapshot_cost_bytes: 128 << 10,
+            wal_snapshot_bytes_max: 128 << 10,
         }
     }
 }

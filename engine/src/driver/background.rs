@@ -99,7 +99,7 @@ impl Kind {
     fn of(call: &DiskCall) -> Self {
         match call {
             DiskCall::Save { is_long: true, .. } | DiskCall::Run { is_long: true, .. } => Self::Long,
-            DiskCall::Save { .. } => Self::Save,
+            DiskCall::Save { .. } | DiskCall::Serialize { .. } => Self::Save,
             DiskCall::Run { .. } => Self::Read,
             DiskCall::Remove { .. } => Self::Remove,
             DiskCall::Write { .. } => Self::Write,
@@ -292,6 +292,11 @@ impl Disk {
                 let path = self.path(&path);
                 let file = self.with_descriptor(|| create_empty(&path))?;
                 save(&path, file, data, is_long).map(DiskDone::Saved)
+            }
+            DiskCall::Serialize { path, data } => {
+                let mut bytes = Vec::new();
+                data.write(&mut bytes).map_err(|error| disk_error("saving", &self.path(&path), &error))?;
+                Ok(DiskDone::Read(bytes.into()))
             }
             DiskCall::Run { job, .. } => {
                 job().map(DiskDone::Ran).map_err(|message| DiskError { kind: DiskErrorKind::Io, message })

@@ -5,6 +5,7 @@
 //! replicas diverge.
 
 use super::{DirectorySurvey, OfflineError, lock, survey_locked};
+use bytes::Bytes;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_raft::{EntryKind, Membership};
 use floe_shard::{DumpError, ShardId, ShardState, open_dump};
@@ -71,8 +72,8 @@ pub fn salvage_directory(dir: &Path, drop: &[ShardId]) -> Result<BTreeMap<ShardI
 
     let mut found = BTreeMap::new();
     // A replica without a snapshot has no SSTables.
-    for (shard, state) in replicas.into_iter().filter(|(_, state)| state.generation > 0) {
-        let salvaged = salvage_replica(dir, state, drop.contains(&shard));
+    for (shard, replica) in replicas.into_iter().filter(|(_, replica)| replica.state.generation > 0) {
+        let salvaged = salvage_replica(dir, replica, drop.contains(&shard));
         if let Some(salvaged) = salvaged.unwrap_or_else(|why| Some(Salvaged::Failed(why))) {
             found.insert(shard, salvaged);
         }
@@ -80,18 +81,34 @@ pub fn salvage_directory(dir: &Path, drop: &[ShardId]) -> Result<BTreeMap<ShardI
     Ok(found)
 }
 
-/// Returns the newest state of each shard, as a node does at startup. Several WAL streams can hold the same shard
-/// after the number of cores has changed.
-fn newest_replicas(survey: &DirectorySurvey) -> BTreeMap<ShardId, &ShardState> {
-    let mut states = Vec::from_iter(survey.streams.iter().flat_map(|stream| stream.shards.values()));
-    states.sort_by_key(|state| (state.replica, state.home_epoch));
-    states.into_iter().map(|state| (state.shard, state)).collect()
+/// A replica as the WAL describes it.
+struct Replica<'a> {
+    state: &'a ShardState,
+    /// Its snapshot, if that is in the WAL instead of a file.
+    wal_snapshot: Option<&'a Bytes>,
 }
 
-fn salvage_replica(dir: &Path, state: &ShardState, may_drop: bool) -> Result<Option<Salvaged>, SalvageError> {
+/// Returns the newest state of each shard, as a node does at startup. Several WAL streams can hold the same shard
+/// after the number of cores has changed.
+fn newest_replicas(survey: &DirectorySurvey) -> BTreeMap<ShardId, Replica<'_>> {
+    let mut replicas = Vec::new();
+    for stream in &survey.streams {
+        for (shard, state) in &stream.shards {
+            replicas.push(Replica { state, wal_snapshot: stream.snapshots.get(shard) });
+        }
+    }
+    replicas.sort_by_key(|replica| (replica.state.replica, replica.state.home_epoch));
+    replicas.into_iter().map(|replica| (replica.state.shard, replica)).collect()
+}
+
+fn salvage_replica(dir: &Path, replica: Replica, may_drop: bool) -> Result<Option<Salvaged>, SalvageError> {
+    let Replica { state, wal_snapshot } = replica;
     let path = dir.join(&*snapshot_path(state.shard, state.replica, state.generation));
-    let bytes = fs::read(&path).map_err(|error| SalvageError::Read { path: path.clone(), error })?;
-    let (head, body) = open_dump(&bytes.into()).map_err(|error| SalvageError::Snapshot { path, error })?;
+    let bytes = match wal_snapshot {
+        Some(snapshot) => snapshot.clone(),
+        None => fs::read(&path).map_err(|error| SalvageError::Read { path: path.clone(), error })?.into(),
+    };
+    let (head, body) = open_dump(&bytes).map_err(|error| SalvageError::Snapshot { path, error })?;
 
     // The latest membership change in the Raft log supersedes the membership in the snapshot.
     let last_change = state.entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);

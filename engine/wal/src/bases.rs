@@ -6,6 +6,7 @@
 use super::ShardState;
 use super::bounds::Bounds;
 use super::record::bare_reset_len;
+use crate::disk::BLOCK;
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
@@ -15,8 +16,10 @@ const INDEXED: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 struct Base {
     bounds: Bounds,
-    /// The size of the shard's last reset, without its entries.
-    bytes: u64,
+    /// The size of the shard's last reset, without its snapshot and its entries.
+    bytes: u32,
+    /// The [`snapshot_space`] of the snapshot in that reset.
+    snapshot_bytes: u32,
 }
 
 /// The shards that have a base.
@@ -26,24 +29,28 @@ pub(super) struct Bases {
     others: BTreeMap<ShardId, Box<Base>>,
     /// The sum of all [`Base::bytes`].
     bytes: u64,
+    /// The sum of all [`Base::snapshot_bytes`].
+    snapshot_bytes: u64,
 }
 
 impl Bases {
-    /// Records a shard's new base.
+    /// Records a shard's new base. `snapshot_len` is 0 unless the base contains a snapshot.
     ///
     /// # Panics
     /// If the state is inconsistent.
-    pub fn set(&mut self, state: &ShardState) {
+    pub fn set(&mut self, state: &ShardState, snapshot_len: usize) {
         let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{}: {reason}", state.shard));
-        self.set_checked(state, bounds);
+        self.set_checked(state, snapshot_len, bounds);
     }
 
     /// Like [`Bases::set`], for a state whose bounds are already known.
-    pub fn set_checked(&mut self, state: &ShardState, bounds: Bounds) {
+    pub fn set_checked(&mut self, state: &ShardState, snapshot_len: usize, bounds: Bounds) {
         let shard = state.shard;
-        let base = Box::new(Base { bounds, bytes: bare_reset_len(state) as u64 });
+        let bytes = bare_reset_len(state) as u32;
+        let base = Box::new(Base { bounds, bytes, snapshot_bytes: snapshot_space(snapshot_len) as u32 });
         self.remove(shard);
-        self.bytes += base.bytes;
+        self.bytes += u64::from(base.bytes);
+        self.snapshot_bytes += u64::from(base.snapshot_bytes);
         let Some(at) = place(shard) else { return drop(self.others.insert(shard, base)) };
         if self.table.len() <= at {
             self.table.resize_with(at + 1, || None);
@@ -75,7 +82,8 @@ impl Bases {
             Some(at) => self.table.get_mut(at)?.take(),
             None => self.others.remove(&shard),
         }?;
-        self.bytes -= base.bytes;
+        self.bytes -= u64::from(base.bytes);
+        self.snapshot_bytes -= u64::from(base.snapshot_bytes);
         Some(base.bounds)
     }
 
@@ -83,6 +91,27 @@ impl Bases {
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
+
+    /// Returns the space that rewriting the snapshots in all bases would take. A snapshot that a file has replaced
+    /// is counted until its shard's next reset.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
+    /// Returns one shard's share of [`Bases::snapshot_bytes`].
+    pub fn snapshot_bytes_of(&self, shard: ShardId) -> u64 {
+        let base = match place(shard) {
+            Some(at) => self.table.get(at).and_then(Option::as_ref),
+            None => self.others.get(&shard),
+        };
+        base.map_or(0, |base| u64::from(base.snapshot_bytes))
+    }
+}
+
+/// The space that a snapshot of `len` bytes is assumed to take. Snapshots are finished one at a time, so in a quiet
+/// WAL each may get a frame of its own, which is padded to whole blocks.
+pub(super) fn snapshot_space(len: usize) -> u64 {
+    len.next_multiple_of(BLOCK) as u64
 }
 
 fn place(shard: ShardId) -> Option<usize> {

@@ -62,7 +62,10 @@ impl Bounds {
             Record::SnapshotInstall { replica, mark, generation, keep_suffix, .. } => {
                 self.on_install(*replica, *mark, *generation, *keep_suffix)
             }
-            Record::ShardReset(_) | Record::ShardTombstone { .. } | Record::Promise { .. } => {
+            Record::ShardReset(_)
+            | Record::SnapshotReset(..)
+            | Record::ShardTombstone { .. }
+            | Record::Promise { .. } => {
                 unreachable!("{record:?} doesn't depend on a shard's bounds")
             }
         }

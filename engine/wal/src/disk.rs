@@ -124,6 +124,14 @@ pub enum DiskCall {
         /// made durable.
         is_long: bool,
     },
+    /// Like `Save`, but returns the content as `Read` instead of writing it. Producing it may flush a state
+    /// machine, so the call queues with the saves.
+    Serialize {
+        /// The file that `Save` would write.
+        path: DiskPath,
+        /// The content, which must fit into memory.
+        data: Box<dyn Dump>,
+    },
     /// Runs a state machine's job on its files, and returns `Ran`.
     Run {
         /// The work.
@@ -144,6 +152,7 @@ impl fmt::Debug for DiskCall {
             Self::Read { path, offset, len } => write!(f, "Read {path} {offset}+{len}"),
             Self::Write { path, offset, data } => write!(f, "Write {path} {offset}+{}", data.len()),
             Self::Save { path, .. } => write!(f, "Save {path}"),
+            Self::Serialize { path, .. } => write!(f, "Serialize {path}"),
             Self::Run { .. } => write!(f, "Run"),
         }
     }
@@ -167,7 +176,7 @@ pub enum DiskDone {
     Done,
     /// What a `List` found, sorted by name.
     Listed(Vec<DirEntry>),
-    /// What a `Read` found.
+    /// What a `Read` found, or a `Serialize` produced.
     Read(Bytes),
     /// How many bytes a `Save` wrote.
     Saved(u64),

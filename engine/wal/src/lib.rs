@@ -54,6 +54,8 @@
 //!    8 Promise                                       body = nanoseconds 8
 //!    9 SegmentFooter (reserved)
 //!   10 Seal                                          no body
+//!   11 SnapshotReset   like the first part of a ShardReset, but the body ends with
+//!                      | length 4 | snapshot's length 4 | descriptor | snapshot | entries
 //!
 //! entries:  | term 8 | length 4 | kind 1 | version 1 | 0 2 |  once per entry
 //!           | payload, padded to 8 |                          once per entry
@@ -96,6 +98,12 @@
 //! segment. To get a new base, a shard with few entries copies them forward, and any other shard is flushed first
 //! (`writer/freeing.rs`). Freed segments are reused (`allocator.rs`). Flushes aim to keep the log at `wal.bytes_max`,
 //! and writes are rejected at four times that size. A clean shutdown frees all of them (`writer/trimming.rs`).
+//!
+//! # Snapshots in the WAL
+//!
+//! A base normally refers to a snapshot file, which takes two syncs to create. With thousands of shards that is a
+//! large part of all disk work, so a `SnapshotReset` contains a small snapshot instead. The snapshot is valid until
+//! the shard's next reset, or until another record names a newer one. Releases before 0.5 reject this record.
 
 #![forbid(unsafe_code)]
 
@@ -242,6 +250,9 @@ pub enum Record {
     },
     /// The complete live state of one shard, which becomes its new base. Every shard begins with such a record.
     ShardReset(Box<ShardState>),
+    /// A `ShardReset` that contains the snapshot `generation`, which therefore has no file. The snapshot must not
+    /// be empty.
+    SnapshotReset(Box<ShardState>, Bytes),
     /// The shard's replica on this node is destroyed. Only replicas with higher ids are accepted from now on.
     ShardTombstone {
         /// The shard.
@@ -266,6 +277,7 @@ impl Record {
             Self::TruncatePrefix { .. } => "TruncatePrefix",
             Self::SnapshotInstall { .. } => "SnapshotInstall",
             Self::ShardReset(_) => "ShardReset",
+            Self::SnapshotReset(..) => "SnapshotReset",
             Self::ShardTombstone { .. } => "ShardTombstone",
             Self::Promise { .. } => "Promise",
         }
@@ -279,7 +291,7 @@ impl Record {
             | Self::TruncatePrefix { shard, .. }
             | Self::SnapshotInstall { shard, .. }
             | Self::ShardTombstone { shard, .. } => Some(*shard),
-            Self::ShardReset(state) => Some(state.shard),
+            Self::ShardReset(state) | Self::SnapshotReset(state, _) => Some(state.shard),
             Self::Promise { .. } => None,
         }
     }

@@ -58,7 +58,8 @@ fn target(call: &DiskCall) -> (DiskPath, u64) {
         | DiskCall::Create { path, .. }
         | DiskCall::Rename { to: path, .. }
         | DiskCall::Remove { path }
-        | DiskCall::Save { path, .. } => (path.clone(), 0),
+        | DiskCall::Save { path, .. }
+        | DiskCall::Serialize { path, .. } => (path.clone(), 0),
         DiskCall::Run { .. } => unreachable!("the WAL runs no jobs"),
         DiskCall::Read { path, offset, .. } | DiskCall::Write { path, offset, .. } => (path.clone(), *offset),
     }

@@ -35,13 +35,14 @@ mod kind {
     pub const SHARD_TOMBSTONE: u8 = 6;
     pub const PROMISE: u8 = 8;
     pub const SEAL: u8 = 10;
+    pub const SNAPSHOT_RESET: u8 = 11;
 }
 
 /// One record as it is stored in a frame: a caller's record, one part of a shard's complete state, or the writer's
 /// own seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// Any record but `ShardReset`.
+    /// Any record but a reset.
     Record(Record),
     /// One part of a `ShardReset`. It has no effect until the last part has been read.
     Reset(Box<ResetPart>),
@@ -56,18 +57,21 @@ impl Item {
     pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Record(record) => record.kind_name(),
-            Self::Reset(_) => "ShardReset",
+            Self::Reset(part) if part.snapshot.is_empty() => "ShardReset",
+            Self::Reset(_) => "SnapshotReset",
             Self::Seal => "Seal",
             Self::Skipped => "of a later version",
         }
     }
 }
 
-/// One part of a `ShardReset`. Part 0 holds the descriptor; all parts repeat the fixed fields.
+/// One part of a reset. Part 0 holds the descriptor and the snapshot; all parts repeat the fixed fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResetPart {
     /// The fixed fields, and this part's share of the entries.
     pub state: ShardState,
+    /// The snapshot of a `SnapshotReset`, and otherwise empty.
+    pub snapshot: Bytes,
     /// The reset's id. All of its parts have the same one, and the shard's other resets have others.
     pub id: u64,
     /// The part's number, counted from 0.
@@ -104,7 +108,8 @@ pub fn item_len(item: &Item) -> usize {
             Item::Record(Record::Entries { entries, .. }) => entries_len(entries),
             Item::Record(Record::SnapshotInstall { descriptor, .. }) => 16 + aligned(descriptor.len()),
             Item::Reset(part) => {
-                RESET_FIXED + aligned(part.state.descriptor.len()) + entries_len(&part.state.entries)
+                let payloads = aligned(part.state.descriptor.len()) + aligned(part.snapshot.len());
+                RESET_FIXED + payloads + entries_len(&part.state.entries)
             }
             Item::Record(
                 Record::HardState { .. }
@@ -113,11 +118,13 @@ pub fn item_len(item: &Item) -> usize {
                 | Record::Promise { .. },
             ) => 8,
             Item::Seal => 0,
-            Item::Record(Record::ShardReset(_)) | Item::Skipped => unreachable!("{item:?} is never written"),
+            Item::Record(Record::ShardReset(_) | Record::SnapshotReset(..)) | Item::Skipped => {
+                unreachable!("{item:?} is never written")
+            }
         }
 }
 
-/// Bytes of a shard's reset without its entries.
+/// Bytes of a shard's reset without its snapshot and its entries.
 pub(super) fn bare_reset_len(state: &ShardState) -> usize {
     RECORD_HEAD + RESET_FIXED + aligned(state.descriptor.len())
 }
@@ -215,7 +222,7 @@ fn put_record(record: &Record, len: usize, out: &mut Gather) {
             (Head { shard: *shard, ..Head::of_stream(kind::SHARD_TOMBSTONE) }, *lowest_replica)
         }
         Record::Promise { largest_ns } => (Head::of_stream(kind::PROMISE), *largest_ns),
-        Record::ShardReset(_) => unreachable!("a reset is written in parts"),
+        Record::ShardReset(_) | Record::SnapshotReset(..) => unreachable!("a reset is written in parts"),
     };
     head.put(len, out);
     out.put(&number.to_le_bytes());
@@ -229,7 +236,8 @@ fn put_record(record: &Record, len: usize, out: &mut Gather) {
 fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     let state = &part.state;
     let count = state.entries.len() as u32;
-    Head { count, ..Head::of(kind::SHARD_RESET, state.shard, state.replica, state.flushed) }.put(len, out);
+    let kind = if part.snapshot.is_empty() { kind::SHARD_RESET } else { kind::SNAPSHOT_RESET };
+    Head { count, ..Head::of(kind, state.shard, state.replica, state.flushed) }.put(len, out);
     let body = &mut [0; RESET_FIXED];
     put_u64(body, 0, part.id);
     put_u32(body, 8, part.part);
@@ -242,8 +250,10 @@ fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     put_u64(body, 56, state.lowest_replica);
     put_u64(body, 64, state.entries.first().map_or(0, |entry| entry.mark.index));
     put_u32(body, 72, state.descriptor.len() as u32);
+    put_u32(body, 76, part.snapshot.len() as u32);
     out.put(body);
     out.put_payload(&state.descriptor, SHARED_FROM);
+    out.put_payload(&part.snapshot, SHARED_FROM);
     put_entries(Entries::of(&state.entries), out);
 }
 
@@ -328,7 +338,7 @@ fn parse_sound(bytes: &[u8], needs_entries: bool) -> Result<Item, RecordFault> {
             Record::TruncatePrefix { shard, replica: replica(bytes)?, flushed: mark, generation }
         }
         kind::SNAPSHOT_INSTALL => parse_install(body, shard, replica(bytes)?, mark)?,
-        kind::SHARD_RESET => return parse_reset(bytes, shard, mark),
+        kind::SHARD_RESET | kind::SNAPSHOT_RESET => return parse_reset(bytes, shard, mark),
         _ if bytes[5] & MUST_UNDERSTAND == 0 => return Ok(Item::Skipped),
         other => return Err(RecordFault::Unknown(format!("record kind {other}"))),
     };
@@ -358,15 +368,21 @@ fn slice(bytes: &[u8], len: u32) -> Result<&[u8], RecordFault> {
     bytes.get(..len as usize).ok_or(Damaged("a record contains an invalid field length"))
 }
 
+/// Splits `bytes` into a payload of `len` bytes, and what follows its padding.
+fn split_payload(bytes: &[u8], len: u32) -> Result<(&[u8], &[u8]), RecordFault> {
+    let payload = slice(bytes, len)?;
+    let rest = bytes.get(aligned(payload.len())..).ok_or(Damaged("a reset record's padding is missing"))?;
+    Ok((payload, rest))
+}
+
 fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, RecordFault> {
     let body = &bytes[RECORD_HEAD..];
     if body.len() < RESET_FIXED {
         return Err(Damaged("a reset record is too short"));
     }
-    let rest = &body[RESET_FIXED..];
-    let descriptor = slice(rest, u32_at(body, 72))?;
-    let entries =
-        rest.get(aligned(descriptor.len())..).ok_or(Damaged("a reset record's padding is missing"))?;
+    let snapshot_len = if bytes[4] == kind::SNAPSHOT_RESET { u32_at(body, 76) } else { 0 };
+    let (descriptor, rest) = split_payload(&body[RESET_FIXED..], u32_at(body, 72))?;
+    let (snapshot, entries) = split_payload(rest, snapshot_len)?;
     let hard_state = HardState {
         term: u64_at(body, 32),
         vote: ReplicaId::new(u64_at(body, 40)),
@@ -386,7 +402,8 @@ fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, Reco
     let id = u64_at(body, 0);
     let part = u32_at(body, 8);
     let last = u32_at(body, 12) & 1 != 0;
-    Ok(Item::Reset(Box::new(ResetPart { state, id, part, last })))
+    let snapshot = Bytes::copy_from_slice(snapshot);
+    Ok(Item::Reset(Box::new(ResetPart { state, snapshot, id, part, last })))
 }
 
 /// Parses an entry table and its payloads. All payloads of a record are copied into one buffer, so the read buffer

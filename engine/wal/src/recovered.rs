@@ -5,6 +5,7 @@ use super::pins::Pins;
 use super::segment::SegmentFile;
 use super::{FrameSeq, ShardState, StreamEnd};
 use crate::disk::{DiskError, DiskPath};
+use bytes::Bytes;
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
@@ -73,6 +74,8 @@ impl From<DiskError> for RecoveryError {
 pub struct Recovered {
     /// The live state of every shard.
     pub shards: BTreeMap<ShardId, ShardState>,
+    /// The snapshots of those shards whose base contains theirs.
+    pub snapshots: BTreeMap<ShardId, Bytes>,
     /// The lowest accepted replica of each shard whose state does not record it.
     pub tombstones: BTreeMap<ShardId, u64>,
     /// The latest lease promise, or 0 if there is none.

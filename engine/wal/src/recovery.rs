@@ -29,7 +29,7 @@ use crate::disk::{
 use bytes::Bytes;
 use floe_raft::if_planted;
 use floe_shard::ShardId;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 mod tail;
 
@@ -576,13 +576,18 @@ impl Recovery {
         for (&shard, &(_, segment)) in &replay.tombstones {
             segments.pins.tombstones.set(shard, segment);
         }
+        let mut snapshots = BTreeMap::new();
         for (&shard, live) in &replay.shards {
             segments.pins.bases.set(shard, live.base);
-            segments.bases.set_checked(&live.state, live.bounds);
+            segments.bases.set_checked(&live.state, live.snapshot.len(), live.bounds);
+            if !live.snapshot.is_empty() {
+                snapshots.insert(shard, live.snapshot.clone());
+            }
         }
 
         Ok(Recovered {
             shards: replay.shards.into_iter().map(|(shard, live)| (shard, live.finish())).collect(),
+            snapshots,
             tombstones: replay.tombstones.iter().map(|(&shard, &(lowest, _))| (shard, lowest)).collect(),
             promise_ns: replay.promise.map_or(0, |(ns, _)| ns),
             boot_epoch,

@@ -7,7 +7,7 @@ use super::bounds::{Bounds, Effect};
 use super::record::{Item, ResetPart};
 use super::{Record, ShardState};
 use bytes::{Bytes, BytesMut};
-use floe_raft::{Entry, Index, Mark, if_planted};
+use floe_raft::{Bug, Entry, Index, Mark, if_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,6 +28,8 @@ pub(super) struct Replay {
 /// One shard while it is replayed.
 pub(super) struct Shard {
     pub state: ShardState,
+    /// The snapshot `state.generation` if the base contains it, and otherwise empty.
+    pub snapshot: Bytes,
     /// The segment of its base.
     pub base: u64,
     pub bounds: Bounds,
@@ -78,14 +80,14 @@ impl Replay {
             (whole, base)
         };
         if whole.last {
-            self.on_reset(whole.state, base)
+            self.on_reset(whole.state, whole.snapshot, base)
         } else {
             self.parts.insert(shard, (whole, base));
             Ok(())
         }
     }
 
-    fn on_reset(&mut self, state: ShardState, base: u64) -> Result<(), &'static str> {
+    fn on_reset(&mut self, state: ShardState, snapshot: Bytes, base: u64) -> Result<(), &'static str> {
         let bounds = Bounds::of(&state)?;
         if let Some(&(lowest, _)) = self.tombstones.get(&state.shard) {
             if state.replica.get() < lowest {
@@ -97,7 +99,7 @@ impl Replay {
         }
         self.orphans.remove(&state.shard);
         let buffers = VecDeque::from([(state.flushed.index + 1, payload_bytes(&state.entries))]);
-        self.shards.insert(state.shard, Shard { state, base, bounds, buffers });
+        self.shards.insert(state.shard, Shard { state, snapshot, base, bounds, buffers });
         Ok(())
     }
 
@@ -145,7 +147,10 @@ impl Shard {
                 self.state.descriptor = descriptor;
                 self.drop_prefix(mark, generation);
             }
-            Record::ShardReset(_) | Record::ShardTombstone { .. } | Record::Promise { .. } => {
+            Record::ShardReset(_)
+            | Record::SnapshotReset(..)
+            | Record::ShardTombstone { .. }
+            | Record::Promise { .. } => {
                 unreachable!("{record:?} was handled earlier")
             }
         }
@@ -196,6 +201,9 @@ impl Shard {
     fn drop_prefix(&mut self, flushed: Mark, generation: u64) {
         let dropped = (flushed.index - self.state.flushed.index) as usize;
         self.state.entries.drain(..dropped.min(self.state.entries.len()));
+        if generation != self.state.generation && !Bug::StaleWalSnapshotRestored.is_planted() {
+            self.snapshot = Bytes::new();
+        }
         self.state.flushed = flushed;
         self.state.generation = generation;
         while self.buffers.get(1).is_some_and(|&(start, _)| start <= flushed.index + 1) {

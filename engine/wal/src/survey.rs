@@ -64,6 +64,8 @@ pub struct Survey {
     pub records: BTreeMap<&'static str, u64>,
     /// The live state of every shard; empty if the log can't be replayed.
     pub shards: BTreeMap<ShardId, ShardState>,
+    /// The snapshots of those shards whose base contains theirs.
+    pub snapshots: BTreeMap<ShardId, Bytes>,
     /// Where the log ends; `None` if it can't be replayed.
     pub end: Option<StreamEnd>,
     /// The bytes of unacknowledged frames that a crash has left after the end of the log.
@@ -304,6 +306,7 @@ impl Surveyor {
         match outcome {
             Ok(recovered) => {
                 self.survey.shards = recovered.shards;
+                self.survey.snapshots = recovered.snapshots;
                 self.survey.end = Some(recovered.end);
                 self.survey.torn_bytes = recovered.torn_bytes;
             }

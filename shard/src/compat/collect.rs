@@ -1,7 +1,8 @@
 //! [`MultiRaft::collect`] is the released way to run a turn. It wraps `collect_into` with a sink that clones the
 //! output.
 
-use crate::{CoreAddr, Epoch, LogWrite, MultiRaft, Output, PeerMessage, ShardId, Sink};
+use crate::{CoreAddr, Epoch, LogWrite, MultiRaft, Output, PeerMessage, ShardId, ShardState, Sink};
+use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, Nanos, ReplicaId};
 
 impl MultiRaft {
@@ -32,6 +33,10 @@ struct Cloning {
 impl Sink for Cloning {
     fn write(&mut self, write: LogWrite) {
         self.writes.push(write);
+    }
+
+    fn write_with_snapshot(&mut self, state: Box<ShardState>, _: Bytes) {
+        panic!("{}: snapshots in the WAL need `collect_into`", state.shard);
     }
 
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {

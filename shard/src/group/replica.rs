@@ -14,7 +14,7 @@
 
 use super::detach::Attached;
 use super::proposals::Proposals;
-use super::work::Work;
+use super::work::{OwnRecord, Work};
 use super::{Routes, SystemState};
 use crate::archive::Aligned;
 use crate::changes::record_write;
@@ -381,6 +381,10 @@ impl Replica {
 
     /// Queues one of this crate's own WAL records for the next turn. `on_durable` runs once it is durable.
     pub(crate) fn write_own(&mut self, record: LogWrite, on_durable: Option<OnDurable>) {
+        self.queue_record(OwnRecord::Plain(record), on_durable);
+    }
+
+    fn queue_record(&mut self, record: OwnRecord, on_durable: Option<OnDurable>) {
         self.work.own_records.push(record);
         if let Some(what) = on_durable {
             self.work.own_writes.push_back((WriteId(OWN_WRITE | u64::from(self.own_write_next)), what));
@@ -390,14 +394,23 @@ impl Replica {
 
     /// Rewrites the replica's complete durable state, which makes its earlier WAL records obsolete.
     pub(crate) fn write_reset(&mut self, on_durable: Option<OnDurable>) {
-        self.write_own(LogWrite::Reset(Box::new(self.state())), on_durable);
+        assert!(self.has_base_at_hand(), "{}: a reset would drop the snapshot in the WAL", self.shard);
+        let state = Box::new(self.state());
+        let record = match self.work.wal_snapshot.clone() {
+            Some(snapshot) => OwnRecord::WithSnapshot(state, snapshot),
+            None => OwnRecord::Plain(LogWrite::Reset(state)),
+        };
+        self.queue_record(record, on_durable);
     }
 
     /// Emits the queued own records in order. One token is enough, because it covers all earlier writes.
     pub(crate) fn take_own_records(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         if !self.work.own_records.is_empty() {
             for record in self.work.own_records.drain(..) {
-                sink.write(record);
+                match record {
+                    OwnRecord::Plain(record) => sink.write(record),
+                    OwnRecord::WithSnapshot(state, snapshot) => sink.write_with_snapshot(state, snapshot),
+                }
             }
             let last = self.work.own_writes.back();
             out.persists.extend(last.map(|&(write, _)| PersistToken { shard: self.shard, write }));
@@ -562,7 +575,7 @@ impl Replica {
         self.base.descriptor.get_or_insert_with(|| Box::new(before.encode()));
     }
 
-    /// Makes another snapshot the base. Returns the generation of the previous one.
+    /// Makes a snapshot file the base. Returns the generation of the previous snapshot.
     pub(crate) fn set_base(
         &mut self,
         generation: u64,
@@ -573,6 +586,7 @@ impl Replica {
         self.base.descriptor = (descriptor != self.descriptor.encode()).then(|| Box::new(descriptor));
         self.base.flushed = mark;
         self.base.snapshot_len = len;
+        self.set_wal_snapshot(None);
         std::mem::replace(&mut self.base.generation, generation)
     }
 

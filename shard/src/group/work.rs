@@ -8,7 +8,7 @@ use super::reads::Reads;
 use super::replica::OnDurable;
 use super::requests::Held;
 use crate::changes::ParkedPolls;
-use crate::output::LogWrite;
+use crate::output::{LogWrite, ShardState};
 use crate::ownership::Merge;
 use crate::placement::Move;
 use crate::repair::Damage;
@@ -16,6 +16,7 @@ use crate::request::RequestId;
 use crate::snapshot::Outgoing;
 use crate::split::{SplitOrder, Splitting};
 use crate::transaction::Participant;
+use bytes::Bytes;
 use floe_raft::{Nanos, Part, ReplicaId, WriteId};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +24,9 @@ use std::collections::{BTreeMap, VecDeque};
 #[derive(Default)]
 pub(crate) struct Work {
     /// WAL records for the next turn that come from this crate and not from Raft, in order.
-    pub(crate) own_records: Vec<LogWrite>,
+    pub(crate) own_records: Vec<OwnRecord>,
+    /// The base's snapshot, while it is in the WAL and may have to be written again (`snapshot/in_wal.rs`).
+    pub(crate) wal_snapshot: Option<Bytes>,
     /// The actions that wait for such records to become durable, oldest first.
     pub(crate) own_writes: VecDeque<(WriteId, OnDurable)>,
     /// Reads that wait for their read index.
@@ -61,6 +64,13 @@ pub(crate) struct Work {
     pub(crate) polls: Option<Box<ParkedPolls>>,
 }
 
+/// A WAL record that comes from this crate and not from Raft.
+pub(crate) enum OwnRecord {
+    Plain(LogWrite),
+    /// A [`LogWrite::Reset`] that contains its snapshot.
+    WithSnapshot(Box<ShardState>, Bytes),
+}
+
 /// The status of the job that loads the rows for a replica's next command.
 pub(crate) enum Fetching {
     /// The job with this token is running.
@@ -73,6 +83,7 @@ impl Part for Work {
     fn empty() -> &'static Self {
         static EMPTY: Work = Work {
             own_records: Vec::new(),
+            wal_snapshot: None,
             own_writes: VecDeque::new(),
             reads: Reads::new(),
             held: VecDeque::new(),
@@ -99,6 +110,7 @@ impl Part for Work {
 
     fn is_empty(&self) -> bool {
         self.own_records.is_empty()
+            && self.wal_snapshot.is_none()
             && self.own_writes.is_empty()
             && self.reads.len() == 0
             && self.held.is_empty()

@@ -91,6 +91,12 @@ pub trait StoreInternals {
 
     // Snapshot transfers, maintenance and speed.
 
+    /// Whether the snapshots of this machine, which has files, may be stored in the WAL. They must be small enough to
+    /// serialize in memory, and a [`checkpoint`](super::StateMachine::checkpoint) of an unchanged state must be cheap.
+    fn suits_wal_snapshots(&self) -> bool {
+        false
+    }
+
     /// Exports the current state as files for a follower. If this returns `None`, the follower gets
     /// [`dump`](super::StateMachine::dump) instead.
     fn export(&self) -> Option<Arc<dyn Export>> {

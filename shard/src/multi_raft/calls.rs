@@ -341,12 +341,12 @@ impl MultiRaft {
         self.snapshots.schedule.free_bases(pinning, &mut self.table);
     }
 
-    /// Estimates the bytes that [`MultiRaft::free_bases`] would write for all replicas, counting `snapshot_bytes` for
-    /// the syncs of each snapshot. It takes O(shards of this core).
+    /// Estimates the bytes that [`MultiRaft::free_bases`] would write for a shard, counting `file_cost_bytes` for
+    /// the syncs of a snapshot file.
     #[doc(hidden)]
-    pub fn rebase_bytes(&self, snapshot_bytes: u64) -> u64 {
-        let costs = self.table.range(..).map(|(_, replica)| replica.rebase_cost());
-        costs.map(|(bytes, snapshots)| bytes + snapshots * snapshot_bytes).sum()
+    pub fn rebase_bytes(&self, shard: ShardId, file_cost_bytes: u64) -> u64 {
+        let in_wal_max = self.snapshots.schedule.wal_snapshot_bytes_max;
+        self.table.get(shard).map_or(0, |replica| replica.rebase_bytes(file_cost_bytes, in_wal_max))
     }
 
     /// The memory pressure from unflushed data. All state machines of a node share that memory, so it is enough to

@@ -14,22 +14,25 @@ use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use crate::ownership::OwnershipEntry;
 use crate::split::{Half, SavedState};
+use bytes::Bytes;
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 
 /// The usual reason for destroying a replica.
 pub(super) const NO_MEMBER: &str = "it is no longer a member";
 
 /// Where a replica comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     /// A new replica without data.
     Empty,
     /// The child of a split. Its first record is written after its first snapshot.
     Split,
-    /// Found in this core's WAL at startup.
-    OwnLog,
-    /// Found in another WAL at startup, and still to be rewritten into this core's.
-    OtherLog,
+    /// Found in a WAL at startup.
+    Restored {
+        /// That WAL is not this core's, so the replica still has to be rewritten.
+        rehome: bool,
+        /// The replica's snapshot, if that was in the WAL too.
+        wal_snapshot: Option<Bytes>,
+    },
 }
 
 impl MultiRaft {
@@ -66,10 +69,17 @@ impl MultiRaft {
     ///
     /// # Panics
     /// If the shard already exists here, or `state` differs from what was written.
-    pub fn restore(
+    pub fn restore(&mut self, now: Nanos, state: ShardState, machine: Box<dyn StateMachine>, rehome: bool) {
+        self.restore_with(now, state, None, machine, rehome);
+    }
+
+    /// Like [`MultiRaft::restore`], for a replica whose snapshot may have been in the WAL.
+    #[doc(hidden)]
+    pub fn restore_with(
         &mut self,
         now: Nanos,
         mut state: ShardState,
+        wal_snapshot: Option<Bytes>,
         machine: Box<dyn StateMachine>,
         rehome: bool,
     ) {
@@ -77,8 +87,7 @@ impl MultiRaft {
         let descriptor =
             Descriptor::decode(&state.descriptor).unwrap_or_else(|error| panic!("{}: {error}", state.shard));
         state.home_epoch += u64::from(rehome);
-        let slot =
-            self.add(state, descriptor, machine, if rehome { Origin::OtherLog } else { Origin::OwnLog });
+        let slot = self.add(state, descriptor, machine, Origin::Restored { rehome, wal_snapshot });
         self.placement.on_restored(slot, &self.table[slot]);
     }
 
@@ -90,6 +99,8 @@ impl MultiRaft {
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
         self.table[slot].set_system(results.0, false);
+        // The state is intact, so the replica can take a new snapshot whenever it needs one.
+        self.table[slot].drop_wal_snapshot();
     }
 
     /// Creates the replica that a leader has ordered ([`crate::Output::creates`]). The replica is empty, and starts
@@ -173,11 +184,14 @@ impl MultiRaft {
     ) -> usize {
         let Self { table, leadership, .. } = self;
         self.splits.on_descriptor(&descriptor);
-        let slot =
-            table.insert(state, descriptor, machine, matches!(origin, Origin::OwnLog | Origin::OtherLog));
+        let slot = table.insert(state, descriptor, machine, matches!(origin, Origin::Restored { .. }));
         table.refresh_routes(slot, &leadership.peers);
         leadership.on_added(slot, table);
-        if matches!(origin, Origin::Empty | Origin::OtherLog) {
+        let needs_record = matches!(origin, Origin::Empty | Origin::Restored { rehome: true, .. });
+        if let Origin::Restored { wal_snapshot, .. } = origin {
+            table[slot].set_wal_snapshot(wal_snapshot);
+        }
+        if needs_record {
             table.begin_boot(slot);
             table[slot].write_reset(Some(OnDurable::Boot));
         }

@@ -5,7 +5,7 @@
 //! A WAL segment can be freed once no shard needs any of its records. A shard that is never written would pin its
 //! last records in an old segment forever. Its few entries are therefore *copied forward*: one `Reset` record
 //! restates the whole replica at the end of the WAL. That happens at most once between two snapshots. If the shard
-//! pins the WAL again, it saves a snapshot.
+//! pins the WAL again, it saves a snapshot. So does a shard whose snapshot is in the WAL (`in_wal.rs`).
 //!
 //! # In memory
 //!
@@ -23,10 +23,10 @@
 use super::log_budget::LogBudget;
 use super::schedule::{Reason, SaveState, Schedule};
 use crate::config::ShardConfig;
-use crate::group::Replica;
+use crate::group::{OwnRecord, Replica};
 use crate::ids::ShardId;
 use crate::table::ReplicaTable;
-use floe_raft::{Entry, Mark, Raft};
+use floe_raft::{Entry, Mark};
 
 /// A shard with at most this much log since its last snapshot is copied forward once before it has to save a
 /// snapshot.
@@ -45,6 +45,8 @@ const CROWDED_PART: usize = 4;
 const RESETS_PER_PASS: usize = 256;
 /// A pass ends once it has copied this many bytes.
 const RESET_BYTES_PER_PASS: usize = 4 << 20;
+/// An estimate of the fixed cost of a new base that needs no file, as an equivalent amount of WAL.
+const RESET_COST_BYTES: u64 = 8 << 10;
 
 impl Schedule {
     /// Copies these shards forward, or queues them for a snapshot first, up to the limits of one pass.
@@ -55,8 +57,11 @@ impl Schedule {
         for &shard in pinning {
             let Some(slot) = table.running(shard) else { continue };
             let replica = &mut table[slot];
-            let copyable = replica.save.copyable_bytes(replica.base.flushed, &replica.raft);
-            if let Some(copied) = copyable.filter(|_| !replica.incoming.is_installing()) {
+            // The WAL does not know yet about a new base that is queued for this turn.
+            if replica.work.own_records.iter().any(|record| matches!(record, OwnRecord::WithSnapshot(..))) {
+                continue;
+            }
+            if let Some(copied) = replica.copyable_bytes().filter(|_| !replica.incoming.is_installing()) {
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
@@ -76,13 +81,37 @@ impl Schedule {
 }
 
 impl Replica {
-    /// Estimates what a new base in the WAL would cost: the bytes to write, and the number of snapshots to save.
-    pub(crate) fn rebase_cost(&self) -> (u64, u64) {
-        match self.save.copyable_bytes(self.base.flushed, &self.raft) {
-            Some(bytes) => (bytes as u64, 0),
-            None if self.machine.has_files() => (self.machine.unflushed_bytes(), 1),
-            None => (self.machine.size_bytes(), 1),
+    /// Estimates what a new base in the WAL would cost, in bytes. The syncs of a file count as `file_cost_bytes`.
+    pub(crate) fn rebase_bytes(&self, file_cost_bytes: u64, wal_snapshot_bytes_max: usize) -> u64 {
+        let record_cost_bytes = RESET_COST_BYTES.min(file_cost_bytes);
+        if let Some(bytes) = self.copyable_bytes() {
+            return bytes as u64 + record_cost_bytes;
         }
+        let machine = &self.machine;
+        let bytes = if machine.has_files() { machine.unflushed_bytes() } else { machine.size_bytes() };
+        let fits_wal = self.fits_wal(bytes, wal_snapshot_bytes_max);
+        bytes + if fits_wal { record_cost_bytes } else { file_cost_bytes }
+    }
+
+    /// The size of the log since the last snapshot, if that log should be copied forward.
+    ///
+    /// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
+    /// so that a new one would gain nothing.
+    fn copyable_bytes(&self) -> Option<usize> {
+        let bytes_max = match self.save {
+            _ if !self.has_base_at_hand() => return None,
+            SaveState { unsaved_bytes: 0, .. } => usize::MAX,
+            SaveState { is_copied: true, .. } => return None,
+            _ => RESET_BYTES_MAX,
+        };
+        self.log_bytes_after(self.base.flushed, bytes_max)
+    }
+
+    /// The size of the log after `mark`. It is `None` if that exceeds `bytes_max`, or if the shard is busy and has
+    /// dropped a part of this log from memory.
+    pub(super) fn log_bytes_after(&self, mark: Mark, bytes_max: usize) -> Option<usize> {
+        let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
+        self.raft.slice(mark.index + 1..self.raft.last_mark().index + 1).ok()?.try_fold(0, add)
     }
 }
 
@@ -117,24 +146,6 @@ impl LogBudget {
         let busy_bytes = BUSY_BYTES.min(ShardConfig::flush_bytes_min(config.flush_log_bytes) / BUSY_PART);
         let kept_bytes = if is_crowded || has_dropped { 0 } else { busy_bytes };
         replica.save.unsaved_bytes > kept_bytes
-    }
-}
-
-impl SaveState {
-    /// The size of the log since the last snapshot, if that log should be copied forward.
-    ///
-    /// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
-    /// so that a new one would gain nothing.
-    fn copyable_bytes(&self, flushed: Mark, raft: &Raft) -> Option<usize> {
-        let bytes_max = match self {
-            Self { unsaved_bytes: 0, .. } => usize::MAX,
-            Self { is_copied: true, .. } => return None,
-            _ => RESET_BYTES_MAX,
-        };
-        let log = flushed.index + 1..raft.last_mark().index + 1;
-        let add = |sum: usize, entry: &Entry| Some(sum + entry.size()).filter(|&sum| sum <= bytes_max);
-        // This fails for a busy shard, which has dropped part of this log from memory.
-        raft.slice(log).ok()?.try_fold(0, add)
     }
 }
 

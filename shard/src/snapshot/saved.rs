@@ -1,7 +1,8 @@
-//! Handles a snapshot of the replica's own state after its file has been saved.
+//! Handles a snapshot of the replica's own state after it has been saved.
 //!
 //! A `TruncatePrefix` record makes the snapshot the shard's base, and the in-memory log is dropped as far as no
-//! follower needs it. The previous snapshot is removed once that record is durable and it is no longer being sent.
+//! follower needs it. A snapshot without a file becomes the base through a `Reset` that contains it (`in_wal.rs`).
+//! The previous snapshot is removed once that record is durable and it is no longer being sent.
 //!
 //! No record ever refers to a snapshot that was made only for followers. It is removed when the last of them has
 //! it, and is not kept across a restart.
@@ -15,14 +16,23 @@ use crate::group::{OnDurable, Replica};
 use crate::outbox::TurnOutbox;
 use crate::output::LogWrite;
 use crate::table::ReplicaTable;
+use bytes::Bytes;
 use std::num::NonZeroU64;
 
+/// Where a snapshot is now.
+pub(crate) enum Saved {
+    /// In a durable file of this length.
+    File(u64),
+    /// In memory, from where it goes into the WAL.
+    ForWal(Bytes),
+}
+
 impl Schedule {
-    /// Handles the result of saving the replica's own snapshot. `len` is its size, or `None` if saving failed.
+    /// Handles the result of saving the replica's own snapshot, which is `None` if that failed.
     pub(crate) fn on_saved(
         &mut self,
         slot: usize,
-        len: Option<u64>,
+        result: Option<Saved>,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
@@ -40,7 +50,7 @@ impl Schedule {
             return outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
 
-        let Some(len) = len else {
+        let Some(result) = result else {
             replica.save.not_before = now.saturating_add(RETRY_AFTER_NS);
             outbox.remove_snapshot(replica.shard, replica.id, generation);
             return sender::fail(
@@ -52,14 +62,16 @@ impl Schedule {
             );
         };
 
-        if kind == SnapshotKind::ForFollower {
+        if let Saved::File(len) = result
+            && kind == SnapshotKind::ForFollower
+        {
             let snapshot = Sendable { generation, mark, len, export: saved.export };
             with_outgoing(slot, table, outbox, |it, leader| it.offer_own(snapshot, leader));
             if std::mem::take(&mut table[slot].save.reset_after) {
                 self.want(slot, table);
             }
         } else {
-            replica.name_snapshot(*saved, len);
+            replica.name_snapshot(*saved, result);
             replica.maybe_reset_after_snapshot();
             super::log_cut::maybe_compact(replica, Some(config.log_bytes_max));
             with_outgoing(slot, table, outbox, Outgoing::offer_base);
@@ -79,19 +91,39 @@ impl Replica {
         }
     }
 
-    /// Makes a durable snapshot the shard's base, and queues the WAL record that says so.
-    fn name_snapshot(&mut self, saved: SavingSnapshot, len: u64) {
-        let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saved;
-        let len = NonZeroU64::new(len).filter(|_| kind == SnapshotKind::WholeState);
+    /// Makes a snapshot the shard's base, and queues the WAL record that says so.
+    fn name_snapshot(&mut self, saving: SavingSnapshot, saved: Saved) {
+        let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saving;
+        let len = match saved {
+            Saved::File(len) if kind == SnapshotKind::WholeState => NonZeroU64::new(len),
+            _ => None,
+        };
+        let had_file = self.base.generation > 0 && !self.save.is_in_wal;
         let before = self.set_base(generation, mark, descriptor, len);
         self.save.unsaved_bytes -= covered_bytes;
         self.save.is_copied = false;
-        // A split child has no record in the WAL yet, so it needs a complete one.
-        if std::mem::take(&mut self.work.is_unborn) {
-            return self.write_reset(Some(OnDurable::Boot));
+
+        let is_unborn = std::mem::take(&mut self.work.is_unborn);
+        let on_durable =
+            if is_unborn { Some(OnDurable::Boot) } else { had_file.then_some(OnDurable::Remove(before)) };
+        match saved {
+            Saved::ForWal(snapshot) => {
+                self.save.reset_after = false;
+                self.set_wal_snapshot(Some(snapshot));
+                self.write_reset(on_durable);
+                self.drop_wal_snapshot();
+            }
+            // A split child has no record in the WAL yet, so it needs a complete one.
+            Saved::File(_) if is_unborn => self.write_reset(on_durable),
+            Saved::File(_) => {
+                let record = LogWrite::TruncatePrefix {
+                    shard: self.shard,
+                    replica: self.id,
+                    flushed: mark,
+                    generation,
+                };
+                self.write_own(record, on_durable);
+            }
         }
-        let record =
-            LogWrite::TruncatePrefix { shard: self.shard, replica: self.id, flushed: mark, generation };
-        self.write_own(record, (before > 0).then_some(OnDurable::Remove(before)));
     }
 }

@@ -45,6 +45,9 @@ use std::sync::Arc;
 const FOR_FOLLOWERS_MAX: usize = 1;
 /// No further snapshot for a follower is made while this many shards are sending theirs.
 const SENDING_MAX: usize = 4;
+/// The most small checkpoints for the WAL that are being serialized at a time. They need no disk, but each takes a
+/// turn of the core, so the limit on other snapshots would be too low for thousands of shards.
+const WAL_CHECKPOINTS_MAX: usize = 32;
 /// A search for the largest shards picks one in this many. The search cost per snapshot is then independent of the
 /// number of shards.
 const SHARDS_PER_PICK: usize = 64;
@@ -131,6 +134,8 @@ pub(crate) struct SaveState {
     pub(super) reset_after: bool,
     /// The log since the last snapshot has been copied forward once. If it pins the WAL again, the shard is saved.
     pub(super) is_copied: bool,
+    /// The base's snapshot is in the WAL and has no file (see `in_wal.rs`).
+    pub(super) is_in_wal: bool,
     /// A snapshot was requested for a reason other than WAL space since the last one began, so a checkpoint is not
     /// enough.
     needs_flush: bool,
@@ -166,6 +171,9 @@ pub(super) struct SavingSnapshot {
     /// The part of `unsaved_bytes` that the snapshot covers.
     pub(super) covered_bytes: usize,
     pub(super) kind: SnapshotKind,
+    /// It is expected to fit into the WAL (see `in_wal.rs`).
+    pub(super) is_for_wal: bool,
+    is_checkpoint: bool,
     /// The files, if the snapshot is their manifest.
     pub(super) export: Option<Arc<dyn Export>>,
 }
@@ -183,6 +191,10 @@ pub(crate) struct Schedule {
     look_for_deleted_at: Nanos,
     /// The shard at which the current round continues.
     look_for_deleted_from: Option<ShardId>,
+    /// The size up to which a snapshot may be stored in the WAL, or 0 if none may.
+    pub(crate) wal_snapshot_bytes_max: usize,
+    /// The number of checkpoints for the WAL that are in progress. `for_log` does not count them.
+    wal_checkpoints: usize,
 }
 
 impl Schedule {
@@ -300,7 +312,8 @@ impl Schedule {
 
     /// Whether a queued snapshot can start now.
     pub(crate) fn has_work(&self, table: &ReplicaTable) -> bool {
-        self.for_log.may_start(table.config().dumps_in_flight) || self.is_followers_turn(table)
+        self.for_log.may_start(table.config().dumps_in_flight) && self.wal_checkpoints < WAL_CHECKPOINTS_MAX
+            || self.is_followers_turn(table)
     }
 
     fn is_followers_turn(&self, table: &ReplicaTable) -> bool {
@@ -389,9 +402,9 @@ impl Schedule {
             return None;
         }
 
-        let save = replica.start_snapshot(kind, export);
-        if save.is_some() {
-            self.queue(kind == SnapshotKind::ForFollower).saving += 1;
+        let save = replica.start_snapshot(kind, export, self.wal_snapshot_bytes_max);
+        if let Some(saving) = &replica.save.saving {
+            *self.in_progress(saving) += 1;
         } else {
             replica.save.not_before = now.saturating_add(RETRY_AFTER_NS);
             outbox.stats.flushes_postponed += 1;
@@ -402,8 +415,16 @@ impl Schedule {
     /// Stops counting the replica's snapshot as in progress, and returns it.
     pub(super) fn forget(&mut self, replica: &mut Replica) -> Option<Box<SavingSnapshot>> {
         let saving = replica.save.saving.take()?;
-        self.queue(saving.kind == SnapshotKind::ForFollower).saving -= 1;
+        *self.in_progress(&saving) -= 1;
         Some(saving)
+    }
+
+    /// The counter that limits snapshots like this one.
+    fn in_progress(&mut self, saving: &SavingSnapshot) -> &mut usize {
+        if saving.is_for_wal && saving.is_checkpoint {
+            return &mut self.wal_checkpoints;
+        }
+        &mut self.queue(saving.kind == SnapshotKind::ForFollower).saving
     }
 
     fn queue(&mut self, is_for_follower: bool) -> &mut Queue {
@@ -423,8 +444,9 @@ impl Replica {
         self.takes_part()
             && !self.incoming.has_generation()
             && self.applied.index > 0
-            // A state that was lost at startup is empty, and must not replace the files on the disk.
-            && (!self.is_lost() || self.save.unsaved_bytes > 0)
+            // A state that was lost at startup is empty, and must not replace the files on the disk. Such a replica
+            // has applied nothing, and has kept its base at hand.
+            && (!self.is_lost() || self.save.unsaved_bytes > 0 || !self.has_base_at_hand())
     }
 
     /// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
@@ -441,7 +463,12 @@ impl Replica {
     }
 
     /// Captures the state for a snapshot. Returns `None` if the flush is postponed.
-    fn start_snapshot(&mut self, kind: SnapshotKind, export: Option<Arc<dyn Export>>) -> Option<DumpSave> {
+    fn start_snapshot(
+        &mut self,
+        kind: SnapshotKind,
+        export: Option<Arc<dyn Export>>,
+        wal_snapshot_bytes_max: usize,
+    ) -> Option<DumpSave> {
         let mut mark = self.applied;
         if_planted!(Planted::DumpMarkTooOld => mark = crate::planted::older_mark(self));
         let membership = self.raft.membership_at(self.applied.index).clone();
@@ -463,35 +490,53 @@ impl Replica {
         let system = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { system.encode() };
         let head = DumpHead::at(mark, descriptor);
 
+        let mut is_checkpoint = false;
         let body = match before {
             Some(before) => before.machine.lock().expect("only its core uses it").dump(),
-            None if kind == SnapshotKind::FileNames => self.flush(&head, &system)?,
+            None if kind == SnapshotKind::FileNames => {
+                let body;
+                (body, is_checkpoint) = self.flush(&head, &system)?;
+                body
+            }
             None => match export.clone() {
                 Some(export) => Box::new(Manifest(export)),
                 None => self.machine.dump(),
             },
         };
 
+        let rows_bytes = if is_checkpoint { self.machine.unflushed_bytes() } else { 0 };
+        let is_for_wal = kind == SnapshotKind::FileNames && self.fits_wal(rows_bytes, wal_snapshot_bytes_max);
         let generation = self.base.take_generation();
         let data = Box::new(SnapshotFile::new(&head, &system, body));
         let descriptor = head.descriptor.encode();
         let covered_bytes = self.save.unsaved_bytes;
-        let saving = SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, export };
+        let saving = SavingSnapshot {
+            generation,
+            mark,
+            descriptor,
+            covered_bytes,
+            kind,
+            is_for_wal,
+            is_checkpoint,
+            export,
+        };
         self.save.saving = Some(Box::new(saving));
         let is_long = kind == SnapshotKind::ForFollower;
         Some(DumpSave { shard: self.shard, replica: self.id, generation, data, is_long })
     }
 
-    /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise.
-    fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<Box<dyn Dump>> {
+    /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise. Also returns whether
+    /// it took a checkpoint.
+    fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<(Box<dyn Dump>, bool)> {
         if self.work.participant.bars_flush() {
             return None;
         }
         let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.is_unborn;
         let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
+        let is_checkpoint = checkpoint.is_some();
         let body = checkpoint.or_else(|| self.machine.flush_with(head, system.clone()))?;
         self.save.needs_flush = false;
-        Some(body)
+        Some((body, is_checkpoint))
     }
 }
 

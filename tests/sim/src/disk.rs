@@ -75,9 +75,10 @@ impl CallKind {
     fn of(call: &DiskCall) -> Self {
         match call {
             DiskCall::Write { .. } => Self::Write,
-            DiskCall::Create { .. } | DiskCall::Save { .. } | DiskCall::Run { is_long: true, .. } => {
-                Self::Create
-            }
+            DiskCall::Create { .. }
+            | DiskCall::Save { .. }
+            | DiskCall::Serialize { .. }
+            | DiskCall::Run { is_long: true, .. } => Self::Create,
             DiskCall::Rename { .. } => Self::Rename,
             DiskCall::SyncDir { .. } => Self::Sync,
             DiskCall::Read { .. } | DiskCall::Run { .. } => Self::Read,
@@ -154,6 +155,7 @@ enum Work {
     Read { inode: Inode, offset: u64, len: usize },
     Write { path: DiskPath, inode: Inode, offset: u64, data: Bytes },
     Save { path: DiskPath, data: Later<Box<dyn Dump>> },
+    Serialize { path: DiskPath, data: Later<Box<dyn Dump>> },
     Run(Later<Job>),
     Fail(DiskError),
 }
@@ -202,6 +204,11 @@ pub struct Disk {
     pub(super) damaged: BTreeSet<Inode>,
     /// The files of the node's state machines.
     pub machine_files: Files,
+    /// Every snapshot that was serialized in memory, by the name of its file. The checks use this for snapshots that
+    /// are stored in a WAL.
+    pub(crate) serialized: BTreeMap<DiskPath, Bytes>,
+    /// The names of those that the running process has serialized.
+    pub(crate) serialized_since_start: Vec<DiskPath>,
 }
 
 impl Disk {
@@ -225,6 +232,8 @@ impl Disk {
             frames: FrameLog::default(),
             damaged: BTreeSet::new(),
             machine_files: Files::default(),
+            serialized: BTreeMap::new(),
+            serialized_since_start: Vec::new(),
         }
     }
 
@@ -367,6 +376,7 @@ impl Disk {
                 }
             }
             DiskCall::Save { path, data, .. } => Work::Save { path, data: Later(data) },
+            DiskCall::Serialize { path, data } => Work::Serialize { path, data: Later(data) },
             DiskCall::Run { job, .. } => Work::Run(Later(job)),
         }
     }
@@ -404,6 +414,12 @@ impl Disk {
                 let data = written(data.0);
                 self.replace(&path, Content::of(&data));
                 return Ok(DiskDone::Saved(data.len() as u64));
+            }
+            Work::Serialize { path, data } => {
+                let snapshot = written(data.0);
+                self.serialized.insert(path.clone(), snapshot.clone());
+                self.serialized_since_start.push(path);
+                return Ok(DiskDone::Read(snapshot));
             }
             Work::Run(Later(job)) => {
                 let failed = |message| DiskError { kind: DiskErrorKind::Io, message };

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `node.floe` | the boot record, and a leftover `node.floe.new` from an attempt to replace it |
 //! | `wal/` | the segments that a core's WAL needs or will use, including spares |
-//! | `dump/` | each replica's newest snapshot |
+//! | `dump/` | each replica's newest snapshot, unless that is in the WAL |
 //! | trees | the trees that those snapshots name, if the state machines have files |
 //!
 //! The WAL streams of other core counts may also remain while the boot record names them. That ends soon after a
@@ -72,7 +72,7 @@ fn left_on(node: &Node) -> Vec<String> {
         named.extend(core.worker.log_files().iter().map(|path| path.to_string()));
         for status in core.worker.statuses().into_iter().flatten() {
             let snapshot = snapshot_path(status.shard, status.replica, status.generation).to_string();
-            trees.extend(node.disk.content(&snapshot).and_then(|snapshot| tree_of(&snapshot)));
+            trees.extend(node.disk.snapshot(&snapshot).and_then(|snapshot| tree_of(&snapshot)));
             named.insert(snapshot);
         }
     }

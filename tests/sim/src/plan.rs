@@ -364,8 +364,17 @@ impl Plan {
     /// The cores' optimizations. Simulated WALs are small, so a shutdown trims them whatever their size.
     pub(crate) fn shortcuts(&self) -> Shortcuts {
         let all = Shortcuts { trimmed_wal_bytes_min: 0, snapshot_cost_bytes: 0, ..Shortcuts::default() };
-        let none =
-            Shortcuts { fast_path: false, unread_views_max: 1, trimmed_wal_bytes_min: u64::MAX, ..all };
+        // Simulated snapshots are small too, so some seeds lower the limit to get both kinds.
+        let limits = [all.wal_snapshot_bytes_max, 256, 1024];
+        let all = Shortcuts { wal_snapshot_bytes_max: limits[(self.seed / 4 % 3) as usize], ..all };
+        let none = Shortcuts {
+            fast_path: false,
+            unread_views_max: 1,
+            shortens_wal: false,
+            trimmed_wal_bytes_min: u64::MAX,
+            wal_snapshot_bytes_max: 0,
+            ..all
+        };
         if self.takes_shortcuts { all } else { none }
     }
 

@@ -65,7 +65,7 @@ struct Base {
 impl Splits {
     /// Returns the extra delay for a call to a node's disk.
     pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
-        let DiskCall::Save { path, .. } = call else { return 0 };
+        let (DiskCall::Save { path, .. } | DiskCall::Serialize { path, .. }) = call else { return 0 };
         let shard = path.strip_prefix("dump/").and_then(snapshot_shard);
         shard.and_then(|shard| self.slow.get(&(node, shard))).map_or(0, |until| until.saturating_sub(now))
     }
@@ -209,16 +209,18 @@ impl Cluster {
         }
     }
 
-    /// Checks that a node has no snapshot file of a parent at or past an unfinished split.
+    /// Checks that a node has no snapshot of a parent at or past an unfinished split.
     fn check_snapshots(&mut self, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, ref disk, .. } = self.nodes[node];
         for (index, split) in &self.splits.unfinished {
             let is_parents =
                 |path: &String| path.strip_prefix("dump/").and_then(snapshot_shard) == Some(split.shard);
-            for path in disk.listing().into_iter().map(|(path, _)| path).filter(is_parents) {
+            let files = disk.listing().into_iter().map(|(path, _)| path);
+            let serialized = disk.serialized_since_start.iter().map(|path| path.to_string());
+            for path in files.chain(serialized).filter(is_parents) {
                 if self.splits.snapshots_seen.insert((node, incarnation, path.clone()))
                     && disk
-                        .content(&path)
+                        .snapshot(&path)
                         .and_then(|snapshot| open_dump(&snapshot).ok())
                         .is_some_and(|(head, _)| head.mark.index >= *index)
                 {

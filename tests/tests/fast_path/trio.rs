@@ -178,6 +178,11 @@ fn complete(call: DiskCall) -> DiskResult {
             data.write(&mut file).unwrap();
             Ok(DiskDone::Saved(file.len() as u64))
         }
+        DiskCall::Serialize { data, .. } => {
+            let mut snapshot = Vec::new();
+            data.write(&mut snapshot).unwrap();
+            Ok(DiskDone::Read(snapshot.into()))
+        }
         DiskCall::Run { job, .. } => Ok(DiskDone::Ran(job().unwrap())),
         _ => Ok(DiskDone::Done),
     }

@@ -8,8 +8,9 @@ mod engines;
 mod machines;
 mod processes;
 mod waiting;
+mod wal;
 
-pub use self::{command::*, engines::*, machines::*, processes::*, waiting::*};
+pub use self::{command::*, engines::*, machines::*, processes::*, waiting::*, wal::*};
 
 use floe::Client;
 use floe_tests::ports::free_ports;

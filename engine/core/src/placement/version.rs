@@ -58,6 +58,8 @@ pub enum ClusterFeature {
     LeaderSweeps,
     /// A restore records its floor of row versions in the meta shard.
     RecordedVersionFloors,
+    /// WAL records that contain a small snapshot.
+    WalSnapshots,
 }
 
 impl ClusterFeature {
@@ -76,7 +78,7 @@ impl ClusterFeature {
             | Self::VersionFloors
             | Self::NewStoreFormats
             | Self::CompressedBackups => ClusterVersion::V0_4,
-            Self::LeaderSweeps | Self::RecordedVersionFloors => ClusterVersion::V0_5,
+            Self::LeaderSweeps | Self::RecordedVersionFloors | Self::WalSnapshots => ClusterVersion::V0_5,
         }
     }
 }

@@ -2,6 +2,10 @@
 //! would use more, and flushes the replicas that hold the most.
 //!
 //! This is the hard limit. `write_throttle.rs` is the soft one, which only slows writers down.
+//!
+//! The WAL is often kept below its limit, because a start after a crash has to read all of it. For example, if 20 MB
+//! of rows are overwritten again and again, saving them once per 160 MB of WAL costs little. The same load would
+//! otherwise fill 512 MiB with entries that are mostly obsolete.
 
 use crate::worker::WorkerConfig;
 use floe_os::space::Fill;
@@ -20,6 +24,11 @@ const ROUND_NS: Nanos = 5_000_000_000;
 /// The number of shards that one call visits. With very many shards a round takes longer, but costs no more per
 /// second.
 const LOOKS_MAX: usize = 16;
+/// A busy WAL grows to this many times the cost of giving every shard a new base, so that little of the work is spent
+/// on those bases.
+const WAL_PER_REBASE: u64 = 8;
+/// However cheap that is, the WAL may grow to its limit divided by this.
+const SHORTENED_PART: u64 = 4;
 
 /// The progress of the current round over a core's shards.
 #[derive(Default)]
@@ -27,6 +36,8 @@ struct Round {
     last: Option<ShardId>,
     /// The total size of the shards visited so far.
     bytes: u64,
+    /// The cost of giving those shards new bases in the WAL.
+    rebase_bytes: u64,
 }
 
 /// Whether the disk has no space for new WAL segments, so that only freed ones can be reused.
@@ -88,11 +99,23 @@ pub(crate) struct Backpressure {
     pub(super) log_bytes_max: u64,
     /// The corresponding limit for an idle WAL.
     resting_bytes_max: u64,
+    /// The size beyond which a longer WAL would save little work, as of the last round.
+    useful_bytes_max: u64,
+    /// The limit that is in effect, given all of these and the disk's free space.
+    pub(super) lap_bytes: u64,
 }
 
 impl Backpressure {
     pub(crate) fn new(now: Nanos, log_bytes_max: u64) -> Self {
-        Self { flush_at: now, round_at: now, round: None, log_bytes_max, resting_bytes_max: u64::MAX }
+        Self {
+            flush_at: now,
+            round_at: now,
+            round: None,
+            log_bytes_max,
+            resting_bytes_max: u64::MAX,
+            useful_bytes_max: u64::MAX,
+            lap_bytes: log_bytes_max,
+        }
     }
 
     /// Starts the next round early after a change of settings, so that the WAL's limit is recomputed.
@@ -121,12 +144,15 @@ impl Backpressure {
         }
 
         self.sweep(now, config, wal, multi);
-        let log_bytes_max = match () {
+        self.lap_bytes = match () {
             () if lacks_segments(config, wal) => 0,
             () if is_short => (2 * config.wal.segment_bytes_max).min(config.wal.bytes_max / 2),
-            () => self.log_bytes_max.min(self.resting_bytes_max),
+            () => {
+                let useful = self.useful_bytes_max.max(self.log_bytes_max / SHORTENED_PART);
+                self.log_bytes_max.min(useful).min(self.resting_bytes_max)
+            }
         };
-        multi.free_bases(&wal.bases_due(log_bytes_max));
+        multi.free_bases(&wal.bases_due(self.lap_bytes));
         multi.maybe_flush_deleted();
         multi.set_disk_room(config.disk.room_for_snapshots());
 
@@ -155,12 +181,23 @@ impl Backpressure {
         let Some(mut round) = self.round.take() else { return };
         let next = Vec::from_iter(multi.statuses_after(round.last, LOOKS_MAX));
         for status in &next {
-            round = Round { last: Some(status.shard), bytes: round.bytes + status.size_bytes };
+            round.last = Some(status.shard);
+            round.bytes += status.size_bytes;
+            round.rebase_bytes += multi.rebase_bytes(status.shard, config.shortcuts.snapshot_cost_bytes);
             config.cells.refresh(status.shard, multi);
         }
         if next.len() == LOOKS_MAX {
             self.round = Some(round);
-        } else if wal.is_at_rest(now) {
+            return;
+        }
+
+        // A load that has only just begun has not shown yet how much it makes the shards hold.
+        let useful_bytes = WAL_PER_REBASE * round.rebase_bytes;
+        let is_load_known = wal.bytes_in_use() > self.log_bytes_max / SHORTENED_PART;
+        if config.shortcuts.shortens_wal && (is_load_known || useful_bytes > self.useful_bytes_max) {
+            self.useful_bytes_max = useful_bytes;
+        }
+        if wal.is_at_rest(now) {
             // An idle WAL may be at most twice as large as its shards' states.
             self.resting_bytes_max =
                 (2 * round.bytes).clamp((4 * segment_bytes_min).min(bytes_max), bytes_max);

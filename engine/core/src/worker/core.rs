@@ -32,6 +32,7 @@ use crate::boot_record::BootRecord;
 use crate::features::{Feature, ProtocolVersion};
 use crate::metrics::add;
 use crate::op::Reply;
+use crate::placement::ClusterFeature;
 use crate::protocol::codec;
 use crate::protocol::control::ControlMessage;
 use crate::seam::{BackgroundTask, CoreMessage, DisconnectReason, Effects, Failure, Input, OutFrame};
@@ -205,7 +206,11 @@ impl Core {
                 // Report this now, so that the messages of this turn find their replicas' writes durable.
                 multi.frames_persisted(wal.durable());
             }
-            OpOwner::Store => self.snapshots.on_disk(op.number, result, multi, calls),
+            OpOwner::Store => {
+                let lap_bytes = self.backpressure.lap_bytes;
+                let wal_has_room = |shard, len| wal.has_room_for_snapshot(shard, len, lap_bytes);
+                self.snapshots.on_disk(op.number, result, &wal_has_room, multi, calls);
+            }
             OpOwner::Boot if !self.founders.is_saving() => self.settling.on_disk(op.number, result, calls)?,
             OpOwner::Boot => {
                 if let Some(record) = self.founders.on_disk(result, calls)? {
@@ -415,7 +420,7 @@ impl Core {
         }
 
         for save in output.dump_saves.drain(..) {
-            self.snapshots.save(save, &mut cx.effects.disk);
+            self.snapshots.save(save, cx.multi, &mut cx.effects.disk);
         }
         for read in output.dump_reads.drain(..) {
             self.snapshots.read(read, &mut cx.effects.disk);
@@ -483,6 +488,11 @@ impl Core {
         checks::tick_checks(cx);
         cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
 
+        // Only the cores in tests have no cluster state, and they are never rolled back.
+        let version = cx.config.cluster_state.as_ref().map(|it| it.cluster_version());
+        if version.is_none_or(|it| it.has(ClusterFeature::WalSnapshots)) {
+            cx.multi.allow_wal_snapshots(cx.config.shortcuts.wal_snapshot_bytes_max);
+        }
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
         let gone = cx.config.cells.views.take_gone(now);
         if !gone.is_empty() {

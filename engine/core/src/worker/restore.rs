@@ -133,14 +133,15 @@ enum Unrestored {
     Fatal(Failure),
 }
 
-/// Restores the state machine from the snapshot that the WAL names, and returns the session table.
+/// Restores the state machine from the snapshot that the WAL names, and returns the session table. Errors refer to
+/// the snapshot as `path`.
 fn restore_state(
     state: &mut ShardState,
     snapshot: Result<Bytes, String>,
+    path: &str,
     machine: &mut dyn StateMachine,
     descriptors_lacked: fn() -> u64,
 ) -> Result<Results, Unrestored> {
-    let path = snapshot_path(state.shard, state.replica, state.generation);
     let lost = |why: String| Unrestored::Lost(format!("{path}: {why}"));
     let (head, mut results, body) =
         open_dump_with(&snapshot.map_err(lost)?).map_err(|error| lost(error.to_string()))?;
@@ -197,11 +198,17 @@ fn restore(
     found: FoundShard,
     multi: &mut MultiRaft,
 ) -> Result<(), Failure> {
-    let FoundShard { mut state, dump: snapshot, moved } = found;
+    let FoundShard { mut state, dump: snapshot, is_snapshot_in_wal, moved } = found;
     let shard = state.shard;
+    let wal_snapshot = snapshot.clone().and_then(Result::ok).filter(|_| is_snapshot_in_wal);
+    let path = if is_snapshot_in_wal {
+        format!("the snapshot of shard {} in the WAL", shard.0).into()
+    } else {
+        snapshot_path(shard, state.replica, state.generation)
+    };
     let mut machine = config.machine(state.shard);
     let restored = snapshot
-        .map(|snapshot| restore_state(&mut state, snapshot, &mut *machine, config.descriptors_lacked))
+        .map(|snapshot| restore_state(&mut state, snapshot, &path, &mut *machine, config.descriptors_lacked))
         .transpose();
     let no_membership =
         |entry: &&Entry| entry.kind == EntryKind::Membership && Membership::decode(&entry.data).is_none();
@@ -209,7 +216,7 @@ fn restore(
         let why = format!("shard {}: entry {} holds an invalid membership", state.shard, entry.mark);
         return Err(Failure::Corrupt(why));
     }
-    multi.restore(now, state, machine, moved);
+    multi.restore_with(now, state, wal_snapshot, machine, moved);
     match restored {
         Ok(results) => multi.restore_results(shard, results.unwrap_or_default()),
         Err(Unrestored::Lost(reason)) => multi.record_lost_state(shard, reason),

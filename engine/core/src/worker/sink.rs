@@ -1,8 +1,9 @@
 //! Connects the output of the replicas to the WAL and the outbox.
 
 use super::outbox::PeerOutbox;
+use bytes::Bytes;
 use floe_raft::{Entries, LentAppend, ReplicaId};
-use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, Sink};
+use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, ShardState, Sink};
 use floe_wal::{Record, Wal};
 
 /// Encodes a turn's records and messages as the replicas produce them, so that log entries need not be cloned.
@@ -14,6 +15,10 @@ pub(super) struct Encoding<'a> {
 impl Sink for Encoding<'_> {
     fn write(&mut self, write: LogWrite) {
         self.wal.append(record(write));
+    }
+
+    fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes) {
+        self.wal.append(Record::SnapshotReset(state, snapshot));
     }
 
     fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {

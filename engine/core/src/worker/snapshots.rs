@@ -4,6 +4,9 @@
 //!
 //! A WAL record may name a snapshot only after the file has been saved and its directory synced. A file that no
 //! record names is never restored, and is removed at startup. A snapshot therefore needs no temporary name.
+//!
+//! A snapshot that may be small enough for the WAL is serialized in memory first. It gets a file only if it turns out
+//! not to fit (`shard/src/snapshot/in_wal.rs`).
 
 use bytes::Bytes;
 use floe_os::throttled;
@@ -36,6 +39,7 @@ pub fn snapshot_shard(name: &str) -> Option<ShardId> {
 
 #[derive(Clone, Copy)]
 enum SnapshotStep {
+    Serialize,
     Save,
     /// The snapshot has been saved with this size, and its directory is being synced.
     Sync(u64),
@@ -57,11 +61,16 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// Starts to save a snapshot.
-    pub fn save(&mut self, save: DumpSave, calls: &mut DiskCalls) {
+    pub fn save(&mut self, save: DumpSave, multi: &MultiRaft, calls: &mut DiskCalls) {
+        let is_wal_candidate = multi.is_wal_candidate(&save);
         let DumpSave { shard, replica, generation, data, is_long } = save;
         let path = snapshot_path(shard, replica, generation);
-        let op = Op::Save { shard, replica, generation, step: SnapshotStep::Save };
-        self.issue(op, DiskCall::Save { path, data, is_long }, calls);
+        let (step, call) = if is_wal_candidate {
+            (SnapshotStep::Serialize, DiskCall::Serialize { path, data })
+        } else {
+            (SnapshotStep::Save, DiskCall::Save { path, data, is_long })
+        };
+        self.issue(Op::Save { shard, replica, generation, step }, call, calls);
     }
 
     /// Starts to read part of a snapshot.
@@ -83,8 +92,16 @@ impl Snapshots {
         self.issue(Op::Job { token }, DiskCall::Run { job, is_long }, calls);
     }
 
-    /// Handles the result of a disk operation, and passes it on to the replicas.
-    pub fn on_disk(&mut self, number: u64, result: DiskResult, multi: &mut MultiRaft, calls: &mut DiskCalls) {
+    /// Handles the result of a disk operation, and passes it on to the replicas. `wal_has_room` says whether the WAL
+    /// can take a shard's snapshot of a given length.
+    pub fn on_disk(
+        &mut self,
+        number: u64,
+        result: DiskResult,
+        wal_has_room: &dyn Fn(ShardId, usize) -> bool,
+        multi: &mut MultiRaft,
+        calls: &mut DiskCalls,
+    ) {
         match self.ops.remove(&number).expect("a completion names a call in flight") {
             Op::Save { shard, replica, generation, step } => {
                 let mut report = |saved| multi.dump_saved(shard, replica, generation, saved);
@@ -93,11 +110,25 @@ impl Snapshots {
                         throttled!(WARN, "cannot save a snapshot; will retry", shard = shard.0, generation, %error);
                         return report(Err(error.to_string()));
                     }
+                    (SnapshotStep::Serialize, Ok(DiskDone::Read(snapshot))) => {
+                        if wal_has_room(shard, snapshot.len())
+                            && multi.keep_in_wal(shard, replica, generation, &snapshot)
+                        {
+                            return;
+                        }
+                        let path = snapshot_path(shard, replica, generation);
+                        (
+                            SnapshotStep::Save,
+                            DiskCall::Save { path, data: Box::new(snapshot), is_long: false },
+                        )
+                    }
                     (SnapshotStep::Save, Ok(DiskDone::Saved(len))) => {
                         if_planted!(Planted::DumpNameNotSynced => return report(Ok(len)));
                         (SnapshotStep::Sync(len), DiskCall::SyncDir { dir: SNAPSHOT_DIR.into() })
                     }
-                    (SnapshotStep::Save, Ok(other)) => panic!("saving a snapshot completed with {other:?}"),
+                    (SnapshotStep::Serialize | SnapshotStep::Save, Ok(other)) => {
+                        panic!("saving a snapshot completed with {other:?}")
+                    }
                     (SnapshotStep::Sync(len), _) => return report(Ok(len)),
                 };
                 self.issue(Op::Save { shard, replica, generation, step }, call, calls);

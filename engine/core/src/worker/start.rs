@@ -32,6 +32,8 @@ pub struct FoundShard {
     /// The contents of the snapshot that the WAL names, or the reason why it cannot be read. `None` if the WAL
     /// names no snapshot.
     pub dump: Option<Result<Bytes, String>>,
+    /// Whether that snapshot was in the WAL itself, and has no file.
+    pub is_snapshot_in_wal: bool,
     /// Whether the state comes from a stream other than this core's own.
     pub moved: bool,
 }
@@ -40,7 +42,7 @@ pub struct FoundShard {
 pub struct FoundAtStart {
     /// The shards, ordered by id.
     pub shards: Vec<FoundShard>,
-    /// This core's own stream, if it has one already. Its entries have been moved to `shards`.
+    /// This core's own stream, if it has one already. Its entries and snapshots have been moved to `shards`.
     pub own: Option<Recovered>,
     /// For each shard whose replica here was destroyed and not replaced, the lowest replica id that is still
     /// accepted.
@@ -138,6 +140,7 @@ impl Start {
             for (&shard, state) in &mut recovered.shards {
                 // The entries may take hundreds of megabytes, so they are either moved or freed.
                 let entries = std::mem::take(&mut state.entries);
+                let snapshot = recovered.snapshots.remove(&shard);
                 let Some(&lowest) = lowest.get(&shard) else { continue };
                 let age = |state: &ShardState| (state.replica, state.home_epoch);
                 let newer = best.get(&shard).is_none_or(|found| {
@@ -146,7 +149,12 @@ impl Start {
                 });
                 if state.replica.get() >= lowest && newer {
                     let state = ShardState { lowest_replica: lowest, entries, ..state.clone() };
-                    best.insert(shard, FoundShard { state, dump: None, moved: stream != self.own_stream });
+                    let is_snapshot_in_wal = snapshot.is_some();
+                    let moved = stream != self.own_stream;
+                    best.insert(
+                        shard,
+                        FoundShard { state, dump: snapshot.map(Ok), is_snapshot_in_wal, moved },
+                    );
                 }
             }
         }
@@ -202,10 +210,11 @@ impl Start {
         self.issue(Load::Dump { at, len, tries }, DiskCall::Read { path, offset: 0, len }, calls);
     }
 
-    /// Reads the snapshots that the chosen histories name, and removes this core's other snapshot files.
+    /// Reads the snapshot files that the chosen histories name, and removes this core's other snapshot files.
     fn load_snapshots(&mut self, entries: &[DirEntry], calls: &mut DiskCalls) {
         let mut named = BTreeMap::new();
-        for (at, found) in self.found.iter().enumerate().filter(|(_, found)| found.state.generation > 0) {
+        let has_file = |found: &FoundShard| found.state.generation > 0 && !found.is_snapshot_in_wal;
+        for (at, found) in self.found.iter().enumerate().filter(|(_, found)| has_file(found)) {
             let state = &found.state;
             named.insert(snapshot_name(state.shard, state.replica, state.generation), at);
         }
@@ -291,6 +300,7 @@ mod tests {
         });
         Recovered {
             shards: state.map(|state| (SHARD, state)).into_iter().collect(),
+            snapshots: BTreeMap::new(),
             tombstones: tombstone.map(|lowest| (SHARD, lowest)).into_iter().collect(),
             promise_ns: 0,
             boot_epoch: 1,

@@ -43,8 +43,8 @@ impl Trim {
     fn begin(cx: &Context) -> Self {
         let Shortcuts { trimmed_wal_bytes_min, snapshot_cost_bytes, .. } = cx.config.shortcuts;
         let wal_bytes = cx.wal.bytes_in_use();
-        let pays =
-            wal_bytes >= trimmed_wal_bytes_min && cx.multi.rebase_bytes(snapshot_cost_bytes) < wal_bytes;
+        let costs = cx.multi.shards().map(|shard| cx.multi.rebase_bytes(shard, snapshot_cost_bytes));
+        let pays = wal_bytes >= trimmed_wal_bytes_min && costs.sum::<u64>() < wal_bytes;
         Self { check_at: cx.now, give_up_at: if pays { cx.now + TRIM_NS } else { cx.now } }
     }
 

@@ -31,6 +31,10 @@ impl StoreInternals for LsmStore {
         active.or_else(|| Some(self.row_now(key)?.map(|row| row.version)))
     }
 
+    fn suits_wal_snapshots(&self) -> bool {
+        true
+    }
+
     fn freeze(&mut self) {
         self.is_frozen = true;
     }

@@ -154,7 +154,7 @@ impl Disk {
                 Ok(DiskDone::Done)
             }
             DiskCall::Run { .. } => unreachable!("the log runs no jobs"),
-            DiskCall::Save { .. } => panic!("the log doesn't save files"),
+            DiskCall::Save { .. } | DiskCall::Serialize { .. } => panic!("the log doesn't save files"),
         }
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model {
     pub shards: BTreeMap<ShardId, ShardState>,
+    pub snapshots: BTreeMap<ShardId, Bytes>,
     pub tombstones: BTreeMap<ShardId, u64>,
     pub promise_ns: u64,
 }
@@ -18,14 +19,21 @@ impl Model {
     pub fn of(found: &Recovered) -> Self {
         let shards = found.shards.clone();
         let tombstones = found.tombstones.clone();
-        Self { shards, tombstones, promise_ns: found.promise_ns }
+        Self { shards, snapshots: found.snapshots.clone(), tombstones, promise_ns: found.promise_ns }
     }
 
     pub fn apply(&mut self, record: &Record) {
+        if let Record::TruncatePrefix { shard, generation, .. }
+        | Record::SnapshotInstall { shard, generation, .. } = record
+            && *generation > self.live(*shard).generation
+        {
+            self.snapshots.remove(shard);
+        }
         match record.clone() {
             Record::Promise { largest_ns } => self.promise_ns = largest_ns,
             Record::ShardTombstone { shard, lowest_replica } => {
                 self.shards.remove(&shard);
+                self.snapshots.remove(&shard);
                 let lowest = self.tombstones.entry(shard).or_default();
                 *lowest = lowest_replica.max(*lowest);
             }
@@ -33,7 +41,13 @@ impl Model {
                 if self.tombstones.get(&state.shard).is_some_and(|&lowest| state.lowest_replica >= lowest) {
                     self.tombstones.remove(&state.shard);
                 }
+                self.snapshots.remove(&state.shard);
                 self.shards.insert(state.shard, *state);
+            }
+            Record::SnapshotReset(state, snapshot) => {
+                let shard = state.shard;
+                self.apply(&Record::ShardReset(state));
+                self.snapshots.insert(shard, snapshot);
             }
             Record::HardState { shard, state, .. } => self.live(shard).hard_state = state,
             Record::Entries { shard, entries, .. } => {
@@ -121,7 +135,12 @@ pub fn random_record(model: &Model, rng: &mut Rng) -> Record {
     match rng.below(24) {
         0 => Record::ShardTombstone { shard, lowest_replica: replica.get() + 1 + rng.below(2) },
         1 => Record::ShardReset(Box::new(ShardState { home_epoch: live.home_epoch + 1, ..live.clone() })),
-        2..=4 => {
+        2 => {
+            let len = 1 + if rng.one_in(10) { rng.below(30_000) } else { rng.below(300) };
+            let state = ShardState { generation: live.generation + 1, ..live.clone() };
+            Record::SnapshotReset(Box::new(state), Bytes::from(vec![rng.next() as u8; len as usize]))
+        }
+        3..=4 => {
             let hard = live.hard_state;
             let vote = ReplicaId::new(rng.below(3));
             let state = HardState { term: hard.term + rng.below(2), vote, commit: last };

@@ -11,6 +11,7 @@ use crate::record::{Item, ResetPart, encode_item, item_len, parse_item, put_item
 use crate::replay::Replay;
 use crate::segment::{HeaderFault, SegmentHeader, parse_segment_header};
 use crate::{Gather, Record, StreamEnd, salt};
+use bytes::Bytes;
 
 /// Corrupts a few bytes, often with boundary values, or truncates the input.
 fn spoil(bytes: &mut Vec<u8>, rng: &mut Rng) {
@@ -36,10 +37,12 @@ fn item(model: &mut Model, rng: &mut Rng) -> Item {
     }
     let record = random_record(model, rng);
     model.apply(&record);
+    let mut reset = |state, snapshot| {
+        Item::Reset(Box::new(ResetPart { state, snapshot, id: rng.next(), part: 0, last: true }))
+    };
     match record {
-        Record::ShardReset(state) => {
-            Item::Reset(Box::new(ResetPart { state: *state, id: rng.next(), part: 0, last: true }))
-        }
+        Record::ShardReset(state) => reset(*state, Bytes::new()),
+        Record::SnapshotReset(state, snapshot) => reset(*state, snapshot),
         record => Item::Record(record),
     }
 }

@@ -334,3 +334,45 @@ fn a_log_that_has_filled_a_short_segment_has_the_usual_ones_for_good() {
     assert_eq!(lengths(&mut node), [768, 768, 768, 4096, 8192, 16_384]);
     assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
 }
+
+#[test]
+fn snapshots_may_take_a_quarter_of_the_limit_and_may_not_grow_on_a_full_disk() {
+    const LIMIT: u64 = 400 << 10;
+    let mut node = Node::boot(Disk::default(), config);
+    let save = |node: &mut Node, shard, len| {
+        let has_room = node.wal.has_room_for_snapshot(ShardId(shard), len, LIMIT);
+        if has_room {
+            node.append(Record::SnapshotReset(Box::new(state(shard, 1)), vec![7; len].into()));
+        }
+        has_room
+    };
+    // Even a tiny snapshot counts as a block, because it may be alone in its frame.
+    assert_eq!((1..=40).filter(|&shard| save(&mut node, shard, 10)).count(), 25);
+    assert!(save(&mut node, 1, 4096) && !save(&mut node, 1, 4097));
+    node.settle();
+
+    let mut node = Node::boot(node.disk, config);
+    assert!(!save(&mut node, 26, 10), "the next boot counts them too");
+    let on_full_disk = |shard, len| node.wal.has_room_for_snapshot(ShardId(shard), len, 0);
+    assert_eq!([on_full_disk(2, 4096), on_full_disk(2, 4097), on_full_disk(26, 1)], [true, false, false]);
+    node.append(Record::ShardReset(Box::new(state(1, 1))));
+    assert!(save(&mut node, 26, 10));
+}
+
+#[test]
+fn rewriting_snapshots_on_a_full_disk_comes_to_an_end() {
+    let mut node = Node::boot(Disk::default(), config);
+    let rewrite = |node: &mut Node, shards: Vec<ShardId>| {
+        for shard in shards {
+            node.append(Record::SnapshotReset(Box::new(state(shard.0, 1)), vec![7; 3000].into()));
+            node.settle();
+        }
+    };
+    // Together they fill several segments.
+    rewrite(&mut node, Vec::from_iter((1..=200).map(ShardId)));
+    for _ in 0..20 {
+        let pinning = node.wal.pinning(0);
+        rewrite(&mut node, pinning);
+    }
+    assert_eq!(node.wal.pinning(0), []);
+}

@@ -7,7 +7,8 @@ use crate::frame::FRAME_HEAD;
 use crate::layout::mix;
 use crate::pins::PinMove;
 use crate::record::{
-    INDEX_MAX, Item, RECORD_HEAD, ResetPart, entry_len, item_len, put_entries_record, put_item,
+    INDEX_MAX, Item, RECORD_HEAD, ResetPart, bare_reset_len, entries_len, entry_len, item_len,
+    put_entries_record, put_item,
 };
 use crate::{Gather, RECORD_BYTES_MAX, Record, ShardState};
 use bytes::Bytes;
@@ -23,7 +24,11 @@ impl Wal {
     /// written. It also panics if a single entry or descriptor exceeds the maximum size of a record.
     pub fn append(&mut self, record: Record) {
         match record {
-            Record::ShardReset(state) => self.append_reset(*state),
+            Record::ShardReset(state) => self.append_reset(*state, Bytes::new()),
+            Record::SnapshotReset(state, snapshot) => {
+                assert!(!snapshot.is_empty(), "{}: a reset's snapshot is empty", state.shard);
+                self.append_reset(*state, snapshot);
+            }
             Record::ShardTombstone { shard, lowest_replica } => self.append_tombstone(shard, lowest_replica),
             Record::Promise { largest_ns } => {
                 self.promise = Some(largest_ns);
@@ -75,9 +80,9 @@ impl Wal {
         }
     }
 
-    fn append_reset(&mut self, state: ShardState) {
+    fn append_reset(&mut self, state: ShardState, snapshot: Bytes) {
         let shard = state.shard;
-        self.bases.set(&state);
+        self.bases.set(&state, snapshot.len());
         self.has_entries_since_reset = false;
 
         // The reset replaces the shard's tombstone only if it records at least the same lowest replica.
@@ -95,19 +100,22 @@ impl Wal {
         }
 
         *self.resets_pending.entry(shard).or_default() += 1;
-        self.push_reset_parts(state, clears_tombstone);
+        self.push_reset_parts(state, snapshot, clears_tombstone);
     }
 
     /// Writes a reset in as many parts as its entries need. Recovery uses it only if it finds all parts.
-    fn push_reset_parts(&mut self, mut state: ShardState, clears_tombstone: bool) {
+    fn push_reset_parts(&mut self, mut state: ShardState, mut snapshot: Bytes, clears_tombstone: bool) {
         let shard = state.shard;
         let entries = std::mem::take(&mut state.entries);
-        let fixed = item_len(&reset_item(state.clone(), 0, 0, true));
-        let room = self.body_bytes_max().saturating_sub(fixed).max(1);
+        let room = self.body_bytes_max().saturating_sub(bare_reset_len(&state)).max(1);
         let mut shares: Vec<_> =
             split_entries(Entries::of(&entries), room).map(|(run, _)| run.to_vec()).collect();
-        if shares.is_empty() {
-            shares.push(Vec::new());
+        // A snapshot gets a part of its own if the first entries would not fit beside it.
+        if shares
+            .first()
+            .is_none_or(|first| !snapshot.is_empty() && snapshot.len() + entries_len(first) > room)
+        {
+            shares.insert(0, Vec::new());
         }
 
         // The position in the stream gives the reset an id that its shard's other resets do not have.
@@ -117,15 +125,21 @@ impl Wal {
         for (part, entries) in shares.into_iter().enumerate() {
             let begins = part == 0;
             let last = part + 1 == parts;
-            let item = reset_item(ShardState { entries, ..state.clone() }, id, part as u32, last);
+            // Only the first part carries the descriptor and the snapshot.
+            let descriptor = std::mem::take(&mut state.descriptor);
+            let item = Item::Reset(Box::new(ResetPart {
+                state: ShardState { entries, descriptor, ..state.clone() },
+                snapshot: std::mem::take(&mut snapshot),
+                id,
+                part: part as u32,
+                last,
+            }));
             let begin = PinMove::ResetBegins { shard, id };
             let end = PinMove::ResetEnds { shard, id, clears_tombstone };
             self.push(
                 item,
                 [(begins, begin), (last, end)].into_iter().filter(|(is, _)| *is).map(|(_, moved)| moved),
             );
-            // Only the first part carries the descriptor.
-            state.descriptor = Bytes::new();
         }
     }
 
@@ -187,10 +201,6 @@ impl Wal {
         open.ends_with_seal = false;
         open
     }
-}
-
-fn reset_item(state: ShardState, id: u64, part: u32, last: bool) -> Item {
-    Item::Reset(Box::new(ResetPart { state, id, part, last }))
 }
 
 /// Splits entries into runs of at most `room` encoded bytes, and returns each with its size. A larger entry gets a

@@ -6,11 +6,13 @@
 //! lap. So some are asked for a new base early, which spreads them over the lap permanently.
 //!
 //! Invariant: rewriting frees more space than it uses. Otherwise a log whose bases or tombstones fill more than a
-//! segment would copy them from segment to segment forever.
+//! segment would copy them from segment to segment forever. A lap is therefore always long enough for the records
+//! that must be in the WAL. Snapshots can go into files instead, so they may take only a part of the lap.
 
 use super::Wal;
 use crate::Record;
 use crate::allocator::LIGHT_BYTES;
+use crate::bases::snapshot_space;
 use crate::pins::PinMove;
 use crate::record::{Item, TOMBSTONE_BYTES};
 use floe_raft::{Planted, is_planted};
@@ -90,6 +92,19 @@ impl Wal {
         self.oldest_bases(count).take(DUE_MAX).collect()
     }
 
+    /// Whether the shard's next base may contain a snapshot of `len` bytes. `bytes_max` is as for [`Wal::pinning`].
+    ///
+    /// If that limit is lowered, snapshots are rejected as their shards become due, until the rest fits again. A limit
+    /// of 0 means that the disk has no room for a file either, so a snapshot may then replace one of the same size.
+    pub fn has_room_for_snapshot(&self, shard: ShardId, len: usize, bytes_max: u64) -> bool {
+        let replaced = self.bases.snapshot_bytes_of(shard);
+        if bytes_max == 0 {
+            return snapshot_space(len) <= replaced;
+        }
+        let total = self.bases.snapshot_bytes() - replaced + snapshot_space(len);
+        total <= self.lap_bytes(bytes_max) / GAIN_MIN
+    }
+
     /// Returns the shards with the `count` oldest bases, except those whose reset is pending.
     fn oldest_bases(&self, count: usize) -> impl Iterator<Item = ShardId> {
         self.pins.bases.below(u64::MAX).take(count).filter(|shard| !self.resets_pending.contains_key(shard))
@@ -134,7 +149,8 @@ impl Wal {
         // Each boot starts a new segment, so without this limit a light log would grow with every restart.
         let bytes_max = if self.allocator.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
         let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
-        if bytes_max == 0 { 0 } else { bytes_max.max(GAIN_MIN * restated) }
+        // Even on a full disk, the lap must be long enough for the rewriting of the snapshots to come to an end.
+        if bytes_max == 0 { 2 * self.bases.snapshot_bytes() } else { bytes_max.max(GAIN_MIN * restated) }
     }
 
     /// Whether the writer has moved on from this segment.

@@ -12,6 +12,7 @@ pub struct DiskCopy {
     files: BTreeMap<Inode, File>,
     damaged: BTreeSet<Inode>,
     machine_files: Files,
+    serialized: BTreeMap<DiskPath, Bytes>,
 }
 
 impl Disk {
@@ -19,6 +20,11 @@ impl Disk {
     pub fn content(&self, path: &str) -> Option<Bytes> {
         let file = self.files.get(self.names.get(path)?)?;
         Some(file.live.read(0, file.live.len as usize))
+    }
+
+    /// Returns a snapshot by the name of its file, even if it has no file because it is stored in a WAL.
+    pub(crate) fn snapshot(&self, path: &str) -> Option<Bytes> {
+        self.content(path).or_else(|| self.serialized.get(path).cloned())
     }
 
     /// Copies the disk. No process may be running on it.
@@ -32,13 +38,15 @@ impl Disk {
             files: self.files.clone(),
             damaged: self.damaged.clone(),
             machine_files: self.machine_files.copy(),
+            serialized: self.serialized.clone(),
         }
     }
 
     /// Replaces the disk's contents with a copy. No process may be running on it.
     pub fn put_back(&mut self, copy: DiskCopy) {
         assert!(self.in_flight.is_empty(), "a running process has its files open");
-        let DiskCopy { names, durable_names, dirs, changes, files, damaged, machine_files } = copy;
+        let DiskCopy { names, durable_names, dirs, changes, files, damaged, machine_files, serialized } =
+            copy;
         self.names = names;
         self.durable_names = durable_names;
         self.dirs = dirs;
@@ -46,6 +54,7 @@ impl Disk {
         self.files = files;
         self.damaged = damaged;
         self.machine_files = machine_files;
+        self.serialized = serialized;
         self.frames = FrameLog::default();
     }
 }

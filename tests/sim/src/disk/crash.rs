@@ -18,6 +18,7 @@ impl Disk {
         for (_, call) in std::mem::take(&mut self.in_flight) {
             self.land_partly(call.work, crash);
         }
+        self.serialized_since_start.clear();
         self.machine_files.end(&mut self.random);
         if crash == Crash::Power {
             self.lose_unsynced();
@@ -47,6 +48,12 @@ impl Disk {
                 // The job's side effects may have happened, but its result is lost.
                 if self.random.percent(percent) {
                     let _ = job();
+                }
+            }
+            Work::Serialize { data, .. } => {
+                // The flush may have changed the state machine's files.
+                if self.random.percent(percent) {
+                    written(data.0);
                 }
             }
             Work::Create { path, len } => {

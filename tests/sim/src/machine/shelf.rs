@@ -467,6 +467,10 @@ impl StoreInternals for Shelf {
         self.view()?.get_now(key)
     }
 
+    fn suits_wal_snapshots(&self) -> bool {
+        true
+    }
+
     fn export(&self) -> Option<Arc<dyn floe_shard::Export>> {
         (!self.flushes.is_multiple_of(3)).then(|| Arc::new(super::export::Exported::of(self.dump())) as _)
     }

@@ -303,7 +303,7 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
     }
     // The full snapshot was made only for the learner, so no node may keep a snapshot file that contains rows.
     let holds_rows = |node| {
-        let snapshots = std::fs::read_dir(cluster.dir(node).join("dump")).unwrap();
+        let snapshots = std::fs::read_dir(cluster.dir(node).join("dump")).into_iter().flatten();
         snapshots
             .flatten()
             .any(|snapshot| snapshot.metadata().is_ok_and(|metadata| metadata.len() > 64 << 10))
@@ -494,9 +494,9 @@ fn tables_without_a_log_are_no_new_node() {
     let before = trees();
     assert!(before > 0, "1.4 MB don't fit in half of 1 MiB");
     std::fs::remove_file(dir.path().join("node.floe")).unwrap();
-    for lost in ["wal", "dump"] {
-        std::fs::remove_dir_all(dir.path().join(lost)).unwrap();
-    }
+    std::fs::remove_dir_all(dir.path().join("wal")).unwrap();
+    // This directory does not exist if all snapshots were in the WAL.
+    _ = std::fs::remove_dir_all(dir.path().join("dump"));
     for _ in 0..2 {
         let error = Engine::open(config.clone()).expect_err("its log is lost").to_string();
         assert!(error.contains("node.floe is missing but `store` is there"), "{error}");

@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::fixture::{ask_until, floe};
+use crate::fixture::{ask_until, floe, wal_snapshots};
 use floe::testing::Cluster;
 use floe::{
-    CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, WriteBatch,
+    CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, ShardId, WriteBatch,
     WriteError,
 };
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -43,7 +43,9 @@ fn filled(nodes: u64, settings: &'static [(&str, &str)]) -> Cluster {
     })
     .unwrap();
     fill(&cluster.client(1));
-    let is_saved = |node| snapshots(&cluster, node, 1).iter().any(|it| it.extension().is_none());
+    let is_saved = |node| {
+        !snapshots(&cluster, node, 1).is_empty() || wal_snapshots(&cluster.dir(node)).contains(&ShardId(1))
+    };
     eventually("all have flushed", || (1..=nodes).all(is_saved));
     eventually("a later record is durable", || cluster.client(1).put_blocking("z", "").is_ok());
     cluster
@@ -174,6 +176,7 @@ fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
         |_, table| fs::File::options().write(true).open(table).unwrap().set_len(5000).unwrap(),
         |_, table| lists_of(table).iter().for_each(|list| fs::write(list, [7; 4096]).unwrap()),
         |_, table| fs::remove_dir_all(tree_of(table)).unwrap(),
+        // The replica has just been repaired, and a snapshot from a leader always gets a file.
         |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| flip(it)),
         |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| remove(it)),
         |_, table| {
@@ -285,14 +288,26 @@ fn the_last_copies_serve_what_they_can_and_name_the_rest() {
 
 #[test]
 fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again() {
-    let mut cluster = filled(1, &[]);
-    for file in [largest_table(&cluster, 1), snapshots(&cluster, 1, 1).remove(0)] {
+    const LSM: &[(&str, &str)] = &[
+        ("cores", "1"),
+        ("wal.segment_bytes_min", "1MiB"),
+        ("wal.segment_bytes_max", "1MiB"),
+        ("wal.bytes_max", "4MiB"),
+    ];
+    for settings in [LSM, &[("store.kind", "memory")]] {
+        let mut cluster = filled(1, settings);
+        let file =
+            if settings == LSM { largest_table(&cluster, 1) } else { snapshots(&cluster, 1, 1).remove(0) };
         let aside = cluster.dir(1).join("aside");
         let name = file.strip_prefix(cluster.dir(1)).unwrap();
         cluster.stop(1);
         fs::rename(&file, &aside).unwrap();
         cluster.restart(1).unwrap();
-        cluster.client(1).put_blocking("z", "the other shard serves").unwrap();
+        // The other shard serves, and wraps the small WAL around several times. The lost replica cannot save a new
+        // snapshot, so the one in the WAL has to be copied forward.
+        for _ in 0..40 {
+            eventually("a put", || cluster.client(1).put_blocking("z", vec![7; 500_000]).is_ok());
+        }
         let refused = cluster.client(1).get_blocking(key(0)).unwrap_err().to_string();
         assert!(refused.contains(name.to_str().unwrap()) && refused.contains("is missing"), "{refused}");
         cluster.stop(1);
@@ -311,7 +326,7 @@ fn stray_files_and_one_spoilt_list_cost_nothing() {
         .iter()
         .for_each(|name| fs::write(table.with_file_name(name), "x").unwrap());
     fs::create_dir(table.with_file_name("77")).unwrap();
-    fs::create_dir(snapshots(&cluster, 1, 1)[0].with_extension("old")).unwrap();
+    fs::create_dir_all(cluster.dir(1).join("dump/s0000000000000001-r1-g1.old")).unwrap();
     cluster.restart(1).unwrap();
     assert_all_rows(&cluster.client(1));
     assert_eq!(faults(cluster.engine(1)), "");
@@ -342,7 +357,9 @@ fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
     let child = client.shard_of("a");
     let before = trees();
     client.admin().merge_blocking("a").unwrap();
-    eventually("the shard is gone", || snapshots(&cluster, 1, child.0).is_empty());
+    eventually("the shard is gone", || {
+        cluster.engine(1).status().shards.iter().all(|it| it.shard != child.0)
+    });
     // These writes take long enough that a premature removal of the tree would have begun.
     fill(&client);
     assert_eq!(snapshot.scan_blocking(ScanOptions::prefix("a")).unwrap().len(), ROWS);

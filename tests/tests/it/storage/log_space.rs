@@ -1,7 +1,7 @@
 //! Checks that the WAL's size on disk is bounded, even while nothing can be flushed.
 
-use crate::fixture::{GUARD, temp_dir};
-use floe::{BusyReason, Config, Engine, Store, WriteError};
+use crate::fixture::{GUARD, await_cluster, temp_dir, wal_snapshots};
+use floe::{BusyReason, ClusterVersion, Config, Engine, Store, WriteError};
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -40,23 +40,31 @@ fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
     engine.shutdown();
 }
 
-#[test]
-fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
-    const SHARDS: u8 = 64;
-    let dir = temp_dir();
-    let mut config = Config::embedded(dir.path());
+/// Configures a node with one core, a small WAL, and shards that divide the first byte of the keys evenly.
+fn small_wal(dir: &Path, shards: u32) -> Config {
+    let mut config = Config::embedded(dir);
     config.wal.segment_bytes_min = SEGMENT_BYTES;
     config.wal.segment_bytes_max = SEGMENT_BYTES;
     config.wal.bytes_max = LOG_BYTES_MAX;
-    config.shards = u32::from(SHARDS);
+    config.shards = shards;
+    config.cores = 1;
+    config
+}
+
+/// Opens a new node, and waits until it may store snapshots in its WAL.
+fn open_at_newest_version(config: &Config) -> Engine {
     let engine = Engine::open(config.clone()).unwrap();
+    await_cluster(&engine.client(), |status| status.version == ClusterVersion::NEWEST);
+    engine
+}
+
+/// Overwrites each one-byte key with `len` copies of the round's number, once per round.
+fn overwrite(engine: &Engine, keys: &[u8], len: usize, rounds: u8) {
     let client = engine.client().with_timeout(GUARD);
-    let value = |round: u8| vec![round; 2 << 10];
-    // Write so much that a WAL that was never truncated would reject writes.
-    for round in 0..160 {
+    for round in 1..=rounds {
         let until = Instant::now() + GUARD;
         loop {
-            let puts = Vec::from_iter((0..SHARDS).map(|shard| client.put([4 * shard + 1], value(round))));
+            let puts = Vec::from_iter(keys.iter().map(|&key| client.put([key], vec![round; len])));
             let errors = Vec::from_iter(puts.into_iter().filter_map(|put| put.wait().err()));
             if errors.is_empty() {
                 break;
@@ -65,15 +73,71 @@ fn many_shards_with_few_rows_let_the_log_go_without_a_table_and_come_back() {
             assert!(are_busy && Instant::now() < until, "{errors:?}");
         }
     }
-    engine.shutdown();
-    assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0, "trees were made");
-    assert!(fs::read_dir(dir.path().join("dump")).unwrap().count() >= usize::from(SHARDS));
-    let engine = Engine::open(config).unwrap();
+}
+
+fn assert_rows(engine: &Engine, keys: &[u8], len: usize, round: u8) {
     let client = engine.client().with_timeout(GUARD);
-    for shard in 0..SHARDS {
-        assert_eq!(client.get_blocking([4 * shard + 1]).unwrap().as_deref(), Some(&value(159)[..]));
+    for &key in keys {
+        assert!(client.get_blocking([key]).unwrap().as_deref() == Some(&vec![round; len][..]), "key {key}");
     }
+}
+
+fn files_in(dir: &Path, name: &str) -> usize {
+    fs::read_dir(dir.join(name)).map_or(0, Iterator::count)
+}
+
+#[test]
+fn small_shards_keep_their_snapshots_in_the_wal_while_they_are_idle_and_when_they_change_cores() {
+    let dir = temp_dir();
+    let mut config = small_wal(dir.path(), 64);
+    let keys = Vec::from_iter((0..64).map(|shard| 4 * shard + 1));
+    let engine = open_at_newest_version(&config);
+    // Write so much that a WAL that was never truncated would reject writes: first to all shards, then only to one.
+    overwrite(&engine, &keys, 2 << 10, 160);
+    overwrite(&engine, &[2], 100 << 10, 200);
     engine.shutdown();
+    assert_eq!(files_in(dir.path(), "store"), 0, "trees were made");
+    assert!(files_in(dir.path(), "dump") <= 2, "only the meta shard and the busy shard may have a file");
+    assert!(wal_snapshots(dir.path()).len() >= 63);
+
+    config.wal.bytes_max = 3 * LOG_BYTES_MAX;
+    for cores in [3, 2, 2] {
+        let engine = Engine::open(Config { cores, ..config.clone() }).unwrap();
+        assert_rows(&engine, &keys, 2 << 10, 160);
+        assert_rows(&engine, &[2], 100 << 10, 200);
+        engine.shutdown();
+    }
+}
+
+#[test]
+fn snapshots_that_would_fill_the_wal_go_into_files() {
+    let dir = temp_dir();
+    let config = small_wal(dir.path(), 64);
+    let keys = Vec::from_iter((0..64).map(|shard| 4 * shard + 1));
+    let engine = open_at_newest_version(&config);
+    overwrite(&engine, &keys, 60 << 10, 8);
+    engine.shutdown();
+    // A quarter of the WAL has room for about 16 of the 64 snapshots.
+    let in_wal = wal_snapshots(dir.path()).len();
+    let in_files = files_in(dir.path(), "dump");
+    assert!(in_wal > 0 && in_files >= 16, "{in_wal} snapshots in the WAL, {in_files} in files");
+    assert_rows(&Engine::open(config).unwrap(), &keys, 60 << 10, 8);
+}
+
+#[test]
+fn a_wal_of_overwrites_stays_well_below_its_limit() {
+    let dir = temp_dir();
+    let mut config = small_wal(dir.path(), 1);
+    config.wal.bytes_max = 30 * SEGMENT_BYTES;
+    let engine = Engine::open(config.clone()).unwrap();
+    overwrite(&engine, &[1], 50 << 10, 200);
+    // The core reconsiders the size of its WAL every five seconds.
+    std::thread::sleep(Duration::from_secs(6));
+    overwrite(&engine, &[1], 50 << 10, 250);
+    // This WAL is too small to be trimmed at the shutdown.
+    engine.shutdown();
+    let replayed = Engine::open(config).unwrap().start_report().bytes;
+    assert!(replayed < 16 * SEGMENT_BYTES, "{replayed} of the 25 MB that were written are left");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests opening a data directory with a different store or state machine than the one that wrote it. The error must
 //! name the mismatch, and no data may be harmed.
 
-use crate::fixture::{side_by_side, temp_dir};
+use crate::fixture::{side_by_side, temp_dir, wal_snapshots};
 use floe::state_machine::{BadPayload, CommandResult, Dump, QueryResult, StateMachine};
 use floe::{Config, Engine, KeyRange, LsmSettings, Mark, Query, Store};
 use std::path::Path;
@@ -46,7 +46,7 @@ fn another_kind_of_store_is_named_and_nothing_is_lost() {
             fill(&engine, rows);
             engine.shutdown();
             let flushed = dir.path().join("dump").read_dir().is_ok_and(|snapshots| snapshots.count() > 0);
-            assert_eq!(flushed, rows > 1, "{name}");
+            assert_eq!(flushed || !wal_snapshots(dir.path()).is_empty(), rows > 1, "{name}");
             if !has_note {
                 std::fs::remove_file(dir.path().join("machine.floe")).unwrap();
             }

@@ -61,8 +61,8 @@ const MERGES: [RangeInclusive<Bug>; 2] =
     [Bug::FrozenShardThaws..=Bug::ParentKeepsRange, Bug::PiecesShareVersion..=Bug::MarkKeptByShard];
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
-/// Bugs in the fast path. All others are hunted on the general path, unless `--shortcuts true` is given.
-const FAST_PATH: &[Bug] = &[Bug::HeldAckSentEarly, Bug::UnreportedWriteTrusted];
+/// Bugs in the shortcuts. All others are hunted without them, unless `--shortcuts true` is given.
+const SHORTCUTS: RangeInclusive<Bug> = Bug::HeldAckSentEarly..=Bug::StaleWalSnapshotRestored;
 
 /// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
 /// caught it. Fails if any bug is not found.
@@ -105,7 +105,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
-        shortcuts: options.change.shortcuts.or(Some(FAST_PATH.contains(&bug))),
+        shortcuts: options.change.shortcuts.or(Some(SHORTCUTS.contains(&bug))),
         ..options.change.clone()
     }
 }

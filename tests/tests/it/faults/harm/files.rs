@@ -1,6 +1,7 @@
 //! Corrupts a node's files, and checks that no orphaned files remain at the end.
 
-use floe::NodeStatus;
+use crate::fixture::wal_snapshots;
+use floe::{NodeStatus, ReplicaStatus, ShardId};
 use floe_checker::random::Random;
 use std::fs::{self, File};
 use std::io;
@@ -127,11 +128,12 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
         left.iter().position(|file| file.to_str().unwrap().starts_with(prefix)).map(|at| left.remove(at))
     };
     take("dump/s0000000000000000-");
-    let saved = status
-        .shards
-        .iter()
-        .filter_map(|it| take(&format!("dump/s{:016x}-r{}-", it.shard, it.replica)))
-        .count();
+    let in_wal = wal_snapshots(dir);
+    let is_saved = |it: &&ReplicaStatus| {
+        in_wal.contains(&ShardId(it.shard))
+            || take(&format!("dump/s{:016x}-r{}-", it.shard, it.replica)).is_some()
+    };
+    let saved = status.shards.iter().filter(is_saved).count();
     let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|it| it.path().is_dir()).count();
     left.retain(|file| match Kind::of(file) {
         Kind::Table => trees > saved || !is_listed(&dir.join(file)),

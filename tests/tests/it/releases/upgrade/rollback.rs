@@ -4,7 +4,7 @@ use super::grown;
 use crate::data::watches::Mirror;
 use crate::fixture::{
     GUARD, Processes, await_cluster, await_rest, await_that, client_at, earlier_floe, eventually, floe,
-    holds, said, temp_dir,
+    holds, said, temp_dir, wal_snapshots,
 };
 use floe::{Client, ClusterVersion, NodeState, WriteBatch};
 use floe_core::placement::Registry;
@@ -119,6 +119,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
                 check_watches_and_expiry(&cluster, version, &mut mirror);
             }
         }
+        assert!(wal_snapshots(&cluster[1].data).is_empty(), "earlier releases reject snapshots in the WAL");
         // The next round's release has to read the state that these splits and merges leave behind.
         client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
         client.admin().merge_blocking("z000050").unwrap();
@@ -137,6 +138,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
         await_stored_version(&cluster[node].data);
     }
     check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
+    await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
     let rejection = format!("runs release {version}: upgrade it");
     assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");

@@ -1,0 +1,43 @@
+//! The calls with which the worker stores snapshots in the WAL. `snapshot/in_wal.rs` explains the protocol.
+
+use super::MultiRaft;
+use crate::ids::ShardId;
+use crate::output::DumpSave;
+use crate::snapshot::Saved;
+use bytes::Bytes;
+use floe_raft::ReplicaId;
+
+#[doc(hidden)]
+impl MultiRaft {
+    /// Allows snapshots of up to `bytes_max` in the WAL. Turns must then use [`MultiRaft::collect_into`].
+    pub fn allow_wal_snapshots(&mut self, bytes_max: usize) {
+        self.snapshots.schedule.wal_snapshot_bytes_max = bytes_max;
+    }
+
+    /// Whether this snapshot may end up in the WAL, and should therefore be serialized in memory first.
+    pub fn is_wal_candidate(&self, save: &DumpSave) -> bool {
+        let slot = self.table.slot_of(save.shard, save.replica);
+        slot.is_some_and(|slot| self.table[slot].is_saving_for_wal(save.generation))
+    }
+
+    /// Completes a `DumpSave` by storing its serialized snapshot in the WAL. Returns false if the snapshot is too
+    /// large or no longer qualifies, in which case the caller must save it as a file.
+    #[must_use]
+    pub fn keep_in_wal(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        generation: u64,
+        snapshot: &Bytes,
+    ) -> bool {
+        let bytes_max = self.snapshots.schedule.wal_snapshot_bytes_max;
+        let Some(slot) = self.table.slot_of(shard, replica) else { return false };
+        let fits = snapshot.len() <= bytes_max
+            && self.table[slot].is_saving_for_wal(generation)
+            && self.table[slot].is_reset_cheap(bytes_max);
+        if fits {
+            self.on_snapshot_saved(shard, replica, generation, Some(Saved::ForWal(snapshot.clone())));
+        }
+        fits
+    }
+}
