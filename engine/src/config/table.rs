@@ -161,8 +161,8 @@ table! {
     /// Maximum requests that a core takes from its mailbox in one turn (an iteration of its event loop). A higher limit
     /// forms larger batches, but lengthens turns.
     "turn.requests_max": [core.turn_requests_max], Count, 1..=65_536, Live;
-    /// While a core has more than 64 writes in flight, new writes are held back until they match that number, but no
-    /// longer than this. A longer wait forms larger batches; 0 disables it.
+    /// The longest that new writes are held back to form a larger batch. They wait for the responses to a batch of 8 to
+    /// 128 writes, and otherwise, behind more than 64, until they match the number in flight. 0 disables it.
     "turn.write_wait_max": [core.write_wait_ns_max], Time, 0..=100 * MS, Live;
     /// Maximum replicas that a core steps in one turn. A higher limit lets more of them share one WAL write, but delays
     /// heartbeats.
@@ -199,7 +199,7 @@ table! {
     "dump.chunk_bytes": [core.shard.dump_chunk_bytes], Bytes, 4 * KIB..=4 * MIB, AtStart;
     /// Maximum flushes and snapshots that a core has in progress. A core has one thread for flushes, so they queue
     /// rather than run in parallel. A higher limit keeps that thread busy and frees memory sooner, but competes with
-    /// the WAL for the disk.
+    /// the WAL for the disk. Small checkpoints that go into the WAL do not count.
     "dump.saves_max": [core.shard.dumps_in_flight], Count, 1..=64, Live;
 
     /// Size of a WAL's first segment; a multiple of 4096. Each later segment is twice as large, up to
@@ -220,7 +220,8 @@ table! {
     "wal.spares": [config.wal.spares], Count, 0..=ANY, LiveUpTo(16);
     /// Target size of a node's live WAL; at least four times `segment_bytes_max`. Above it, shards that retain old
     /// segments are flushed. At four times this size, writes are rejected as busy. Each core has an equal share of at
-    /// least four segments, and borrows what the others aren't using. A restart reads the whole WAL.
+    /// least four segments, and borrows what the others aren't using. A restart after a crash reads the whole WAL, so
+    /// it is kept as small as a quarter of this size while saving the shards is cheap.
     /// "auto" = a quarter more than the write buffer, and at least 512 MiB.
     "wal.bytes_max": [config.wal.bytes_max], Bytes, 0..=ANY, Live;
     /// Maximum bytes queued for the WAL before requests are rejected as busy. A higher limit absorbs longer bursts, but
