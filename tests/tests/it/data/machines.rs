@@ -145,8 +145,8 @@ fn send_copy(engine: &Engine) -> Answer {
     stream.read_exact(&mut header).unwrap();
     body.resize(codec::parse_header(&header).unwrap().body_len(), 0);
     stream.read_exact(&mut body).unwrap();
-    match codec::decode(Bytes::from_owner(body)).unwrap().messages.remove(0) {
-        PeerMessage::Answer { answer, .. } => answer,
+    match codec::decode_client_batch(Bytes::from_owner(body)).unwrap().messages.remove(0).into_message() {
+        Some(PeerMessage::Answer { answer, .. }) => answer,
         other => panic!("{other:?}"),
     }
 }

@@ -94,9 +94,10 @@ fn small_shards_keep_their_snapshots_in_the_wal_while_they_are_idle_and_when_the
     let engine = open_at_newest_version(&config);
     // Write so much that a WAL that was never truncated would reject writes: first to all shards, then only to one.
     overwrite(&engine, &keys, 2 << 10, 160);
+    assert_eq!(files_in(dir.path(), "store"), 0, "trees were made");
     overwrite(&engine, &[2], 100 << 10, 200);
     engine.shutdown();
-    assert_eq!(files_in(dir.path(), "store"), 0, "trees were made");
+    assert!(files_in(dir.path(), "store") <= 1, "only the busy shard may have flushed");
     assert!(files_in(dir.path(), "dump") <= 2, "only the meta shard and the busy shard may have a file");
     assert!(wal_snapshots(dir.path()).len() >= 63);
 

@@ -227,12 +227,9 @@ fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlRe
     let asked = ControlRequest::Meta(question.clone());
     let request =
         ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
-    match codec::decode(exchange(engine, files, &frame_of(v5::encode(request, NodeId(0)).unwrap())))
-        .unwrap()
-        .messages
-        .remove(0)
-    {
-        PeerMessage::Answer { answer, .. } => v5::decode_reply(&asked, &answer),
+    let response = exchange(engine, files, &frame_of(v5::encode(request, NodeId(0)).unwrap()));
+    match codec::decode_client_batch(response).unwrap().messages.remove(0).into_message() {
+        Some(PeerMessage::Answer { answer, .. }) => v5::decode_reply(&asked, &answer),
         other => panic!("{other:?}"),
     }
 }
