@@ -1,6 +1,6 @@
 //! [`Snapshots`] saves, sends and receives snapshots, and truncates the Raft logs.
 //!
-//! A snapshot is a file with a shard's state at one log entry. The Raft log is the only journal, so it can be
+//! A snapshot holds a shard's state at one log entry. The Raft log is the only journal, so it can be
 //! truncated only after a snapshot is durable. A follower whose next entry has been truncated gets a snapshot
 //! instead.
 //!

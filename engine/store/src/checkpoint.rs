@@ -1,8 +1,7 @@
-//! A *checkpoint* saves a small memtable inside the shard's snapshot file and keeps it in memory.
+//! A *checkpoint* saves a small memtable inside the shard's snapshot and keeps it in memory.
 //!
 //! Like a flush, it allows the WAL to be truncated, but it creates no SSTable. It therefore takes fewer syncs and
-//! leaves nothing to compact, and it needs no additional kind of WAL record. A shard takes a checkpoint when the
-//! only reason to flush would be that it pins the WAL.
+//! leaves nothing to compact. A shard takes a checkpoint when the only reason to flush would be that it pins the WAL.
 //!
 //! Each checkpoint rewrites the whole memtable, so a larger memtable qualifies only if most writes are overwrites.
 //!

@@ -3,8 +3,8 @@
 //!
 //! 1. The rows are written to SSTables and committed to the table list, atomically with the snapshot's header (the
 //!    applied position, descriptor, membership and state hash).
-//! 2. The caller saves a small snapshot file that refers to the tree.
-//! 3. The caller appends a WAL record that refers to that file.
+//! 2. The caller gets a small snapshot that refers to the tree, and saves it as a file unless it fits into the WAL.
+//! 3. The caller appends a WAL record that contains the snapshot or refers to its file.
 //!
 //! A crash at any point leaves the previously durable state intact. After step 1 the tree is merely ahead of the
 //! snapshot in the WAL, and recovery replays the Raft log from the tree's position.

@@ -8,8 +8,8 @@
 //!    Otherwise it saves it as a file.
 //! 3. One record then holds both the snapshot and the replica's Raft state, so a crash leaves both or neither.
 //!
-//! Only snapshots that refer to a built-in store's files qualify. The others may be sent to followers, which reads
-//! them from their files.
+//! Only snapshots that refer to a built-in store's files qualify. The others may be sent to followers, and a
+//! transfer reads its snapshot from a file.
 //!
 //! # Copying forward
 //!

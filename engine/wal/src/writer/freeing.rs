@@ -149,7 +149,8 @@ impl Wal {
         // Each boot starts a new segment, so without this limit a light log would grow with every restart.
         let bytes_max = if self.allocator.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
         let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
-        // Even on a full disk, the lap must be long enough for the rewriting of the snapshots to come to an end.
+        // Even on a full disk, the lap must be long enough for the rewriting of the snapshots to come to an end. Twice
+        // their space is enough, because a frame is never split and so a segment may be half empty.
         if bytes_max == 0 { 2 * self.bases.snapshot_bytes() } else { bytes_max.max(GAIN_MIN * restated) }
     }
 
