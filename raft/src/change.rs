@@ -160,6 +160,7 @@ impl Raft {
     }
 
     /// Appends an entry to the log. If it is a membership, that takes effect immediately.
+    #[inline]
     pub(crate) fn append(&mut self, entry: Entry) {
         self.members.on_append(&entry);
         self.log.push(entry);

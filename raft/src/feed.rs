@@ -32,6 +32,7 @@ pub(crate) fn send_heartbeat(peer: &mut Progress, read_round: u64, view: &View<'
 
 /// Sends up to `max_bytes` of entries, starting at `peer.next`, or an empty append if `max_bytes` is `None`.
 /// Returns the last index and the bytes that were sent, or `None` if the preceding entry is no longer in the log.
+#[inline]
 fn send_append(
     peer: &mut Progress,
     held_by_all: Index,
@@ -43,14 +44,14 @@ fn send_append(
     let prev = Mark::new(view.log.term_at(peer.next - 1)?, peer.next - 1);
     let entries_max = if max_bytes.is_some() { view.append_entries_max } else { 0 };
     let to = view.log.last_index().min(prev.index + u64::from(entries_max));
-    let slice = view.log.slice(peer.next, to, max_bytes.unwrap_or(0));
+    let count = view.log.count(peer.next, to, max_bytes.unwrap_or(0));
 
     // A follower with a full disk is sent only the entries before the first one that it would reject.
     let is_full = peer.full_until.is_some();
     let can_wait = |entry: &Entry| can_wait_for_room(entry, view.term, view.tellable);
     let first_to_wait = || view.log.slice(peer.next, to, usize::MAX).position(can_wait);
     let room = is_full.then(first_to_wait).flatten().unwrap_or(usize::MAX);
-    let entries = view.log.lend(peer.next..peer.next + slice.len().min(room) as u64);
+    let entries = view.log.lend(peer.next..peer.next + count.min(room as u64));
     let sent = (prev.index + entries.len() as u64, entries.iter().map(Entry::size).sum());
 
     peer.record_sent(sent.0, view.tellable, view.now);
@@ -96,6 +97,7 @@ fn is_worth_a_snapshot(peer: &Progress, view: &View<'_>) -> bool {
 
 /// Sends as many entries as the window allows, or else the new commit index if the follower waits for it. Under memory
 /// pressure, a follower that is behind the commit index gets one append at a time.
+#[inline]
 pub(crate) fn feed_replicate(
     peer: &mut Progress,
     held_by_all: Index,

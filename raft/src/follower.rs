@@ -12,6 +12,7 @@ use crate::planted::{self, Bug, Planted};
 use crate::raft::{Raft, Role};
 use crate::read_index::Forwarded;
 use crate::ready::{ReadState, SnapshotInstall};
+use crate::steady::Ack;
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use std::collections::VecDeque;
 
@@ -62,6 +63,7 @@ impl Follower {
     }
 
     /// Schedules an acknowledgement if more of the matching log has become durable since the last one.
+    #[inline]
     pub(crate) fn log_persisted(&mut self, durable: Index, commit: Index) {
         let ackable = durable.min(self.known.max(commit));
         // Until this leader has sent something that matched, there is nothing to acknowledge.
@@ -148,6 +150,7 @@ impl Raft {
 
     /// Accepts `from` as the leader of this term, restarts the election timer, and renews the lease promise.
     /// Returns `None` if the term already has a different leader, in which case the caller drops the message.
+    #[inline]
     pub(crate) fn follow(&mut self, from: ReplicaId, stamp: LeaderStamp) -> Option<&mut Follower> {
         match &self.role {
             Role::Leader(_) => return None,
@@ -171,6 +174,7 @@ impl Raft {
 
     /// The stamp for a reply to the leader's message that was sent at `echo_ns`. The promise runs from that message's
     /// receipt.
+    #[inline]
     fn follower_stamp(&self, echo_ns: Nanos) -> FollowerStamp {
         FollowerStamp { echo_ns, promise_ns: self.promise_ns(), stamp: self.freshness.stamp(self.now) }
     }
@@ -246,7 +250,9 @@ impl Raft {
         // Skip the entries that are already here. Truncating at them would let a delayed or repeated append discard
         // later entries that were acknowledged.
         let held = entries.iter().take_while(|entry| self.holds(entry.mark)).count();
-        entries.drain(..held);
+        if held > 0 {
+            entries.drain(..held);
+        }
 
         let Some(Mark { term, index }) = entries.first().map(|entry| entry.mark) else { return };
         if let Some(held) = self.log.term_at(index) {
@@ -300,17 +306,24 @@ impl Raft {
 
     /// Takes the pending acknowledgement, if any. It covers all appends since the previous one.
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
-        self.take_ack_up_to(self.writes.durable())
+        let Ack { from, to, term, matched, stamp } = self.take_ack_up_to(self.writes.durable())?;
+        let body = match self.full {
+            true => Body::AppendRefused { matched, stamp },
+            false => Body::AppendAccepted { matched, stamp },
+        };
+        Some(Message { from, to, term, body })
     }
 
     /// Builds the acknowledgement that will be due once the log is durable up to `last`.
-    pub(crate) fn take_early_ack(&mut self, last: Index) -> Option<Message> {
+    #[inline]
+    pub(crate) fn take_early_ack(&mut self, last: Index) -> Option<Ack> {
         let Role::Follower(follower) = &mut self.role else { return None };
         follower.log_persisted(last, self.commit);
         self.take_ack_up_to(last)
     }
 
-    fn take_ack_up_to(&mut self, durable: Index) -> Option<Message> {
+    #[inline]
+    pub(crate) fn take_ack_up_to(&mut self, durable: Index) -> Option<Ack> {
         let commit = self.commit;
         let Role::Follower(follower) = &mut self.role else { return None };
         let leader = follower.leader.filter(|_| follower.ack_owed)?;
@@ -323,11 +336,7 @@ impl Raft {
 
         let echo_ns = follower.leader_sent_at_ns;
         let stamp = self.follower_stamp(echo_ns);
-        let body = match self.full {
-            true => Body::AppendRefused { matched, stamp },
-            false => Body::AppendAccepted { matched, stamp },
-        };
-        Some(Message { from: self.id, to: leader, term: self.term, body })
+        Some(Ack { from: self.id, to: leader, term: self.term, matched, stamp })
     }
 
     /// Handles a heartbeat. The leader never sends a `commit` above what it knows to be durable here, so no

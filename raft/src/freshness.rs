@@ -131,6 +131,7 @@ impl Leader {
 
     /// Marks the stamps that rules 1 and 2 allow to be echoed. Returns the time until which no other replica has
     /// led, or 0 if no entry of this term has been handed out to be applied yet.
+    #[inline]
     pub(crate) fn prove_stamps(&mut self, view: &View<'_>) -> Nanos {
         if view.tellable < self.term_start && !planted::is(Planted::StampBeforeOwnCommit) {
             return 0;
@@ -151,6 +152,7 @@ impl Raft {
     }
 
     /// Handles a stamp that the leader has echoed together with its commit index.
+    #[inline]
     pub(crate) fn record_echo(&mut self, commit: Index, echo: u64) {
         if let Some(at) = self.freshness.made_at(echo, self.now) {
             self.record_fresh(commit, at);
@@ -158,6 +160,7 @@ impl Raft {
     }
 
     /// Records that the log up to `index` includes every write that had been acknowledged at time `at`.
+    #[inline]
     pub(crate) fn record_fresh(&mut self, index: Index, at: Nanos) {
         if at > 0 {
             self.freshness.record(index, at, self.applied);

@@ -54,6 +54,12 @@ impl<T: Part> Lazy<T> {
         self.0.take().map_or_else(T::default, |part| *part)
     }
 
+    /// Whether the value is not empty. Unlike `is_empty`, it does not have to examine an unallocated value.
+    #[inline]
+    pub(crate) fn has_content(&self) -> bool {
+        self.0.as_ref().is_some_and(|part| !part.is_empty())
+    }
+
     /// Whether the value is allocated.
     pub fn is_there(&self) -> bool {
         self.0.is_some()

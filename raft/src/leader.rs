@@ -110,6 +110,7 @@ impl Leader {
     }
 
     /// Checks whether a proposal may be appended, and counts it toward the limit on uncommitted bytes.
+    #[inline]
     pub(crate) fn admit(&mut self, entry: &Entry, config: &Config) -> Result<(), Refused> {
         if let Some(transfer) = &self.transfer {
             return Err(Refused::TransferInProgress { target: transfer.to });
@@ -171,6 +172,7 @@ impl Leader {
     }
 
     /// Whether no transfer and no read is pending.
+    #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.transfer.is_none() && self.reads.are_none()
     }
@@ -187,6 +189,7 @@ impl Leader {
 
     /// Returns the lowest matched index among the followers that are not waiting for a snapshot, or `None` if there
     /// are none.
+    #[inline]
     pub(crate) fn held_by_all(&self) -> Option<Index> {
         let fed = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
         let asleep = self.asleep.iter().map(|peer| peer.matched);
@@ -195,7 +198,15 @@ impl Leader {
 
     /// Returns the highest value that a quorum has reached. `of` gives each follower's value, and `own` is the
     /// leader's.
+    #[inline]
     pub(crate) fn quorum_of(&self, view: &View<'_>, own: u64, of: impl Fn(&Progress) -> u64) -> u64 {
+        // In the usual group of three voters, the peers are exactly the other two.
+        if let [first, second] = &self.peers[..]
+            && view.membership.voters.len() == 3
+            && view.membership.voters_outgoing.is_empty()
+        {
+            return quorum::median(own, of(first), of(second));
+        }
         quorum::committed_index_joint(view.membership, |id| {
             if id == view.id {
                 return own;
@@ -315,8 +326,8 @@ impl Leader {
             return None;
         }
 
-        let newly = view.log.slice(view.commit + 1, held, usize::MAX);
-        self.uncommitted_bytes -= newly.map(proposal_size).sum::<usize>();
+        let newly = view.log.lend(view.commit + 1..held + 1);
+        self.uncommitted_bytes -= newly.iter().map(proposal_size).sum::<usize>();
         self.needs_flush = true;
         Some(held)
     }
@@ -452,6 +463,7 @@ impl Raft {
     /// A follower returns the value from the last append, or from when it last led; 0 if it has none. So followers keep
     /// the entries that lagging replicas need, and a new leader can send them. A quiet follower keeps nothing for
     /// others. The value may come from a faulty peer: use it only to decide how much log to keep.
+    #[inline]
     pub fn held_by_all(&self) -> Index {
         match &self.role {
             Role::Leader(leader) => leader.held_by_all().unwrap_or(self.writes.durable()),
@@ -477,6 +489,7 @@ impl Raft {
     }
 
     /// Runs `act` if this replica leads.
+    #[inline]
     pub(crate) fn with_leader<T: Default>(
         &mut self,
         act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<RaftOutbox>) -> T,
@@ -497,6 +510,7 @@ impl Raft {
     }
 
     /// Records a follower's response in the current term, including its lease promise and its freshness stamp.
+    #[inline]
     fn heard(&mut self, from: ReplicaId, stamp: FollowerStamp) -> Option<&mut Progress> {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return None };

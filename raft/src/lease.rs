@@ -151,16 +151,19 @@ impl Raft {
     ///
     /// A response may be sent long after the leader's message arrived. If the settings were raised in between, it
     /// must still promise no more than the replica is actually bound by.
+    #[inline]
     pub(crate) fn promise_ns(&self) -> Nanos {
         self.promise.given_ns.min(self.promise_max_ns())
     }
 
+    #[inline]
     fn promise_max_ns(&self) -> Nanos {
         let may = self.config.leases && self.members.current.is_voter(self.id);
         if may { self.promise.allowed_ns.min(self.config.election_timeout_min_ns) } else { 0 }
     }
 
     /// Starts a new promise, because a message from the leader has arrived.
+    #[inline]
     pub(crate) fn renew_promise(&mut self) {
         self.promise.given_ns = self.promise_max_ns();
         let until = self.now.saturating_add(self.promise.given_ns);

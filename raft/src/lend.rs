@@ -33,7 +33,7 @@ impl<'a> Entries<'a> {
     /// Iterates over the entries, oldest first.
     #[inline]
     pub fn iter(self) -> impl DoubleEndedIterator<Item = &'a Entry> {
-        self.0.iter().chain(self.1)
+        Iter(self)
     }
 
     /// Splits the entries into the first `count` and the rest.
@@ -51,6 +51,31 @@ impl<'a> Entries<'a> {
     /// Clones the entries into a vector.
     pub fn to_vec(self) -> Vec<Entry> {
         [self.0, self.1].concat()
+    }
+}
+
+/// Iterates over [`Entries`]. There is often only one, and then a chain of two iterators costs several times as much.
+struct Iter<'a>(Entries<'a>);
+
+impl<'a> Iterator for Iter<'a> {
+    type Item = &'a Entry;
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a Entry> {
+        let Entries(front, back) = &mut self.0;
+        front.split_off_first().or_else(|| back.split_off_first())
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.0.len(), Some(self.0.len()))
+    }
+}
+
+impl DoubleEndedIterator for Iter<'_> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        let Entries(front, back) = &mut self.0;
+        back.split_off_last().or_else(|| front.split_off_last())
     }
 }
 

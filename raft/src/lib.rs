@@ -195,7 +195,7 @@ pub use message::{Body, FollowerStamp, LeaderStamp, Message};
 pub use planted::plant;
 pub use planted::{Bug, Planted, is as is_planted};
 #[doc(hidden)]
-pub use prefetch::prefetch;
+pub use prefetch::{prefetch, prefetch_front};
 pub use progress::FeedState;
 pub use quiescence::LATE_MAX;
 pub use quorum::VoteResult;
@@ -206,7 +206,7 @@ pub use restored::Restored;
 pub use short_queue::ShortQueue;
 pub use status::{PeerStatus, RoleKind, Status};
 #[doc(hidden)]
-pub use steady::SteadyReady;
+pub use steady::{Ack, SteadyReady};
 #[doc(hidden)]
 pub use support::{GrantedSupport, Support};
 pub use types::{Entry, EntryKind, HardState, Index, Mark, Nanos, ReplicaId, Term, WriteId, mix};

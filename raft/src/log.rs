@@ -5,8 +5,8 @@
 //! entries. If old entries were ever left on disk, the first index of each term would have to stay in memory.
 
 use crate::lend::Entries;
-use crate::prefetch::prefetch;
-use crate::types::{Entry, Index, Mark, Term};
+use crate::prefetch::{prefetch, prefetch_front};
+use crate::types::{Entry, EntryKind, Index, Mark, Term};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,43 +24,57 @@ pub(crate) struct Log {
     entries: VecDeque<Entry>,
     /// Sum of [`Entry::size`] over `entries`.
     bytes: usize,
+    /// All entries after this index are commands.
+    commands_after: Index,
 }
 
 impl Log {
     /// Creates a log whose entries follow `base`.
     pub(crate) fn new(base: Mark, entries: Vec<Entry>) -> Self {
-        let mut log = Self { base, entries: VecDeque::new(), bytes: 0 };
+        let mut log = Self { base, entries: VecDeque::new(), bytes: 0, commands_after: 0 };
         log.check_and_count_all(&entries);
         // The log takes over the vector's buffer, which can be very large after a crash.
         Self { entries: entries.into(), ..log }
     }
 
     /// The mark right before the first entry.
+    #[inline]
     pub(crate) fn base(&self) -> Mark {
         self.base
     }
 
     /// Index of the first entry, or of the one that comes next if there is none.
+    #[inline]
     pub(crate) fn first_index(&self) -> Index {
         self.base.index + 1
     }
 
     /// Index of the last entry, or of the base if there is none.
+    #[inline]
     pub(crate) fn last_index(&self) -> Index {
         self.base.index + self.entries.len() as u64
     }
 
     /// Mark of the last entry, or the base if there is none.
+    #[inline]
     pub(crate) fn last_mark(&self) -> Mark {
         self.entries.back().map_or(self.base, |entry| entry.mark)
     }
 
     /// Sum of [`Entry::size`] over the entries in memory.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
+    /// Whether all entries after `index` are known to be commands.
+    #[inline]
+    pub(crate) fn has_only_commands_after(&self, index: Index) -> bool {
+        self.commands_after <= index
+    }
+
     /// Term of the entry at `index`, or of the base; `None` below the base and after the last. O(1).
+    #[inline]
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         match index.checked_sub(self.base.index)? {
             0 => Some(self.base.term),
@@ -69,6 +83,7 @@ impl Log {
     }
 
     /// Whether the log holds exactly this mark (the base counts).
+    #[inline]
     pub(crate) fn contains(&self, mark: Mark) -> bool {
         self.term_at(mark.index) == Some(mark.term)
     }
@@ -82,14 +97,24 @@ impl Log {
         (found.term <= term).then_some(found)
     }
 
-    /// Prefetches the newest two entries, and the oldest one, which is dropped next.
+    /// Prefetches the end of the log, and the oldest entry, which is dropped next.
     #[inline]
     pub(crate) fn prefetch_end(&self) {
-        self.entries.iter().rev().take(2).chain(self.entries.front()).for_each(prefetch);
+        if let (Some(oldest), Some(newest)) = (self.entries.front(), self.entries.back()) {
+            prefetch(oldest);
+            // The next entry is usually stored right after the newest one.
+            prefetch_front(newest, 2 * size_of::<Entry>());
+        }
     }
 
     /// Moves `entries` to the end of the log.
+    #[inline]
     pub(crate) fn extend(&mut self, entries: &mut Vec<Entry>) {
+        if entries.len() == 1
+            && let Some(entry) = entries.pop()
+        {
+            return self.push(entry);
+        }
         self.check_and_count_all(entries);
         self.entries.extend(entries.drain(..));
     }
@@ -103,12 +128,14 @@ impl Log {
     }
 
     /// Appends one entry.
+    #[inline]
     pub(crate) fn push(&mut self, entry: Entry) {
         self.check_and_count(self.last_mark(), &entry);
         self.entries.push_back(entry);
     }
 
     /// Asserts that `entry` can follow `last`, and adds its size to the total.
+    #[inline]
     fn check_and_count(&mut self, last: Mark, entry: &Entry) {
         assert!(
             entry.mark.index == last.index + 1 && entry.mark.term >= last.term,
@@ -117,6 +144,9 @@ impl Log {
             self.base
         );
         self.bytes += entry.size();
+        if entry.kind != EntryKind::Command {
+            self.commands_after = entry.mark.index;
+        }
     }
 
     /// Drops the entries from `from` on.
@@ -135,7 +165,8 @@ impl Log {
         };
 
         let held = self.entries.len();
-        for entry in self.entries.drain(..(to - self.base.index) as usize) {
+        for _ in self.base.index..to {
+            let entry = self.entries.pop_front().expect("the log has the entry at `to`");
             self.bytes -= entry.size();
         }
         self.base = Mark::new(term, to);
@@ -204,35 +235,35 @@ impl Log {
         to: Index,
         max_bytes: usize,
     ) -> impl ExactSizeIterator<Item = &Entry> {
+        let count = self.count(from, to, max_bytes) as usize;
+        let start = if count == 0 { 0 } else { (from - self.first_index()) as usize };
+        self.entries.range(start..start + count)
+    }
+
+    /// The number of entries that [`Log::slice`] returns.
+    #[inline]
+    pub(crate) fn count(&self, from: Index, to: Index, max_bytes: usize) -> u64 {
         let to = to.min(self.last_index());
         if from <= self.base.index || from > to {
-            return self.entries.range(0..0);
+            return 0;
         }
-
-        let start = (from - self.base.index - 1) as usize;
-        let end = (to - self.base.index) as usize;
         // Usually the whole log is within the limit, so there is no need to add up sizes.
-        if self.bytes <= max_bytes {
-            return self.entries.range(start..end);
+        if from == to || self.bytes <= max_bytes {
+            return to - from + 1;
         }
 
-        let mut count = 0;
         let mut bytes = 0;
-        for entry in self.entries.range(start..end) {
+        let fits = |entry: &&Entry| {
             bytes += entry.size();
-            if count > 0 && bytes > max_bytes {
-                break;
-            }
-            count += 1;
-        }
-        self.entries.range(start..start + count)
+            bytes <= max_bytes
+        };
+        self.lend(from..to + 1).iter().take_while(fits).count().max(1) as u64
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::EntryKind;
 
     fn log_of(base: Mark, terms: &[Term]) -> Log {
         let entry = |(i, &term): (usize, &Term)| Entry {

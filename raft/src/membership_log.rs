@@ -69,6 +69,7 @@ impl MembershipLog {
     }
 
     /// Forgets the memberships that were superseded at or before `base`, the log's new base.
+    #[inline]
     pub(crate) fn compacted(&mut self, base: Index) {
         // A membership is obsolete if its successor took effect at or before the base.
         let still = self.replaced.iter().skip(1).filter(|(since, _)| *since <= base).count();

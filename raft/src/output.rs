@@ -61,6 +61,7 @@ impl Part for RaftOutbox {
 
 impl Raft {
     /// Whether [`Raft::ready`] may have work to hand out. O(1).
+    #[inline]
     pub fn has_ready(&self) -> bool {
         let role_wants = match &self.role {
             Role::Leader(leader) => leader.needs_flush,
@@ -86,8 +87,9 @@ impl Raft {
     }
 
     /// Whether there is something to hand out that doesn't depend on the role.
+    #[inline]
     fn has_news(&self) -> bool {
-        !self.outbox.is_empty()
+        self.outbox.has_content()
             || self.ballot() != self.writes.handed_ballot()
             || (self.has_log_to_write() && self.writes.handed() < self.log.last_index())
             || self.installing.as_ref().is_some_and(|installing| !installing.handed)
@@ -167,12 +169,13 @@ impl Raft {
 
     /// Hands out the next entries to apply. They never go beyond this replica's durable index. Otherwise the state
     /// could be ahead of the log after a crash, and the difference would be applied twice.
+    #[inline]
     pub(crate) fn take_committed(&mut self) -> Range<Index> {
         if self.installing.is_some() {
             return 0..0;
         }
         let from = self.applying + 1;
-        let count = self.log.slice(from, self.may_apply_to(), self.config.apply_bytes_max).len() as u64;
+        let count = self.log.count(from, self.may_apply_to(), self.config.apply_bytes_max);
         self.applying += count;
         from..from + count
     }
@@ -202,10 +205,12 @@ impl Raft {
         self.installing.as_ref().is_none_or(|installing| installing.install.keep_suffix)
     }
 
+    #[inline]
     pub(crate) fn may_apply_to(&self) -> Index {
         if Bug::FlushAheadOfLog.is_planted() { self.commit } else { self.commit.min(self.writes.durable()) }
     }
 
+    #[inline]
     pub(crate) fn ballot(&self) -> Ballot {
         Ballot { term: self.term, vote: self.vote }
     }
@@ -213,6 +218,7 @@ impl Raft {
     /// Copies the payloads of these entries, so that they don't keep a larger shared buffer alive. Payloads above 64
     /// KiB stay where they are.
     #[doc(hidden)]
+    #[inline]
     pub fn detach(&mut self, indexes: Range<Index>) {
         self.log.detach(indexes);
     }
@@ -275,6 +281,7 @@ impl Raft {
     }
 
     /// The leader of the current term, if known.
+    #[inline]
     pub fn leader(&self) -> Option<ReplicaId> {
         match &self.role {
             Role::Leader(_) => Some(self.id),

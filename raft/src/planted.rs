@@ -455,6 +455,8 @@ bugs! {
     HeldAckSentEarly,
     /// The fast path treats a replica's last write as durable without comparing its frame.
     UnreportedWriteTrusted,
+    /// A replica that is stepped on receipt of a message responds to writers without publishing its new state.
+    ReceiptNotPublished,
     /// A replica whose snapshot is in the WAL is copied forward without it.
     WalSnapshotNotCopied,
     /// Recovery uses the snapshot in a shard's base, although a later record names a newer one.

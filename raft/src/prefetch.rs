@@ -16,14 +16,28 @@ const COMMANDS_MAX: Index = 8;
 const NEAREST: i32 = 0;
 
 /// Asks the CPU to load `value` into its cache, without waiting for it.
-#[inline]
+#[inline(always)]
 pub fn prefetch<T: ?Sized>(value: &T) {
     let first = std::ptr::from_ref(value).cast::<u8>();
-    let end = first.wrapping_add(size_of_val(value).min(BYTES_MAX));
-    let mut line = first.map_addr(|at| at - at % LINE_BYTES);
-    while line < end {
-        branches::prefetch_read_data::<u8, NEAREST>(line);
-        line = line.wrapping_add(LINE_BYTES);
+    prefetch_bytes(first, size_of_val(value), align_of_val(value));
+}
+
+/// Like [`prefetch`], for only the first `len` bytes of `value`.
+#[inline(always)]
+pub fn prefetch_front<T>(value: &T, len: usize) {
+    prefetch_bytes(std::ptr::from_ref(value).cast(), len, align_of::<T>());
+}
+
+/// The number of iterations does not depend on the address, so the loop is unrolled if the length is a constant.
+#[inline(always)]
+fn prefetch_bytes(first: *const u8, len: usize, alignment: usize) {
+    let len = len.min(BYTES_MAX);
+    for line in 0..len.div_ceil(LINE_BYTES) {
+        branches::prefetch_read_data::<u8, NEAREST>(first.wrapping_add(line * LINE_BYTES));
+    }
+    // A value that starts in the middle of a cache line may reach into one more.
+    if len > alignment {
+        branches::prefetch_read_data::<u8, NEAREST>(first.wrapping_add(len - 1));
     }
 }
 
@@ -49,7 +63,10 @@ impl Raft {
     #[inline]
     pub fn prefetch_commands(&self, first: Index, last: Index) -> Index {
         let last = last.min(first + COMMANDS_MAX - 1);
-        if let Ok(entries) = self.slice(first..last + 1) {
+        // A single entry is needed right away, so there is nothing to overlap its cache misses with.
+        if first < last
+            && let Ok(entries) = self.slice(first..last + 1)
+        {
             for entry in entries {
                 prefetch(&entry.data[..]);
             }
@@ -62,6 +79,13 @@ impl Raft {
     #[inline]
     pub fn will_apply(&self) -> bool {
         self.applying < self.may_apply_to()
+    }
+
+    /// Whether the log has entries that a message may let the replica apply.
+    #[doc(hidden)]
+    #[inline]
+    pub fn may_apply_soon(&self) -> bool {
+        self.applying < self.log.last_index()
     }
 
     /// Whether the next `ready` has entries to persist.

@@ -111,12 +111,15 @@ impl Raft {
 
     /// Wakes the replica if it is quiescent. A follower notifies its leader, and runs its election timer as if it
     /// had last heard from the leader at `heard_at`. Pass the time at which the leader's core was last heard.
+    #[inline]
     pub fn wake(&mut self, now: Nanos, heard_at: Nanos) {
         self.advance_clock(now);
-        if !std::mem::take(&mut self.quiet) {
-            return;
+        if std::mem::take(&mut self.quiet) {
+            self.on_woken(heard_at);
         }
+    }
 
+    fn on_woken(&mut self, heard_at: Nanos) {
         let now = self.now;
         let timeout = self.config.election_timeout_max_ns;
         if let Role::Leader(leader) = &mut self.role {

@@ -35,10 +35,7 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
 
     // The common case of three voters needs no sorting: the result is the median.
     if let &[a, b, c] = voters {
-        let a = acked(a);
-        let b = acked(b);
-        let c = acked(c);
-        return c.clamp(a.min(b), a.max(b));
+        return median(acked(a), acked(b), acked(c));
     }
 
     let mut stack = [0; ON_STACK];
@@ -55,6 +52,12 @@ pub fn committed_index(voters: &[ReplicaId], acked: impl Fn(ReplicaId) -> Index)
 
     acks.sort_unstable();
     acks[count - majority(count)]
+}
+
+/// The highest value that two of three voters have reached.
+#[inline]
+pub(crate) fn median(a: u64, b: u64, c: u64) -> u64 {
+    c.max(a.min(b)).min(a.max(b))
 }
 
 /// The outcome of the vote among `voters`; `vote` gives `None` for one that hasn't voted.

@@ -317,6 +317,7 @@ impl Raft {
     }
 
     /// Reports that all writes up to and including `write` are durable.
+    #[inline]
     pub fn persisted(&mut self, write: WriteId) {
         self.writes.complete(write);
         let durable = self.writes.durable();
@@ -335,6 +336,7 @@ impl Raft {
     }
 
     /// Reports that all entries up to and including `index` are applied.
+    #[inline]
     pub fn applied(&mut self, index: Index) {
         assert!(index <= self.applying.max(self.applied), "{}: applied {index} > {}", self.id, self.applying);
         self.applied = self.applied.max(index);
@@ -348,6 +350,7 @@ impl Raft {
     }
 
     /// Drops the entries up to and including `to`, which must be applied. O(entries dropped).
+    #[inline]
     pub fn compact(&mut self, to: Index) {
         assert!(to <= self.applied, "{}: compacting to {to} above applied {}", self.id, self.applied);
         if to > self.log.base().index && self.installing.is_none() {
@@ -359,6 +362,7 @@ impl Raft {
     // --- what all roles share
 
     /// Advances the replica's clock. A time in the past is ignored.
+    #[inline]
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
         let now = if planted::is(Planted::TimeInSteps) { wrong::next_step(self.now, now) } else { now };
         self.now = self.now.max(now);

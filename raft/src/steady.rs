@@ -13,10 +13,10 @@
 
 use crate::lazy::Part;
 use crate::lend::LentAppend;
-use crate::message::Message;
+use crate::message::{Body, FollowerStamp, Message};
 use crate::output::RaftOutbox;
 use crate::raft::{Raft, Role};
-use crate::types::{Index, WriteId};
+use crate::types::{Index, ReplicaId, Term, WriteId};
 use std::ops::Range;
 
 /// The work of a steady replica.
@@ -28,13 +28,38 @@ pub struct SteadyReady {
     /// The entries to persist. If there are any, they are the replica's [`Raft::last_write`].
     pub written: Range<Index>,
     /// A follower's acknowledgement. If `written` has entries, it may be sent only once they are durable.
-    pub ack: Option<Message>,
+    pub ack: Option<Ack>,
+}
+
+/// A [`Message`] with a [`Body::AppendAccepted`], whose fields have the same meanings. It is half as large, and can be
+/// copied.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Ack {
+    /// The follower.
+    pub from: ReplicaId,
+    /// The leader.
+    pub to: ReplicaId,
+    /// The term of both.
+    pub term: Term,
+    /// The follower's log durably matches the leader's up to this index.
+    pub matched: Index,
+    /// Lease and stale-read stamps.
+    pub stamp: FollowerStamp,
+}
+
+impl Ack {
+    /// Converts this into a message.
+    pub fn to_message(self) -> Message {
+        let Self { from, to, term, matched, stamp } = self;
+        Message { from, to, term, body: Body::AppendAccepted { matched, stamp } }
+    }
 }
 
 #[doc(hidden)]
 impl Raft {
-    /// Whether [`Raft::ready_steady`] may replace the next [`Raft::ready`].
-    #[inline]
+    /// Whether [`Raft::ready_steady`] may replace the next [`Raft::ready`]. It then hands out only commands.
+    #[inline(always)]
     pub fn is_steady(&self) -> bool {
         let is_role_steady = match &self.role {
             // A sole voter commits when its own write completes, so it must be told of that immediately.
@@ -43,7 +68,9 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         is_role_steady
-            && self.outbox.is_empty()
+            && !self.quiet
+            && !self.outbox.has_content()
+            && self.log.has_only_commands_after(self.applied)
             && self.installing.is_none()
             && self.announced == (self.term, self.leader())
             && self.writes.durable_ballot() == self.ballot()
@@ -69,7 +96,7 @@ impl Raft {
         let last = self.log.last_index();
         let written = self.writes.handed() + 1..last + 1;
         if written.is_empty() {
-            return SteadyReady { committed, written, ack: self.take_ack() };
+            return SteadyReady { committed, written, ack: self.take_ack_up_to(self.writes.durable()) };
         }
 
         self.writes.begin(last, None);

@@ -203,6 +203,7 @@ impl Raft {
         Ok(echo_ns.zip(support).is_some_and(|(echo_ns, support)| self.confirm(from, echo_ns, support)))
     }
 
+    #[inline]
     fn tie_to(&mut self, leader: ReplicaId, given: &Arc<GrantedSupport>) {
         let term = self.term;
         let is_released = self.is_released(leader, term) && !Bug::TieAfterRelease.is_planted();
@@ -265,6 +266,7 @@ impl Raft {
 
     /// Whether the replica is tied to a support that is running.
     #[doc(hidden)]
+    #[inline]
     pub fn is_supporting(&self) -> bool {
         self.tie.as_ref().is_some_and(|tie| tie.given.is_running())
     }
@@ -326,8 +328,15 @@ impl Raft {
 
     /// Whether the replica is tied to a running support, and has applied its whole log.
     #[doc(hidden)]
+    #[inline]
     pub fn is_at_rest(&self) -> bool {
         self.applied == self.log.last_index() && self.is_supporting()
+    }
+
+    /// The time of the replica's latest input.
+    #[doc(hidden)]
+    pub fn last_input_at(&self) -> Nanos {
+        self.now
     }
 
     /// Frees the memory that an idle replica does not need.
@@ -347,6 +356,7 @@ impl Raft {
 impl Raft {
     /// Handles a response from `from`, in the current term, to a message that was sent at `echo_ns`. Returns
     /// whether it has just confirmed that follower.
+    #[inline]
     fn confirm(&mut self, from: ReplicaId, echo_ns: Nanos, support: &Arc<Support>) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let Some(peer) = leader.peer(from) else { return false };

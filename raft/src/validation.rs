@@ -70,6 +70,7 @@ impl std::error::Error for Nonsense {}
 impl Raft {
     /// Returns why no correct replica can have sent this message, or `None` if one can. Takes time linear in the
     /// number of entries.
+    #[inline]
     pub(crate) fn nonsense(&self, message: &Message) -> Option<Nonsense> {
         let term = message.term;
         if term > NUMBER_MAX || largest_number(&message.body) > NUMBER_MAX {
@@ -170,6 +171,7 @@ fn largest_number(body: &Body) -> u64 {
 
 /// Checks that the entries are contiguous from `prev`, that their terms neither decrease nor exceed the leader's,
 /// and that each payload is valid and within the size limit.
+#[inline]
 fn bad_entries(prev: Mark, entries: &[Entry], term: Term) -> Option<Nonsense> {
     let mut last = prev;
     for entry in entries {

@@ -86,6 +86,7 @@ impl Writes {
     }
 
     /// The newest ballot that is durable.
+    #[inline]
     pub(crate) fn durable_ballot(&self) -> Ballot {
         self.replaced.front().map_or(self.handed_ballot, |&(_, ballot)| ballot)
     }
@@ -112,6 +113,7 @@ impl Writes {
     }
 
     /// Hands out a write that makes the log durable up to `last` and carries `ballot`, if any.
+    #[inline]
     pub(crate) fn begin(&mut self, last: Index, ballot: Option<Ballot>) -> WriteId {
         assert!(last >= self.handed, "write up to {last} after {} was handed out", self.handed);
         self.last_id.0 += 1;
@@ -124,6 +126,7 @@ impl Writes {
     }
 
     /// Records that all writes up to and including `id` are durable.
+    #[inline]
     pub(crate) fn complete(&mut self, id: WriteId) {
         assert!(id <= self.last_id, "write {id:?} was never handed out; the last was {:?}", self.last_id);
         if self.replaced.is_there() {

@@ -222,6 +222,7 @@ impl Leadership {
     }
 
     /// Handles entries that were appended to the replica's log, and announces a pause if one of them is large.
+    #[inline]
     pub(crate) fn on_appended(&mut self, slot: usize, entries: Entries<'_>, table: &ReplicaTable) {
         if self.pauses.record(slot, entries) {
             self.supports.announce_pause(self.pauses.longest_ahead(table));
@@ -230,6 +231,7 @@ impl Leadership {
 
     /// Records the replica's progress after its turn. A stalled replica that applies entries again may also lead
     /// again.
+    #[inline]
     pub(crate) fn record_progress(&mut self, slot: usize, table: &mut ReplicaTable) {
         if self.apply_stalls.record_progress(table.now(), slot, &table[slot]) {
             set_wedged(slot, self.is_wedged, table);

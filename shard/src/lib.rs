@@ -162,6 +162,8 @@ pub use machine::{
 pub use machine::{Compacting, Estimate, Export, FilePlace, StoreInternals};
 pub use multi_raft::MultiRaft;
 #[doc(hidden)]
+pub use multi_raft::RaftRows;
+#[doc(hidden)]
 pub use outbox::Event;
 pub use output::{
     DumpRead, DumpRemove, DumpSave, Fault, LogWrite, Output, PersistToken, RefusedMessage, ShardState,

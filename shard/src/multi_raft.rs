@@ -5,7 +5,7 @@
 //!
 //! - This file handles peer connections, time, and completed disk work.
 //! - `submit` takes requests from callers, and `receive` takes messages from peers.
-//! - `turn` steps each queued replica once, and `steady` is its fast path.
+//! - `turn` steps each queued replica once. `steady` is the fast path for that, and for messages.
 //! - `replicas` creates and destroys replicas.
 //! - `ownership` has the calls for merges and recoveries, and `repair` those for corrupt replicas.
 //! - `calls` has the methods that only delegate to one component.
@@ -20,6 +20,8 @@ mod steady;
 mod submit;
 mod turn;
 mod wal_snapshots;
+
+pub use steady::RaftRows;
 
 use crate::changes::{Found, Recorders};
 use crate::config::{BatchLimits, ShardConfig};
@@ -250,7 +252,7 @@ impl MultiRaft {
         } else if replica.raft.owes_only_ack() && !replica.work.is_there() {
             // The follower's acknowledgement can be sent without a full turn.
             return self.turn.owe_ack(slot);
-        } else if !replica.leads && !replica.raft.has_ready() && self.is_steady(slot) {
+        } else if !replica.leads && !replica.raft.has_ready() && self.only_replicates(slot) {
             // The follower built its acknowledgement when it wrote the entries, and has nothing to apply.
             return;
         }

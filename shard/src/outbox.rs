@@ -234,6 +234,9 @@ impl TurnOutbox {
             sink.send(to, message);
         }
         out.answers.append(&mut self.next.answers);
+        if !self.next.has_rare_work() {
+            return;
+        }
         out.dump_saves.append(&mut self.next.dump_saves);
         out.dump_reads.append(&mut self.next.dump_reads);
         out.dump_removes.append(&mut self.next.dump_removes);

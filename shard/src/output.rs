@@ -247,3 +247,18 @@ pub struct Output {
     /// counts all of them.
     pub refused: Vec<RefusedMessage>,
 }
+
+impl Output {
+    /// Whether there are snapshots, jobs, replicas to create or rejected messages. Most turns have none of them.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_rare_work(&self) -> bool {
+        !(self.dump_saves.is_empty()
+            && self.dump_reads.is_empty()
+            && self.dump_removes.is_empty()
+            && self.jobs.is_empty()
+            && self.stagings.is_empty()
+            && self.creates.is_empty()
+            && self.refused.is_empty())
+    }
+}

@@ -11,7 +11,7 @@ use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::output::{LogWrite, ShardState};
 use crate::peer::PeerMessage;
 use bytes::Bytes;
-use floe_raft::{Entries, LentAppend, ReplicaId};
+use floe_raft::{Ack, Entries, LentAppend, ReplicaId};
 
 /// Receives what would otherwise go into `Output::writes` and the messages of `Output::sends`, in the same order.
 pub trait Sink {
@@ -35,6 +35,11 @@ pub trait Sink {
 
     /// Sends a message.
     fn send(&mut self, peer: CoreAddr, message: PeerMessage);
+
+    /// Sends a [`PeerMessage::Raft`] that contains an acknowledgement.
+    fn send_ack(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, ack: Ack) {
+        self.send(peer, PeerMessage::Raft { shard, epoch, message: ack.to_message() });
+    }
 
     /// Sends a [`PeerMessage::Raft`] that contains an append.
     fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>);

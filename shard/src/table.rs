@@ -8,6 +8,7 @@
 //! Invariant: whatever may give a replica work must also queue it and arm its timer ([`ReplicaTable::touch`]). A turn
 //! of the core steps only the queued replicas, which is why idle replicas cost no CPU time.
 
+mod idle_sweep;
 mod lap;
 mod planted;
 mod prefetch;
@@ -26,6 +27,7 @@ use crate::leadership::Peers;
 use crate::machine::{MemoryStore, StateMachine};
 use crate::output::ShardState;
 use floe_raft::{Nanos, Raft, ReplicaId, Restored};
+use idle_sweep::IdleSweep;
 use slots::Slots;
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut, RangeBounds};
@@ -70,6 +72,7 @@ pub(crate) struct ReplicaTable {
 
     queue: ReadyQueue,
     timers: Timers,
+    idle_sweep: IdleSweep,
     watched: BTreeSet<usize>,
     /// Replicas that reject commands because they hold too much memory.
     throttled: BTreeSet<usize>,
@@ -150,6 +153,7 @@ impl ReplicaTable {
             for (slot, replica) in self.replicas.iter_mut().enumerate() {
                 replica.raft.set_full(is_full || self.throttled.contains(&slot));
                 if is_full && replica.has_follower_reads() {
+                    replica.is_steady = false;
                     self.queue.push(slot);
                 }
             }
@@ -197,6 +201,7 @@ impl ReplicaTable {
         self.replicas.len()
     }
 
+    #[inline]
     pub(crate) fn slot(&self, shard: ShardId) -> Option<usize> {
         self.slots.get(shard)
     }
@@ -341,8 +346,19 @@ impl ReplicaTable {
         self.arm(slot);
     }
 
+    /// Queues the replica for a turn on the general path, which finds out what it has to do.
     pub(crate) fn enqueue(&mut self, slot: usize) {
+        self.replicas[slot].is_steady = false;
         self.queue.push(slot);
+    }
+
+    /// Like [`ReplicaTable::touch`], after an input that concerned only Raft. The replica may stay on the fast path.
+    #[inline]
+    pub(crate) fn touch_raft(&mut self, slot: usize) {
+        self.queue.push(slot);
+        if !self.replicas[slot].raft.is_leader() {
+            self.arm(slot);
+        }
     }
 
     pub(crate) fn arm(&mut self, slot: usize) {
@@ -379,6 +395,7 @@ impl ReplicaTable {
     }
 
     /// Records that the replica's summary may have changed. It takes O(1).
+    #[inline]
     pub(crate) fn record_changed(&mut self, slot: usize) {
         if slot / 64 >= self.changed.len() {
             self.changed.resize(slot / 64 + 1, 0);
@@ -398,8 +415,14 @@ impl ReplicaTable {
         slots.map(|slot| self[slot].shard).collect()
     }
 
+    /// Shrinks the replica later, unless it is used again by then.
+    pub(crate) fn shrink_later(&mut self, slot: usize) {
+        self.idle_sweep.add(self.now, slot, &mut self.replicas[slot]);
+    }
+
     /// Frees memory that a burst has left unused.
     pub(crate) fn shrink(&mut self) {
+        self.idle_sweep.run(self.now, &mut self.replicas);
         self.queue.shrink();
         self.timers.shrink();
     }

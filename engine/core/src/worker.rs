@@ -196,6 +196,9 @@ impl Worker {
     /// Runs one turn: consumes all inputs, and appends the resulting work to `effects`.
     pub fn step(&mut self, now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         add(&self.config.metrics.turns, 1);
+        if let Phase::Running(running) = &mut self.phase {
+            running.begin_turn();
+        }
         let mut inputs = inputs.drain(..);
         let mut follows_request = false;
         while let Some(input) = inputs.next() {

@@ -59,6 +59,7 @@ impl Bases {
     }
 
     /// Returns the bounds that the shard's next record must satisfy.
+    #[inline]
     pub fn bounds_mut(&mut self, shard: ShardId) -> Option<&mut Bounds> {
         let base = match place(shard) {
             Some(at) => self.table.get_mut(at)?.as_mut(),
@@ -68,6 +69,7 @@ impl Bases {
     }
 
     /// Prefetches the shard's slot in the vector at depth 1, and its bounds at depth 2.
+    #[inline]
     pub fn prefetch(&self, shard: ShardId, depth: u8) {
         match place(shard).and_then(|at| self.table.get(at)) {
             Some(place) if depth == 1 => floe_raft::prefetch(place),

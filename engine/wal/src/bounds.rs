@@ -80,6 +80,7 @@ impl Bounds {
     }
 
     /// [`Bounds::step`] for a record of entries.
+    #[inline(always)]
     pub fn on_entries(&mut self, replica: ReplicaId, entries: Entries<'_>) -> Checked {
         self.check_replica(replica)?;
         let first = entries.iter().next().ok_or("an entries record is empty")?.mark.index;
@@ -132,6 +133,7 @@ impl Bounds {
 }
 
 /// Checks that entries start at `first` and have no gap, and that their terms never decrease.
+#[inline(always)]
 fn contiguous(entries: Entries<'_>, first: Index) -> Result<(), &'static str> {
     let mut term = 0;
     for (index, entry) in (first..).zip(entries.iter()) {

@@ -156,6 +156,7 @@ pub(super) fn put_item(item: &Item, out: &mut Gather) {
 }
 
 /// [`put_item`] for a [`Record::Entries`] of `len` bytes.
+#[inline(always)]
 pub(super) fn put_entries_record(
     shard: ShardId,
     replica: ReplicaId,
@@ -257,6 +258,7 @@ fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     put_entries(Entries::of(&state.entries), out);
 }
 
+#[inline(always)]
 fn put_entries(entries: Entries<'_>, out: &mut Gather) {
     for entry in entries.iter() {
         let row = &mut [0; TABLE_ROW];

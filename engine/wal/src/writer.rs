@@ -300,6 +300,12 @@ impl Wal {
         self.allocator.pump(now, &mut self.ops, calls);
     }
 
+    /// Whether records are waiting for [`Wal::submit`].
+    #[inline]
+    pub fn has_unissued_frames(&self) -> bool {
+        self.open.is_some() || !self.waiting.is_empty()
+    }
+
     /// Whether the next frame has room. If it does not fit into the current segment, this moves on to the next one,
     /// provided that it is ready.
     fn make_room(&mut self, bytes: u64) -> bool {
@@ -517,7 +523,7 @@ impl Wal {
     }
 
     /// Does the work that is due at `now`: it seals an idle log, shrinks one that is at rest, or retries after the
-    /// disk was full.
+    /// disk was full. It ends with [`Wal::submit`].
     pub fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
         let idle = self.in_flight.is_empty() && self.waiting.is_empty() && self.open.is_none();
         let due = self.sealing || now >= self.seal_at();

@@ -37,6 +37,7 @@ impl Attached {
 
     /// Detaches the entries if a new period has begun. Call it at the start of a turn, after dropping the entries
     /// that are no longer needed.
+    #[inline]
     pub(crate) fn detach_once_per_period(&mut self, now: Nanos, applied: Mark, raft: &mut Raft) {
         let period = (now >> PERIOD_BITS) as u16;
         if std::mem::replace(&mut self.period, period) != period {

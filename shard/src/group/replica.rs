@@ -68,10 +68,11 @@ pub(crate) enum Lifecycle {
 }
 
 /// The snapshot that a replica's log builds on, and the other durable facts that Raft does not track.
+#[repr(C)]
 pub(crate) struct Base {
-    home_epoch: u64,
-    /// The last entry that the snapshot `generation` covers.
+    /// The last entry that the snapshot `generation` covers. It is the only field that replication reads.
     pub(crate) flushed: Mark,
+    home_epoch: u64,
     /// The number of that snapshot, or 0 if there is none because the state at `flushed` is empty.
     pub(crate) generation: u64,
     /// The snapshot's length, if it can be sent to a follower. It is `None` if the snapshot was saved before a
@@ -104,46 +105,54 @@ pub(crate) enum OnDurable {
 }
 
 /// One shard's copy on this core. A core may have many thousands, so rarely used parts are allocated lazily.
+///
+/// The fields that replication uses come first, so that only [`Replica::HOT_BYTES`] have to be prefetched.
+#[repr(C)]
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) id: ReplicaId,
+    pub(crate) lifecycle: Lifecycle,
+    /// Its last step left nothing to do but replication, and it has had no other input since
+    /// (`multi_raft/steady.rs`).
+    pub(crate) is_steady: bool,
+    /// Whether it was the leader at its last turn.
+    pub(crate) leads: bool,
+    /// The sweep of idle replicas will visit it (`table/idle_sweep.rs`).
+    pub(crate) awaits_sweep: bool,
+    pub(crate) attached: Attached,
+    /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
+    pub(crate) unreported_frame: Option<NonZeroU64>,
+    pub(crate) routes: Routes,
+    pub(crate) work: Lazy<Work>,
+    pub(crate) system: Lazy<SystemState>,
+    pub(crate) incoming: Incoming,
     pub(crate) raft: Raft,
     pub(crate) machine: Box<dyn StateMachine>,
-    pub(crate) system: Lazy<SystemState>,
     /// The descriptor at `applied`.
     pub(crate) descriptor: Descriptor,
     /// The last applied entry.
     pub(crate) applied: Mark,
     /// A time by which the leader had applied and published that entry, or `MAX` if none is known.
     pub(crate) applied_by: Nanos,
+    /// The last committed entry that Raft has handed out for applying. It is ahead of `applied` while applying is
+    /// blocked, for example by a command that waits for the disk.
+    pub(crate) apply_to: Index,
     /// No row was written or deleted at a version above this one.
     pub(crate) last_write: u64,
-    pub(crate) lifecycle: Lifecycle,
-    pub(crate) base: Base,
-    /// The id of the next own write. It wraps around.
-    own_write_next: u32,
-    /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
-    pub(crate) unreported_frame: Option<NonZeroU64>,
     /// Proposals whose outcome is not known yet.
     pub(crate) proposals: Lazy<Proposals>,
+    pub(crate) save: SaveState,
     /// Bytes proposed since the last turn.
     pub(crate) turn_bytes: u32,
-    pub(crate) work: Lazy<Work>,
-    pub(crate) routes: Routes,
-    /// Whether it was the leader at its last turn.
-    pub(crate) leads: bool,
+    /// The id of the next own write. It wraps around.
+    own_write_next: u32,
+    pub(crate) base: Base,
     /// The last term in which it led since the node started, or 0.
     pub(crate) led_term: Term,
     /// Its next turn must release the followers of `led_term` from their promise not to vote.
     pub(crate) owes_releases: bool,
     /// The number of early campaigns that it may still start (see `leadership/elections.rs`).
     pub(crate) head_starts: u8,
-    /// The last committed entry that Raft has handed out for applying. It is ahead of `applied` while applying is
-    /// blocked, for example by a command that waits for the disk.
-    pub(crate) apply_to: Index,
-    pub(crate) attached: Attached,
-    pub(crate) save: SaveState,
-    pub(crate) incoming: Incoming,
 }
 
 /// The outcome of applying one entry, whether or not a caller is waiting for it.
@@ -161,6 +170,9 @@ pub(crate) enum Applied {
 }
 
 impl Replica {
+    /// The length of the fields that replication uses.
+    pub(crate) const HOT_BYTES: usize = std::mem::offset_of!(Self, base) + size_of::<Mark>();
+
     /// Builds a replica. `state.entries` must already have been moved into `raft`.
     pub(crate) fn new(
         state: &ShardState,
@@ -196,6 +208,8 @@ impl Replica {
             turn_bytes: 0,
             work: Lazy::default(),
             routes: Routes::default(),
+            is_steady: false,
+            awaits_sweep: false,
             leads: false,
             led_term: 0,
             owes_releases: false,
@@ -230,6 +244,12 @@ impl Replica {
             || self.work.handing_over.is_some()
             || self.work.asked_change.is_some()
             || self.work.moving.is_some()
+    }
+
+    /// Whether it has anything besides its Raft group and its machine, such as sessions, locks or a transfer.
+    #[inline]
+    pub(crate) fn has_lazy_parts(&self) -> bool {
+        self.work.is_there() || self.system.is_there()
     }
 
     /// Frees the memory that an idle replica does not need.
@@ -404,6 +424,7 @@ impl Replica {
     }
 
     /// Emits the queued own records in order. One token is enough, because it covers all earlier writes.
+    #[inline]
     pub(crate) fn take_own_records(&mut self, out: &mut Output, sink: &mut dyn Sink) {
         if !self.work.own_records.is_empty() {
             for record in self.work.own_records.drain(..) {
@@ -456,6 +477,7 @@ impl Replica {
     }
 
     /// Records that the next entry, which has `size` bytes, was applied.
+    #[inline]
     pub(crate) fn record_applied(&mut self, mark: Mark, size: usize) {
         self.applied = mark;
         self.save.unsaved_bytes += size;

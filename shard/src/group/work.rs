@@ -79,6 +79,13 @@ pub(crate) enum Fetching {
     Failed { why: String, again_at: Nanos },
 }
 
+impl Work {
+    /// Whether something is waiting that only a step on the general path handles.
+    pub(crate) fn needs_general_step(&self) -> bool {
+        !self.own_records.is_empty() || !self.held.is_empty() || self.reads.len() > 0
+    }
+}
+
 impl Part for Work {
     fn empty() -> &'static Self {
         static EMPTY: Work = Work {

@@ -52,6 +52,9 @@ impl ApplyStalls {
             Lifecycle::Booting | Lifecycle::Broken => true,
             Lifecycle::Leaving => false,
         };
+        if !is_behind && self.0.is_empty() {
+            return false;
+        }
         let is_booting = replica.lifecycle == Lifecycle::Booting;
 
         let before = match self.0.get_mut(&slot) {

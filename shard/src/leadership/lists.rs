@@ -196,7 +196,7 @@ impl Leadership {
     }
 
     fn list_or_touch(&mut self, slot: usize, table: &mut ReplicaTable) {
-        if table[slot].needs_turn() { table.touch(slot) } else { self.list_in(slot, table) }
+        if table[slot].needs_turn() { table.touch_raft(slot) } else { self.list_in(slot, table) }
     }
 
     fn needs_retry(&self, replica: &Replica) -> bool {
@@ -214,6 +214,7 @@ impl Leadership {
 impl Replica {
     /// Whether the replica needs a turn after an input that concerned only Raft. An established leader needs none
     /// unless Raft has output.
+    #[inline]
     pub(crate) fn needs_turn(&self) -> bool {
         !self.leads || !self.raft.is_leader() || self.raft.has_ready()
     }

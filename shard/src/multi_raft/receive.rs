@@ -112,7 +112,7 @@ impl MultiRaft {
     ///
     /// `InstallSnapshot` is dropped, because peers never send it. A replica passes it to its own Raft after it has
     /// pulled a snapshot.
-    fn step(&mut self, peer: CoreAddr, shard: ShardId, message: &mut Message) {
+    pub(super) fn step(&mut self, peer: CoreAddr, shard: ShardId, message: &mut Message) {
         let is_hand_over = matches!(message.body, Body::TimeoutNow);
         let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
@@ -140,6 +140,7 @@ impl MultiRaft {
             }
 
             let replica = &mut self.table[slot];
+            replica.is_steady = false;
             if replica.awaits_repair() && replica.is_left_alone_by(&message.body) {
                 // A corrupt replica must not become the only voter (see `repair.rs`). The leader resends the append
                 // as if it had been lost.

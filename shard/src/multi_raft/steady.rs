@@ -1,9 +1,13 @@
 //! The fast path for *steady* replicas, which have nothing to do but replicate.
 //!
-//! With thousands of shards, a put is alone in its shard, and each visit to a replica starts with cache misses. The
-//! general path visits every replica again when its write is durable, and a follower once more to take its
-//! acknowledgement. The fast path avoids these visits:
+//! With thousands of shards, a put is alone in its shard, and each visit to a replica starts with cache misses. On the
+//! general path, a put visits its three replicas 14 times. The fast path needs six visits, and each does less:
 //!
+//! - A replica is steady if its last step left nothing to do but replication. Any input other than a write, an append
+//!   or an acknowledgement clears that flag ([`ReplicaTable::enqueue`](crate::table::ReplicaTable::enqueue)), so a
+//!   steady step does not have to check for elections, membership changes, splits and so on.
+//! - A steady replica is stepped as soon as it receives a message, while it is in the CPU cache. Only a leader with new
+//!   writes waits in the ready queue, so that it can batch them.
 //! - A follower builds its acknowledgement when it writes the entries. The message waits in `HeldAck` until that WAL
 //!   frame is durable.
 //! - A replica is not told when its write completes. It remembers the number of the frame as its *unreported* write,
@@ -19,18 +23,39 @@
 //! 2. A write counts as durable only when its frame is.
 //! 3. A replica catches up before each message and each step, so it has at most one unreported write.
 //! 4. A replica that has committed entries beyond its durable log is always told, because no message may follow.
+//! 5. A step on receipt belongs to the turn that follows. It counts toward that turn's limits, and its replica's view
+//!    is published before anything leaves. While queued replicas are left over from a turn, all others queue too.
 //!
-//! Steady replicas go through the ready queue like all others, and `apply` and `end_step` are shared. So the limits
-//! of a turn, the publication of views, and the hooks for sessions, locks and watches are the same on both paths.
+//! Messages go through the same `Raft::step`, and entries through the same `apply`, on both paths. So the protocol
+//! and the hooks for sessions, locks and watches have a single implementation.
 
 use super::MultiRaft;
 use crate::ids::{CoreAddr, Epoch, ShardId};
-use crate::output::{Output, PersistToken};
-use crate::peer::PeerMessage;
+use crate::output::{Fault, Output, PersistToken, RefusedMessage};
 use crate::sink::Sink;
-use floe_raft::{Body, Bug, FollowerStamp, Index, Message, ReplicaId, SteadyReady, Term};
+use floe_raft::{Ack, Body, Bug, Entry, GrantedSupport, Index, Message, Nanos, SteadyReady, Support};
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
+use std::sync::Arc;
+
+/// The buffer for the entries of one row keeps room for this many.
+const KEPT_ENTRIES_MAX: usize = 1024;
+
+/// Consecutive appends and acknowledgements in a frame, which are decoded one at a time.
+pub trait RaftRows {
+    /// The shards of the remaining rows.
+    fn shards(&self) -> impl Iterator<Item = ShardId>;
+
+    /// Decodes the next row. An append takes the empty vector `spare` for its entries.
+    fn next(&mut self, spare: &mut Vec<Entry>) -> Option<(ShardId, Message)>;
+}
+
+/// The core that has sent some rows, and the support in both directions.
+struct Sender {
+    peer: CoreAddr,
+    given: Option<Arc<GrantedSupport>>,
+    support: Option<Arc<Support>>,
+}
 
 /// What waits for the WAL on behalf of steady replicas.
 #[derive(Default)]
@@ -44,21 +69,20 @@ pub(super) struct FastPath {
     awaited: Vec<(u64, PersistToken)>,
     /// A buffer for those that have completed.
     completed: Vec<PersistToken>,
+    /// Buffers for the slots of a frame's rows, and for the entries of one row.
+    receivers: Vec<usize>,
+    entries: Vec<Entry>,
     /// See [`MultiRaft::slow_visits`].
     pub(super) slow_visits: u64,
 }
 
-/// An acknowledgement that waits for `frame`. It is half as large as a `PeerMessage`.
+/// An acknowledgement that waits for `frame`.
 struct HeldAck {
     frame: u64,
     peer: CoreAddr,
     shard: ShardId,
     epoch: Epoch,
-    from: ReplicaId,
-    to: ReplicaId,
-    term: Term,
-    matched: Index,
-    stamp: FollowerStamp,
+    ack: Ack,
 }
 
 impl FastPath {
@@ -66,10 +90,8 @@ impl FastPath {
     pub(super) fn release_acks(&mut self, sink: &mut dyn Sink) {
         let may_leave =
             |ack: &mut HeldAck| ack.frame <= self.durable_frame || Bug::HeldAckSentEarly.is_planted();
-        while let Some(ack) = self.held_acks.pop_front_if(may_leave) {
-            let HeldAck { peer, shard, epoch, from, to, term, matched, stamp, .. } = ack;
-            let message = Message { from, to, term, body: Body::AppendAccepted { matched, stamp } };
-            sink.send(peer, PeerMessage::Raft { shard, epoch, message });
+        while let Some(held) = self.held_acks.pop_front_if(may_leave) {
+            sink.send_ack(held.peer, held.shard, held.epoch, held.ack);
         }
     }
 
@@ -101,6 +123,39 @@ impl MultiRaft {
         self.fast_path.completed = tokens;
     }
 
+    /// Handles rows from `peer`, and steps their steady replicas right away. The next call of
+    /// [`MultiRaft::collect_into`] must get the same `out` and `sink`.
+    pub fn receive_rows(
+        &mut self,
+        now: Nanos,
+        peer: CoreAddr,
+        rows: &mut impl RaftRows,
+        out: &mut Output,
+        sink: &mut dyn Sink,
+    ) {
+        let sender = self.begin_rows(now, peer);
+        let mut receivers = std::mem::take(&mut self.fast_path.receivers);
+        let mut spare = std::mem::take(&mut self.fast_path.entries);
+        self.table.find_receivers(rows.shards(), &mut receivers);
+
+        let mut position = 0;
+        while let Some((shard, mut message)) = rows.next(&mut spare) {
+            if position < receivers.len() {
+                self.table.prefetch_receivers(position == 0, &receivers[position..], sink);
+                position += 1;
+            }
+            self.receive_row(&sender, shard, &mut message, out, sink);
+            if let Body::Append { entries, .. } = &mut message.body {
+                entries.clear();
+                std::mem::swap(entries, &mut spare);
+            }
+        }
+
+        spare.shrink_to(KEPT_ENTRIES_MAX);
+        self.fast_path.receivers = receivers;
+        self.fast_path.entries = spare;
+    }
+
     /// How often a replica was stepped on the general path, or visited to report a completed write.
     pub fn slow_visits(&self) -> u64 {
         self.fast_path.slow_visits
@@ -116,6 +171,65 @@ impl MultiRaft {
 }
 
 impl MultiRaft {
+    fn begin_rows(&mut self, now: Nanos, peer: CoreAddr) -> Sender {
+        self.advance_clock(now);
+        // This must precede the steps on receipt, because what they apply is not published yet.
+        self.date_applied();
+        let supports = self.leadership.supports();
+        Sender { peer, given: supports.given(peer).cloned(), support: supports.support(peer).cloned() }
+    }
+
+    fn receive_row(
+        &mut self,
+        sender: &Sender,
+        shard: ShardId,
+        message: &mut Message,
+        out: &mut Output,
+        sink: &mut dyn Sink,
+    ) {
+        let peer = sender.peer;
+        let from = message.from;
+        // A route exists only to a core that may speak for that replica.
+        let takes_row = |&slot: &usize| {
+            let replica = &self.table[slot];
+            replica.is_steady
+                && replica.takes_part()
+                && !replica.awaits_repair()
+                && replica.routes.to(from) == Some(peer)
+        };
+        let (Some(slot), Some(given)) = (self.table.slot(shard).filter(takes_row), &sender.given) else {
+            return self.step(peer, shard, message);
+        };
+
+        self.catch_up(slot);
+        let now = self.table.now();
+        match self.table[slot].raft.step_supported(now, message, given, sender.support.as_ref()) {
+            // The lease may have changed, which the next turn has to publish.
+            Ok(true) => self.table.touch(slot),
+            // Typically, this is the second acknowledgement of an entry.
+            Ok(false) if !self.table[slot].needs_turn() => {}
+            Ok(false) => self.step_on_receipt(slot, out, sink),
+            Err(nonsense) => {
+                self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
+            }
+        }
+    }
+
+    /// Steps the replica now if rule 5 allows that, and otherwise queues it.
+    #[inline]
+    fn step_on_receipt(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
+        let has_room = !self.turn.has_backlog && self.has_room_in_turn();
+        if !has_room || self.table.queue().contains(slot) || !self.is_steady(slot) {
+            return self.table.touch_raft(slot);
+        }
+        self.turn.steps += 1;
+        self.table.record_changed(slot);
+        if !Bug::ReceiptNotPublished.is_planted() {
+            out.turned.push(self.table[slot].shard);
+        }
+        self.step_steady(slot, out, sink);
+    }
+
     /// Tells Raft about the replica's unreported write, either now or when that write completes.
     #[inline]
     pub(super) fn catch_up(&mut self, slot: usize) {
@@ -129,8 +243,29 @@ impl MultiRaft {
         }
     }
 
-    #[inline]
+    /// Sets the replica's flag at the end of a step that has checked for all kinds of work.
+    pub(super) fn record_steadiness(&mut self, slot: usize) {
+        let replica = &self.table[slot];
+        self.table[slot].is_steady = self.fast_path.is_enabled
+            && replica.raft.leader().is_some()
+            && !replica.raft.is_quiet()
+            && !self.table.queue().contains(slot)
+            && !self.splits.is_new_child(replica.shard);
+    }
+
+    /// Whether the replica's next step may be [`MultiRaft::step_steady`].
+    #[inline(always)]
     pub(super) fn is_steady(&self, slot: usize) -> bool {
+        let replica = &self.table[slot];
+        replica.is_steady
+            && replica.takes_part()
+            && replica.raft.is_steady()
+            && replica.incoming.is_idle()
+            && !(replica.work.is_there() && replica.work.needs_general_step())
+    }
+
+    /// Whether [`MultiRaft::replicate`] may replace Raft's `Ready`, even if the replica has had other inputs.
+    pub(super) fn only_replicates(&self, slot: usize) -> bool {
         let replica = &self.table[slot];
         self.fast_path.is_enabled
             && replica.raft.is_steady()
@@ -138,8 +273,39 @@ impl MultiRaft {
             && replica.work.reads.len() == 0
     }
 
-    /// Sends a steady replica's appends, writes its new entries, and applies those that are committed.
-    pub(super) fn replicate_steady(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
+    /// The step of a steady replica that has caught up.
+    pub(super) fn step_steady(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
+        self.release_applied(slot);
+        self.table[slot].turn_bytes = 0;
+        self.replicate(slot, out, sink);
+        if self.table[slot].has_lazy_parts() {
+            return self.end_step(slot);
+        }
+
+        // Commands have changed only the log and the machine, so this is all that remains of `end_step`.
+        if self.admission.is_memory_short {
+            self.update_throttle(slot);
+        }
+        let Self { table, snapshots, leadership, .. } = self;
+        snapshots.schedule.maybe_want(slot, table);
+        let (replica, config) = table.with_config(slot);
+        snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
+        leadership.record_progress(slot, table);
+        if table[slot].raft.has_ready() {
+            table.touch_raft(slot);
+        }
+
+        if table[slot].leads {
+            self.list(slot);
+        } else if !table[slot].raft.is_supporting() {
+            table.arm(slot);
+        } else if table[slot].raft.is_at_rest() {
+            self.on_idle(slot);
+        }
+    }
+
+    /// Sends the replica's appends, writes its new entries, and applies those that are committed.
+    pub(super) fn replicate(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &mut self.table[slot];
         let shard = replica.shard;
         let epoch = replica.descriptor.epoch;
@@ -157,21 +323,21 @@ impl MultiRaft {
         }
 
         let replica = &self.table[slot];
-        if let Some(message) = ack
-            && let Some(peer) = replica.routes.to(message.to)
+        if let Some(ack) = ack
+            && let Some(peer) = replica.routes.to(ack.to)
         {
             match replica.unreported_frame {
                 Some(frame) => {
-                    let Message { from, to, term, body: Body::AppendAccepted { matched, stamp } } = message
-                    else {
-                        unreachable!("{shard}: a steady follower responds with {message:?}");
-                    };
-                    let ack =
-                        HeldAck { frame: frame.get(), peer, shard, epoch, from, to, term, matched, stamp };
-                    self.fast_path.held_acks.push_back(ack);
+                    self.fast_path.held_acks.push_back(HeldAck {
+                        frame: frame.get(),
+                        peer,
+                        shard,
+                        epoch,
+                        ack,
+                    });
                 }
                 // This responds to an empty append, such as a commit notice, and covers only durable entries.
-                None => sink.send(peer, PeerMessage::Raft { shard, epoch, message }),
+                None => sink.send_ack(peer, shard, epoch, ack),
             }
         }
 

@@ -51,7 +51,8 @@ impl MultiRaft {
         stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
         self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
         if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
-        self.open(slot);
+        self.outbox.callers.opened();
+        self.table.touch_raft(slot);
         Ok(())
     }
 

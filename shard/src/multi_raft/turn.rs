@@ -6,13 +6,13 @@
 //!
 //! 1. It emits the replica's own records, proposes held commands, and starts a ReadIndex round if reads are
 //!    waiting.
-//! 2. It takes Raft's `Ready`, and emits its log writes and messages. `steady.rs` is the fast path for this.
+//! 2. It takes Raft's `Ready`, and emits its log writes and messages.
 //! 3. It applies committed entries, and answers the writes and reads that were waiting for them.
 //! 4. It updates the budgets, and queues the replica again if work remains (`end_step`).
 //!
 //! For example, a write to three replicas takes four steps. The leader takes one to append the entry and one to
 //! apply it, and each follower takes one to append it. A follower whose only remaining output is its
-//! acknowledgement sends that without a step.
+//! acknowledgement sends that without a step. A replica that only replicates skips most of this (`steady.rs`).
 
 use super::MultiRaft;
 use super::replicas::NO_MEMBER;
@@ -36,8 +36,12 @@ pub(super) struct Turn {
     ready: Ready,
     /// Followers that need no turn, but owe their leaders an acknowledgement.
     acking: Vec<usize>,
+    /// The number of steps in this turn, including those on receipt of a message.
+    pub(super) steps: usize,
     /// Bytes of the entries that this turn has applied.
     applied_bytes: usize,
+    /// Whether the last turn reached a limit before it had stepped all queued replicas.
+    pub(super) has_backlog: bool,
     /// The shards whose leaders have applied entries in the turns at time `applied_at`.
     have_applied: Vec<ShardId>,
     applied_at: Nanos,
@@ -62,25 +66,27 @@ impl MultiRaft {
     pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
         self.date_applied();
-        self.turn.applied_bytes = 0;
         self.leadership.hand_over_next(&mut self.table);
         self.fast_path.release_acks(sink);
         self.send_acks(sink);
         self.serve_deferred_reads();
 
         let mut ready = std::mem::take(&mut self.turn.ready);
-        // The length is read once, so a replica that queues itself again waits for the next turn. Both limits keep
-        // the turn short, so that heartbeats are not delayed.
-        for turns in 0..self.table.queue().len().min(self.table.limits().turn_replicas_max) {
-            if self.turn.applied_bytes >= self.table.config().turn_apply_bytes_max {
-                break;
-            }
-            self.table.prefetch_queued(turns == 0, sink);
+        // The length is read once, so a replica that queues itself again waits for the next turn.
+        let queued = self.table.queue().len();
+        let mut stepped = 0;
+        while stepped < queued && self.has_room_in_turn() {
+            self.table.prefetch_queued(stepped == 0, sink);
             if let Some(slot) = self.table.pop_ready() {
                 self.step_replica(slot, &mut ready, out, sink);
             }
+            stepped += 1;
+            self.turn.steps += 1;
         }
         self.turn.ready = ready;
+        self.turn.has_backlog = stepped < queued;
+        self.turn.steps = 0;
+        self.turn.applied_bytes = 0;
 
         self.snapshots.log_budget.update_levels(&mut self.table);
         self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);
@@ -118,9 +124,16 @@ impl MultiRaft {
             || self.snapshots.schedule.has_work(&self.table)
     }
 
+    /// Whether this turn may step another replica. Both limits keep it short, so that heartbeats are not delayed.
+    #[inline]
+    pub(super) fn has_room_in_turn(&self) -> bool {
+        self.turn.steps < self.table.limits().turn_replicas_max
+            && self.turn.applied_bytes < self.table.config().turn_apply_bytes_max
+    }
+
     /// Records a time by which the leaders' latest writes were visible to readers. Once the clock has advanced, the
     /// views of the earlier turns are known to be published.
-    fn date_applied(&mut self) {
+    pub(super) fn date_applied(&mut self) {
         let now = self.table.now();
         if std::mem::replace(&mut self.turn.applied_at, now) < now {
             for shard in self.turn.have_applied.drain(..) {
@@ -154,9 +167,19 @@ impl MultiRaft {
     /// Gives one replica its turn.
     fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         self.catch_up(slot);
+        out.turned.push(self.table[slot].shard);
+        if self.is_steady(slot) {
+            self.step_steady(slot, out, sink);
+        } else {
+            self.step_general(slot, ready, out, sink);
+        }
+    }
+
+    /// A step that checks for every kind of work.
+    #[inline(never)]
+    fn step_general(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let replica = &mut self.table[slot];
         replica.take_own_records(out, sink);
-        out.turned.push(replica.shard);
         if replica.raft.is_candidate() {
             self.placement.on_needs_leader(slot, replica);
         } else {
@@ -179,12 +202,9 @@ impl MultiRaft {
         if !self.table[slot].raft.is_quiet() {
             self.leadership.older.on_awake(slot);
         }
-        // Entries are dropped at the start of the next turn, not right after they are applied. They therefore
-        // remain visible to whoever inspects the replica between turns, unless it becomes idle.
-        self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
+        self.release_applied(slot);
         let now = self.table.now();
         let (replica, config) = self.table.with_config(slot);
-        replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
         replica.propose_held(now, config.turn_bytes_max, &mut self.outbox);
         if replica.work.reads.are_unasked() {
             let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
@@ -192,8 +212,8 @@ impl MultiRaft {
         }
 
         replica.turn_bytes = 0;
-        if self.is_steady(slot) {
-            self.replicate_steady(slot, out, sink);
+        if self.only_replicates(slot) {
+            self.replicate(slot, out, sink);
         } else {
             self.fast_path.slow_visits += 1;
             self.handle_ready(slot, ready, out, sink);
@@ -201,7 +221,17 @@ impl MultiRaft {
         self.end_step(slot);
     }
 
-    /// The general path: takes Raft's `Ready`, and does everything that it asks for.
+    /// Drops or detaches the entries that earlier steps have applied. This is not done right after applying them, so
+    /// that they remain visible to whoever inspects the replica between turns, unless it becomes idle.
+    #[inline]
+    pub(super) fn release_applied(&mut self, slot: usize) {
+        self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
+        let now = self.table.now();
+        let replica = &mut self.table[slot];
+        replica.attached.detach_once_per_period(now, replica.applied, &mut replica.raft);
+    }
+
+    /// Takes Raft's `Ready`, and does everything that it asks for.
     #[inline(never)]
     fn handle_ready(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
         let now = self.table.now();
@@ -257,7 +287,7 @@ impl MultiRaft {
     }
 
     /// The bookkeeping after a replica's step: backpressure, snapshots, merges, budgets and the next wake-up.
-    fn end_step(&mut self, slot: usize) {
+    pub(super) fn end_step(&mut self, slot: usize) {
         self.record_role(slot);
         if self.admission.is_memory_short || self.table[slot].is_damaged() {
             self.update_throttle(slot);
@@ -286,8 +316,7 @@ impl MultiRaft {
 
         let now = table.now();
         // A merge's state is in these lazy parts, which most replicas have not allocated.
-        let may_merge = table[slot].work.is_there() || table[slot].system.is_there();
-        if may_merge && table[slot].advance_merge(now, &mut self.outbox) {
+        if table[slot].has_lazy_parts() && table[slot].advance_merge(now, &mut self.outbox) {
             table.watch(slot);
         }
 
@@ -312,6 +341,7 @@ impl MultiRaft {
         if self.table[slot].is_to_leave() {
             self.leave(slot, NO_MEMBER);
         }
+        self.record_steadiness(slot);
     }
 
     /// Records a change of role. A replica that has lost its leadership stops sending snapshots.
@@ -325,22 +355,28 @@ impl MultiRaft {
     /// Queues the replica after an input that concerns only Raft. A leader with nothing to do for that input gets
     /// no turn.
     pub(super) fn touch_if_ready(&mut self, slot: usize) {
-        if self.table[slot].needs_turn() { self.table.touch(slot) } else { self.list(slot) }
+        if self.table[slot].needs_turn() { self.table.touch_raft(slot) } else { self.list(slot) }
     }
 
     /// Puts a leader on the work list that it needs, if any.
-    fn list(&mut self, slot: usize) {
+    pub(super) fn list(&mut self, slot: usize) {
         if self.leadership.list(slot, &mut self.table) {
             self.on_idle(slot);
         }
     }
 
-    /// Frees the spare memory of a leader that is on no work list, and the log that its followers no longer need.
+    /// Frees the spare memory of an idle replica, and the log that no member needs any longer.
     pub(super) fn on_idle(&mut self, slot: usize) {
         self.snapshots.log_budget.maybe_drop_applied(slot, &mut self.table);
         let (replica, config) = self.table.with_config(slot);
         self.snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
-        replica.shrink();
+        if replica.is_steady && !replica.has_lazy_parts() {
+            // The entries cannot wait for the sweep, because each of them keeps a whole frame in memory.
+            replica.attached.detach(replica.applied, &mut replica.raft);
+            self.table.shrink_later(slot);
+        } else {
+            replica.shrink();
+        }
     }
 
     /// Emits the WAL records that Raft needs. A snapshot's install record comes after the entries, and keeps those
@@ -372,6 +408,7 @@ impl MultiRaft {
         out.persists.push(PersistToken { shard, write });
     }
 
+    #[inline]
     pub(super) fn write_entries(&mut self, slot: usize, indexes: Range<Index>, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
         let entries = replica.raft.lend(indexes);
@@ -414,20 +451,24 @@ impl MultiRaft {
     }
 
     /// Applies committed entries. It stops at a command that has to wait for the disk.
+    #[inline]
     pub(super) fn apply(&mut self, slot: usize, committed: Range<Index>, out: &mut Output) {
-        let Self { table, outbox, leadership, .. } = self;
-        let now = table.now();
-        let replica = &mut table[slot];
+        let replica = &mut self.table[slot];
         if let Some(last) = committed.last() {
             replica.apply_to = last;
         }
-        if replica.apply_to <= replica.applied.index
-            || replica.work.fetching.is_some()
-            || replica.awaits_repair()
+        if replica.apply_to > replica.applied.index
+            && replica.work.fetching.is_none()
+            && !replica.awaits_repair()
         {
-            return;
+            self.apply_entries(slot, out);
         }
+    }
 
+    fn apply_entries(&mut self, slot: usize, out: &mut Output) {
+        let Self { table, outbox, leadership, .. } = self;
+        let now = table.now();
+        let replica = &mut table[slot];
         let mut has_written = false;
         let mut prefetched = replica.applied.index;
         let members_before = replica.descriptor.epoch.membership;
@@ -483,7 +524,9 @@ impl MultiRaft {
         replica.raft.applied(replica.applied.index);
         // The new state is not published yet. `date_applied` fills in the time in a later turn.
         replica.applied_by = Nanos::MAX;
-        self.turn.have_applied.extend(replica.leads.then_some(replica.shard));
+        if replica.leads {
+            self.turn.have_applied.push(replica.shard);
+        }
         if has_written && replica.leads {
             leadership.record_use(slot, true, table);
         }

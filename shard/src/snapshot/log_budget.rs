@@ -55,6 +55,7 @@ impl LogBudget {
     }
 
     /// Truncates the replica's in-memory log where possible ([`maybe_compact`]), and updates the count.
+    #[inline]
     pub(crate) fn compact(&mut self, replica: &mut Replica, log_bytes_max: Option<usize>) {
         self.forget(replica);
         maybe_compact(replica, log_bytes_max);

@@ -117,6 +117,7 @@ impl Replica {
 
 impl LogBudget {
     /// Drops applied entries that no follower needs from memory, unless the shard may still be copied forward.
+    #[inline]
     pub(crate) fn maybe_drop_applied(&self, slot: usize, table: &mut ReplicaTable) {
         if self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { raft, applied, save, work, incoming, .. } = &mut table[slot];
@@ -131,6 +132,7 @@ impl LogBudget {
 
     /// Detaches the entries that were just applied, if the shard will keep them for copying forward. This is
     /// cheapest now, while they are in the CPU cache.
+    #[inline]
     pub(crate) fn maybe_detach(&self, slot: usize, table: &mut ReplicaTable) {
         if !self.is_busy(&table[slot], table.config()) && table[slot].machine.has_files() {
             let Replica { attached, applied, raft, .. } = &mut table[slot];
@@ -140,6 +142,7 @@ impl LogBudget {
 
     /// Whether the shard has applied a lot since its last snapshot, or anything at all while the core's logs are
     /// large.
+    #[inline]
     fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
         let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_PART);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
@@ -155,6 +158,7 @@ impl LogBudget {
 /// If the log exceeds both `log_bytes_max` and half the size of the state, lagging followers are ignored, because a
 /// snapshot is cheaper for them. With `None` they are always ignored. Followers use the same rule as leaders,
 /// because one of them will lead next.
+#[inline]
 pub(super) fn maybe_compact(replica: &mut Replica, log_bytes_max: Option<usize>) {
     let Replica { raft, base, machine, work, incoming, .. } = replica;
     if raft.first_index() <= base.flushed.index && !incoming.is_installing() {

@@ -199,13 +199,20 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Queues a shard whose applied log or unflushed state has exceeded its threshold.
+    #[inline]
     pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut ReplicaTable) {
+        if table[slot].save.unsaved_bytes >= ShardConfig::flush_bytes_min(table.config().flush_log_bytes) {
+            self.maybe_want_large(slot, table);
+        }
+    }
+
+    fn maybe_want_large(&mut self, slot: usize, table: &mut ReplicaTable) {
         let replica = &table[slot];
         let config = table.config();
         let Replica { save, machine, .. } = replica;
         let is_by_need = config.flush_log_bytes == 0;
         let least = ShardConfig::flush_bytes_min(config.flush_log_bytes);
-        if save.unsaved_bytes < least || !save.may_queue(table.now()) {
+        if !save.may_queue(table.now()) {
             return;
         }
 

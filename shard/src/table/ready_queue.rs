@@ -12,6 +12,7 @@ pub(crate) struct ReadyQueue {
 
 impl ReadyQueue {
     /// Adds a slot unless it is already queued. It takes O(1).
+    #[inline]
     pub(crate) fn push(&mut self, slot: usize) {
         if slot >= self.queued.len() {
             self.queued.resize(slot + 1, false);

@@ -18,13 +18,20 @@ pub(super) struct Slots {
 }
 
 impl Slots {
+    #[inline]
     pub(super) fn get(&self, shard: ShardId) -> Option<usize> {
         if shard.0 >= INDEXED_MAX {
-            return self.ordered.get(&shard).copied();
+            return self.get_unindexed(shard);
         }
         self.indexed.get(shard.0 as usize).filter(|&&slot| slot != NO_SLOT).map(|&slot| slot as usize)
     }
 
+    #[cold]
+    fn get_unindexed(&self, shard: ShardId) -> Option<usize> {
+        self.ordered.get(&shard).copied()
+    }
+
+    #[inline]
     pub(super) fn prefetch(&self, shard: ShardId) {
         self.indexed.get(shard.0 as usize).into_iter().for_each(floe_raft::prefetch);
     }

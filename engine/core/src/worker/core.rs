@@ -6,6 +6,10 @@
 //! 3. It steps the replicas that have work, and publishes their new views.
 //! 4. It submits the WAL frame and sends the network frames.
 //!
+//! Steady replicas are stepped even earlier, when `take` reads their messages. Most turns are *short*: between two
+//! rounds of housekeeping, they run the timers and the WAL's upkeep only if those are due. Limits are checked in every
+//! turn.
+//!
 //! A Raft message that may be sent only after a record is durable waits in `HeldBack`. For example, when a replica
 //! votes, its response is held until the WAL frame with that vote, and all frames before it, are durable.
 
@@ -92,7 +96,8 @@ pub struct Core {
     backpressure: Backpressure,
     stopping: Option<Stopping>,
     output: Output,
-    decoder: codec::Decoder,
+    /// The replicas' deadline as of the last turn, or `None` if every turn runs all timers.
+    tick_at: Option<Nanos>,
 }
 
 impl Core {
@@ -110,8 +115,9 @@ impl Core {
     ) -> Result<Self, Failure> {
         let (wal, multi, promise) = restore::open(now, config, seed, record, found, effects)?;
         let connections = Connections::new(config.shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
+        let outbox = PeerOutbox::new(config.shortcuts.fast_path);
         Ok(Self {
-            shared: Shared { config: config.clone(), multi, wal, connections, outbox: PeerOutbox::default() },
+            shared: Shared { config: config.clone(), multi, wal, connections, outbox },
             router: Router::default(),
             snapshots: Snapshots::default(),
             held: VecDeque::new(),
@@ -128,8 +134,13 @@ impl Core {
             backpressure: Backpressure::new(now, config.wal.bytes_max),
             stopping: None,
             output: Output::default(),
-            decoder: codec::Decoder::default(),
+            tick_at: None,
         })
+    }
+
+    /// Begins a turn. Call it before the turn's first input.
+    pub fn begin_turn(&mut self) {
+        self.output.turned.clear();
     }
 
     /// Handles one input.
@@ -145,12 +156,7 @@ impl Core {
                 add(&cx.config.metrics.requests, 1);
                 router.admit(Origin::Local(id), deadline, park_until, request, cx);
             }
-            Input::Frame { from, body } => {
-                if let Some(mut batch) = receive(from, self.decoder.decode(&body), cx) {
-                    inbox.on_batch(from, &mut batch, cx);
-                    self.decoder.recycle(batch);
-                }
-            }
+            Input::Frame { from, body } => inbox.on_frame(from, body, &mut self.output, cx),
             Input::Support { from, body } => {
                 if let Some(message) = receive(from, codec::decode_support(&body), cx) {
                     cx.multi.receive_support(now, from, message);
@@ -280,8 +286,12 @@ impl Core {
     /// The core must stop.
     pub fn turn(&mut self, now: Nanos, effects: &mut Effects) -> Result<Progress, Failure> {
         self.watch_disk(now);
+        let is_short = self.tick_at.is_some() && now < self.housekeeping_at && self.stopping.is_none();
         let cx = &mut self.shared.at(now, effects);
-        cx.multi.tick(now);
+        // If an input has moved a deadline forward, this turn finds that out at its end, and the next one ticks.
+        if !is_short || self.tick_at.is_some_and(|at| at <= now) {
+            cx.multi.tick(now);
+        }
         self.router.expire(cx);
 
         if now >= self.housekeeping_at {
@@ -300,8 +310,10 @@ impl Core {
         self.release_durable();
         self.collect(now, effects);
 
-        self.shared.wal.tick(now, &mut effects.disk);
-        self.shared.wal.submit(now, &mut effects.disk);
+        let wal = &mut self.shared.wal;
+        if !is_short || wal.has_unissued_frames() || wal.deadline() <= now {
+            wal.tick(now, &mut effects.disk);
+        }
         self.report_settled(now, effects);
 
         let cx = &mut self.shared.at(now, effects);
@@ -309,7 +321,12 @@ impl Core {
         send(cx);
         self.router.count(&cx.config.metrics);
         gauges::count(&mut self.load, cx);
+        if !is_short {
+            gauges::measure_disk(cx);
+        }
 
+        let takes_short_turns = cx.config.shortcuts.fast_path && self.stopping.is_none();
+        self.tick_at = takes_short_turns.then(|| cx.multi.deadline());
         let Some(stopping) = &mut self.stopping else { return Ok(Progress::Running) };
         Ok(stopping.go_on(&mut self.router, self.snapshots.is_idle(), cx))
     }
@@ -336,9 +353,8 @@ impl Core {
 
     /// When the core needs a turn even if there is no input.
     pub fn deadline(&self) -> Nanos {
-        self.shared
-            .multi
-            .deadline()
+        self.tick_at
+            .unwrap_or_else(|| self.shared.multi.deadline())
             .min(self.shared.wal.deadline())
             .min(self.router.deadline())
             .min(self.housekeeping_at + self.may_sleep() * HOUSEKEEPING_NS)
@@ -396,7 +412,6 @@ impl Core {
     fn collect(&mut self, now: Nanos, effects: &mut Effects) {
         let cx = &mut self.shared.at(now, effects);
         let output = &mut self.output;
-        output.turned.clear();
         backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
         cx.multi.collect_into(now, output, &mut Encoding { wal: cx.wal, outbox: cx.outbox });
 
@@ -406,19 +421,30 @@ impl Core {
         splits::pass_splits_on(&self.founders, cx);
 
         hold_back(&mut self.held, output, cx.wal);
-        for (peer, batch) in std::mem::take(&mut output.sends) {
+        while let Some((peer, batch)) = output.sends.pop_first() {
             cx.outbox.send_batch(peer, batch);
         }
         self.router.pass_answers_on(&mut output.answers, cx);
         pass_events_on(&mut self.router, cx);
 
-        gauges::record_leaders(&output.leaders, cx);
-        self.router.unpark_split(&output.leaders, cx);
-        output.leaders.clear();
+        if !output.leaders.is_empty() {
+            gauges::record_leaders(&output.leaders, cx);
+            self.router.unpark_split(&output.leaders, cx);
+            output.leaders.clear();
+        }
         for shard in cx.multi.take_destroyed() {
             cx.config.metrics.change_leaders().remove(&shard);
         }
+        if output.has_rare_work() {
+            self.start_rare_work(now, effects);
+        }
+    }
 
+    /// Starts the snapshots and jobs of this turn's output, and creates the replicas that it asks for.
+    #[cold]
+    fn start_rare_work(&mut self, now: Nanos, effects: &mut Effects) {
+        let cx = &mut self.shared.at(now, effects);
+        let output = &mut self.output;
         for save in output.dump_saves.drain(..) {
             self.snapshots.save(save, cx.multi, &mut cx.effects.disk);
         }

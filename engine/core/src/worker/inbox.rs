@@ -5,16 +5,18 @@ use super::context::Context;
 use super::founding::Founders;
 use super::requests::Origin;
 use super::routing::Router;
+use super::sink::Encoding;
 use super::stopping::{Stopping, on_farewell};
 use crate::compat::v5;
 use crate::features::Feature;
 use crate::metrics::add;
 use crate::op::{MetaResult, Op, OpClass};
-use crate::protocol::codec;
+use crate::protocol::codec::{self, Part};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
 use crate::protocol::transaction::{TransactionMessage, refuse_step};
+use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::{Answer, CoreAddr, PeerBatch, PeerMessage, Request, RequestId};
+use floe_shard::{Answer, CoreAddr, Output, PeerBatch, PeerMessage, Request, RequestId};
 use std::sync::Arc;
 
 /// The components that receive messages from peers.
@@ -26,8 +28,28 @@ pub(super) struct Inbox<'a> {
 }
 
 impl Inbox<'_> {
+    /// Handles a batch frame. Steady replicas are stepped right away, and add to the turn's `output`.
+    pub(super) fn on_frame(&mut self, from: CoreAddr, body: Bytes, output: &mut Output, cx: &mut Context) {
+        if !cx.config.shortcuts.fast_path {
+            if let Some(mut batch) = receive(from, codec::decode(body), cx) {
+                self.on_batch(from, &mut batch, cx);
+            }
+            return;
+        }
+
+        cx.connections.heard(from);
+        let read = codec::read_parts(&body, |part| match part {
+            Part::Messages(mut batch) => self.on_batch(from, &mut batch, cx),
+            Part::ShortRows(rows) => {
+                let sink = &mut Encoding { wal: cx.wal, outbox: cx.outbox };
+                cx.multi.receive_rows(cx.now, from, rows, output, sink);
+            }
+        });
+        receive(from, read, cx);
+    }
+
     /// Passes a batch's requests and responses to the router, and everything else to the replicas.
-    pub(super) fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
+    fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
         let is_older = !cx.connections.has(from, Feature::ControlFrames);
         let is_for_worker =
             |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });

@@ -13,7 +13,7 @@ use crate::protocol::ops::Message;
 use crate::protocol::transaction::{Failure, TransactionMessage};
 use crate::worker::connections::Connections;
 use floe_os::throttled;
-use floe_raft::LentAppend;
+use floe_raft::{Ack, LentAppend};
 use floe_shard::peer::{PeerBatch, PeerMessage};
 use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
 use std::collections::BTreeMap;
@@ -24,11 +24,13 @@ const SPARE_MAX: usize = 8;
 /// The queued messages, by peer.
 #[derive(Default)]
 pub(crate) struct PeerOutbox {
-    waiting: BTreeMap<CoreAddr, Box<Waiting>>,
+    /// Sorted by peer. It is emptied in every turn, and unlike a map keeps its allocation.
+    waiting: Vec<(CoreAddr, Box<Waiting>)>,
     #[expect(clippy::vec_box, reason = "a queue is large, and moves to `waiting` and back in every turn")]
     spare: Vec<Box<Waiting>>,
     /// The protocol versions of the connected peers.
     versions: BTreeMap<CoreAddr, ProtocolVersion>,
+    has_fast_path: bool,
 }
 
 /// The queued messages for one peer.
@@ -64,14 +66,19 @@ impl Waiting {
     /// Builds the frames, and leaves the queue empty. With `is_silent`, it sends an empty frame as a keepalive.
     fn flush(&mut self, is_silent: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
         self.tells_an_outcome = false;
-        let mut unencoded = std::mem::take(&mut self.unencoded);
-        let urgent = unencoded.take_urgent();
-        if !urgent.is_empty() || is_silent {
-            send(peer, codec::encode(&urgent), true);
+        if is_silent || !self.unencoded.is_empty() {
+            let mut unencoded = std::mem::take(&mut self.unencoded);
+            let urgent = unencoded.take_urgent();
+            if !urgent.is_empty() || is_silent {
+                send(peer, codec::encode(&urgent), true);
+            }
+            self.encoder.push_batch(&unencoded);
         }
-        self.encoder.push_batch(&unencoded);
         if !self.encoder.is_empty() {
             send(peer, self.encoder.finish(), false);
+        }
+        if self.transactions.is_empty() && self.controls.is_empty() {
+            return;
         }
         for message in
             TransactionMessage::group(std::mem::take(&mut self.transactions)).chain(self.controls.drain(..))
@@ -89,18 +96,36 @@ impl Waiting {
 }
 
 impl PeerOutbox {
+    pub(crate) fn new(has_fast_path: bool) -> Self {
+        Self { has_fast_path, ..Self::default() }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
+    #[inline]
     fn of(&mut self, peer: CoreAddr) -> &mut Waiting {
-        let begin = || {
-            let version = self.versions.get(&peer).copied().unwrap_or(ProtocolVersion::OLDEST);
-            let mut waiting = self.spare.pop().unwrap_or_default();
-            waiting.encoder.set_version(version);
-            waiting
+        let at = match self.find(peer) {
+            Ok(at) => at,
+            Err(at) => self.begin(peer, at),
         };
-        self.waiting.entry(peer).or_insert_with(begin)
+        &mut self.waiting[at].1
+    }
+
+    #[inline]
+    fn find(&self, peer: CoreAddr) -> Result<usize, usize> {
+        self.waiting.binary_search_by_key(&peer, |(peer, _)| *peer)
+    }
+
+    /// Inserts an empty queue for a peer at position `at`, and returns that position.
+    #[inline(never)]
+    fn begin(&mut self, peer: CoreAddr, at: usize) -> usize {
+        let version = self.versions.get(&peer).copied().unwrap_or(ProtocolVersion::OLDEST);
+        let mut waiting = self.spare.pop().unwrap_or_default();
+        waiting.encoder.set_version(version, self.has_fast_path);
+        self.waiting.insert(at, (peer, waiting));
+        at
     }
 
     pub(crate) fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
@@ -115,6 +140,10 @@ impl PeerOutbox {
         append: LentAppend<'_>,
     ) {
         self.of(peer).encoder.push_append(shard, epoch, append);
+    }
+
+    pub(crate) fn send_ack(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, ack: Ack) {
+        self.of(peer).encoder.push_ack(shard, epoch, ack);
     }
 
     pub(crate) fn send_control(&mut self, peer: CoreAddr, message: ControlMessage) {
@@ -163,14 +192,14 @@ impl PeerOutbox {
 
     /// Drops everything for a peer.
     pub(crate) fn forget(&mut self, peer: CoreAddr) {
-        self.waiting.remove(&peer);
+        self.waiting.retain(|(other, _)| *other != peer);
         self.versions.remove(&peer);
     }
 
     /// Drops a farewell that has not been sent yet.
     pub(crate) fn withdraw_farewell(&mut self, peer: CoreAddr) {
-        if let Some(waiting) = self.waiting.get_mut(&peer) {
-            waiting.controls.retain(|message| *message != ControlMessage::Farewell);
+        if let Ok(at) = self.find(peer) {
+            self.waiting[at].1.controls.retain(|message| *message != ControlMessage::Farewell);
         }
     }
 
@@ -183,7 +212,7 @@ impl PeerOutbox {
         mut send: impl FnMut(CoreAddr, OutFrame, bool),
     ) {
         let mut later_farewells = Vec::new();
-        while let Some((peer, mut waiting)) = self.waiting.pop_first() {
+        for (peer, mut waiting) in self.waiting.drain(..) {
             let is_silent = waiting.is_empty();
             if !connections.is_up(peer) || is_silent && !connections.is_owed(peer) {
                 continue;

@@ -2,7 +2,7 @@
 
 use super::outbox::PeerOutbox;
 use bytes::Bytes;
-use floe_raft::{Entries, LentAppend, ReplicaId};
+use floe_raft::{Ack, Entries, LentAppend, ReplicaId};
 use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, ShardState, Sink};
 use floe_wal::{Record, Wal};
 
@@ -35,6 +35,10 @@ impl Sink for Encoding<'_> {
 
     fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
         self.outbox.send(peer, message);
+    }
+
+    fn send_ack(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, ack: Ack) {
+        self.outbox.send_ack(peer, shard, epoch, ack);
     }
 
     fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {

@@ -237,8 +237,11 @@ impl Shared {
 
 /// Allocates a chunk of `words` that starts with a copy of `contents`.
 fn new_chunk(contents: &[AtomicU64], words: usize) -> Arc<[AtomicU64]> {
-    let copied = contents.iter().map(|word| word.load(Relaxed));
-    copied.chain(std::iter::repeat_n(0, words - contents.len())).map(AtomicU64::new).collect()
+    let chunk: Arc<[AtomicU64]> = (0..words).map(|_| AtomicU64::new(0)).collect();
+    for (to, from) in chunk.iter().zip(contents) {
+        to.store(from.load(Relaxed), Relaxed);
+    }
+    chunk
 }
 
 /// Totals over the newest row of each key.

@@ -42,8 +42,18 @@ pub fn pack(out: &mut Vec<AtomicU64>, link: u32, key: &[u8], version: u64, value
     let value_len = value.map_or(DELETED, |value| value.len() as u16);
     let head = u64::from(link) | (key.len() as u64) << 32 | u64::from(value_len) << 48;
     out.extend([head, version].map(AtomicU64::new));
-    out.extend(words_of(key).map(AtomicU64::new));
-    out.extend(words_of(value.unwrap_or_default()).map(AtomicU64::new));
+    extend_padded(out, key);
+    extend_padded(out, value.unwrap_or_default());
+}
+
+/// Appends [`words_of`] the bytes. The whole words go separately, so that they are copied in bulk.
+#[inline]
+fn extend_padded(out: &mut Vec<AtomicU64>, bytes: &[u8]) {
+    let (whole, rest) = bytes.as_chunks();
+    out.extend(whole.iter().map(|word| AtomicU64::new(u64::from_le_bytes(*word))));
+    if let Some(last) = words_of(rest).next() {
+        out.push(AtomicU64::new(last));
+    }
 }
 
 /// Iterates over `bytes` as little-endian words, padding the last one with zeros.

@@ -47,25 +47,49 @@ impl Wal {
 
     /// [`Wal::append`] for a [`Record::Entries`] whose entries are borrowed.
     pub fn append_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
-        if entries.is_empty() {
-            return;
-        }
-        self.has_entries = true;
-        self.has_entries_since_reset = true;
-        self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
-
-        for (run, bytes) in split_entries(entries, self.body_bytes_max() - RECORD_HEAD) {
-            let open = self.begin_record(RECORD_HEAD + bytes);
-            open.entries += run.len() as u64;
-            put_entries_record(shard, replica, run, RECORD_HEAD + bytes, &mut open.body);
+        match entries.iter().next() {
+            None => {}
+            // With thousands of shards, this is the usual case. The compiler removes all loops from this copy.
+            Some(only) if entries.len() == 1 => {
+                self.append_some_entries(shard, replica, Entries::of(std::slice::from_ref(only)));
+            }
+            Some(_) => self.append_some_entries(shard, replica, entries),
         }
     }
 
+    #[inline(always)]
+    fn append_some_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        self.has_entries = true;
+        self.has_entries_since_reset = true;
+        self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
+        let last = entries.iter().next_back();
+        assert!(last.is_some_and(|entry| entry.mark.index <= INDEX_MAX), "{shard}: {last:?}");
+
+        let room = self.body_bytes_max() - RECORD_HEAD;
+        let bytes = entries.iter().map(entry_len).sum();
+        if bytes <= room {
+            return self.push_entries(shard, replica, entries, bytes);
+        }
+        for (run, bytes) in split_entries(entries, room) {
+            self.push_entries(shard, replica, run, bytes);
+        }
+    }
+
+    /// Writes one record, whose entries take `bytes`.
+    #[inline(always)]
+    fn push_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>, bytes: usize) {
+        let open = self.begin_record(RECORD_HEAD + bytes);
+        open.entries += entries.len() as u64;
+        put_entries_record(shard, replica, entries, RECORD_HEAD + bytes, &mut open.body);
+    }
+
     /// Prefetches the state that appending a record for this shard will need. This affects only performance.
+    #[inline]
     pub fn prefetch(&self, shard: ShardId, depth: u8) {
         self.bases.prefetch(shard, depth);
     }
 
+    #[inline(always)]
     fn check(
         &mut self,
         shard: ShardId,

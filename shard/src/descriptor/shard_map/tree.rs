@@ -134,7 +134,9 @@ impl<T: Item> Tree<T> {
             match node {
                 Self::Leaf(row) => return row.items.get(row.count_before(head, &is_before).checked_sub(1)?),
                 Self::Inner(row) => {
-                    node = &row.items[row.count_before(head, &is_before).checked_sub(1)?].tree
+                    node = &row.items[row.count_before(head, &is_before).checked_sub(1)?].tree;
+                    // Otherwise each step of the binary search would wait for its own cache miss.
+                    floe_raft::prefetch(node);
                 }
             }
         }

@@ -35,11 +35,10 @@ struct Columns<'a> {
     version_at: usize,
     place_at: usize,
     member_at: usize,
-    /// Empty vectors that can be reused for the entries of appends.
-    spare: Vec<Vec<Entry>>,
 }
 
 /// Takes the next `count` items of a column, and advances `at` past them.
+#[inline]
 fn take<'a, T>(column: &'a [T], at: &mut usize, count: usize) -> Result<&'a [T]> {
     let items = column[*at..].get(..count).ok_or(CodecError::Inconsistent("a column is too short"))?;
     *at += count;
@@ -84,7 +83,6 @@ impl<'a> Columns<'a> {
             version_at: 0,
             place_at: 0,
             member_at: 0,
-            spare: Vec::new(),
         })
     }
 
@@ -100,6 +98,7 @@ impl<'a> Columns<'a> {
     }
 
     /// Consumes the next payload, and returns its position in the body.
+    #[inline]
     fn place(&mut self, len: usize) -> Result<Range<usize>> {
         // `payload_at` is within the body and `len` is below 2^32, so neither sum can overflow.
         let start = self.payload_at;
@@ -112,6 +111,7 @@ impl<'a> Columns<'a> {
         Ok(start..end)
     }
 
+    #[inline]
     fn slice(&mut self, len: usize) -> Result<Bytes> {
         Ok(self.body.slice(self.place(len)?))
     }
@@ -251,8 +251,7 @@ impl<'a> Columns<'a> {
 
         // `take` has checked `count` against the received columns, so this allocation is bounded by the frame's
         // size.
-        let mut entries = self.spare.pop().unwrap_or_default();
-        entries.reserve_exact(count);
+        let mut entries = Vec::with_capacity(count);
         let mut last = prev.term;
         for (run_term, run) in terms.iter().zip(counts) {
             let run_term = run_term.to_native();

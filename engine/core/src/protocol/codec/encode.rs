@@ -11,7 +11,7 @@ use crate::features::{Feature, ProtocolVersion};
 use crate::protocol::codec::OutFrame;
 use bytes::Bytes;
 use floe_os::throttled;
-use floe_raft::{Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
+use floe_raft::{Ack, Body, Entries, FollowerStamp, LeaderStamp, LentAppend, Mark, Membership, ReplicaId};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::peer::{Beat, BeatReply, GroupQuiet, PeerBatch, PeerMessage};
 use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Rest, ViewId};
@@ -35,7 +35,7 @@ pub fn encode(batch: &PeerBatch) -> OutFrame {
 /// Like [`encode`], but in the newest format, as a core encodes for a peer of the same build.
 pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
     let mut encoder = Encoder::default();
-    encoder.set_version(ProtocolVersion::NEWEST);
+    encoder.set_version(ProtocolVersion::NEWEST, true);
     encoder.push_batch(batch);
     encoder.finish()
 }
@@ -50,10 +50,9 @@ const BEAT_ROW_BYTES: usize = 64;
 /// alignment.
 const ENTRY_BYTES: usize = 24;
 const ITEM_BYTES: usize = 32;
-/// A run of short rows costs one full-size row itself, so a run is started only once the frame has this many rows.
+/// A run of short rows costs one full-size row itself. Without the fast path, which takes only short rows, a run is
+/// therefore started only once the frame has this many rows.
 const LONG_ROWS_FIRST: usize = 8;
-/// The initial capacity of a frame's first run of short rows.
-const SHORT_ROWS_EXPECTED: usize = 128;
 
 /// An upper bound on a message's encoded size.
 fn message_bytes(message: &PeerMessage) -> usize {
@@ -120,14 +119,19 @@ pub struct Encoder {
     ended: OutFrame,
     /// Whether the receiver understands [`ShortRow`]s.
     may_shorten: bool,
+    /// The number of rows that a frame must have before short rows are used.
+    long_rows_first: usize,
     /// The number of short rows in the open frame.
     short_rows: usize,
+    /// An empty vector for the first run of the next frame.
+    spare_run: Vec<ShortRow>,
 }
 
 impl Encoder {
     /// Encodes for a receiver with this protocol version. By default, every version can read the frames.
-    pub(crate) fn set_version(&mut self, version: ProtocolVersion) {
+    pub(crate) fn set_version(&mut self, version: ProtocolVersion, has_fast_path: bool) {
         self.may_shorten = version.has(Feature::CompactAppends);
+        self.long_rows_first = if has_fast_path { 0 } else { LONG_ROWS_FIRST };
     }
 
     /// Whether nothing was added since the last [`Encoder::finish`].
@@ -169,20 +173,33 @@ impl Encoder {
         }
     }
 
+    /// Adds an acknowledgement. It is encoded exactly like the corresponding message.
+    pub(crate) fn push_ack(&mut self, shard: ShardId, epoch: Epoch, ack: Ack) {
+        if self.make_room(ROW_BYTES + ITEM_BYTES) {
+            let body = WireBody::AppendAccepted { matched: ack.matched, stamp: follower_stamp(ack.stamp) };
+            self.push_row(raft_row(route(shard, ack.from, ack.to), epoch, ack.term, body));
+        }
+    }
+
     /// Adds a row, in its short form if possible. Consecutive short rows share one full-size row.
-    #[inline]
+    #[inline(always)]
     fn push_row(&mut self, row: WireMessage) {
         let rows = &mut self.meta.messages;
-        let may_shorten =
-            self.may_shorten && rows.len() >= LONG_ROWS_FIRST && self.planned_bytes + ROW_BYTES <= ROOM_BYTES;
+        let may_shorten = self.may_shorten
+            && rows.len() >= self.long_rows_first
+            && self.planned_bytes + ROW_BYTES <= ROOM_BYTES;
         let Some(short) = may_shorten.then(|| ShortRow::of(&row)).flatten() else { return rows.push(row) };
         self.short_rows += 1;
         if let Some(WireMessage::ShortRows(run)) = rows.last_mut() {
             return run.push(short);
         }
-        let mut run = Vec::with_capacity(if self.short_rows == 1 { SHORT_ROWS_EXPECTED } else { 1 });
-        run.push(short);
-        rows.push(WireMessage::ShortRows(run));
+        self.begin_run(short);
+    }
+
+    fn begin_run(&mut self, first: ShortRow) {
+        let mut run = std::mem::take(&mut self.spare_run);
+        run.push(first);
+        self.meta.messages.push(WireMessage::ShortRows(run));
         self.planned_bytes += ROW_BYTES;
     }
 
@@ -194,15 +211,23 @@ impl Encoder {
 
     /// Reserves space for `bytes`, and first ends the open frame if they do not fit. Returns `false` if they are
     /// too large for any frame.
+    #[inline]
     fn make_room(&mut self, bytes: usize) -> bool {
+        if self.planned_bytes + bytes > ROOM_BYTES {
+            return self.make_room_in_next_frame(bytes);
+        }
+        self.planned_bytes += bytes;
+        true
+    }
+
+    #[cold]
+    fn make_room_in_next_frame(&mut self, bytes: usize) -> bool {
         if bytes > ROOM_BYTES {
             throttled!(ERROR, "dropping a message that exceeds the frame limit", bytes);
             return false;
         }
-        if self.planned_bytes + bytes > ROOM_BYTES {
-            self.end_frame();
-        }
-        self.planned_bytes += bytes;
+        self.end_frame();
+        self.planned_bytes = bytes;
         true
     }
 
@@ -217,9 +242,14 @@ impl Encoder {
             self.payloads.for_each_slice(|slice| digest.update(slice))
         });
 
-        match head.len() > KEPT_BYTES_MAX {
-            true => self.meta = WireBatch::default(),
-            false => self.meta.clear(),
+        if head.len() > KEPT_BYTES_MAX {
+            self.meta = WireBatch::default();
+        } else {
+            if let Some(WireMessage::ShortRows(run)) = self.meta.messages.first_mut() {
+                run.clear();
+                self.spare_run = std::mem::take(run);
+            }
+            self.meta.clear();
         }
         self.payloads.move_behind(head, &mut self.ended.parts);
         self.planned_bytes = 0;
@@ -329,6 +359,7 @@ impl Encoder {
         }
     }
 
+    #[inline(always)]
     fn append(
         &mut self,
         prev: Mark,
@@ -499,10 +530,12 @@ impl Encoder {
     }
 }
 
+#[inline]
 fn raft_row(route: WireRoute, epoch: Epoch, term: u64, body: WireBody) -> WireMessage {
     WireMessage::Raft { route, epoch_range: epoch.range, epoch_membership: epoch.membership, term, body }
 }
 
+#[inline]
 fn route(shard: ShardId, from: ReplicaId, to: ReplicaId) -> WireRoute {
     WireRoute { shard: shard.0, from: from.get(), to: to.get() }
 }

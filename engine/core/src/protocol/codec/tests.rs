@@ -441,16 +441,13 @@ fn every_batch_comes_back_exactly() {
 }
 
 #[test]
-fn short_rows_come_back_exactly_from_a_reused_decoder() {
-    let mut decoder = Decoder::default();
+fn short_rows_come_back_exactly() {
     let mut saved = 0;
     for seed in 1..=300 {
         let batch = Prng::new(seed).busy_batch();
         let wire = flat(&encode_for_peer(&batch));
         saved += encode(&batch).len() as i64 - wire.len() as i64;
-        let decoded = decoder.decode(&aligned(&wire[HEADER_LEN..])).unwrap();
-        assert_eq!(decoded, batch, "seed {seed}");
-        decoder.recycle(decoded);
+        assert_eq!(decode(aligned(&wire[HEADER_LEN..])).unwrap(), batch, "seed {seed}");
     }
     assert!(saved > 300 * 1000, "{saved} bytes");
 }
@@ -459,7 +456,7 @@ fn short_rows_come_back_exactly_from_a_reused_decoder() {
 fn an_older_peer_gets_no_short_rows() {
     let batch = Prng::new(1).busy_batch();
     let mut encoder = Encoder::default();
-    encoder.set_version(ProtocolVersion(6));
+    encoder.set_version(ProtocolVersion(6), true);
     encoder.push_batch(&batch);
     assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)));
 }

@@ -205,7 +205,7 @@ pub(super) enum ShortBody {
 
 impl ShortRow {
     /// Converts a row to the short form, if its values fit.
-    #[inline]
+    #[inline(always)]
     pub(super) fn of(row: &WireMessage) -> Option<Self> {
         let WireMessage::Raft { route, epoch_range, epoch_membership, term, ref body } = *row else {
             return None;

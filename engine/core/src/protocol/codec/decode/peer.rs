@@ -1,93 +1,134 @@
 //! Decodes a batch between cores, including the parts that only cores send: short rows and Raft heartbeats.
 
-use super::{Columns, Result, replica};
+use super::{Columns, Result, replica, take, unknown};
 use crate::protocol::codec::CodecError;
 use crate::protocol::codec::wire::*;
 use bytes::Bytes;
-use floe_raft::{Body, Entry, FollowerStamp, LeaderStamp, Mark, Message};
+use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Message};
 use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_shard::{Epoch, ShardId};
-
-/// A decoder reuses allocations for up to this many messages, and up to this many entries per message.
-const KEPT_MESSAGES_MAX: usize = 512;
-const KEPT_ENTRIES_MAX: usize = 8;
+use floe_shard::{Epoch, RaftRows, ShardId};
 
 /// Decodes a body whose checksum has been verified. Payloads are 8-byte-aligned slices of `body`.
 ///
 /// # Errors
 /// The body is invalid, and its connection should be closed.
 pub fn decode(body: Bytes) -> Result<PeerBatch> {
-    Decoder::default().decode(&body)
-}
-
-/// Reuses the vectors of earlier batches, so that decoding a short append needs no allocation.
-#[derive(Default)]
-pub(crate) struct Decoder {
-    messages: Vec<PeerMessage>,
-    entries: Vec<Vec<Entry>>,
-}
-
-impl Decoder {
-    /// See [`decode`].
-    pub(crate) fn decode(&mut self, body: &Bytes) -> Result<PeerBatch> {
-        let Self { mut messages, entries } = std::mem::take(self);
-        let mut columns = Columns { spare: entries, ..Columns::of(body)? };
-        let meta = columns.meta;
-        messages.reserve_exact(meta.messages.len());
-        for row in meta.messages.iter() {
-            let ArchivedWireMessage::ShortRows(run) = row else {
-                messages.push(columns.message(row)?);
-                continue;
-            };
-            messages.reserve(run.len());
-            for row in run.iter() {
-                messages.push(columns.short_message(row)?);
+    let mut all = PeerBatch::default();
+    read_parts(&body, |part| match part {
+        Part::Messages(batch) if all.is_empty() => all = batch,
+        Part::Messages(mut batch) => all.messages.append(&mut batch.messages),
+        Part::ShortRows(rows) => {
+            while let Some(epoch) = rows.next_epoch()
+                && let Some((shard, message)) = rows.next(&mut Vec::new())
+            {
+                all.messages.push(PeerMessage::Raft { shard, epoch, message });
             }
         }
-        columns.check_used_up()?;
-        self.entries = columns.spare;
-        Ok(PeerBatch {
-            beat: meta.beat.as_ref().map(beat).transpose()?,
-            beat_reply: meta.beat_reply.as_ref().map(beat_reply).transpose()?,
-            messages,
-        })
+    })?;
+    Ok(all)
+}
+
+/// A part of a batch frame.
+pub(crate) enum Part<'r, 'a> {
+    /// The full-size rows between two runs of short ones. The first part also has the frame's heartbeats.
+    Messages(PeerBatch),
+    /// A run of short rows, all of which must be read.
+    ShortRows(&'r mut ShortRows<'a>),
+}
+
+/// Passes the parts of a body to `take_part` in order. Short rows are read in place, and no batch is built for them.
+///
+/// # Errors
+/// The body is invalid, and its connection should be closed. The parts before the fault have been passed on, as if they
+/// had come in a frame of their own.
+pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(Part<'_, '_>)) -> Result<()> {
+    let mut rows = ShortRows { columns: Columns::of(body)?, run: &[], error: None };
+    let meta = rows.columns.meta;
+    let mut batch = PeerBatch {
+        beat: meta.beat.as_ref().map(beat).transpose()?,
+        beat_reply: meta.beat_reply.as_ref().map(beat_reply).transpose()?,
+        messages: Vec::new(),
+    };
+
+    for (position, row) in meta.messages.iter().enumerate() {
+        let ArchivedWireMessage::ShortRows(run) = row else {
+            if batch.messages.is_empty() {
+                let rest = meta.messages[position..].iter();
+                let count = rest.take_while(|row| !matches!(row, ArchivedWireMessage::ShortRows(_))).count();
+                batch.messages.reserve_exact(count);
+            }
+            batch.messages.push(rows.columns.message(row)?);
+            continue;
+        };
+        if !batch.is_empty() {
+            take_part(Part::Messages(std::mem::take(&mut batch)));
+        }
+        rows.run = run;
+        take_part(Part::ShortRows(&mut rows));
+        if let Some(error) = rows.error.take() {
+            return Err(error);
+        }
     }
 
-    /// Takes back a processed batch in order to reuse its vectors.
-    pub(crate) fn recycle(&mut self, PeerBatch { mut messages, .. }: PeerBatch) {
-        for message in &mut messages {
-            if let PeerMessage::Raft { message: Message { body: Body::Append { entries, .. }, .. }, .. } =
-                message
-                && entries.capacity() <= KEPT_ENTRIES_MAX
-                && self.entries.len() < KEPT_MESSAGES_MAX
-            {
-                entries.clear();
-                self.entries.push(std::mem::take(entries));
+    rows.columns.check_used_up()?;
+    if !batch.is_empty() {
+        take_part(Part::Messages(batch));
+    }
+    Ok(())
+}
+
+/// The unread rows of a run. They end early at an invalid one.
+pub(crate) struct ShortRows<'a> {
+    columns: Columns<'a>,
+    run: &'a [ArchivedShortRow],
+    error: Option<CodecError>,
+}
+
+impl ShortRows<'_> {
+    fn next_epoch(&self) -> Option<Epoch> {
+        let row = self.run.first()?;
+        let range = row.epoch_range.to_native().into();
+        Some(Epoch { range, membership: row.epoch_membership.to_native().into() })
+    }
+}
+
+impl RaftRows for ShortRows<'_> {
+    fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.run.iter().map(|row| ShardId(row.shard.to_native().into()))
+    }
+
+    #[inline]
+    fn next(&mut self, spare: &mut Vec<Entry>) -> Option<(ShardId, Message)> {
+        let row = self.run.split_off_first()?;
+        match self.columns.short_message(row, spare) {
+            Ok(message) => Some((ShardId(row.shard.to_native().into()), message)),
+            Err(error) => {
+                self.error = Some(error);
+                self.run = &[];
+                None
             }
-        }
-        if messages.capacity() <= KEPT_MESSAGES_MAX {
-            messages.clear();
-            self.messages = messages;
         }
     }
 }
 
 impl Columns<'_> {
     #[inline]
-    fn short_message(&mut self, row: &ArchivedShortRow) -> Result<PeerMessage> {
-        let [index, leader_ns, stamp] = [row.index, row.leader_ns, row.stamp].map(|it| it.to_native());
-        let [shard, range, membership, term] =
-            [row.shard, row.epoch_range, row.epoch_membership, row.term].map(|it| u64::from(it.to_native()));
-        let [from, to] = [row.from, row.to].map(|id| u64::from(id.to_native()));
+    fn short_message(&mut self, row: &ArchivedShortRow, spare: &mut Vec<Entry>) -> Result<Message> {
+        let index = row.index.to_native();
+        let leader_ns = row.leader_ns.to_native();
+        let stamp = row.stamp.to_native();
+        let term = u64::from(row.term.to_native());
+        let from = replica(u64::from(row.from.to_native()).into())?;
+        let to = replica(u64::from(row.to.to_native()).into())?;
         let body = match row.body {
             ArchivedShortBody::Append { entries, commit, held_by_all } => {
                 let prev = Mark::new(term, index);
-                let count = usize::from(entries.to_native());
+                self.entries_of_one_term(prev, entries.to_native().into(), spare)?;
                 Body::Append {
                     prev,
                     commit: index.wrapping_add_signed(commit.to_native().into()),
                     held_by_all: index.wrapping_add_signed(held_by_all.to_native().into()),
-                    entries: self.entries(prev, count, count.min(1), term)?,
+                    entries: std::mem::take(spare),
                     stamp: LeaderStamp { sent_at_ns: leader_ns, echo: stamp },
                 }
             }
@@ -96,8 +137,37 @@ impl Columns<'_> {
                 stamp: FollowerStamp { echo_ns: leader_ns, promise_ns: promise_ns.to_native().into(), stamp },
             },
         };
-        let message = Message { from: replica(from.into())?, to: replica(to.into())?, term, body };
-        Ok(PeerMessage::Raft { shard: ShardId(shard), epoch: Epoch { range, membership }, message })
+        Ok(Message { from, to, term, body })
+    }
+
+    /// Reads `count` entries that follow `prev` and have its term.
+    #[inline]
+    fn entries_of_one_term(&mut self, prev: Mark, count: usize, entries: &mut Vec<Entry>) -> Result<()> {
+        if count == 0 {
+            return Ok(());
+        }
+        // `Columns::of` has checked that parallel columns are equally long.
+        let meta = self.meta;
+        let run_at = self.run_at;
+        let term = take(&meta.run_terms, &mut self.run_at, 1)?[0];
+        if term != prev.term || meta.run_counts[run_at].to_native() as usize != count {
+            return Err(CodecError::Inconsistent("a short row does not match its term run"));
+        }
+        if prev.index.checked_add(count as u64).is_none() {
+            return Err(CodecError::Inconsistent("an entry's index overflows"));
+        }
+
+        let versions = &meta.entry_versions[self.entry_at..];
+        let kinds = take(&meta.entry_kinds, &mut self.entry_at, count)?;
+        let lens = take(&meta.lens, &mut self.len_at, count)?;
+        entries.reserve_exact(count);
+        for at in 0..count {
+            let mark = Mark::new(prev.term, prev.index + 1 + at as u64);
+            let kind = EntryKind::from_u8(kinds[at]).ok_or_else(|| unknown("entry kind", kinds[at]))?;
+            let data = self.slice(lens[at].to_native() as usize)?;
+            entries.push(Entry { mark, kind, version: versions[at], data });
+        }
+        Ok(())
     }
 }
 
