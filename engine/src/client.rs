@@ -217,7 +217,10 @@ impl Client {
     }
 
     /// Builds a read request with this client's consistency.
-    pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, query: Query, is_keys_only: bool) -> Op {
+    pub(crate) fn read(&self, shard: ShardId, range_epoch: u64, mut query: Query, is_keys_only: bool) -> Op {
+        if is_keys_only {
+            query.set_keys_only();
+        }
         Op::Read { shard, range_epoch, query, consistency: self.consistency, is_keys_only }
     }
 

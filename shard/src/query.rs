@@ -12,6 +12,9 @@ pub struct ViewId {
     pub number: u64,
 }
 
+/// The lowest byte of `bytes_max` in a scan for keys only. Clients use 0xFF otherwise, and older ones an even number.
+const KEYS_ONLY: u32 = 0xA5;
+
 /// A read of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
@@ -43,6 +46,21 @@ impl Query {
     /// even `bytes_max`. Each of their pages except the last has at least one real row.
     pub fn takes_places(&self) -> bool {
         matches!(self, Self::Scan { bytes_max, .. } if bytes_max % 2 == 1)
+    }
+
+    /// Marks a scan as one for keys only, which allows the store to return empty values. The mark is the lowest byte of
+    /// `bytes_max`, as on the wire. It also asks for resume markers.
+    #[doc(hidden)]
+    pub fn set_keys_only(&mut self) {
+        if let Self::Scan { bytes_max, .. } = self {
+            *bytes_max = *bytes_max & !0xFF | KEYS_ONLY;
+        }
+    }
+
+    /// See [`Query::set_keys_only`].
+    #[doc(hidden)]
+    pub fn is_keys_only(&self) -> bool {
+        matches!(self, Self::Scan { bytes_max, .. } if bytes_max & 0xFF == KEYS_ONLY)
     }
 
     /// Whether the scan's row limit allows more rows after this page.

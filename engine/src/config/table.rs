@@ -264,6 +264,10 @@ table! {
     "store.compression": [compaction.compression], Text, 0..=ANY, Live;
     /// Size of an SSTable before compression. Larger tables mean fewer files, but compaction needs more free space.
     "store.table_bytes": [compaction.table_bytes], Bytes, MIB..=64 * MIB, Live;
+    /// How many bytes at the end of a key are a version, such as a timestamp. New SSTables then get prefix filters, so
+    /// that a scan of one row's versions skips the SSTables without that row. A wrong value never changes a result.
+    /// 0 = no prefix filters. An upgraded cluster writes none until `floe upgrade finish`.
+    "store.key_version_bytes": [compaction.key_version_bytes], Count, 0..=255, Live;
     /// Number of compaction threads, each working on one shard. More threads sustain more writes, but use more CPU.
     /// "auto" = one for every two CPUs, from 2 to 32.
     "store.compactors": [compaction.threads], Count, 1..=64, AtStart;

@@ -131,10 +131,14 @@ impl Parts {
         let stores = background.stores();
         let cluster_state = self.entry.cluster_state.clone();
         move || {
-            if cluster_state.cluster_version().has(ClusterFeature::NewStoreFormats)
+            let version = cluster_state.cluster_version();
+            if version.has(ClusterFeature::NewStoreFormats)
                 && let Some(stores) = stores.upgrade()
             {
                 stores.finish_upgrade();
+                if version.has(ClusterFeature::CompactIndexes) {
+                    stores.use_compact_indexes();
+                }
             }
             needs()
         }

@@ -9,7 +9,7 @@
 mod tests;
 
 use super::stores::Home;
-use super::tree::{CompactionStep, Tree};
+use super::tree::CompactionStep;
 use floe_os::pool::Pool;
 use floe_os::throttled;
 use parking_lot::{Condvar, Mutex};
@@ -81,18 +81,18 @@ impl Compactors {
         }
     }
 
-    /// Registers a tree, so that scans or idleness can trigger a compaction in it.
+    /// Registers a tree, so that scans or the passing of time can trigger a compaction in it.
     pub(super) fn watch(&self, home: &Arc<Home>) {
         self.watched.lock().insert(home.number(), Arc::downgrade(home));
     }
 
-    /// Queues the trees in which scans or idleness have made a compaction due. Takes O(trees).
-    pub(super) fn look_at_reads(self: &Arc<Self>) {
+    /// Queues the trees in which a compaction may have become due without a flush. Takes O(trees).
+    pub(super) fn queue_overdue(self: &Arc<Self>) {
         let mut homes = Vec::new();
         self.watched.lock().retain(|_, home| home.upgrade().map(|home| homes.push(home)).is_some());
         homes
             .iter()
-            .filter(|home| home.tree().is_some_and(Tree::is_due_for_reads))
+            .filter(|home| home.tree().is_some_and(|tree| tree.is_due_for_reads() || tree.is_due_for_space()))
             .for_each(|home| self.compact(home));
     }
 

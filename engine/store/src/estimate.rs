@@ -1,16 +1,18 @@
-//! Estimates the size of a key range from the memtables and the SSTables' indexes. An overwritten row counts once
-//! for each run that contains it, and each tombstone is assumed to hide one row of average size.
+//! Estimates the size of a key range from the memtables and the SSTables' indexes. A sample of the rows tells how much
+//! of that has been overwritten or deleted (`tree/sample.rs`).
 
-use floe_shard::KeyRange;
+use floe_shard::{KeyRange, StoredKey};
 
 use crate::error::StoreError;
 use crate::format::metadata::Size;
 use crate::ranges::Ranges;
-use crate::tree::{common, keys_in, keys_of};
+use crate::tree::{Fate, common, keys_in, keys_of};
 use crate::view::LsmView;
 
 /// The bytes that a row takes in a block in addition to its key and value, for the version and the lengths.
 const OVERHEAD_BYTES: u64 = 13;
+/// With this many rows, the standard error is at most 3 % of the range's bytes.
+const SAMPLES: u64 = 256;
 
 /// Returns the estimated bytes and rows in `range`. Blocks on disk I/O.
 pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), StoreError> {
@@ -25,20 +27,31 @@ pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), S
         });
         memtable.ranges().to_vec().into_iter().for_each(|range| _ = deleted.add(range));
     }
-
-    let Some(tables) = &view.tables else { return Ok((in_memory.bytes, in_memory.keys - in_memory.deleted)) };
+    let rows_in_memory = in_memory.keys - in_memory.deleted;
+    let Some(tables) = &view.tables else { return Ok((in_memory.bytes, rows_in_memory)) };
 
     // Add up the SSTable data between the ranges that the memtables have deleted.
-    let mut sizes = vec![in_memory];
+    let mut sizes = Vec::new();
     let mut left = keys_of(range);
     for hole in deleted.to_vec().iter().map(keys_in) {
         sizes.push(tables.size_of(&common(&left, &(Vec::new()..hole.start)))?);
         left.start = left.start.max(hole.end);
     }
+    let on_disk: Size = sizes.into_iter().chain([tables.size_of(&left)?]).sum();
 
-    let Size { bytes, keys, deleted, .. } = sizes.into_iter().chain([tables.size_of(&left)?]).sum();
-    let bytes = bytes.saturating_sub(OVERHEAD_BYTES * (keys - in_memory.keys));
-    // Each tombstone accounts for two keys: itself and the row that it hides.
-    let rows = keys.saturating_sub(2 * deleted);
-    Ok(((u128::from(bytes) * u128::from(rows) / u128::from(keys - deleted).max(1)) as u64, rows))
+    let may_have_garbage = tables.runs() > 1 || on_disk.deleted > 0 || in_memory.keys > 0;
+    let mut sample =
+        if may_have_garbage { tables.sample_rows(&keys_of(range), SAMPLES)? } else { Vec::new() };
+    sample.retain(|row| deleted.covering(&StoredKey::new(&row.key)).is_none());
+    let sampled = sample.len().max(1) as f64;
+    sample.retain(|row| row.fate != Fate::Live || view.memtables().any(|it| it.version(&row.key).is_some()));
+
+    let live_share = 1.0 - sample.len() as f64 / sampled;
+    let bytes = on_disk.bytes.saturating_sub(OVERHEAD_BYTES * on_disk.keys) as f64 * live_share;
+    // Each sampled row stands for the same number of bytes, so a small one stands for more rows.
+    let values = sample.iter().filter(|row| row.fate != Fate::Tombstone);
+    let hidden_rows: f64 =
+        values.map(|row| on_disk.disk_bytes as f64 / sampled / row.disk_bytes as f64).sum();
+    let rows = (on_disk.keys - on_disk.deleted).saturating_sub(hidden_rows.round() as u64);
+    Ok((in_memory.bytes + bytes as u64, rows_in_memory + rows))
 }

@@ -18,7 +18,7 @@
 use super::memtable::{Lent, Memtable, Range, Sealed};
 use super::snapshot_format;
 use super::stores::{Home, Stores};
-use super::tree::{Cursor, Head, Reach, Rows, Tables, Tree};
+use super::tree::{Cursor, Head, Reading, Rows, Tables, Tree};
 use crate::error::StoreError;
 use bytes::Bytes;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
@@ -140,14 +140,15 @@ impl Overlay<'_, '_> {
             {
                 match key.map_or(Ordering::Less, |key| next[..].cmp(key)) {
                     Ordering::Greater => return Ok(()),
-                    Ordering::Less if covered.value().is_some() => self.rows.delete(&next)?,
+                    Ordering::Less if !covered.is_deleted() => self.rows.delete(&next)?,
                     _ => {}
                 }
                 covered.step()?;
             }
             let Some((low, high)) = self.deleted.next() else { return Ok(()) };
             let high = high.as_ref().map(StoredKey::to_bytes);
-            self.covered = Some(self.tables.rows(&low.to_bytes(), high.as_deref(), false, Reach::Disk)?);
+            let how = Reading { is_keys_only: true, ..Reading::FORWARD };
+            self.covered = Some(self.tables.rows(&low.to_bytes(), high.as_deref(), how)?);
         }
     }
 }

@@ -6,17 +6,20 @@
 //!
 //! - `sections` locates these parts, and `metadata` describes the last one.
 //! - `block` implements the checksum and compression that all blocks share.
-//! - `rows`, `listing` and `filter` define the contents of data, index and filter blocks.
+//! - `rows`, `listing` and `filter` define the contents of data, index and filter blocks, and `prefixes` chooses the
+//!   key prefixes for a filter.
 //! - `builder` encodes a whole SSTable.
 //!
 //! This is format 3 of the lsm-tree crate, which releases up to 0.3.0 use to read it. Cluster version 0.4 adds one
-//! kind of compression and one filter layout. All numbers are little-endian, and `var` denotes a LEB128 varint.
+//! kind of compression and one filter layout. Cluster version 0.5 adds separators and long rows to the index, and key
+//! prefixes to the filter. All numbers are little-endian, and `var` denotes a LEB128 varint.
 
 pub(super) mod block;
 pub(super) mod builder;
 pub(super) mod filter;
 pub(super) mod listing;
 pub(super) mod metadata;
+pub(super) mod prefixes;
 pub(super) mod rows;
 pub(super) mod sections;
 
@@ -40,6 +43,11 @@ impl FileSpan {
     pub(super) fn covers(self, other: Self) -> bool {
         self.offset <= other.offset && other.end() <= self.end()
     }
+}
+
+/// Returns the length of the prefix that two keys share.
+pub(super) fn shared_len(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
 #[inline]

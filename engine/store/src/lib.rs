@@ -17,6 +17,7 @@
 //! | `empty_ranges` | *gaps*: key ranges known to contain only deleted rows, which scans skip |
 //! | `flush`, `staging`, `snapshot_format` | writing a memtable or a leader's snapshot to SSTables, and the snapshot formats |
 //! | `manifest`, `export`, `unflushed`, `download` | sending SSTables and memtables to a follower |
+//! | `shrinkage` | noticing that a small memtable replaces large rows |
 //! | `checkpoint` | saving a small memtable without creating an SSTable |
 //! | `tree`, `format`, `limiter` | the SSTables of a shard, their file format, and the rate limit for writing them |
 //! | `error`, `salvage` | classifying errors, and dropping unreadable rows |
@@ -56,6 +57,7 @@ mod ranges;
 mod removal;
 mod salvage;
 mod settings;
+mod shrinkage;
 mod snapshot_format;
 mod staging;
 mod state_hash;

@@ -16,6 +16,8 @@
 
 use super::memtable::Budget;
 use super::tree::CompactionDebt;
+use crate::format::builder::TableFormat;
+use crate::format::filter::Layout;
 use crate::{Compaction, Compression};
 use floe_os::space::{Measured, Needs};
 use floe_os::sys;
@@ -23,12 +25,12 @@ use floe_shard::Pressure;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// The approximate output size of the largest compaction slice.
+/// The approximate space that a compaction needs at most: one slice of output, and the inputs that it has partly read.
 pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
 
 /// A rate limit in bytes per second, without bursts: unused time is not saved up. It also holds the other node-wide
@@ -46,8 +48,11 @@ pub(super) struct Limiter {
     /// The total bytes written by flushes and by compactions, in that order.
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
+    key_version_bytes: AtomicUsize,
     /// Whether the upgrade is finished, so that no release before 0.4.0 will read new files.
     pub(super) is_upgraded: AtomicBool,
+    /// Whether no release before 0.5.0 will read them either.
+    pub(super) has_compact_indexes: AtomicBool,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
     /// Tells running compactions to abort.
@@ -69,7 +74,9 @@ impl Limiter {
             merged,
             written: Default::default(),
             wants_compression: true.into(),
+            key_version_bytes: 0.into(),
             is_upgraded: false.into(),
+            has_compact_indexes: false.into(),
             is_idle: false.into(),
             stops: false.into(),
         }
@@ -81,10 +88,19 @@ impl Limiter {
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
         self.table_bytes.store(compaction.table_bytes, Ordering::Relaxed);
         self.wants_compression.store(compaction.compression == Compression::Lz4, Ordering::Relaxed);
+        self.key_version_bytes.store(compaction.key_version_bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn compresses(&self) -> bool {
-        self.wants_compression.load(Ordering::Relaxed) && self.is_upgraded()
+    /// Returns the format for a new SSTable, which depends on the settings and on the cluster version.
+    pub(super) fn table_format(&self) -> TableFormat {
+        let is_upgraded = self.is_upgraded();
+        let is_newest = is_upgraded && self.has_compact_indexes.load(Ordering::Relaxed);
+        TableFormat {
+            compresses: is_upgraded && self.wants_compression.load(Ordering::Relaxed),
+            layout: if is_upgraded { Layout::OneLine } else { Layout::Spread },
+            has_compact_index: is_newest,
+            key_version_bytes: if is_newest { self.key_version_bytes.load(Ordering::Relaxed) } else { 0 },
+        }
     }
 
     pub(super) fn is_upgraded(&self) -> bool {

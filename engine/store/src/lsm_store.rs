@@ -21,6 +21,7 @@ use super::empty_ranges::Deletions;
 use super::error::StoreError;
 use super::flush::{TreeFlush, body};
 use super::memtable::{Active, Charge, Memtable, Sealed};
+use super::shrinkage;
 use super::snapshot_format::{self, WholeSnapshot};
 use super::staging::{StagedTree, Staging};
 use super::state_hash::chain;
@@ -358,6 +359,9 @@ impl StateMachine for LsmStore {
         }
 
         self.applied_bytes = 0;
+        if let Some(tree) = self.home.tree() {
+            tree.shrinkage.reset();
+        }
         let active = self.active.get_mut().take();
         if !active.is_empty() {
             self.charge.set(active.bytes());
@@ -433,10 +437,12 @@ impl StateMachine for LsmStore {
 
     fn is_mostly_deleted(&self) -> bool {
         let Some(tables) = self.home.tables() else { return false };
-        let active = self.active.lock();
+        let mut active = self.active.lock();
         let (rows, ranges) = active.deletions();
         // Estimating many ranges would stall the core.
-        ranges.len() > RANGES_MAX || tables.may_lose_much_by(rows, ranges.to_vec().iter().map(keys_in))
+        ranges.len() > RANGES_MAX
+            || tables.may_lose_much_by(rows, ranges.to_vec().iter().map(keys_in))
+            || shrinkage::frees_much(&self.home, &mut active)
     }
 
     fn pressure(&self) -> Pressure {
@@ -473,7 +479,7 @@ impl StateMachine for LsmStore {
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.row_bytes()).sum();
-        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.size.bytes)
+        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.live_bytes())
     }
 
     fn state_hash(&self) -> u64 {

@@ -97,6 +97,12 @@ impl Memtable {
         self.hashed().is_none_or(HashedRows::is_quick_to_scan)
     }
 
+    /// Counts a finished scan. Returns a task that sorts the hashed rows, if that is due.
+    pub(super) fn sorting_task(&self) -> Option<impl FnOnce() + Send + use<>> {
+        let hashed = self.hashed.as_ref().filter(|hashed| hashed.wants_sorting())?.clone();
+        Some(move || hashed.sort_for_scans())
+    }
+
     pub(super) fn hashed(&self) -> Option<&HashedRows> {
         self.hashed.as_deref()
     }

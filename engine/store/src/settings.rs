@@ -42,6 +42,7 @@ pub struct Compaction {
     pub table_bytes: u64,
     pub threads: usize,
     pub compression: Compression,
+    pub key_version_bytes: usize,
 }
 
 impl Default for Compaction {
@@ -53,6 +54,7 @@ impl Default for Compaction {
             table_bytes: 64 << 20,
             threads: 2,
             compression: Compression::Lz4,
+            key_version_bytes: 0,
         }
     }
 }

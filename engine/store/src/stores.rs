@@ -57,7 +57,7 @@ pub struct Stores {
     staging_folders: Arc<Folders>,
     /// Frees memtables. When the write buffer is full, writers depend on this thread.
     deallocator: Arc<Pool>,
-    /// Searches for gaps, probes failing files and deletes staging folders.
+    /// Searches for gaps, sorts and samples memtables, probes failing files and deletes staging folders.
     cleanup: Arc<Pool>,
     is_probing: AtomicBool,
     /// Deletes trees, which takes seconds for each.
@@ -146,6 +146,11 @@ impl Stores {
         self.shared.limiter.is_upgraded.store(true, Ordering::Relaxed);
     }
 
+    /// Also switches new SSTables to the format of 0.5.0, with compact indexes and prefix filters.
+    pub fn use_compact_indexes(&self) {
+        self.shared.limiter.has_compact_indexes.store(true, Ordering::Relaxed);
+    }
+
     /// Returns how many runs of similar size trigger a compaction.
     pub fn compact_after_tables(&self) -> u8 {
         self.shared.limiter.compact_after_tables()
@@ -168,7 +173,7 @@ impl Stores {
     /// Reserves a number for a new tree. The tree itself is created by the first flush, because that requires
     /// syncs.
     pub(super) fn new_home(&self) -> Arc<Home> {
-        Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed)))
+        Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed), &self.cleanup))
     }
 
     /// Opens the tree that a shard's snapshot refers to. If `take` accepts it, the tree belongs to that shard from
@@ -189,7 +194,7 @@ impl Stores {
             return Err(StoreError::corruption(format!("tree {number} is not one of shard {shard}")));
         }
 
-        let home = Home::new(number);
+        let home = Home::new(number, &self.cleanup);
         let tree = Tree::open(&self.path(number), &self.shared)?;
         home.tree.get_or_init(|| Box::new(tree));
         take(Arc::new(home))?;
@@ -306,7 +311,7 @@ impl BackgroundGuard {
     }
 
     /// Returns the callback for the node's periodic disk check. Each call detects idleness, deletes unused files,
-    /// starts any probes, scrub steps and read-triggered compactions that are due, and returns the disk space that
+    /// starts any probes, scrub steps and compactions that are due, and returns the disk space that
     /// the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
         let stores = self.stores.clone();
@@ -324,7 +329,7 @@ impl BackgroundGuard {
             stores.maybe_remove_strays();
             stores.maybe_start_probe();
             stores.scrub.maybe_step();
-            stores.compactors.look_at_reads();
+            stores.compactors.queue_overdue();
             stores.shared.needs()
         }
     }
@@ -343,7 +348,7 @@ impl BackgroundGuard {
                 .iter()
                 .map(|tree| tree.backlog_bytes(self.stores.compact_after_tables()))
                 .sum(),
-            disk_bytes: trees.iter().map(|tree| tree.size_of_files.disk_bytes).sum(),
+            disk_bytes: trees.iter().map(|tree| tree.file_bytes).sum(),
             runs_max: trees.iter().map(|tree| tree.runs() as u64).max().unwrap_or(0),
             cache_bytes: cache.bytes(),
             cache_hits,
@@ -410,6 +415,7 @@ pub(super) struct Home {
     removed_by: OnceLock<Weak<Stores>>,
     /// The number of running exports of this tree.
     pub(super) exports: AtomicUsize,
+    cleanup: Arc<Pool>,
 }
 
 impl Drop for Home {
@@ -424,10 +430,15 @@ impl Drop for Home {
 }
 
 impl Home {
-    fn new(number: u64) -> Self {
+    fn new(number: u64, cleanup: &Arc<Pool>) -> Self {
         let tree = OnceLock::new();
         let removed_by = OnceLock::new();
-        Self { number, tree, removed_by, exports: AtomicUsize::new(0) }
+        Self { number, tree, removed_by, exports: AtomicUsize::new(0), cleanup: cleanup.clone() }
+    }
+
+    /// Runs a task that only saves time or space. It is dropped if no thread is available.
+    pub(super) fn run_later(&self, task: impl FnOnce() + Send + 'static) {
+        let _ = self.cleanup.run(task);
     }
 
     pub(super) fn number(&self) -> u64 {

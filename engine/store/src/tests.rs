@@ -33,9 +33,13 @@ mod splits;
 mod staging;
 mod transfers;
 mod upkeep;
+mod workloads;
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
-    Stores::open(dir, &LsmSettings::default()).inspect(|(stores, _)| stores.finish_upgrade()).unwrap()
+    let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();
+    stores.finish_upgrade();
+    stores.use_compact_indexes();
+    (stores, background)
 }
 
 /// Opens stores that write only the formats that release 0.3.0 can read.

@@ -12,7 +12,7 @@
 //! | `cache`, `files`, `page_cache` | the block cache and file reads |
 //! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
 //! | `compat` | the table list format of releases up to 0.3.0 |
-//! | `policy`, `garbage`, `choice`, `compaction` | choosing and running compactions |
+//! | `policy`, `garbage`, `sample`, `choice`, `compaction` | choosing and running compactions |
 //! | `verify`, `damage`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
 //! | `salvage` | dropping corrupt data at an operator's request |
 //!
@@ -48,6 +48,7 @@ mod opening;
 mod page_cache;
 mod policy;
 mod salvage;
+mod sample;
 mod scrub;
 mod table;
 mod tables;
@@ -55,13 +56,14 @@ mod verify;
 mod writer;
 
 pub(super) use choice::CompactionStep;
-pub(super) use cursor::Cursor;
+pub(super) use cursor::{Cursor, Reading};
 pub(super) use extent::common;
 pub(super) use files::{Reach, read_at};
 pub(super) use list::Head;
 pub use list::tables_of_tree;
 pub(super) use policy::{CompactionDebt, RUNS_MAX};
 pub use salvage::Corruption;
+pub(super) use sample::Fate;
 pub(super) use scrub::Scrub;
 pub(super) use tables::Tables;
 pub(super) use verify::check_whole;
@@ -72,6 +74,7 @@ use super::memtable::{Budget, Range};
 use crate::LsmSettings;
 use crate::error::StoreError;
 use crate::format::Keys;
+use crate::shrinkage::Shrinkage;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use choice::CompactionState;
@@ -86,9 +89,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::time::Instant;
 
 /// A sentinel that sorts after every user key in its stored form.
 const END: [u8; 2] = [0xFF, 1];
+/// Under a rolling range delete, a run may consist of about this many SSTables that are too small for a trivial move.
+const ROLLING_TABLES_MAX: u64 = 256;
 /// The subdirectory of a tree's directory that holds its SSTables.
 pub(super) const TABLES: &str = "tables";
 
@@ -112,7 +118,7 @@ impl TreeResources {
 
     /// Returns the disk space that flushes and compactions need before compaction frees any. Takes O(trees).
     pub(super) fn needs(&self) -> Needs {
-        let largest = self.files.trees().iter().map(|tree| tree.size_of_files.disk_bytes).max();
+        let largest = self.files.trees().iter().map(|tree| tree.file_bytes).max();
         self.limiter.needs(largest.unwrap_or(0))
     }
 }
@@ -129,6 +135,7 @@ pub(super) struct Tree {
     /// Whether anything was committed since the tree was opened.
     has_changed: AtomicBool,
     limiter: Arc<Limiter>,
+    pub(super) shrinkage: Shrinkage,
 }
 
 impl Tree {
@@ -145,6 +152,7 @@ impl Tree {
             compactions: Mutex::default(),
             debt,
             has_changed: false.into(),
+            shrinkage: Shrinkage::default(),
             limiter,
         }
     }
@@ -180,8 +188,7 @@ impl Tree {
 
     fn add_run(&self, run: Run, joins_from_bytes: u64, head: Option<Head>) -> Result<(), StoreError> {
         let mut list = self.list.lock();
-        let runs = self.tables().below(run, joins_from_bytes);
-        self.commit(&mut list, runs, head)
+        self.commit_run(&mut list, self.tables(), run, joins_from_bytes, head)
     }
 
     /// Like [`Tree::ingest`], but first trims the existing runs: it cuts out all keys outside the shard's range in
@@ -206,9 +213,18 @@ impl Tree {
         let left =
             replaced(&list.fit(&tables.runs, &head.flushed.keys), |it| self.cut(it, &deleted, takes_cuts));
         let left = Tables::new(&self.folder, left, None);
-        let bytes_min = self.limiter.moved_bytes_min();
         let is_same = left.extents().map(|it| it.id).eq(tables.extents().map(|it| it.id));
         drop(tables);
+
+        let mut compactions = self.compactions.lock();
+        if !is_same {
+            compactions.garbage.on_cut(&deleted, Instant::now());
+        }
+        // In a rolling window, even small SSTables will be dropped before compacting them would pay.
+        let rolling_bytes_min =
+            if compactions.garbage.is_rolling() { left.size.bytes / ROLLING_TABLES_MAX } else { u64::MAX };
+        let bytes_min = self.limiter.moved_bytes_min().min(rolling_bytes_min);
+        drop(compactions);
 
         // If nothing was cut, release the lock so that compactions can commit while the new run is written.
         if is_same {
@@ -220,14 +236,13 @@ impl Tree {
 
         let run = self.write_run(|rows| write(&left, rows))?;
         let bytes = disk_bytes(&run);
-        let runs = left.below(run, bytes_min);
-        self.commit(&mut list, runs, Some(head)).map(|()| bytes)
+        self.commit_run(&mut list, Arc::new(left), run, bytes_min, Some(head)).map(|()| bytes)
     }
 
     /// Returns what remains of an extent after the deleted ranges are cut out of it.
     ///
     /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in three
-    /// cases: it covers few rows, so cutting would only lengthen the table list; the extent is being compacted, and
+    /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list; the extent is being compacted, and
     /// the compaction would have to restart after each cut; or the list's format cannot express cuts (`takes_cuts`
     /// is false).
     ///
@@ -235,8 +250,12 @@ impl Tree {
     fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], takes_cuts: bool) -> Run {
         let bytes_min = if self.folder.damage.get().is_some() { 0 } else { self.limiter.cut_bytes_min() };
         let is_large = |keys: &Keys| extent.table.size_of(keys).map_or(true, |it| it.bytes >= bytes_min);
+        let is_at_an_end = |keys: &Keys| keys.start == extent.keys.start || keys.end == extent.keys.end;
         let is_cut = |keys: &Keys| {
-            *keys == extent.keys || takes_cuts && is_large(keys) && !self.compactions.lock().has(extent)
+            *keys == extent.keys
+                || takes_cuts
+                    && (is_at_an_end(keys) || is_large(keys))
+                    && !self.compactions.lock().has(extent)
         };
 
         let within =
@@ -253,6 +272,24 @@ impl Tree {
     fn write_run(&self, write: impl FnOnce(&mut Rows) -> Result<(), StoreError>) -> Result<Run, StoreError> {
         let mut rows = Rows::new(self, Reason::Flush);
         write(&mut rows).and_then(|()| rows.finish()).map_err(|error| self.explain(error))
+    }
+
+    /// Commits `below` with a flush's run on top. See [`Tables::below`] for `joins_from_bytes`.
+    fn commit_run(
+        &self,
+        list: &mut List,
+        below: Arc<Tables>,
+        run: Run,
+        joins_from_bytes: u64,
+        head: Option<Head>,
+    ) -> Result<(), StoreError> {
+        let size = run.iter().map(|extent| extent.size).sum();
+        let bytes_below = below.size.bytes;
+        let runs = below.below(run, joins_from_bytes);
+        drop(below);
+        self.commit(list, runs, head)?;
+        self.compactions.lock().on_flushed(size, bytes_below);
+        Ok(())
     }
 
     /// Looks for the cause of a failed write. If the tree's files or its directory are missing, records and returns

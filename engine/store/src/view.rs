@@ -7,22 +7,19 @@
 //! known gaps (`empty_ranges.rs`), but has to step through other tombstones one at a time. To bound the work per
 //! request, a page ends after [`DELETED_MAX`] tombstones and tells the client where to resume.
 
+mod layer;
+
+use self::layer::{Buffer, Empty, FoundRow, Layer, Source, advance, hiding_range, mark_next};
 use super::empty_ranges::{EmptyRanges, Search};
 use super::error::StoreError;
-use super::memtable::{Entry, HashedRows, Memtable, Range, Sealed, covering, successor};
-use super::ranges::Ranges;
+use super::memtable::{Entry, Memtable, Range, Sealed, successor};
 use super::stores::Home;
-use super::tree::{Cursor, Reach, Tables};
-use bytes::{Bytes, BytesMut};
+use super::tree::{Reach, Reading, Tables};
+use bytes::Bytes;
 use floe_raft::Index;
-use floe_shard::{KeyRange, Query, QueryResult, Row, RowTree, StoredKey, Versioned, View};
-use std::cmp::Ordering;
-use std::collections::VecDeque;
+use floe_shard::{KeyRange, Query, QueryResult, Row, StoredKey, Versioned, View};
 use std::sync::{Arc, Weak};
 
-/// The initial and the maximum number of rows that a scan copies out of a memtable at once. Most scans need only a
-/// few.
-const STEP_ROWS: [usize; 2] = [4, 64];
 /// The initial capacity of a page, in rows.
 const ROWS_EXPECTED: usize = 128;
 /// The number of tombstones after which a page ends. Passing them takes a few milliseconds.
@@ -32,12 +29,6 @@ const DELETED_MAX: u64 = 1 << 13;
 const PAGES_PER_LOOK: usize = 16;
 /// The minimum number of consecutive tombstones that is remembered as a gap.
 const GAP_MIN: u32 = if cfg!(test) { 3 } else { 64 };
-/// How many rows hidden by a deleted range are stepped over before the scan seeks past the rest.
-const STEPS_BEFORE_JUMP: u64 = 8;
-
-/// The rows of a page share buffers, whose size grows from the first value to the second. A caller that keeps one
-/// row keeps its whole buffer alive.
-const SHARED_BYTES: [usize; 2] = [2 << 10, 16 << 10];
 
 /// A point-in-time view of a shard's state.
 #[derive(Clone, Default)]
@@ -102,43 +93,44 @@ impl LsmView {
         deleted_max: u64,
         see: &mut dyn FnMut(Bytes, Versioned) -> bool,
     ) -> Result<Walk, StoreError> {
-        self.visit_within(Reach::Disk, bounds, reverse, deleted_max, see)
+        self.walk(Reading { reverse, ..Reading::FORWARD }, bounds, deleted_max, &mut |found| {
+            found.take().map(|row| see(row.key, row.value))
+        })
     }
 
-    /// Like [`LsmView::visit`], but fails at a block that `reach` does not allow it to read.
-    fn visit_within(
+    /// Like [`LsmView::visit`], but leaves it to `see` whether to read each row. It fails at a block that is out of
+    /// reach.
+    fn walk(
         &self,
-        reach: Reach,
+        how: Reading,
         (low, high): (&[u8], Option<&[u8]>),
-        reverse: bool,
         deleted_max: u64,
-        see: &mut dyn FnMut(Bytes, Versioned) -> bool,
+        see: &mut dyn FnMut(FoundRow<'_, '_>) -> Result<bool, StoreError>,
     ) -> Result<Walk, StoreError> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
         let known = self.empty_ranges.of(self.at, &bounds);
-        let mut layers = self.layers(&known, &bounds, reverse, reach)?;
+        let mut layers = self.layers(&known, &bounds, how)?;
         let mut key = Vec::new();
         let mut buffer = Buffer::default();
         let mut walk = Walk::default();
-        let mut deleted = Deleted::new(self, bounds, reverse);
+        let mut deleted = Deleted::new(self, bounds, how.reverse);
 
-        while let Some(next) = mark_next(&mut layers, reverse) {
+        while let Some(next) = mark_next(&mut layers, how.reverse) {
             // Take the key out of that layer instead of copying it, because the layer is about to advance.
             std::mem::swap(&mut key, &mut layers[next].key);
-            match take(&mut layers, &key, &mut buffer, &mut walk.looked_at)? {
-                Some(value) => {
-                    deleted.end(Some((&key, true)));
-                    if !see(buffer.copy(&key), value) {
-                        return Ok(walk);
-                    }
-                }
-                None if deleted.add() == deleted_max => {
-                    deleted.end(Some((&key, false)));
-                    walk.stopped_at = Some(StoredKey::new(&key));
+            walk.looked_at += 1;
+            let hiding = hiding_range(&layers, next, &key);
+            if hiding.is_none() && !layers[next].is_deleted() {
+                deleted.end(Some((&key, true)));
+                if !see(FoundRow { key: &key, layer: &mut layers[next], buffer: &mut buffer })? {
                     return Ok(walk);
                 }
-                None => {}
+            } else if deleted.add() == deleted_max {
+                deleted.end(Some((&key, false)));
+                walk.stopped_at = Some(StoredKey::new(&key));
+                return Ok(walk);
             }
+            walk.looked_at += advance(&mut layers, hiding)?;
         }
         deleted.end(None);
         Ok(walk)
@@ -150,8 +142,7 @@ impl LsmView {
         &'a self,
         known: &'a [Range],
         bounds: &Range,
-        reverse: bool,
-        reach: Reach,
+        how: Reading,
     ) -> Result<Vec<Layer<'a>>, StoreError> {
         let of_memtable = |memtable: &'a Memtable| {
             let tree = (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
@@ -159,10 +150,10 @@ impl LsmView {
             std::iter::once(tree).chain(hashed)
         };
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).flat_map(of_memtable);
-        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables, reach)));
+        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables)));
         let empty_ranges = (!known.is_empty()).then_some((Empty::Gaps(known), Source::Nothing));
         let all = empty_ranges.into_iter().chain(memtables).chain(tables);
-        all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), reverse)).collect()
+        all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), how)).collect()
     }
 
     /// Reads one page of a scan. For a get, which only arrives here if its key is out of range, it returns no
@@ -175,6 +166,7 @@ impl LsmView {
             return Ok(QueryResult::Rows(Vec::new(), false));
         };
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
+        let how = Reading { reverse: *reverse, reach, is_keys_only: query.is_keys_only() };
         let mut rows = Vec::with_capacity(limit.min(ROWS_EXPECTED));
         let mut bytes = 0;
         let mut more = false;
@@ -185,13 +177,17 @@ impl LsmView {
                 Some(place) => (&place[..], bounds.1),
                 None => bounds,
             };
-            let walk = self.visit_within(reach, bounds, *reverse, DELETED_MAX, &mut |key, value| {
-                bytes += key.len() + value.value.len();
-                more = rows.len() >= limit || (bytes > *bytes_max as usize && !rows.is_empty());
+            let walk = self.walk(how, bounds, DELETED_MAX, &mut |found| {
+                // The first row that does not fit only shows that there are more, so avoid reading its value.
+                let is_over = |bytes: usize| bytes > *bytes_max as usize && !rows.is_empty();
+                more = rows.len() >= limit || is_over(bytes + found.bytes_min());
                 if !more {
-                    rows.push(Row { key, value });
+                    let row = found.take()?;
+                    bytes += row.key.len() + row.value.value.len();
+                    more = is_over(bytes);
+                    rows.extend((!more).then_some(row));
                 }
-                !more
+                Ok(!more)
             })?;
 
             let Some(stopped_at) = walk.stopped_at else { break };
@@ -209,22 +205,34 @@ impl LsmView {
             more = false;
             place = Some(stopped_at.to_bytes());
         }
+        self.maybe_sort_later();
         Ok(QueryResult::Rows(rows, more))
+    }
+
+    /// Has the hashed rows sorted in the background if scans keep needing that.
+    fn maybe_sort_later(&self) {
+        for task in self.memtables().filter_map(Memtable::sorting_task) {
+            if let Some(home) = self.home.upgrade() {
+                home.run_later(task);
+            }
+        }
     }
 
     /// Finds the empty range around a deleted key. The walks record it as a gap.
     pub(super) fn look_around(&self, deleted: &StoredKey) -> Result<(), StoreError> {
         let mut low = deleted.to_bytes();
         let mut high = successor(deleted).to_bytes();
+        let forward = Reading { is_keys_only: true, ..Reading::FORWARD };
+        let backward = Reading { reverse: true, ..forward };
         // The walks skip the gaps that earlier searches found, and step only through what was deleted since.
         for _ in 0..PAGES_PER_LOOK {
-            match self.visit((&low, None), false, DELETED_MAX, &mut |_, _| false)?.stopped_at {
+            match self.walk(forward, (&low, None), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => low = key.to_bytes(),
                 None => break,
             }
         }
         for _ in 0..PAGES_PER_LOOK {
-            match self.visit((b"", Some(&high)), true, DELETED_MAX, &mut |_, _| false)?.stopped_at {
+            match self.walk(backward, (b"", Some(&high)), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => high = successor(&key).to_bytes(),
                 None => break,
             }
@@ -347,259 +355,5 @@ impl<'a> Deleted<'a> {
         if let Some((key, _)) = at {
             key.clone_into(self.before.get_or_insert_default());
         }
-    }
-}
-
-/// The shared buffer into which a walk copies keys and values.
-#[derive(Default)]
-struct Buffer {
-    room: BytesMut,
-    copied: usize,
-}
-
-impl Buffer {
-    #[inline]
-    fn copy(&mut self, bytes: &[u8]) -> Bytes {
-        if bytes.len() >= SHARED_BYTES[0] {
-            return Bytes::copy_from_slice(bytes);
-        } else if self.room.capacity() < bytes.len() {
-            self.room = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
-        }
-        self.copied += bytes.len();
-        self.room.extend_from_slice(bytes);
-        self.room.split().freeze()
-    }
-}
-
-/// The remaining rows of one layer.
-enum Rows<'a> {
-    None,
-    /// The entry of the next row, and an iterator over the rows after it.
-    InMemory(Entry, Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>),
-    InTables(&'a Tables, Cursor<'a>),
-}
-
-/// Where a layer's rows are stored.
-#[derive(Clone, Copy)]
-enum Source<'a> {
-    Nothing,
-    Memtable(&'a RowTree<Entry>),
-    Hashed(&'a HashedRows),
-    Tables(&'a Tables, Reach),
-}
-
-/// The ranges in which a layer hides all older ones.
-enum Empty<'a> {
-    Gaps(&'a [Range]),
-    Deleted(&'a Ranges),
-}
-
-impl Empty<'_> {
-    fn covering(&self, key: &[u8]) -> Option<Range> {
-        match self {
-            Self::Gaps(empty_ranges) if !empty_ranges.is_empty() => {
-                covering(empty_ranges, &StoredKey::new(key)).cloned()
-            }
-            Self::Deleted(ranges) if !ranges.is_empty() => ranges.covering(&StoredKey::new(key)),
-            _ => None,
-        }
-    }
-}
-
-/// One input of a scan's merge: rows, and ranges that hide the rows of all older layers.
-struct Layer<'a> {
-    ranges: Empty<'a>,
-    source: Source<'a>,
-    bounds: Range,
-    reverse: bool,
-    rows: Rows<'a>,
-    /// The key of the next row.
-    key: Vec<u8>,
-    /// Whether this layer is positioned at the scan's next key.
-    is_next: bool,
-}
-
-impl<'a> Layer<'a> {
-    fn new(ranges: Empty<'a>, source: Source<'a>, bounds: Range, reverse: bool) -> Result<Self, StoreError> {
-        let rows = source.rows(&bounds, reverse)?;
-        let mut layer = Self { ranges, source, bounds, reverse, rows, key: Vec::new(), is_next: false };
-        layer.fetch();
-        Ok(layer)
-    }
-
-    fn peek(&self) -> Option<&[u8]> {
-        (!matches!(self.rows, Rows::None)).then_some(&self.key)
-    }
-
-    /// Takes the entry of the next row.
-    fn take_entry(&mut self, buffer: &mut Buffer) -> Result<Entry, StoreError> {
-        Ok(match &mut self.rows {
-            Rows::None => None,
-            Rows::InMemory(entry, _) => entry.take(),
-            Rows::InTables(tables, cursor) => {
-                let row = cursor.value().map(|value| tables.split_version(value)).transpose()?;
-                row.map(|(version, value)| Versioned { version, value: buffer.copy(value) })
-            }
-        })
-    }
-
-    fn step(&mut self) -> Result<(), StoreError> {
-        if let Rows::InTables(_, cursor) = &mut self.rows {
-            cursor.step()?;
-        }
-        self.fetch();
-        Ok(())
-    }
-
-    fn fetch(&mut self) {
-        self.key.clear();
-        let fetched = match &mut self.rows {
-            Rows::None => None,
-            Rows::InMemory(entry, rest) => rest.next().map(|(key, next)| {
-                key.write_to(|part| self.key.extend_from_slice(part));
-                *entry = next;
-            }),
-            Rows::InTables(_, cursor) => cursor.key().map(|key| self.key.extend_from_slice(&key)),
-        };
-        if fetched.is_none() {
-            self.rows = Rows::None;
-        }
-    }
-
-    /// Advances the layer past a range that a newer layer has deleted. Returns the number of rows examined.
-    fn pass(&mut self, range: &Range) -> Result<u64, StoreError> {
-        // Try a few steps first, which is cheaper than a seek if the range hides only a few rows.
-        for steps in 0..STEPS_BEFORE_JUMP {
-            if self
-                .peek()
-                .is_none_or(|key| covering(std::slice::from_ref(range), &StoredKey::new(key)).is_none())
-            {
-                return Ok(steps);
-            }
-            self.step()?;
-        }
-
-        // Seek by narrowing the bounds and reopening the layer.
-        match (self.reverse, range) {
-            (true, (low, _)) => self.bounds.1 = Some(low.clone()),
-            (false, (_, Some(high))) => self.bounds.0 = high.clone(),
-            (false, (_, None)) => self.source = Source::Nothing,
-        }
-        self.rows = self.source.rows(&self.bounds, self.reverse)?;
-        self.fetch();
-        Ok(STEPS_BEFORE_JUMP)
-    }
-}
-
-impl<'a> Source<'a> {
-    fn rows(self, bounds @ (low, high): &Range, reverse: bool) -> Result<Rows<'a>, StoreError> {
-        Ok(match self {
-            _ if high.as_ref().is_some_and(|high| high <= low) => Rows::None,
-            Self::Nothing => Rows::None,
-            Self::Hashed(rows) if reverse => Rows::InMemory(None, Box::new(rows.scan(bounds).rev())),
-            Self::Hashed(rows) => Rows::InMemory(None, Box::new(rows.scan(bounds))),
-            Self::Memtable(rows) => {
-                let (low, high) = bounds.clone();
-                Rows::InMemory(
-                    None,
-                    Box::new(Steps {
-                        rows,
-                        low,
-                        high,
-                        reverse,
-                        ready: VecDeque::new(),
-                        step_rows: STEP_ROWS[0],
-                        done: false,
-                    }),
-                )
-            }
-            Self::Tables(tables, reach) => {
-                let high = high.as_ref().map(StoredKey::to_bytes);
-                Rows::InTables(tables, tables.rows(&low.to_bytes(), high.as_deref(), reverse, reach)?)
-            }
-        })
-    }
-}
-
-/// Marks the layers that are positioned at the scan's next key, and returns the newest of them.
-fn mark_next(layers: &mut [Layer<'_>], reverse: bool) -> Option<usize> {
-    let mut next = None::<usize>;
-    let before = if reverse { Ordering::Greater } else { Ordering::Less };
-    for at in 0..layers.len() {
-        let order = layers[at].peek().map(|key| next.map_or(before, |next| key.cmp(&layers[next].key)));
-        if order == Some(before) {
-            for layer in layers[..at].iter_mut() {
-                layer.is_next = false;
-            }
-            next = Some(at);
-        }
-        layers[at].is_next = order.is_some_and(|order| order != before.reverse());
-    }
-    next
-}
-
-/// Returns the entry for `key` from the newest layer that knows it, and advances all layers past the key. If a
-/// layer has deleted a range around the key, all older layers advance past that whole range.
-fn take(
-    layers: &mut [Layer<'_>],
-    key: &[u8],
-    buffer: &mut Buffer,
-    looked_at: &mut u64,
-) -> Result<Entry, StoreError> {
-    *looked_at += 1;
-    let mut newest = None;
-    let mut range = None;
-    for layer in layers {
-        if layer.is_next {
-            if newest.is_none() && range.is_none() {
-                newest = Some(layer.take_entry(buffer)?);
-            }
-            layer.step()?;
-        }
-        if let Some(range) = &range {
-            *looked_at += layer.pass(range)?;
-        } else if newest.is_none() {
-            range = layer.ranges.covering(key);
-        }
-    }
-    Ok(newest.flatten())
-}
-
-/// An iterator over a memtable's tree, which copies out a few rows at a time.
-struct Steps<'a> {
-    rows: &'a RowTree<Entry>,
-    /// The rows from `low` to `high` have not been copied yet.
-    low: StoredKey,
-    high: Option<StoredKey>,
-    reverse: bool,
-    ready: VecDeque<(StoredKey, Entry)>,
-    step_rows: usize,
-    done: bool,
-}
-
-impl Steps<'_> {
-    fn step(&mut self) {
-        self.rows.visit(&self.low, self.high.as_ref(), self.reverse, &mut |key, entry| {
-            self.ready.push_back((key.clone(), entry.clone()));
-            self.ready.len() < self.step_rows
-        });
-        self.done = self.ready.len() < self.step_rows;
-        self.step_rows = STEP_ROWS[1].min(2 * self.step_rows);
-        match self.ready.back() {
-            Some((last, _)) if self.reverse => self.high = Some(last.clone()),
-            Some((last, _)) => self.low = successor(last),
-            None => {}
-        }
-    }
-}
-
-impl Iterator for Steps<'_> {
-    type Item = (StoredKey, Entry);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.ready.is_empty() && !self.done {
-            self.step();
-        }
-        self.ready.pop_front()
     }
 }

@@ -81,7 +81,12 @@ impl Reads {
 
     fn scan(&self, span: &Span, limit: u32) -> Query {
         let KeyRange { start, end } = span.to_range();
-        Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: self.reverse, view: None }
+        let mut query =
+            Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: self.reverse, view: None };
+        if self.is_keys_only {
+            query.set_keys_only();
+        }
+        query
     }
 
     /// Reads one page per span, and stops early when the response is full. The client requests the rest again.

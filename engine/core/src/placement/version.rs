@@ -60,6 +60,8 @@ pub enum ClusterFeature {
     RecordedVersionFloors,
     /// WAL records that contain a small snapshot.
     WalSnapshots,
+    /// SSTables with separators and long rows in their index, and with key prefixes in their filter.
+    CompactIndexes,
 }
 
 impl ClusterFeature {
@@ -78,7 +80,9 @@ impl ClusterFeature {
             | Self::VersionFloors
             | Self::NewStoreFormats
             | Self::CompressedBackups => ClusterVersion::V0_4,
-            Self::LeaderSweeps | Self::RecordedVersionFloors | Self::WalSnapshots => ClusterVersion::V0_5,
+            Self::LeaderSweeps | Self::RecordedVersionFloors | Self::WalSnapshots | Self::CompactIndexes => {
+                ClusterVersion::V0_5
+            }
         }
     }
 }

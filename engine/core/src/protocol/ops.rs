@@ -11,9 +11,6 @@ use crate::op::{Op, OpClass, Reply};
 use floe_raft::Nanos;
 use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
 
-/// The marker in the lowest byte of `bytes_max`. No released client sends this byte for any other reason.
-const KEYS_ONLY: u32 = 0xA5;
-
 /// An op or a reply, converted to the message for its kind of frame.
 #[allow(clippy::large_enum_variant, reason = "a message is destructured immediately")]
 pub enum Message {
@@ -31,8 +28,8 @@ impl Message {
         match op.clone() {
             Op::Write { shard, command } => batch(Request::Write { shard, command }),
             Op::Read { shard, range_epoch, mut query, consistency, is_keys_only } => {
-                if is_keys_only && let Query::Scan { bytes_max, .. } = &mut query {
-                    *bytes_max = *bytes_max & !0xFF | KEYS_ONLY;
+                if is_keys_only {
+                    query.set_keys_only();
                 }
                 batch(Request::Read { shard, range_epoch, query, consistency })
             }
@@ -83,8 +80,7 @@ impl From<Request> for Op {
                     let route = Route { shard, range_epoch };
                     return Self::Query { route, key: key.clone(), payload: payload.clone(), consistency };
                 }
-                let is_keys_only =
-                    matches!(query, Query::Scan { bytes_max, .. } if bytes_max & 0xFF == KEYS_ONLY);
+                let is_keys_only = query.is_keys_only();
                 Self::Read { shard, range_epoch, query, consistency, is_keys_only }
             }
             Request::TransferLeadership { shard, to } => Self::TransferLeadership { shard, to },

@@ -109,8 +109,11 @@ impl Views {
         let asked = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         let KeyRange { start, end } = asked.clone();
         // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
-        let query =
+        let mut query =
             Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
+        if is_keys_only {
+            query.set_keys_only();
+        }
         let consistency = Consistency::Linearizable;
         let reply = port.send(Op::Read { shard, range_epoch: 1, query, consistency, is_keys_only }, deadline);
         Ok(async move {

@@ -13,10 +13,11 @@
 //!         | where their offsets begin u32 | 17 bytes that Floe doesn't use | entries u32
 //! ```
 
+use std::borrow::Cow;
 use std::io;
 
 use bytes::{Buf, BufMut};
-use lz4_flex::block::{compress_into, decompress, get_maximum_output_size};
+use lz4_flex::block::{compress, compress_into, decompress, get_maximum_output_size};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::MAGIC;
@@ -29,6 +30,8 @@ pub(super) const END_MARK: u8 = 0xFF;
 const SAVED_PART: usize = 6;
 /// For incompressible data, compression is attempted on about one in this many blocks.
 const SKIPPED_MAX: u32 = 64;
+/// This much of a large block is compressed on trial. LZ4 finds no repetition that is further apart.
+const SAMPLE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -54,6 +57,12 @@ pub(crate) fn damaged() -> io::Error {
 
 /// Appends a block whose content had `plain_len` bytes before compression.
 pub(super) fn write(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: usize) {
+    write_head(out, kind, content, plain_len);
+    out.put_slice(content);
+}
+
+/// Like [`write`], but leaves it to the caller to output the content.
+pub(super) fn write_head(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: usize) {
     let start = out.len();
     out.put_slice(MAGIC);
     out.put_u8(kind as u8);
@@ -61,7 +70,6 @@ pub(super) fn write(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: us
     out.put_u32_le(content.len() as u32);
     out.put_u32_le(plain_len as u32);
     out.put_u32_le(xxh3_128(&out[start..]) as u32);
-    out.put_slice(content);
 }
 
 /// A block's header.
@@ -88,14 +96,31 @@ impl Head {
     }
 }
 
-/// Verifies the block at the start of `bytes`, and returns its uncompressed content.
-pub(crate) fn read(bytes: &[u8], kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
-    let head = Some(Head::read(bytes)?).filter(|head| head.kind == kind as u8).ok_or_else(damaged)?;
+/// Verifies the block at the start of `bytes`, and returns its uncompressed content. An owned buffer is reused, so that
+/// a large block is not in memory twice.
+pub(crate) fn read(bytes: Cow<'_, [u8]>, kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
+    let head = Some(Head::read(&bytes)?).filter(|head| head.kind == kind as u8).ok_or_else(damaged)?;
     let content = head.content(&bytes[HEAD_BYTES..])?;
-    match compressed == Compressed::All || head.len < head.plain_len {
-        true => decompress(content, head.plain_len).map_err(|_| damaged()),
-        false => Ok(content.into()),
+    if compressed == Compressed::All || head.len < head.plain_len {
+        return decompress(content, head.plain_len).map_err(|_| damaged());
     }
+    let Cow::Owned(mut buffer) = bytes else { return Ok(content.into()) };
+    buffer.truncate(HEAD_BYTES + head.len);
+    buffer.drain(..HEAD_BYTES);
+    Ok(buffer)
+}
+
+/// Compresses a large block into a buffer of its own, if that pays. A sample is tried first, so that incompressible
+/// values take neither the time nor the memory.
+pub(super) fn shrink_large(plain: &[u8]) -> Option<Vec<u8>> {
+    let compress = |plain: &[u8]| Some(compress(plain)).filter(|shrunk| pays(shrunk.len(), plain.len()));
+    let middle = &plain[plain.len() / 2..];
+    compress(&middle[..middle.len().min(SAMPLE_BYTES)])?;
+    compress(plain)
+}
+
+fn pays(compressed_len: usize, plain_len: usize) -> bool {
+    compressed_len < plain_len - plain_len / SAVED_PART
 }
 
 /// Compresses blocks with exponential backoff. After each block that does not shrink it skips about twice as many,
@@ -115,7 +140,7 @@ impl Compressor {
         }
         self.buffer.resize(self.buffer.len().max(get_maximum_output_size(plain.len())), 0);
         let len = compress_into(plain, &mut self.buffer).expect("the buffer has the largest size");
-        if len < plain.len() - plain.len() / SAVED_PART {
+        if pays(len, plain.len()) {
             self.skips = 0;
             return &self.buffer[..len];
         }
@@ -147,6 +172,19 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
 
     /// Appends the trailer, passes the finished content to `see`, and resets for the next block.
     pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
+        self.append_trailer();
+        let seen = see(&self.bytes);
+        self.bytes.clear();
+        seen
+    }
+
+    /// Like [`Entries::finish`], but gives the buffer away.
+    pub(super) fn finish_owned(&mut self) -> Vec<u8> {
+        self.append_trailer();
+        std::mem::take(&mut self.bytes)
+    }
+
+    fn append_trailer(&mut self) {
         let Self { bytes, restarts, count } = self;
         bytes.push(END_MARK);
         let start = bytes.len() as u32;
@@ -159,8 +197,5 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
         bytes.put_u32_le(start);
         bytes.extend([0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0]);
         bytes.put_u32_le(std::mem::take(count));
-        let seen = see(bytes);
-        bytes.clear();
-        seen
     }
 }

@@ -3,17 +3,32 @@
 //! Data blocks are output as soon as they are full. Index and filter partitions are kept in memory and follow the
 //! last data block.
 //!
+//! A long value starts a new block, so that reading its neighbors does not read it too. The index has separators instead
+//! of long keys. For example, if one block ends with `apple...` and the next starts with `berry...`, `b` is enough to
+//! tell them apart.
+//!
 //! Floe has its own encoder because the writer of the lsm-tree crate allocates for each row, which took 15 % of the
 //! time of a random fill.
 
 use super::block::{self, Compressed, Compressor, Entries, HEAD_BYTES, Kind};
 use super::filter::{self, Layout};
 use super::metadata::{Metadata, Size, Summary};
+use super::prefixes::Prefixes;
 use super::rows::RowsBuilder;
-use super::{FileSpan, listing, sections};
+use super::{FileSpan, listing, sections, shared_len};
 
 /// A data block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = 4096;
+/// A value of this size does not share a block with the rows before it.
+const LONG_VALUE_BYTES: usize = BLOCK_BYTES;
+/// A block of this size is not copied into the output buffer, and its own buffer is not kept.
+const LARGE_BLOCK_BYTES: usize = 64 << 10;
+/// More than a block with one row takes in addition to that row's key and value.
+pub(crate) const ROW_BLOCK_OVERHEAD_BYTES: usize = 128;
+/// A key up to this length goes into the index unchanged, so that shards are split at real keys.
+const WHOLE_KEY_BYTES_MAX: usize = 64;
+/// The rows of a block should be at least this many times as large as its key in the index.
+const ROWS_PER_INDEX_KEY: usize = 8;
 /// An index partition ends at this size, provided that it has `INDEX_ENTRIES_MIN` entries. Without that minimum,
 /// long keys would make the top-level index as large as the index itself.
 const INDEX_BYTES: usize = 2048;
@@ -38,104 +53,187 @@ impl Partitions {
         let mut entries = Entries::default();
         let mut out = Vec::new();
         for (last, place) in &self.listed {
-            listing::add(&mut entries, last, FileSpan { offset: start + place.offset, ..*place });
+            listing::add(&mut entries, last, FileSpan { offset: start + place.offset, ..*place }, None);
         }
         entries.finish(|content| block::write(&mut out, Kind::Index, content, content.len()));
         out
     }
 }
 
+/// The features that an SSTable may use.
+#[derive(Clone, Copy)]
+pub(crate) struct TableFormat {
+    pub(crate) compresses: bool,
+    pub(crate) layout: Layout,
+    /// Whether the index may have separators and long rows.
+    pub(crate) has_compact_index: bool,
+    /// How many bytes at the end of a key are not part of its prefix, or 0 for a filter without prefixes.
+    pub(crate) key_version_bytes: usize,
+}
+
+#[derive(Default)]
+struct Unfinished {
+    rows: RowsBuilder,
+    /// The size of the keys and values in `rows`, without prefix compression.
+    row_bytes: usize,
+    places: Entries<1>,
+    hashes: Vec<u64>,
+    prefixes: Prefixes,
+}
+
 pub(crate) struct Builder {
-    /// The next bytes of the file. The caller drains this buffer.
+    /// The next bytes of the file are those of `buffers`, followed by `out`. The caller drains both.
+    pub(crate) buffers: Vec<Vec<u8>>,
     pub(crate) out: Vec<u8>,
+    format: TableFormat,
     size: Size,
     blocks: u64,
     first: Vec<u8>,
-    compressor: Option<Compressor>,
-    layout: Layout,
-    /// The unfinished data block. `places` and `hashes` are the unfinished index and filter partitions.
-    rows: RowsBuilder,
-    places: Entries<1>,
-    hashes: Vec<u64>,
+    compressor: Compressor,
+    /// The current data block, index partition and filter partition.
+    open: Unfinished,
     index: Partitions,
     filter: Partitions,
 }
 
+/// Returns a short key that is at least `last` and less than `next`.
+fn separator<'a>(last: &'a [u8], next: &'a [u8]) -> &'a [u8] {
+    if last.len() <= WHOLE_KEY_BYTES_MAX {
+        return last;
+    }
+    let len = shared_len(last, next) + 1;
+    if len < last.len().min(next.len()) { &next[..len] } else { last }
+}
+
 impl Builder {
     /// Creates a builder for an SSTable whose first key will be `first`.
-    pub(crate) fn new(first: &[u8], compresses: bool, layout: Layout) -> Self {
-        let (out, size, rows, places, hashes, index, filter) = Default::default();
-        let compressor = compresses.then(Compressor::default);
+    pub(crate) fn new(first: &[u8], format: TableFormat) -> Self {
         Self {
-            out,
-            size,
+            buffers: Vec::new(),
+            out: Vec::new(),
+            format,
+            size: Size::default(),
             blocks: 0,
             first: first.into(),
-            compressor,
-            layout,
-            rows,
-            places,
-            hashes,
-            index,
-            filter,
+            compressor: Compressor::default(),
+            open: Unfinished::default(),
+            index: Partitions::default(),
+            filter: Partitions::default(),
         }
     }
 
     /// Returns the uncompressed size of the rows added so far.
     pub(crate) fn bytes(&self) -> u64 {
-        self.size.bytes + self.rows.entries.bytes.len() as u64
+        self.size.bytes + self.open.rows.entries.bytes.len() as u64
     }
 
-    /// Adds a row. Keys must be ascending. The value is given in parts, and `None` writes a tombstone.
+    /// Adds a row whose key is greater than `previous`, the last key that was added. The value is given in parts, of
+    /// which the first starts with the version. `None` writes a tombstone.
     #[inline]
-    pub(crate) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) {
+    pub(crate) fn add(&mut self, previous: &[u8], key: &[u8], value: Option<&[&[u8]]>) {
+        let value_len: usize = value.map_or(0, |parts| parts.iter().map(|part| part.len()).sum());
+        let is_long = value_len >= LONG_VALUE_BYTES;
+        if is_long || self.open.rows.entries.bytes.len() >= BLOCK_BYTES {
+            self.maybe_end_block(previous, key, is_long);
+        }
+        if is_long {
+            self.open.rows.entries.bytes.reserve_exact(key.len() + value_len + ROW_BLOCK_OVERHEAD_BYTES);
+        }
+
         let before = self.bytes();
-        self.rows.add(key, value);
+        self.open.rows.add(key, value);
+        self.open.row_bytes += key.len() + value_len;
         self.size.row_bytes_max = self.size.row_bytes_max.max(self.bytes() - before);
         self.size.keys += 1;
         self.size.deleted += u64::from(value.is_none());
-        self.hashes.push(filter::hash_of(key));
-        if self.rows.entries.bytes.len() >= BLOCK_BYTES {
-            self.end_block(key);
+
+        if is_long
+            && self.format.has_compact_index
+            && value_len >= ROWS_PER_INDEX_KEY * key.len()
+            && let Some(version) = value.and_then(|parts| parts[0].first_chunk())
+        {
+            self.end_block(key, Some(u64::from_le_bytes(*version)));
         }
-        if self.hashes.len() == filter::KEYS_MAX {
+
+        self.open.hashes.push(filter::hash_of(key));
+        if self.format.key_version_bytes > 0 {
+            self.open.prefixes.add(key, self.format.key_version_bytes);
+        }
+        if self.open.hashes.len() == filter::KEYS_MAX {
             self.end_filter(key);
         }
     }
 
-    fn end_block(&mut self, last: &[u8]) {
-        let [len, plain_len] = self.rows.entries.finish(|plain| {
-            let content = self.compressor.as_mut().map_or(plain, |it| it.shrink(plain));
-            block::write(&mut self.out, Kind::Rows, content, plain.len());
-            [content, plain].map(|it| (HEAD_BYTES + it.len()) as u64)
-        });
-        listing::add(&mut self.places, last, FileSpan { offset: self.size.disk_bytes, len });
+    /// Ends the block between two keys. If they have so much in common that the index would grow too large, the block
+    /// continues instead, where prefix compression makes such keys cheap.
+    fn maybe_end_block(&mut self, last: &[u8], next: &[u8], is_next_long: bool) {
+        if self.open.rows.entries.count == 0 {
+            return;
+        }
+        if !self.format.has_compact_index {
+            return self.end_block(last, None);
+        }
+        let separator = separator(last, next);
+        if is_next_long || self.open.row_bytes >= ROWS_PER_INDEX_KEY * separator.len() {
+            self.end_block(separator, None);
+        }
+    }
+
+    fn end_block(&mut self, index_key: &[u8], long_row: Option<u64>) {
+        let is_large = self.open.rows.entries.bytes.len() >= LARGE_BLOCK_BYTES;
+        let lens = if is_large { self.output_large_block() } else { self.output_block() };
+        let [len, plain_len] = lens.map(|content_len| (HEAD_BYTES + content_len) as u64);
+        let places = &mut self.open.places;
+        listing::add(places, index_key, FileSpan { offset: self.size.disk_bytes, len }, long_row);
         self.size.disk_bytes += len;
         self.size.bytes += plain_len;
         self.blocks += 1;
-        if self.places.bytes.len() >= INDEX_BYTES && self.places.count >= INDEX_ENTRIES_MIN {
-            self.end_index(last);
+        self.open.row_bytes = 0;
+        if places.bytes.len() >= INDEX_BYTES && places.count >= INDEX_ENTRIES_MIN {
+            self.end_index(index_key);
         }
+    }
+
+    /// Outputs the data block, and returns the length of its content after and before compression.
+    fn output_block(&mut self) -> [usize; 2] {
+        self.open.rows.entries.finish(|plain| {
+            let content = if self.format.compresses { self.compressor.shrink(plain) } else { plain };
+            block::write(&mut self.out, Kind::Rows, content, plain.len());
+            [content.len(), plain.len()]
+        })
+    }
+
+    /// Like `output_block`, but without another copy of the content.
+    fn output_large_block(&mut self) -> [usize; 2] {
+        let plain = self.open.rows.entries.finish_owned();
+        let plain_len = plain.len();
+        let content = self.format.compresses.then(|| block::shrink_large(&plain)).flatten().unwrap_or(plain);
+        let len = content.len();
+        block::write_head(&mut self.out, Kind::Rows, &content, plain_len);
+        self.buffers.extend([std::mem::take(&mut self.out), content]);
+        [len, plain_len]
     }
 
     fn end_index(&mut self, last: &[u8]) {
-        self.places.finish(|content| self.index.add(Kind::Index, content, last));
+        self.open.places.finish(|content| self.index.add(Kind::Index, content, last));
     }
 
     fn end_filter(&mut self, last: &[u8]) {
-        self.filter.add(Kind::Filter, &self.layout.encode(&self.hashes), last);
-        self.hashes.clear();
+        let Unfinished { hashes, prefixes, .. } = &mut self.open;
+        let prefix_lens = prefixes.finish(hashes);
+        self.filter.add(Kind::Filter, &self.format.layout.encode(hashes, &prefix_lens), last);
+        hashes.clear();
     }
 
-    /// Appends the rest of the file to `out`. `last` is the last key that was added.
+    /// Outputs the rest of the file. `last` is the last key that was added.
     pub(crate) fn finish(&mut self, last: &[u8], number: u64, identity: u64) {
-        if self.rows.entries.count > 0 {
-            self.end_block(last);
+        if self.open.rows.entries.count > 0 {
+            self.end_block(last, None);
         }
-        if self.places.count > 0 {
+        if self.open.places.count > 0 {
             self.end_index(last);
         }
-        if !self.hashes.is_empty() {
+        if !self.open.hashes.is_empty() {
             self.end_filter(last);
         }
 
@@ -152,6 +250,7 @@ impl Builder {
                 if size.disk_bytes < size.bytes { Compressed::Some } else { Compressed::None },
                 Compressed::None,
             ],
+            key_version_bytes: self.format.key_version_bytes as u64,
         };
 
         let of_index = index.listing(size.disk_bytes);

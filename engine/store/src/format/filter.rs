@@ -1,13 +1,17 @@
 //! One partition of an SSTable's Bloom filter.
 //!
 //! ```text
-//! "LSM" 3 | layout u8 | 0 u8 | bits u64 | probes u64 | the bits, the highest of each byte first
+//! "LSM" 3 | layout u8 | n u8 | bits u64 | probes u64 | n x prefix length u16 | the bits, the highest of each byte first
 //! ```
+//!
+//! Besides the keys, the filter contains their prefixes of each listed length, if the key is at least that long. The
+//! lengths are ascending, and there are none below cluster version 0.5.
 
 use bytes::{Buf, BufMut};
 pub(crate) use xxhash_rust::xxh3::xxh3_64 as hash_of;
 
 use super::MAGIC;
+use super::prefixes::hash_of_prefix;
 
 /// This gives a false positive rate of about 1 %.
 const BITS_PER_KEY: usize = 10;
@@ -52,9 +56,13 @@ impl Layout {
         }
     }
 
-    pub(super) fn encode(self, hashes: &[u64]) -> Vec<u8> {
+    pub(super) fn encode(self, hashes: &[u64], prefix_lens: &[u16]) -> Vec<u8> {
         let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
-        let mut out = [&MAGIC[..], &[self as u8, 0], &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
+        let kind = [self as u8, prefix_lens.len() as u8];
+        let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
+        for &len in prefix_lens {
+            out.put_u16_le(len);
+        }
         let start = out.len();
         out.put_bytes(0, bits as usize / 8);
         let mut set = |byte: usize, mask| {
@@ -75,26 +83,42 @@ pub(crate) struct Filter {
     layout: Layout,
     bits: u64,
     probes: u64,
+    prefix_lens: Box<[u16]>,
 }
 
 impl Filter {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = bytes.strip_prefix(MAGIC)?;
-        let layout = bytes.try_get_u16_le().ok()?;
+        let layout = bytes.try_get_u8().ok()?;
+        let prefix_count = bytes.try_get_u8().ok()?;
         let bits = bytes.try_get_u64_le().ok()?;
         let probes = bytes.try_get_u64_le().ok()?;
-        let layout = [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u16 == layout)?;
+        let prefix_lens = (0..prefix_count).map(|_| bytes.try_get_u16_le().ok()).collect::<Option<_>>()?;
+        let layout = [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u8 == layout)?;
         let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
         lines
             .iter_mut()
             .zip(bytes.chunks(LINE_BYTES))
             .for_each(|(line, it)| line.0[..it.len()].copy_from_slice(it));
-        (1..=8 * bytes.len() as u64).contains(&bits).then_some(Self { lines, layout, bits, probes })
+        (1..=8 * bytes.len() as u64).contains(&bits).then_some(Self {
+            lines,
+            layout,
+            bits,
+            probes,
+            prefix_lens,
+        })
     }
 
     pub(crate) fn may_have(&self, hash: u64) -> bool {
         let is_set = |byte: usize, mask: u8| self.lines[byte / LINE_BYTES].0[byte % LINE_BYTES] & mask != 0;
         self.layout.all(hash, self.bits, self.probes, is_set)
+    }
+
+    /// Whether a key that starts with `prefix` may be among this partition's keys.
+    pub(crate) fn may_have_prefix(&self, prefix: &[u8]) -> bool {
+        // Such a key also starts with every shorter part of `prefix`, and the longest part says the most.
+        let known = self.prefix_lens.iter().rev().find_map(|&len| prefix.get(..usize::from(len)));
+        known.is_none_or(|known| self.may_have(hash_of_prefix(known)))
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -2,24 +2,33 @@
 //! the top-level indexes of index and filter partitions.
 //!
 //! ```text
-//! entry   0 u8 | offset var | length var | sequence number var | length var | the block's last key
+//! entry   kind u8 | offset var | length var | number var | length var | key
 //! ```
+//!
+//! In an entry of kind 0, the key is the block's last key, or a *separator* between that and the next block's first
+//! key. The number is unused. Kind 2 is for a *long row*, a large value with a block of its own. The entry then has
+//! that row's key and version, so the block is read only if somebody needs the value.
 
 use std::ops::Range;
 
 use floe_raft::prefetch;
 
 use super::block::{END_MARK, Entries};
-use super::{FileSpan, Keys, put_var, take_bytes, take_var};
+use super::{FileSpan, Keys, put_var, shared_len, take_bytes, take_var};
 
 /// The number of key prefixes that a search prefetches. An index partition has fewer entries than this.
 const PREFETCHED_MAX: usize = 128;
 
-pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: FileSpan) {
+/// The kind of the entry for a long row.
+const LONG_ROW: u64 = 2;
+
+/// Adds an entry. `long_row` is the version of the block's only row, if that is a long row.
+pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: FileSpan, long_row: Option<u64>) {
     entries.begin();
-    [0, place.offset, place.len, 0, last.len() as u64]
-        .into_iter()
-        .for_each(|it| put_var(&mut entries.bytes, it));
+    let kind = if long_row.is_some() { LONG_ROW } else { 0 };
+    for number in [kind, place.offset, place.len, long_row.unwrap_or(0), last.len() as u64] {
+        put_var(&mut entries.bytes, number);
+    }
     entries.bytes.extend_from_slice(last);
 }
 
@@ -36,18 +45,25 @@ pub(crate) struct Listing {
     blocks: Box<[(Range<u32>, u64)]>,
     /// The offset at which the last block ends.
     end: u64,
+    /// The blocks that hold a long row, in ascending order, each with that row's version.
+    long_rows: Box<[(usize, u64)]>,
 }
 
 impl Listing {
     /// Decodes the content of a block whose checksum has been verified.
     pub(crate) fn of(bytes: &[u8]) -> Self {
         let mut at = 0;
-        Self::new(std::iter::from_fn(|| {
+        let mut long_rows = Vec::new();
+        let listing = Self::new((0..).map_while(|block| {
             (bytes[at] != END_MARK).then(|| {
-                let [_, offset, len, _] = [(); 4].map(|()| take_var(bytes, &mut at));
+                let [kind, offset, len, number] = [(); 4].map(|()| take_var(bytes, &mut at));
+                if kind == LONG_ROW {
+                    long_rows.push((block, number));
+                }
                 (&bytes[take_bytes(bytes, &mut at)], FileSpan { offset, len })
             })
-        }))
+        }));
+        Self { long_rows: long_rows.into(), ..listing }
     }
 
     pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], FileSpan)>) -> Self {
@@ -61,19 +77,37 @@ impl Listing {
         }
         let all = || blocks.iter().map(|(at, _)| &keys[at.start as usize..at.end as usize]);
         let [first, last] = [all().next(), all().next_back()].map(Option::unwrap_or_default);
-        let shared = first.iter().zip(last).take_while(|(one, other)| one == other).count();
+        let shared = shared_len(first, last);
         let fronts = all().map(|key| front_of(&key[shared..])).collect();
-        Self { keys: keys[..].into(), shared, fronts, blocks: blocks[..].into(), end }
+        Self {
+            keys: keys[..].into(),
+            shared,
+            fronts,
+            blocks: blocks[..].into(),
+            end,
+            long_rows: Box::default(),
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.keys.len() + size_of_val(&*self.fronts) + size_of_val(&*self.blocks)
+        self.keys.len()
+            + size_of_val(&*self.fronts)
+            + size_of_val(&*self.blocks)
+            + size_of_val(&*self.long_rows)
     }
 
     pub(crate) fn len(&self) -> usize {
         self.blocks.len()
     }
 
+    /// Returns the version of the block's only row, if that is a long row. Its key is then [`Listing::last_key`].
+    #[inline]
+    pub(crate) fn long_row(&self, block: usize) -> Option<u64> {
+        let at = self.long_rows.binary_search_by_key(&block, |(block, _)| *block).ok()?;
+        Some(self.long_rows[at].1)
+    }
+
+    /// Returns the block's last key, or a separator that sorts between that and the next block's first key.
     pub(crate) fn last_key(&self, block: usize) -> &[u8] {
         self.key_at(&self.blocks[block].0)
     }

@@ -10,6 +10,9 @@ use super::Keys;
 use super::block::{self, Compressed, HEAD_BYTES, Kind};
 use super::rows::{ROWS_PER_RESTART, RowBlock, RowsBuilder};
 
+/// The name of an optional property, from cluster version 0.5 on.
+const KEY_VERSION_BYTES: &str = "key_version_bytes";
+
 /// Size statistics for a set of rows. The archived layout is part of the table list's format.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Default)]
 pub(crate) struct Size {
@@ -68,12 +71,15 @@ pub(crate) struct Metadata {
     pub(crate) blocks: [u64; 3],
     /// How the data blocks and the index blocks are compressed.
     pub(crate) compressed: [Compressed; 2],
+    /// The setting with which the filter's prefixes were chosen, or 0 if it has none (`prefixes.rs`).
+    pub(crate) key_version_bytes: u64,
 }
 
 impl Metadata {
     /// Verifies and decodes a metadata block, including its header.
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
-        Self::of(&RowBlock(block::read(bytes, Kind::Metadata, Compressed::None)?)).ok_or_else(block::damaged)
+        Self::of(&RowBlock(block::read(bytes.into(), Kind::Metadata, Compressed::None)?))
+            .ok_or_else(block::damaged)
     }
 
     fn of(rows: &RowBlock) -> Option<Self> {
@@ -96,13 +102,14 @@ impl Metadata {
             summary,
             blocks,
             compressed: [compressed("compression#data")?, compressed("compression#index")?],
+            key_version_bytes: count(KEY_VERSION_BYTES).unwrap_or(0),
         })
     }
 
     /// Encodes the metadata block for the SSTable with this number. It includes all properties that the lsm-tree
     /// crate requires.
     pub(super) fn encode(&self, number: u64) -> Vec<u8> {
-        let Self { summary: Summary { identity, keys, size, sequence_max }, blocks, compressed } = self;
+        let Self { summary: Summary { identity, keys, size, sequence_max }, blocks, compressed, .. } = self;
         let named: [(&str, &[u8]); _] = [
             ("block_count#data", &blocks[0].to_le_bytes()),
             ("block_count#filter", &blocks[2].to_le_bytes()),
@@ -116,6 +123,7 @@ impl Metadata {
             ("item_count", &size.keys.to_le_bytes()),
             ("key#max", &keys.end[..keys.end.len() - 1]),
             ("key#min", &keys.start),
+            (KEY_VERSION_BYTES, &self.key_version_bytes.to_le_bytes()),
             ("restart_interval#data", &[ROWS_PER_RESTART as u8]),
             ("restart_interval#index", &[1]),
             ("row_size#max", &size.row_bytes_max.to_le_bytes()),
@@ -131,7 +139,9 @@ impl Metadata {
         let mut rows = RowsBuilder::default();
         let mut out = Vec::new();
         for (name, value) in named {
-            rows.add(name.as_bytes(), Some(&[value]));
+            if name != KEY_VERSION_BYTES || self.key_version_bytes > 0 {
+                rows.add(name.as_bytes(), Some(&[value]));
+            }
         }
         rows.entries.finish(|content| block::write(&mut out, Kind::Metadata, content, content.len()));
         out

@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::Buf;
 
 use super::block::{END_MARK, Entries, TRAILER_BYTES};
-use super::{put_var, take_bytes, take_var};
+use super::{put_var, shared_len, take_bytes, take_var};
 
 pub(super) const ROWS_PER_RESTART: u32 = 16;
 
@@ -35,7 +35,7 @@ impl RowsBuilder {
         if is_restart {
             key.clone_into(&mut self.restart_key);
         } else {
-            shared = key.iter().zip(&self.restart_key).take_while(|(one, other)| one == other).count();
+            shared = shared_len(key, &self.restart_key);
             put_var(out, shared as u64);
         }
         put_var(out, (key.len() - shared) as u64);
@@ -55,12 +55,24 @@ pub(crate) struct RowPlace {
     pub(crate) value: Option<Range<usize>>,
 }
 
+impl RowPlace {
+    /// The offset at which the row ends.
+    pub(crate) fn end(&self) -> usize {
+        self.value.as_ref().unwrap_or(&self.key[1]).end
+    }
+}
+
 /// The uncompressed content of a data block whose checksum has been verified.
 pub(crate) struct RowBlock(pub(crate) Vec<u8>);
 
 impl RowBlock {
     pub(crate) fn len(&self) -> usize {
         (&self.0[self.0.len() - 4..]).get_u32_le() as usize
+    }
+
+    /// Returns a copy of a row's key.
+    pub(crate) fn key(&self, row: &RowPlace) -> Vec<u8> {
+        row.key.clone().map(|part| &self.0[part]).concat()
     }
 
     /// Compares a row's key with `other`, without concatenating its two parts.

@@ -10,7 +10,9 @@ impl LsmStore {
     }
 
     pub(crate) fn try_compact(&self) -> Result<CompactionStep, String> {
-        Ok(self.home.tree_or_new(&self.stores)?.compact()?)
+        let tree = self.home.tree_or_new(&self.stores)?;
+        tree.skip_pauses();
+        Ok(tree.compact()?)
     }
 
     /// Returns the numbers of the store's SSTables.
@@ -20,6 +22,11 @@ impl LsmStore {
 
     pub(crate) fn is_rewrite_due(&self) -> bool {
         self.home.tree_or_new(&self.stores).expect("the disk works").is_rewrite_due()
+    }
+
+    /// Runs all compactions that are due.
+    pub(crate) fn settle(&self) {
+        while self.compact_now() {}
     }
 
     /// Searches for gaps on this thread.

@@ -177,6 +177,12 @@ impl Active {
         }
     }
 
+    /// Returns the number of rows. A key may count more than once.
+    pub(crate) fn row_count(&self) -> u64 {
+        let waiting = self.unsorted.len() + self.batch.as_ref().map_or(0, Batch::len);
+        (self.memtable.rows.len() + self.memtable.hashed().map_or(0, HashedRows::len) + waiting) as u64
+    }
+
     /// Returns the approximate memory used by rows and ranges.
     pub(crate) fn row_bytes(&self) -> u64 {
         self.memtable.row_bytes() + self.waiting_bytes
@@ -314,7 +320,7 @@ mod tests {
         let mut active = Active::default();
         overwrite(&mut active, 1);
         let view = active.settled().clone();
-        assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None)).count(), 30);
+        assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None), false).count(), 30);
         overwrite(&mut active, 2);
         assert!(
             std::ptr::eq(active.settled().hashed().unwrap(), view.hashed().unwrap())

@@ -3,7 +3,7 @@
 //!
 //! Inserting into an ordered tree allocates the value, takes a CPU cache miss at each level, and copies a path if a
 //! view shares the tree. Here a put or a get touches one index slot and one row. Only scans and flushes need the
-//! keys in order, so they sort on demand. `active.rs` decides when a memtable uses this layer.
+//! keys in order, so they sort or select on demand. `active.rs` decides when a memtable uses this layer.
 //!
 //! # Views
 //!
@@ -43,6 +43,8 @@
 //! - The hash has a random seed, so clients cannot choose keys that collide. The seed does not affect results,
 //!   because rows are only ever iterated in sorted order.
 
+mod select;
+
 use super::packed::{Packed, ROW_WORDS_MAX, pack, row_words, rows_of, words_of};
 use super::{Entry, Range};
 use floe_raft::prefetch;
@@ -50,7 +52,7 @@ use floe_shard::StoredKey;
 use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 /// The size of a chunk in words (32 KiB). A row never spans two chunks. The first chunk starts small and grows to
@@ -64,7 +66,7 @@ const WORDS_MAX: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 /// If the live rows exceed this size, garbage stays until the flush, because copying them would stall the core.
 const COLLECTED_BYTES_MAX: u64 = if cfg!(test) { 10 << 10 } else { 2 << 20 };
 /// This many keys can be sorted in less than a millisecond, so any thread that scans may do it.
-const QUICKLY_SORTED_MAX: usize = 4 << 10;
+const QUICKLY_SORTED_MAX: usize = if cfg!(test) { 32 } else { 4 << 10 };
 /// The initial number of index slots, and of entries in the chunk directory.
 const ROOM_MIN: usize = 4;
 /// Tests use only a few bits of the hash, so that keys collide.
@@ -113,6 +115,10 @@ impl Batch {
         }
         pack(&mut self.words, hash_of(key), key, version, value);
         self.len += 1;
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -276,14 +282,16 @@ pub(crate) struct HashedRows {
     /// The length of the first chunk.
     first_words: usize,
     counts: Counts,
-    /// The sorted keys, which the first scan computes and later scans reuse.
+    /// The sorted keys, which all scans of this view share.
     order: OnceLock<Order>,
+    /// The number of scans that have had to do without them (`hashed/select.rs`).
+    selections: AtomicU32,
 }
 
 /// The cached order is not cloned, because the writer clones in order to add rows, which would invalidate it.
 impl Clone for HashedRows {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), order: OnceLock::new(), ..*self }
+        Self { shared: self.shared.clone(), order: OnceLock::new(), selections: AtomicU32::new(0), ..*self }
     }
 }
 
@@ -301,6 +309,7 @@ impl HashedRows {
             end: NO_ROW as usize + 1,
             counts: Counts::default(),
             order: OnceLock::new(),
+            selections: AtomicU32::new(0),
         }
     }
 
@@ -317,6 +326,11 @@ impl HashedRows {
 
     fn is_small(&self) -> bool {
         self.first_words < CHUNK_WORDS
+    }
+
+    /// Returns the number of keys.
+    pub(super) fn len(&self) -> usize {
+        self.counts.keys
     }
 
     /// Returns the number of tombstones.
@@ -508,19 +522,5 @@ impl HashedRows {
             }
             (key, self.shared.row(*address))
         })
-    }
-
-    /// Iterates over the rows within a key range, for a scan. The first scan sorts the keys and signals the writer
-    /// to stop adding rows to this layer.
-    pub(crate) fn scan<'a>(
-        &'a self,
-        range: &Range,
-    ) -> impl DoubleEndedIterator<Item = (StoredKey, Entry)> + use<'a> {
-        let sort = || {
-            // This is only a performance hint for `takes_rows`, so it needs no ordering.
-            self.shared.is_scanned.store(true, Relaxed);
-            self.sort()
-        };
-        self.in_order(self.order.get_or_init(sort), range).map(|(key, row)| (key.clone(), row.entry()))
     }
 }

@@ -13,6 +13,7 @@
 
 use super::{Entry, Lent};
 use floe_shard::{StoredKey, Versioned};
+use std::cmp::Ordering;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -131,6 +132,18 @@ impl<'a> Packed<'a> {
     #[inline]
     pub(super) fn has_key_of(self, other: Packed<'_>) -> bool {
         self.key_len() == other.key_len() && self.key_words().eq(other.key_words())
+    }
+
+    /// Compares the keys of two rows.
+    #[inline]
+    pub(super) fn compare_keys(self, other: Packed<'_>) -> Ordering {
+        for (own, others) in self.key_words().zip(other.key_words()) {
+            if own != others {
+                return own.swap_bytes().cmp(&others.swap_bytes());
+            }
+        }
+        // The padding is zero, so one key is a prefix of the other.
+        self.key_len().cmp(&other.key_len())
     }
 
     /// Returns a copy of the key. `buffer` is scratch space.

@@ -2,7 +2,7 @@
 //! time.
 
 use super::*;
-use crate::tree::Reach;
+use crate::tree::Reading;
 use crate::view::LsmView;
 use floe_shard::StoredKey;
 
@@ -173,7 +173,7 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     store.flush_ended();
     while store.compact_now() {}
     let tables = store.current_view().tables.unwrap();
-    let left = partitions::keys_of(tables.rows(b"", None, false, Reach::Disk).ok()).len();
+    let left = partitions::keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len();
     assert_eq!(left, 0, "deletions are gone with what they deleted");
     assert!(tables.size.bytes < 4096, "{} bytes for nothing", tables.size.bytes);
     assert!(tables.flushed.is_some(), "where the state stands is still there");
@@ -235,7 +235,7 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
         ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
     }
     assert_eq!(
-        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, false, Reach::Disk).ok())
+        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, Reading::FORWARD).ok())
             .len(),
         80
     );

@@ -1,6 +1,8 @@
 //! Injects I/O errors, process kills and power cuts at every file call of a flush, a compaction, a split, or the
 //! conversion of a table list. The tests check what each leaves on disk.
 
+mod shapes;
+
 use super::file_calls::{Call, watch};
 use super::power::Durable;
 use super::*;
@@ -279,7 +281,11 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
 #[test]
 fn a_flush_that_drops_tables_may_fail_or_be_killed_anywhere() {
     let prepare = |flushed: &mut Flushed| {
-        apply(&mut flushed.store, FLUSHES + 1, &payload(WriteBatch::new().delete_range("k3", "")));
+        apply(
+            &mut flushed.store,
+            FLUSHES + 1,
+            &payload(WriteBatch::new().delete_range("k3", "").put("k0", "new")),
+        );
         flushed.rows.insert(FLUSHES + 1, all_rows(&*flushed.store.view().unwrap()));
     };
     fail_and_kill(prepare, |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string()));

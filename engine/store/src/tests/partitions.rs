@@ -3,6 +3,7 @@
 use super::super::memtable::Budget;
 use super::super::tree::{CompactionStep, Cursor, Reach, Tables, Tree, TreeResources};
 use super::*;
+use crate::tree::Reading;
 use lsm_tree::AnyTree;
 use std::ops::Range;
 
@@ -142,7 +143,7 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
         let mut expected = Vec::from_iter((low..END.min(low + len)).filter(|it| it % 2 == 0).map(key));
         for reverse in [false, true] {
-            let rows = tables.rows(&key(low), Some(&key(low + len)), reverse, Reach::Disk);
+            let rows = tables.rows(&key(low), Some(&key(low + len)), Reading { reverse, ..Reading::FORWARD });
             assert_eq!(keys_of(rows.ok()), expected);
             expected.reverse();
         }
@@ -194,7 +195,10 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
-    let scan = |reverse| keys_of(tables.rows(b"", None, reverse, Reach::Memory).ok()).len();
+    let scan = |reverse| {
+        keys_of(tables.rows(b"", None, Reading { reverse, reach: Reach::Memory, is_keys_only: false }).ok())
+            .len()
+    };
     // The kernel may move or drop a page at any time, and a read then misses.
     let is_missed = |number: &u64| {
         let at_once = tables.get_now(&key(*number));
@@ -204,7 +208,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     let missed = (0..END).filter(is_missed).count();
     assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
     let are_whole = |_| {
-        keys_of(tables.rows(b"", None, false, Reach::Disk).ok()).len() == scan(false)
+        keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len() == scan(false)
             && scan(true) == END as usize / 2
     };
     assert!((0..5).any(are_whole));

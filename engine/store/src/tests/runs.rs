@@ -4,7 +4,7 @@ use super::file_calls::{Call, watch};
 use super::*;
 use crate::flush::Overlay;
 use crate::memtable::Budget;
-use crate::tree::{CompactionStep, Head, Reach, Tables, Tree, TreeResources};
+use crate::tree::{CompactionStep, Head, Reading, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
 use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
@@ -65,7 +65,8 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
 }
 
 fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut cursor = tables.rows(&key(keys.start), Some(&key(keys.end)), reverse, Reach::Disk).unwrap();
+    let mut cursor =
+        tables.rows(&key(keys.start), Some(&key(keys.end)), Reading { reverse, ..Reading::FORWARD }).unwrap();
     let mut rows = Vec::new();
     while let Some(key) = cursor.key() {
         rows.extend(cursor.value().map(|value| (key.into_owned(), value.to_vec())));

@@ -84,7 +84,7 @@ fn a_range_delete_that_meets_a_corrupt_block_does_not_stop_flushes() {
     fs::write(&table, bytes).unwrap();
 
     // The range is so small that the first flush tries to write a tombstone for each of its rows.
-    apply(&mut store, 4, &payload(WriteBatch::new().delete_range(key(0), key(3)).put(key(599), "last")));
+    apply(&mut store, 4, &payload(WriteBatch::new().delete_range(key(1), key(4)).put(key(599), "last")));
     assert!(store.flush(&head(4)).unwrap().write(&mut Vec::new()).is_err());
     store.flush_ended();
     assert!(store.damage().is_some());

@@ -166,8 +166,11 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
 #[test]
 fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
     let mut node = Node::leader();
+    // No range delete reaches this row, so the tree stays large enough to be sent as files.
+    put(&mut node.store, 201, "a", &"v".repeat(200_000));
+    saved(node.store.flush(&head(201)).unwrap());
     let mut random = Asker(Random::new(1));
-    for index in 201..3000 {
+    for index in 202..3000 {
         apply(&mut node.store, index, &payload(&random.batch(index)));
         match random.below(300) {
             0 => _ = node.store.flush(&head(index)).map(saved),

@@ -1,6 +1,7 @@
 //! The node's block cache, and the accounting for index and filter partitions that SSTables pin in memory.
 //!
-//! Pinned (*held*) partitions and cached blocks share `store.cache_bytes`, so the cache shrinks as more is pinned.
+//! Pinned (*held*) partitions and cached blocks share `store.cache_bytes`, so the cache shrinks as more is pinned. It
+//! also makes room for the large blocks that scans and compactions are positioned in.
 //!
 //! Once the cache has filled up, it admits a data block only on the block's second miss. Random reads over a large
 //! data set almost always miss, and would otherwise each pay for an eviction. Index and filter blocks are always
@@ -53,6 +54,11 @@ impl Decoded {
         matches!(self, Self::Filter(filter) if !filter.may_have(hash))
     }
 
+    /// Whether this is a filter that proves the absence of all keys with this prefix.
+    pub(super) fn rules_out_prefix(&self, prefix: &[u8]) -> bool {
+        matches!(self, Self::Filter(filter) if !filter.may_have_prefix(prefix))
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         let content = match self {
             Self::Rows(rows) => rows.0.len(),
@@ -85,13 +91,25 @@ impl Weighter<Key, Arc<Decoded>> for ByBytes {
 pub(crate) struct Cache {
     blocks: quick_cache::sync::Cache<Key, Arc<Decoded>, ByBytes, FxBuildHasher>,
     bytes_max: u64,
-    /// The size of all pinned partitions.
+    /// The size of all pinned partitions, and of the large blocks that cursors hold.
     held_bytes: AtomicU64,
     /// The bytes inserted so far. Counting stops at `bytes_max`, which is when the admission policy starts to
     /// apply.
     entered_bytes: AtomicU64,
     /// A direct-mapped table with the hashes of recently missed blocks.
     missed: Box<[AtomicU32]>,
+}
+
+/// A share of the cache's memory for a block outside the cache. Dropping it returns the share.
+pub(super) struct CacheShare<'a> {
+    cache: &'a Cache,
+    bytes: u64,
+}
+
+impl Drop for CacheShare<'_> {
+    fn drop(&mut self) {
+        self.cache.release(self.bytes);
+    }
 }
 
 impl Cache {
@@ -144,6 +162,11 @@ impl Cache {
     pub(super) fn hold(&self, bytes: u64) {
         let before = self.held_bytes.fetch_add(bytes, Relaxed);
         self.follow(before, before + bytes);
+    }
+
+    pub(super) fn share(&self, bytes: u64) -> CacheShare<'_> {
+        self.hold(bytes);
+        CacheShare { cache: self, bytes }
     }
 
     pub(super) fn release(&self, bytes: u64) {

@@ -3,31 +3,34 @@
 //!
 //! Each call takes the first of these that is due and whose inputs no other compaction is using:
 //!
-//! 1. A *rewrite* of all runs, because an operator requested it or because tombstones hide much of the data.
+//! 1. A *rewrite* of all runs, because an operator requested it or because much of the data is garbage.
 //! 2. The runs that `policy` selects, first by its size rules and then to speed up reads.
 //! 3. One extent of an SSTable from which splits or range deletes have cut away the most (`garbage.rs`).
 //!
 //! Several compactions can run in one tree. A new one only takes runs that are newer than every busy run.
+//!
+//! Scans could trigger a compaction after every flush, so they have a budget. They may have as many bytes rewritten as
+//! were flushed, which at most doubles the write amplification, plus a small constant rate.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use floe_raft::Index;
 use parking_lot::MutexGuard;
 
 use super::compaction::CompactionJob;
 use super::extent::{Extent, Run};
+use super::garbage::{GarbageWatch, SampleDue};
 use super::policy::SizeTieredPicker;
 use super::{Tables, Tree};
 use crate::error::StoreError;
 use crate::format::metadata::Size;
 use crate::limiter::MERGE_BYTES_MAX;
 
-/// After a sample finds little garbage, the next one waits this many times as long as the sample took.
-const SAMPLE_PAUSE_PART: u32 = 100;
-const SAMPLE_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// The rate at which the budget for scans grows without flushes, so that a tree that is only read improves too.
+const SCAN_BUDGET_BYTES_PER_SECOND: u64 = 64 << 10;
 /// Under an even load, all shards would start a full compaction at the same time. A tree whose oldest run has at
 /// least this size therefore uses a pseudo-random threshold between 35 and 65 percent.
 const STAGGERED_BYTES_MIN: u64 = 16 << 20;
@@ -47,12 +50,13 @@ pub(crate) enum CompactionStep {
 #[derive(Default)]
 pub(super) struct CompactionState {
     /// The ids of the extents that running compactions use as input.
-    busy: BTreeSet<u64>,
+    pub(super) busy: BTreeSet<u64>,
     /// Whether the last compaction included the oldest run and failed. If so, a smaller one is tried next.
     has_failed: bool,
-    /// The tree's tombstone count at the last sample, and the earliest time for the next sample.
-    sampled: Option<(u64, Instant)>,
-    has_much_hidden: bool,
+    pub(super) garbage: GarbageWatch,
+    /// How many bytes scans may have compacted, as of `scan_budget_at`.
+    scan_budget_bytes: u64,
+    scan_budget_at: Option<Instant>,
     /// The log index up to which an operator requested a rewrite. `rewritten` is the index up to which one has
     /// finished.
     ordered: Index,
@@ -64,6 +68,21 @@ pub(super) struct CompactionState {
 impl CompactionState {
     pub(super) fn has(&self, extent: &Extent) -> bool {
         self.busy.contains(&extent.id)
+    }
+
+    /// Accounts for the run that a flush has added to a tree of `tree_bytes`.
+    pub(super) fn on_flushed(&mut self, run: Size, tree_bytes: u64) {
+        self.garbage.on_flushed(run.keys);
+        self.scan_budget_bytes = self.scan_budget_bytes.min(tree_bytes) + run.bytes;
+    }
+
+    /// Returns how many bytes scans may have compacted now. No more than the size of the tree can be saved up.
+    fn scan_budget(&mut self, tables: &Tables) -> u64 {
+        let now = Instant::now();
+        let seconds = self.scan_budget_at.replace(now).map_or(0.0, |at| (now - at).as_secs_f64());
+        let earned = (seconds * SCAN_BUDGET_BYTES_PER_SECOND as f64) as u64;
+        self.scan_budget_bytes = (self.scan_budget_bytes + earned).min(tables.size.bytes);
+        self.scan_budget_bytes
     }
 
     fn is_ordered(&self) -> bool {
@@ -99,19 +118,36 @@ impl Tables {
 impl Tree {
     #[cfg(test)]
     pub(crate) fn is_rewrite_due(&self) -> bool {
-        self.tables().may_have_much_hidden() && self.tables().have_much_hidden().expect("the disk works")
+        self.tables().may_have_much_deleted() && self.tables().sample_garbage().expect("the disk works")
+    }
+
+    /// Lets the next compaction step sample the garbage without waiting.
+    #[cfg(test)]
+    pub(crate) fn skip_pauses(&self) {
+        self.compactions.lock().garbage.skip_pauses();
     }
 
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
-        self.debt().0 > 0 || tables.may_have_much_hidden() || tables.most_cut().is_some()
+        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut(false).is_some()
+    }
+
+    /// Whether garbage that was tolerated for a while should be examined now.
+    pub(crate) fn is_due_for_space(&self) -> bool {
+        let now = Instant::now();
+        let garbage = &mut self.compactions.lock().garbage;
+        garbage.maybe_stop_rolling(now) || garbage.sample_due(&self.tables(), now) == SampleDue::Now
     }
 
     /// Whether scans or idleness have made a compaction due.
     pub(crate) fn is_due_for_reads(&self) -> bool {
-        (self.folder.scans.load(Relaxed) > 0 || self.is_idle())
-            && self.due_for_reads(&self.tables().picker(self.limiter.compact_after_tables())).is_some()
+        if self.folder.scans.load(Relaxed) == 0 && !self.is_idle() {
+            return false;
+        }
+        let tables = self.tables();
+        let budget_bytes = self.compactions.lock().scan_budget(&tables);
+        self.due_for_reads(&tables.picker(self.limiter.compact_after_tables()), budget_bytes).is_some()
     }
 
     /// Whether idle compaction applies. The tree must have changed since it was opened, so a restart alone rewrites
@@ -120,9 +156,9 @@ impl Tree {
         self.limiter.is_idle.load(Relaxed) && self.has_changed.load(Relaxed)
     }
 
-    fn due_for_reads(&self, picker: &SizeTieredPicker) -> Option<Range<usize>> {
+    fn due_for_reads(&self, picker: &SizeTieredPicker, budget_bytes: u64) -> Option<Range<usize>> {
         picker
-            .due_after(self.folder.scans.load(Relaxed))
+            .due_after(self.folder.scans.load(Relaxed), budget_bytes)
             .or_else(|| self.is_idle().then(|| picker.due_when_idle())?)
     }
 
@@ -154,52 +190,40 @@ impl Tree {
             Err(step) => return Ok(if is_sampled { step } else { CompactionStep::Blocked }),
         };
 
-        let inputs = BTreeSet::from_iter(compaction.inputs.iter().flatten().map(|extent| extent.id));
         // `is_whole` is false if a flush cut or dropped an input, which ends the compaction early.
-        let is_whole = if inputs.is_empty() { Ok(true) } else { compaction.run(self) };
+        let is_whole = if compaction.claimed.is_empty() { Ok(true) } else { compaction.run(self) };
 
         // Release the inputs before propagating any error.
         let mut compactions = self.compactions.lock();
-        compactions.busy.retain(|extent| !inputs.contains(extent));
+        compactions.busy.retain(|extent| !compaction.claimed.contains(extent));
         compactions.has_failed = compaction.is_deepest && is_whole.is_err();
         if is_whole? && is_rewrite {
-            compactions.has_much_hidden = false;
-            compactions.sampled = None;
+            compactions.garbage.on_rewritten();
             compactions.rewritten = if compaction.rewrites_all { index } else { compactions.rewritten };
         }
         Ok(CompactionStep::Done)
     }
 
-    /// Updates the estimate of whether tombstones hide much of the data. Returns false if a new sample is needed
-    /// but has to wait.
+    /// Updates the estimate of the garbage. Returns false if a new sample is needed but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
-        let tables = self.tables();
         let begun = Instant::now();
         let mut compactions = self.compactions.lock();
-        match compactions.sampled {
-            _ if !tables.may_have_much_hidden() => {
-                (compactions.has_much_hidden, compactions.sampled) = (false, None)
-            }
-            // The previous result still applies.
-            Some((tombstones, _)) if compactions.has_much_hidden || tombstones == tables.size.deleted => {}
-            Some((_, not_before)) if begun < not_before => return Ok(false),
-            _ => {
-                compactions.has_much_hidden =
-                    MutexGuard::unlocked(&mut compactions, || tables.have_much_hidden())?;
-                compactions.sampled = Some((
-                    tables.size.deleted,
-                    begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * begun.elapsed()),
-                ));
-            }
+        let tables = self.tables();
+        let due = compactions.garbage.sample_due(&tables, begun);
+        if due == SampleDue::Now {
+            compactions.garbage.begin_sample();
+            let is_large = MutexGuard::unlocked(&mut compactions, || tables.sample_garbage());
+            compactions.garbage.end_sample(&tables, is_large.as_ref().ok().copied(), begun);
+            is_large?;
         }
-        Ok(true)
+        Ok(due != SampleDue::Soon)
     }
 
     /// Selects the next compaction and marks its inputs as busy. Also returns whether it is a rewrite. If there is
     /// nothing to run, the error says whether the tree is idle or blocked.
     fn choose(&self) -> Result<(CompactionJob, bool), CompactionStep> {
         // This makes a system call, so it comes before the lock is taken.
-        let has_room = self.has_room_to_rewrite(self.tables().size);
+        let has_room = self.has_room_to_rewrite(&self.tables());
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
         if !has_room {
@@ -210,11 +234,17 @@ impl Tree {
         let all = tables.runs();
         picker.free =
             tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| compactions.has(it))).count();
-        let is_rewrite_due = compactions.has_much_hidden || compactions.is_ordered();
+        let is_rewrite_due = compactions.garbage.is_large || compactions.is_ordered();
         let has_failed = std::mem::take(&mut compactions.has_failed);
         let is_rewrite = is_rewrite_due && !has_failed && picker.free == all && has_room;
 
-        let for_reads = || self.due_for_reads(&picker).inspect(|_| self.folder.scans.store(0, Relaxed));
+        let for_reads = || {
+            let budget_bytes = compactions.scan_budget(&tables);
+            let runs = self.due_for_reads(&picker, budget_bytes)?;
+            compactions.scan_budget_bytes = budget_bytes.saturating_sub(picker.bytes(runs.clone()));
+            self.folder.scans.store(0, Relaxed);
+            Some(runs)
+        };
         let mut due = is_rewrite.then_some(0..all).or_else(|| picker.due()).or_else(for_reads);
 
         // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
@@ -224,25 +254,29 @@ impl Tree {
             due = picker.due().or(due);
         }
 
-        let of_runs = due.map(|runs| (runs.end == all, tables.runs[runs].to_vec()));
-        let of_extent =
-            || Some((false, vec![vec![tables.most_cut().filter(|it| !compactions.has(it))?.clone()]]));
-        let (is_deepest, inputs) = of_runs.or_else(of_extent).ok_or(if is_rewrite_due {
-            CompactionStep::Blocked
+        let job = if let Some(runs) = due {
+            CompactionJob::new(
+                tables.runs[runs.clone()].to_vec(),
+                runs.end == all,
+                is_rewrite && compactions.is_ordered(),
+            )
+        } else if let Some(extent) =
+            tables.most_cut(compactions.garbage.is_rolling()).filter(|it| !compactions.has(it))
+        {
+            CompactionJob::new(vec![vec![extent.clone()]], false, true)
         } else {
-            CompactionStep::Idle
-        })?;
-        compactions.busy.extend(inputs.iter().flatten().map(|extent| extent.id));
-        Ok((
-            CompactionJob { inputs, is_deepest, rewrites_all: is_rewrite && compactions.is_ordered() },
-            is_rewrite,
-        ))
+            return Err(if is_rewrite_due { CompactionStep::Blocked } else { CompactionStep::Idle });
+        };
+        compactions.busy.extend(&job.claimed);
+        Ok((job, is_rewrite))
     }
 
     /// Whether the disk has room for a rewrite. The estimate is optimistic: it assumes that each tombstone hides a
     /// row of the maximum size.
-    fn has_room_to_rewrite(&self, Size { bytes, disk_bytes, deleted, row_bytes_max, .. }: Size) -> bool {
-        let left = bytes.saturating_sub(deleted.saturating_mul(row_bytes_max)).min(disk_bytes);
+    fn has_room_to_rewrite(&self, tables: &Tables) -> bool {
+        let Size { bytes, disk_bytes, deleted, row_bytes_max, .. } = tables.size;
+        let freed = deleted.saturating_mul(row_bytes_max).max(tables.hidden_bytes());
+        let left = bytes.saturating_sub(freed).min(disk_bytes);
         self.limiter.has_room(&self.folder.path, left.min(MERGE_BYTES_MAX)).unwrap_or(false)
     }
 }

@@ -1,52 +1,73 @@
 //! Runs one compaction, which merges adjacent runs into the oldest of them.
 //!
-//! A compaction proceeds through the key space in *slices*, each covering a few SSTables of the oldest input run,
-//! and commits after each slice. It therefore needs little free space, however large the shard is. A large SSTable
-//! that overlaps no other input is moved to the output without being rewritten (a trivial move).
-//!
-//! In this example, the first slice ends at `m`:
+//! A compaction proceeds through the key space in *slices*. Each ends when a few SSTables have been written, and is
+//! committed on its own: the output joins the oldest run, and all inputs are cut off at that key. A compaction
+//! therefore needs little free space, however large the shard is and wherever its new keys are. In this example, the
+//! first slice ends at `m`:
 //!
 //! ```text
 //!                 before                                 after the first slice
-//! newer run       [b..e]   [k......p]   [s..u]                    [k......p]   [s..u]
-//! oldest run      [a-c][d-f][g-i][j-l][m-r][s-z]         [a.... output ....l][m-r][s-z]
+//! newer run       [b..e]   [k......p]   [s..u]                           [m.p]   [s..u]
+//! oldest run      [a-c][d-f][g-i][j---n][o-r][s-z]       [a... output ..l][mn][o-r][s-z]
 //! ```
 //!
-//! `[b..e]` is removed, because all its rows are in the output. `[k..p]` has to stay, because it may hide rows in
-//! `[m-r]`. Its rows before `m` now exist twice, which is harmless because both copies are equal.
+//! A large stretch of an SSTable within which no other input has a key becomes an extent of the output without being
+//! rewritten (a trivial move). A time series is therefore written only once, even if each flush also contains a few
+//! other keys, so that all its SSTables overlap.
+//!
+//! The table list of releases up to 0.3.0 cannot express cuts. With it, a slice ends only between two SSTables of the
+//! oldest run, `[k..p]` stays whole, and only whole SSTables are moved. Rows that then exist twice are equal.
 //!
 //! # Invariants
 //!
 //! - A tombstone is dropped only if the compaction includes the tree's oldest run.
-//! - An SSTable of a newer run is removed only when no older input overlaps it any more, because it may hide a row
-//!   of that input.
+//! - A key leaves a newer run only when it has left all older inputs too, because it may hide a row of theirs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::cache::Use;
-use super::cursor::{Cursor, ScanSpec};
-use super::extent::{Extent, Run, disk_bytes, overlapping, without};
-use super::{END, Reach, Rows, Tree};
+use super::cursor::{Cursor, Reading, ScanSpec};
+use super::extent::{Extent, Run, disk_bytes, overlapping, replaced};
+use super::{END, Rows, Tree};
 use crate::error::StoreError;
-use crate::format::Keys;
 use crate::limiter::Reason;
 
-/// The number of extents of the oldest input run in one slice.
-const SLICE_EXTENTS: usize = 4;
+/// A slice ends when it has written this many SSTables.
+const SLICE_TABLES: u64 = 4;
+/// A part of an extent is moved only if it is at least `1 / MOVED_PART` of its SSTable, so that scattered updates do
+/// not break a run into many small pieces.
+const MOVED_PART: u64 = 16;
 
 /// A running compaction.
 pub(super) struct CompactionJob {
     /// The input extents that have not been replaced yet, by run, newest first.
-    pub(super) inputs: Vec<Run>,
+    inputs: Vec<Run>,
+    /// The ids of all extents that have been inputs.
+    pub(super) claimed: BTreeSet<u64>,
     /// Whether the inputs include the tree's oldest run, which allows tombstones to be dropped.
     pub(super) is_deepest: bool,
     /// Whether trivial moves are disabled, so that every SSTable is rewritten.
     pub(super) rewrites_all: bool,
+    /// Whether the table list can refer to parts of SSTables.
+    takes_cuts: bool,
+    /// The id of the last extent that was committed as output.
+    last_output: Option<u64>,
+}
+
+/// The output for all remaining keys below `end`, which is not in the table list yet.
+struct Slice {
+    output: Run,
+    end: Vec<u8>,
 }
 
 impl CompactionJob {
+    pub(super) fn new(inputs: Vec<Run>, is_deepest: bool, rewrites_all: bool) -> Self {
+        let claimed = inputs.iter().flatten().map(|extent| extent.id).collect();
+        Self { inputs, claimed, is_deepest, rewrites_all, takes_cuts: false, last_output: None }
+    }
+
     /// Runs the compaction to its end. Returns false if it stopped early because a flush cut or dropped one of its
     /// inputs.
     pub(super) fn run(&mut self, tree: &Tree) -> Result<bool, StoreError> {
@@ -55,24 +76,23 @@ impl CompactionJob {
         tree.limiter
             .check_room(&tree.folder.path)
             .map_err(|error| StoreError::io(&tree.folder.path, &error))?;
+        self.takes_cuts = tree.list.lock().takes_cuts(tree);
 
         let begun = Instant::now();
         let runs = self.inputs.len();
         let input_bytes: u64 = self.inputs.iter().map(disk_bytes).sum();
         let mut output_bytes = 0;
-        let mut low = Vec::new();
-        while low != END {
-            let next = self.inputs.last().and_then(|oldest| oldest.get(SLICE_EXTENTS));
-            let high = next.map_or(END.to_vec(), |extent| extent.keys.start.clone());
-            let output = self.write(tree, low.clone()..high.clone())?;
-            output_bytes += disk_bytes(&output);
-            if !self.commit(tree, output, &high)? {
+        let mut start = Vec::new();
+        while start != END {
+            let slice = self.write_slice(tree, start.clone(), SLICE_TABLES * tree.limiter.table_bytes())?;
+            output_bytes += disk_bytes(&slice.output);
+            if !self.commit(tree, slice.output, &slice.end)? {
                 break;
             }
-            low = high;
+            start = slice.end;
         }
 
-        let is_complete = low == END;
+        let is_complete = start == END;
         tracing::debug!(
             dir = %tree.folder.path.display(), runs, input_bytes, output_bytes, complete = is_complete,
             duration_ms = begun.elapsed().as_millis() as u64, "compaction finished"
@@ -80,48 +100,76 @@ impl CompactionJob {
         Ok(is_complete)
     }
 
-    /// Merges the input rows within `keys` into new SSTables, which are not in the table list yet.
-    pub(super) fn write(&self, tree: &Tree, keys: Keys) -> Result<Run, StoreError> {
-        // An extent is moved if it is a large, whole SSTable inside the slice, has no tombstones to drop, and
-        // overlaps no input but itself.
-        let is_moved = |extent: &Extent| {
-            !self.rewrites_all
-                && extent.is_whole()
-                && extent.size.bytes >= tree.limiter.moved_bytes_min()
-                && keys.start <= extent.keys.start
-                && extent.keys.end <= keys.end
-                && (!self.is_deepest || extent.size.deleted == 0)
-                && overlaps(&self.inputs, extent) == 1
+    /// Merges all inputs into new SSTables, without committing them.
+    pub(super) fn write_all(&self, tree: &Tree) -> Result<Run, StoreError> {
+        self.write_slice(tree, Vec::new(), u64::MAX).map(|slice| slice.output)
+    }
+
+    /// Merges the input rows from `start` on, until about `bytes_max` have been written.
+    fn write_slice(&self, tree: &Tree, start: Vec<u8>, bytes_max: u64) -> Result<Slice, StoreError> {
+        let seek = |start| {
+            let spec = ScanSpec { keys: start..END.to_vec(), how: Reading::FORWARD, used: Use::Once };
+            Cursor::new(&self.inputs, spec)
         };
-
-        let mut moved =
-            Vec::from_iter(self.inputs.iter().flatten().filter(|extent| is_moved(extent)).cloned());
-        sort(&mut moved);
-
-        let read = without(&self.inputs, is_moved);
-        let mut cursor =
-            Cursor::new(&read, ScanSpec { keys, reverse: false, reach: Reach::Disk, used: Use::Once })?;
-        let mut moved = moved.into_iter().peekable();
         let mut rows = Rows::new(tree, Reason::Compaction(&tree.debt));
+        let mut cursor = seek(start)?;
+        // The end of the last stretch that was examined for a move.
+        let mut examined = Vec::new();
 
         while let Some(key) = cursor.stored_key() {
-            // Interleave the moved extents with the merged rows, so that the output stays sorted.
-            while let Some(extent) = moved.next_if(|extent| *extent.keys.start < *key) {
-                rows.add_extent(extent)?;
+            if rows.written_bytes >= bytes_max && self.may_end_slice_at(key) {
+                return Ok(Slice { end: key.to_vec(), output: rows.finish()? });
             }
-            match cursor.value() {
-                None if self.is_deepest => {}
-                value => rows.add(key, value.as_ref().map(std::slice::from_ref))?,
+
+            if let Some((extent, next)) = cursor.undisturbed_block()
+                && !self.rewrites_all
+                && *examined <= *key
+            {
+                examined = next.map_or(&extent.keys.end[..], |next| next.min(&extent.keys.end)).to_vec();
+                if let Some(moved) = self.movable(extent, key, &examined, tree.limiter.moved_bytes_min()) {
+                    rows.add_extent(moved)?;
+                    cursor = seek(examined.clone())?;
+                    continue;
+                }
+            }
+
+            if !(self.is_deepest && cursor.is_deleted()) {
+                cursor.load_value()?;
+                let key = cursor.stored_key().expect("the cursor has not moved");
+                rows.add(key, cursor.value().as_ref().map(std::slice::from_ref))?;
             }
             cursor.step()?;
         }
-        moved.try_for_each(|extent| rows.add_extent(extent))?;
-        rows.finish()
+        Ok(Slice { output: rows.finish()?, end: END.to_vec() })
     }
 
-    /// Replaces the inputs of the slice that ends at `high` with its output. Returns false, without a change, if an
+    /// Without cuts, the output must not overlap an SSTable that stays in the oldest run.
+    fn may_end_slice_at(&self, key: &[u8]) -> bool {
+        let surrounds = |extent: &Arc<Extent>| *extent.keys.start < *key && *key < *extent.keys.end;
+        self.takes_cuts || !self.inputs.last().is_some_and(|oldest| oldest.iter().any(surrounds))
+    }
+
+    /// Returns the part of an extent from `start` to `end`, if it should be moved instead of being rewritten. No other
+    /// input has a key there.
+    fn movable(&self, extent: &Arc<Extent>, start: &[u8], end: &[u8], bytes_min: u64) -> Option<Arc<Extent>> {
+        let table_size = extent.table.summary.size;
+        if extent.size.bytes < bytes_min || self.is_deepest && table_size.deleted > 0 {
+            return None;
+        }
+        if !self.takes_cuts {
+            let is_alone =
+                extent.is_whole() && *start == *extent.keys.start && overlaps(&self.inputs, extent) == 1;
+            return is_alone.then(|| extent.clone());
+        }
+        let part = extent.with(start.to_vec()..end.to_vec())?;
+        let is_all = part.size.disk_bytes == extent.size.disk_bytes;
+        let is_large = part.size.bytes >= bytes_min.max(table_size.bytes / MOVED_PART).max(1);
+        (is_all || is_large).then_some(part)
+    }
+
+    /// Replaces the inputs of the slice that ends at `end` with its output. Returns false, without a change, if an
     /// input is no longer part of the tree.
-    fn commit(&mut self, tree: &Tree, output: Run, high: &[u8]) -> Result<bool, StoreError> {
+    fn commit(&mut self, tree: &Tree, output: Run, end: &[u8]) -> Result<bool, StoreError> {
         let mut list = tree.list.lock();
         let tables = tree.tables();
         // If a flush has cut or dropped an input, the output may contain deleted rows and must be discarded.
@@ -130,31 +178,55 @@ impl CompactionJob {
             return Ok(false);
         }
 
-        // Flushes may have added runs since the compaction started, so find the target run by its extents.
-        let oldest = self.inputs.last().expect("a merge has inputs")[0].id;
-        let target = tables.runs.iter().position(|run| run.iter().any(|extent| extent.id == oldest));
+        // Flushes may have added runs since the compaction started, so find the target run by its extents. If it has
+        // become empty, the oldest remaining input takes its place.
+        let oldest_input = self.inputs.iter().rev().find_map(|run| run.first()).map(|extent| extent.id);
+        let run_of = |id| tables.runs.iter().position(|run| run.iter().any(|extent| extent.id == id));
+        let target = self.last_output.and_then(run_of).or_else(|| run_of(oldest_input?));
+        let target = target.expect("an unfinished compaction has an input");
+        self.last_output = output.last().map(|extent| extent.id).or(self.last_output);
 
-        // Retire the inputs that end within the slice. Going from the oldest run to the newest means that `older`
-        // contains only the extents that stay.
-        let mut passed = BTreeSet::new();
-        for at in (0..self.inputs.len()).rev() {
-            let (run, older) = self.inputs[at..].split_first_mut().expect("it is one of them");
-            let goes = |extent: &mut Arc<Extent>| *extent.keys.end <= *high && overlaps(older, extent) == 0;
-            passed.extend(run.extract_if(.., goes).map(|extent| extent.id));
-        }
+        let remainders = self.remainders(end);
+        let remainder =
+            |extent: &Arc<Extent>| remainders.get(&extent.id).cloned().unwrap_or(Some(extent.clone()));
+        self.inputs = replaced(&self.inputs, remainder);
+        let mut runs = replaced(&tables.runs, remainder);
+        runs[target].extend(output);
+        runs[target].sort_by(|one, other| one.keys.start.cmp(&other.keys.start));
 
-        let mut runs = without(&tables.runs, |extent| passed.contains(&extent.id));
-        let target = &mut runs[target.expect("it is listed")];
-        target.extend(output);
-        sort(target);
+        // A cut input has a new id, which must be busy before another compaction can see it.
+        let cut = Vec::from_iter(remainders.into_values().flatten().map(|extent| extent.id));
+        tree.compactions.lock().busy.extend(&cut);
+        self.claimed.extend(cut);
+
         // Release the old version, so that `commit` can delete the replaced files immediately.
+        let bytes_before = tables.size.bytes;
         drop(tables);
-        tree.commit(&mut list, runs, None).map(|()| true)
+        tree.commit(&mut list, runs, None)?;
+        tree.tables().on_compacted(bytes_before);
+        Ok(true)
     }
-}
 
-fn sort(run: &mut Run) {
-    run.sort_by(|one, other| one.keys.start.cmp(&other.keys.start));
+    /// Returns the ids of the inputs that the slice up to `end` changes, each with what remains of it.
+    fn remainders(&self, end: &[u8]) -> BTreeMap<u64, Option<Arc<Extent>>> {
+        let mut remainders = BTreeMap::new();
+        // The inputs of older runs that stay whole, although they begin within the slice.
+        let mut kept: Vec<Run> = Vec::new();
+        for run in self.inputs.iter().rev() {
+            let mut kept_of_run = Run::new();
+            for extent in run.iter().take_while(|extent| *extent.keys.start < *end) {
+                if self.takes_cuts {
+                    remainders.insert(extent.id, extent.with(end.to_vec()..extent.keys.end.clone()));
+                } else if *extent.keys.end <= *end && overlaps(&kept, extent) == 0 {
+                    remainders.insert(extent.id, None);
+                } else {
+                    kept_of_run.push(extent.clone());
+                }
+            }
+            kept.push(kept_of_run);
+        }
+        remainders
+    }
 }
 
 /// Returns how many extents of these runs overlap `extent`.

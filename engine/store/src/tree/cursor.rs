@@ -3,28 +3,45 @@
 //! For each key it yields the row from the newest run, which may be a tombstone. Rows are borrowed from their
 //! blocks, so iterating does not allocate per row. There are few runs, so the cursor keeps them in a sorted vector
 //! instead of a heap.
+//!
+//! The index has the key and the version of a long row, so its block is read only by [`Cursor::load_value`]. A cursor
+//! therefore holds at most one large value, however many runs it merges.
 
-use super::cache::{Decoded, Use};
-use super::extent::{Extent, Run, common, overlapping};
-use super::files::{QUICK_BYTES_MAX, Reach, read_ahead};
-use super::table::Table;
+mod run;
+
+use self::run::RunCursor;
+use super::cache::Use;
+use super::extent::{Extent, Run, overlapping};
+use super::files::Reach;
 use super::{Tables, keys_from, users};
 use crate::error::StoreError;
-use crate::format::block::Kind;
-use crate::format::rows::RowPlace;
-use crate::format::{FileSpan, Keys};
+use crate::format::Keys;
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Until a scan has passed this many bytes of a run, it reads one block at a time. After that, each read is as
-/// large as the distance covered so far, and the kernel is asked to read ahead twice that distance.
-const READ_AHEAD_FROM: u64 = 8 << 10;
-/// Larger reads would evict each other from the CPU cache.
-const READ_BYTES_MAX: u64 = 64 << 10;
-const READ_AHEAD_MAX: u64 = 2 * QUICK_BYTES_MAX;
+/// How a scan reads.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
+    pub(crate) reverse: bool,
+    pub(crate) reach: Reach,
+    /// Whether long values will be skipped, so that they should not be read ahead.
+    pub(crate) is_keys_only: bool,
+}
+
+impl Reading {
+    /// Reads whole rows in ascending order, and may block on the disk.
+    pub(crate) const FORWARD: Self = Self { reverse: false, reach: Reach::Disk, is_keys_only: false };
+}
+
+/// What the index says about a long row whose block has not been read.
+#[derive(Clone, Copy)]
+pub(crate) struct UnreadValue {
+    pub(crate) version: u64,
+    /// A lower bound on the length of the value.
+    pub(crate) len_min: usize,
+}
 
 impl Tables {
     /// Returns a cursor over the keys from `low` (inclusive) to `high` (exclusive, or unbounded if `None`),
@@ -33,11 +50,10 @@ impl Tables {
         &self,
         low: &[u8],
         high: Option<&[u8]>,
-        reverse: bool,
-        reach: Reach,
+        how: Reading,
     ) -> Result<Cursor<'_>, StoreError> {
         let keys = keys_from(low, high);
-        let cursor = Cursor::new(&self.runs, ScanSpec { keys, reverse, reach, used: Use::Sometimes })?;
+        let cursor = Cursor::new(&self.runs, ScanSpec { keys, how, used: Use::Sometimes })?;
         // Count the scans that have to merge several runs, because enough of them trigger a compaction.
         if cursor.order.len() > 1 {
             self.folder.scans.fetch_add(1, Relaxed);
@@ -50,14 +66,13 @@ impl Tables {
 /// cache.
 pub(super) struct ScanSpec {
     pub(super) keys: Keys,
-    pub(super) reverse: bool,
-    pub(super) reach: Reach,
+    pub(super) how: Reading,
     pub(super) used: Use,
 }
 
 impl ScanSpec {
     fn next<I: DoubleEndedIterator>(&self, left: &mut I) -> Option<I::Item> {
-        if self.reverse { left.next_back() } else { left.next() }
+        if self.how.reverse { left.next_back() } else { left.next() }
     }
 }
 
@@ -72,11 +87,7 @@ pub(crate) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(runs: &'a [Run], spec: ScanSpec) -> Result<Self, StoreError> {
-        let runs =
-            Vec::from_iter(runs.iter().map(|run| RunCursor {
-                extents: overlapping(run, &spec.keys).iter(),
-                ..RunCursor::default()
-            }));
+        let runs = Vec::from_iter(runs.iter().map(|run| RunCursor::new(overlapping(run, &spec.keys))));
         let mut cursor = Self { spec, order: (0..runs.len()).collect(), runs };
         // This is an insertion sort: going backwards, each run is positioned and moved into the sorted tail.
         (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
@@ -92,10 +103,42 @@ impl<'a> Cursor<'a> {
         self.order.first().map(|&run| &self.runs[run].key[..])
     }
 
+    /// Whether the current row is a tombstone.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.unread_value().is_none() && self.value().is_none()
+    }
+
+    /// Describes the current value if it has yet to be loaded.
+    #[inline]
+    pub(crate) fn unread_value(&self) -> Option<UnreadValue> {
+        self.runs[*self.order.first()?].unread_value()
+    }
+
+    /// Reads the current value, unless it is in memory already.
+    #[inline]
+    pub(crate) fn load_value(&mut self) -> Result<(), StoreError> {
+        match self.order.first() {
+            Some(&run) => self.runs[run].load_value(&self.spec),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the current value in its stored form, or `None` for a tombstone.
+    ///
+    /// # Panics
+    /// If the value is long and has not been loaded.
+    #[inline]
     pub(crate) fn value(&self) -> Option<&[u8]> {
-        let run = &self.runs[*self.order.first()?];
-        Some(&run.block.as_ref()?.rows().0[run.value.clone()?])
+        self.runs[*self.order.first()?].value()
+    }
+
+    /// If a forward scan has just entered a block within which no other run has a key, returns its extent. Also
+    /// returns the next key of any other run, if there is one.
+    #[inline]
+    pub(super) fn undisturbed_block(&self) -> Option<(&'a Arc<Extent>, Option<&[u8]>)> {
+        let (extent, last_key) = self.runs[*self.order.first()?].entered_block()?;
+        let next = self.order.get(1).map(|&run| &self.runs[run].key[..]);
+        next.is_none_or(|next| last_key < next).then_some((extent, next))
     }
 
     /// Advances to the next key.
@@ -118,7 +161,7 @@ impl<'a> Cursor<'a> {
         }
         while let Some(&next) = self.order.get(at + 1) {
             let by_key = self.runs[next].compare(&self.runs[run]);
-            if if self.spec.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
+            if if self.spec.how.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
                 != Ordering::Less
             {
                 break;
@@ -127,152 +170,5 @@ impl<'a> Cursor<'a> {
             at += 1;
         }
         Ok(())
-    }
-}
-
-/// Iterates over one run, descending from extents to index partitions, blocks and rows. For each level it stores
-/// the current item and the range of items that remain.
-#[derive(Default)]
-struct RunCursor<'a> {
-    extents: std::slice::Iter<'a, Arc<Extent>>,
-    table: Option<&'a Table>,
-    /// The scan's key range intersected with the current extent, if that extent is only part of its SSTable.
-    narrowed: Option<Keys>,
-    partitions: Range<usize>,
-    partition: Option<Cow<'a, Arc<Decoded>>>,
-    blocks: Range<usize>,
-    block: Option<Arc<Decoded>>,
-    rows: Range<usize>,
-    row_places: Vec<RowPlace>,
-    key: Vec<u8>,
-    /// The first 16 bytes of `key`, padded with zeros. They decide most comparisons.
-    key_front: u128,
-    value: Option<Range<usize>>,
-    reader: Reader,
-}
-
-impl RunCursor<'_> {
-    #[inline]
-    fn compare(&self, other: &Self) -> Ordering {
-        self.key_front.cmp(&other.key_front).then_with(|| self.key.cmp(&other.key))
-    }
-
-    /// Advances to the next row. Returns false at the end of the run.
-    fn step(&mut self, spec: &ScanSpec) -> Result<bool, StoreError> {
-        loop {
-            if let Some((block, row)) = self.block.as_ref().zip(spec.next(&mut self.rows)) {
-                let bytes: &[u8] = &block.rows().0;
-                let RowPlace { key, value } = &self.row_places[row];
-                self.key.clear();
-                for part in key.iter() {
-                    self.key.extend_from_slice(&bytes[part.clone()]);
-                }
-                self.key_front = front_of(bytes, &key[0])
-                    | front_of(bytes, &key[1]).unbounded_shr(8 * key[0].len() as u32);
-                self.value.clone_from(value);
-                return Ok(true);
-            }
-            let Some(block) = self.next_block(spec)? else { return Ok(false) };
-            self.enter(block, spec);
-        }
-    }
-
-    /// Returns the next block, moving on to the next index partition or extent when the current one is exhausted.
-    fn next_block(&mut self, spec: &ScanSpec) -> Result<Option<Arc<Decoded>>, StoreError> {
-        loop {
-            if let (Some(table), Some(partition), Some(at)) =
-                (self.table, &self.partition, spec.next(&mut self.blocks))
-            {
-                let place = partition.listing().place(at);
-                self.reader.bytes_passed += place.len;
-                let mut load = || self.reader.load(table, place, spec);
-                return match spec.used {
-                    Use::Once => load().map(Some),
-                    _ => table.cache().get_or_load((table.id, place.offset), load).map(Some),
-                };
-            } else if let Some((table, at)) = self.table.zip(spec.next(&mut self.partitions)) {
-                let partition = table.layout(spec.reach)?.index.get(table, at, spec.reach, spec.used)?;
-                self.blocks = partition.listing().span(self.keys(spec));
-                self.partition = Some(partition);
-            } else {
-                let Some(extent) = spec.next(&mut self.extents) else { return Ok(None) };
-                let table = &*extent.table;
-                self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &spec.keys));
-                self.partitions =
-                    table.layout(spec.reach)?.index.listing(table, spec.reach)?.span(self.keys(spec));
-                self.table = Some(table);
-                self.block = None;
-                self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
-            }
-        }
-    }
-
-    fn keys<'a>(&'a self, spec: &'a ScanSpec) -> &'a Keys {
-        self.narrowed.as_ref().unwrap_or(&spec.keys)
-    }
-
-    fn enter(&mut self, block: Arc<Decoded>, ScanSpec { keys, reverse, .. }: &ScanSpec) {
-        // Only the first and last blocks can contain keys outside the bounds.
-        let ends = [self.block.is_none(), self.blocks.is_empty()];
-        let is_lowest = ends[usize::from(*reverse)];
-        let is_highest = ends[usize::from(!reverse)];
-        let rows = block.rows();
-        let keys = self.narrowed.as_ref().unwrap_or(keys);
-        self.row_places.clear();
-        self.row_places.reserve(rows.len());
-        self.row_places.extend(rows.rows_from(is_lowest.then_some(&keys.start)));
-        if is_highest {
-            self.row_places
-                .truncate(self.row_places.partition_point(|row| rows.compare(row, &keys.end).is_lt()));
-        }
-        self.rows = 0..self.row_places.len();
-        self.block = Some(block);
-    }
-}
-
-/// Returns the first 16 bytes of `block[part]` as a big-endian number, padded with zeros.
-#[inline]
-fn front_of(block: &[u8], part: &Range<usize>) -> u128 {
-    let bytes = block[part.start..].first_chunk().expect("a block's trailer is longer");
-    u128::from_be_bytes(*bytes) & !u128::MAX.unbounded_shr(8 * part.len() as u32)
-}
-
-/// Reads the blocks of one SSTable. During a long scan it reads several at a time.
-#[derive(Default)]
-struct Reader {
-    bytes_passed: u64,
-    /// The bytes of the last read, which started at `offset`.
-    bytes: Vec<u8>,
-    offset: u64,
-    /// The range of the last readahead request.
-    ahead: FileSpan,
-}
-
-impl Reader {
-    fn load(&mut self, table: &Table, place: FileSpan, spec: &ScanSpec) -> Result<Arc<Decoded>, StoreError> {
-        let passed = self.bytes_passed - place.len;
-        if passed < READ_AHEAD_FROM {
-            return table.load(place, Kind::Rows, spec.reach);
-        } else if !(FileSpan { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
-            let widened = |more: u64| match spec.reverse {
-                true => FileSpan {
-                    offset: place.offset.saturating_sub(more),
-                    len: place.len + more.min(place.offset),
-                },
-                false => FileSpan {
-                    len: place.len + more.min(table.summary.size.disk_bytes.saturating_sub(place.end())),
-                    ..place
-                },
-            };
-            let wanted = widened(if place.len < READ_BYTES_MAX { passed.min(READ_BYTES_MAX) } else { 0 });
-            self.bytes = table.read(wanted, spec.reach, |file| {
-                if spec.reach == Reach::Disk && !self.ahead.covers(wanted) {
-                    self.ahead = widened(READ_AHEAD_MAX.min(2 * passed));
-                    read_ahead(file, self.ahead);
-                }
-            })?;
-            self.offset = wanted.offset;
-        }
-        table.decode(&self.bytes[(place.offset - self.offset) as usize..], place, Kind::Rows, spec.reach)
     }
 }

@@ -81,7 +81,8 @@ impl Table {
     /// Checks that this SSTable still exists under its name. Reads the file only if its stamp has changed.
     pub(super) fn check_name(&self) -> Result<(), StoreError> {
         let path = self.path();
-        let stamp = rustix::fs::stat(&path).map(|it| stamp_of(&it));
+        let stat = rustix::fs::stat(&path).inspect(|it| self.file_bytes.store(it.st_size as u64, Relaxed));
+        let stamp = stat.map(|it| stamp_of(&it));
         if stamp != Ok(self.stamp.load(Relaxed)) {
             (verify::identity(&path)? == self.summary.identity)
                 .then_some(())

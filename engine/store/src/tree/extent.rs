@@ -80,11 +80,6 @@ pub(super) fn replaced<I: IntoIterator<Item = Arc<Extent>>>(
     runs.iter().map(|run| run.iter().flat_map(&by).collect()).collect()
 }
 
-/// Returns the runs without the extents for which `goes` returns true.
-pub(super) fn without(runs: &[Run], goes: impl Fn(&Extent) -> bool) -> Vec<Run> {
-    replaced(runs, |extent| (!goes(extent)).then(|| extent.clone()))
-}
-
 /// Returns the distinct SSTables of these runs, sorted by number.
 pub(super) fn tables_of(runs: &[Run]) -> Vec<Arc<Table>> {
     let mut tables = Vec::from_iter(runs.iter().flatten().map(|extent| extent.table.clone()));

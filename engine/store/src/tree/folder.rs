@@ -22,6 +22,8 @@ pub(super) struct Folder {
     pub(super) next_table: AtomicU64,
     /// The number of scans that had to read several runs since scans or idleness last triggered a compaction.
     pub(super) scans: AtomicU64,
+    /// How many bytes were overwritten or deleted rows at the last sample, less what compactions have freed since.
+    pub(super) hidden_bytes: AtomicU64,
     /// Held while the table list is written or verified.
     pub(super) naming: Mutex<()>,
     /// The first corruption that was found in the tree.
@@ -40,6 +42,7 @@ impl Folder {
             files: files.clone(),
             next_table,
             scans,
+            hidden_bytes: AtomicU64::new(0),
             naming,
             damage,
             removal,

@@ -1,21 +1,36 @@
-//! Estimates how many of a tree's bytes are deleted, to decide when reclaiming them is worthwhile. Counting keys is
-//! not enough, because a few deleted rows may account for most of the bytes.
+//! Estimates how many of a tree's bytes are garbage, to decide when reclaiming them is worthwhile. Counting keys is
+//! not enough, because a few overwritten or deleted rows may account for most of the bytes.
 //!
-//! | deleted by | estimated from | the space is reclaimed when |
+//! | hidden by | estimated from | the space is reclaimed when |
 //! |---|---|---|
-//! | a memtable | an upper bound, computed in memory | the shard is flushed, and then as below |
+//! | a memtable | an upper bound, computed in memory; a sample if values have shrunk | the shard is flushed, and then as below |
 //! | a cut (a split or a range delete) | the sizes of extents and SSTables | the SSTable's last extent is dropped or rewritten |
-//! | tombstones | a sample of the bytes on disk | all runs are compacted |
+//! | tombstones or newer rows | a sample of the bytes on disk (`sample.rs`) | all runs are compacted |
+//!
+//! A sample costs reads, so it is drawn only if the number of keys that were flushed since the last one could have
+//! hidden enough bytes, assuming that each hides a row of the maximum size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use super::extent::{Extent, overlapping};
-use super::lookup::{around, find};
-use super::{Reach, Tables};
+use super::sample::Fate;
+use super::{END, Reach, Tables};
 use crate::error::StoreError;
 use crate::format::Keys;
 
+/// Up to this share of a tree's bytes may be overwritten or deleted rows. It is just above what the compaction policy
+/// allows when rows keep their size, so that such workloads are not compacted more often.
+const HIDDEN_PERCENT_MAX: u64 = 42;
+/// Overwritten rows are sampled only after this delay, because under load a regular compaction soon removes them.
+const OVERWRITTEN_DELAY: Duration = Duration::from_secs(10);
+/// After a sample, the next one waits this many times as long as the sample took.
+const SAMPLE_PAUSE_PART: u32 = 100;
+const SAMPLE_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// A range delete counts as *rolling* for this long after it was last extended.
+const ROLLING_FOR: Duration = Duration::from_secs(300);
 /// Up to `1 / KEPT_PART` of a tree's bytes may be deleted rows.
 const KEPT_PART: u64 = 4;
 /// The corresponding share for rows that were cut away. It is lower, because reclaiming them rewrites only single
@@ -26,11 +41,141 @@ const CUT_PART: u64 = 32;
 const FREED_BYTES: [u64; 2] = [256 << 10, 64 << 20];
 /// This many tombstones slow down scans, however little space they would free.
 const TOMBSTONES_MIN: u64 = 100;
-const SAMPLES: u64 = 64;
+const SAMPLES: u64 = 128;
+const SAMPLE_STRIDE_MIN: u64 = 1 << 10;
 /// The approximate number of blocks in an index partition. Each block may be a single large row.
 const PARTITION_BLOCKS: u64 = 100;
 
+/// Whether a tree should be sampled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SampleDue {
+    No,
+    /// The last sample was too recent.
+    Soon,
+    Now,
+}
+
+/// What a tree knows about its garbage.
+#[derive(Default)]
+pub(super) struct GarbageWatch {
+    /// Whether the last sample found enough to compact all runs.
+    pub(super) is_large: bool,
+    /// The tree's number of tombstones at the last sample.
+    sampled_tombstones: Option<u64>,
+    /// The number of keys that were flushed since the last sample, or `None` before the first one.
+    unsampled_keys: Option<u64>,
+    /// Since when those keys may have overwritten much.
+    suspected_since: Option<Instant>,
+    not_before: Option<Instant>,
+    /// A range that the last flush with cuts has deleted, and when a flush last extended such a range.
+    last_cut: Option<Keys>,
+    rolled_at: Option<Instant>,
+}
+
+impl GarbageWatch {
+    pub(super) fn on_flushed(&mut self, keys: u64) {
+        self.unsampled_keys = self.unsampled_keys.map(|before| before + keys);
+    }
+
+    /// Records the deleted ranges of a flush that has cut the tree.
+    pub(super) fn on_cut(&mut self, deleted: &[Keys], now: Instant) {
+        let Some(last) = deleted.last() else { return };
+        let touches = |keys: &Keys, before: &Keys| keys.start <= before.end && before.start <= keys.end;
+        if self
+            .last_cut
+            .replace(last.clone())
+            .is_some_and(|before| deleted.iter().any(|it| touches(it, &before)))
+        {
+            self.rolled_at = Some(now);
+        }
+    }
+
+    /// Whether range deletes keep advancing through the keys, as they do at the old end of a time series. The SSTable
+    /// that they have reached is about to be dropped, so rewriting its remainder would be wasted.
+    pub(super) fn is_rolling(&self) -> bool {
+        self.rolled_at.is_some()
+    }
+
+    /// Ends the rolling state if it has timed out, and returns whether it did.
+    pub(super) fn maybe_stop_rolling(&mut self, now: Instant) -> bool {
+        self.rolled_at.take_if(|at| now >= *at + ROLLING_FOR).is_some()
+    }
+
+    /// Updates the state for the tree's current version, and returns whether that should be sampled.
+    pub(super) fn sample_due(&mut self, tables: &Tables, now: Instant) -> SampleDue {
+        let may_be_deleted = tables.may_have_much_deleted();
+        let may_be_overwritten = tables.may_have_much_hidden(self.unsampled_keys);
+        self.is_large &= may_be_deleted || may_be_overwritten;
+        self.sampled_tombstones.take_if(|_| !may_be_deleted);
+        self.suspected_since = may_be_overwritten.then(|| self.suspected_since.unwrap_or(now));
+
+        let has_new_tombstones = may_be_deleted && self.sampled_tombstones != Some(tables.size.deleted);
+        let has_waited = self.suspected_since.is_some_and(|since| now >= since + OVERWRITTEN_DELAY);
+        if self.is_large || !(has_new_tombstones || has_waited) {
+            SampleDue::No
+        } else if self.not_before.is_some_and(|at| now < at) {
+            SampleDue::Soon
+        } else {
+            SampleDue::Now
+        }
+    }
+
+    /// Starts a sample. Keys that are flushed from now on may be missing from it.
+    pub(super) fn begin_sample(&mut self) {
+        self.unsampled_keys = Some(0);
+    }
+
+    /// Records the result of [`Tables::sample_garbage`], which is `None` if that has failed.
+    pub(super) fn end_sample(&mut self, tables: &Tables, is_large: Option<bool>, begun: Instant) {
+        let Some(is_large) = is_large else {
+            self.unsampled_keys = None;
+            return;
+        };
+        self.is_large = is_large;
+        self.sampled_tombstones = Some(tables.size.deleted);
+        self.suspected_since = None;
+        self.not_before = Some(begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * begun.elapsed()));
+    }
+
+    #[cfg(test)]
+    pub(super) fn skip_pauses(&mut self) {
+        self.suspected_since = Instant::now().checked_sub(OVERWRITTEN_DELAY);
+        self.not_before = None;
+    }
+
+    /// Records that all runs have been compacted into one.
+    pub(super) fn on_rewritten(&mut self) {
+        self.is_large = false;
+        self.sampled_tombstones = None;
+        self.suspected_since = None;
+        self.not_before = None;
+    }
+}
+
 impl Tables {
+    /// Returns the uncompressed size of the rows, without the garbage that the last sample found.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.size.bytes.saturating_sub(self.hidden_bytes())
+    }
+
+    pub(super) fn hidden_bytes(&self) -> u64 {
+        self.folder.hidden_bytes.load(Relaxed).min(self.hidden_bytes_max())
+    }
+
+    /// An upper bound on the garbage. Every key outside the oldest run hides at most one row.
+    fn hidden_bytes_max(&self) -> u64 {
+        let newer = self.runs.split_last().map_or(&[][..], |(_, newer)| newer);
+        let keys: u64 = newer.iter().flatten().map(|extent| extent.size.keys).sum();
+        (keys + self.size.deleted).saturating_mul(self.size.row_bytes_max).min(self.size.bytes)
+    }
+
+    /// Accounts for the garbage that a compaction has removed from a tree of `bytes_before`.
+    pub(super) fn on_compacted(&self, bytes_before: u64) {
+        let freed = bytes_before.saturating_sub(self.size.bytes);
+        let hidden = self.folder.hidden_bytes.load(Relaxed).saturating_sub(freed);
+        self.folder.hidden_bytes.store(hidden.min(self.hidden_bytes_max()), Relaxed);
+    }
+
     fn is_worth_freeing(&self, bytes: u64, part: u64) -> bool {
         bytes >= (self.size.bytes / part).clamp(FREED_BYTES[0], FREED_BYTES[1])
     }
@@ -47,9 +192,31 @@ impl Tables {
         ranges.any(add) || self.is_worth_freeing(freed, KEPT_PART)
     }
 
-    /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes.
-    pub(super) fn most_cut(&self) -> Option<&Arc<Extent>> {
-        if !self.is_worth_freeing(self.size_of_files.bytes.saturating_sub(self.size.bytes), CUT_PART) {
+    /// Whether this many new rows, of `bytes` in all, may replace rows that are much larger. Never blocks.
+    pub(crate) fn may_shrink_much_by(&self, rows: u64, bytes: u64) -> bool {
+        let replaced = rows.saturating_mul(self.size.row_bytes_max).min(self.size.bytes);
+        let freed = replaced.saturating_sub(2 * bytes);
+        freed >= (self.size.bytes / KEPT_PART).max(FREED_BYTES[0])
+    }
+
+    /// Whether new rows of `bytes` replace a quarter of the tree, and are less than half as large as what they replace.
+    /// Blocks on disk I/O.
+    pub(crate) fn shrink_much_by(
+        &self,
+        bytes: u64,
+        has_new_row: impl Fn(&[u8]) -> bool,
+    ) -> Result<bool, StoreError> {
+        let rows = self.sample_rows(&(Vec::new()..END.to_vec()), SAMPLES / 2)?;
+        let count = rows.iter().filter(|row| has_new_row(&row.key)).count();
+        let replaced = self.size.bytes / rows.len().max(1) as u64 * count as u64;
+        Ok(replaced >= (self.size.bytes / KEPT_PART).max(2 * bytes))
+    }
+
+    /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes. Under a
+    /// rolling range delete, that takes as much garbage as there are rows.
+    pub(super) fn most_cut(&self, is_rolling: bool) -> Option<&Arc<Extent>> {
+        let cut_bytes = self.size_of_files.bytes.saturating_sub(self.size.bytes);
+        if !self.is_worth_freeing(cut_bytes, CUT_PART) || is_rolling && cut_bytes < self.size.bytes {
             return None;
         }
         let cut = || self.extents().filter(|it| !it.is_whole());
@@ -60,33 +227,31 @@ impl Tables {
         cut().min_by_key(|it| 100 * left[&it.table.id] / it.table.summary.size.bytes)
     }
 
-    /// A cheap check of whether [`Tables::have_much_hidden`] can be true.
-    pub(super) fn may_have_much_hidden(&self) -> bool {
+    /// A cheap check of whether tombstones can hide enough for a compaction.
+    pub(super) fn may_have_much_deleted(&self) -> bool {
         let bytes = self.size.deleted.saturating_mul(self.size.row_bytes_max);
         bytes >= self.size.bytes / KEPT_PART
             && (bytes >= FREED_BYTES[0] || self.size.deleted >= TOMBSTONES_MIN)
     }
 
-    /// Whether at least a quarter of the bytes are tombstones or rows hidden by tombstones. Blocks on disk I/O.
-    pub(super) fn have_much_hidden(&self) -> Result<bool, StoreError> {
-        // Treat all extents as one sequence of bytes, and sample the keys at evenly spaced offsets.
-        let stride = self.size.disk_bytes.div_ceil(SAMPLES).max(1);
-        let mut offset = stride / 2;
-        let mut hidden = 0;
-        for (age, run) in self.runs.iter().enumerate() {
-            for Extent { table, keys, size, .. } in run.iter().map(Arc::as_ref) {
-                while offset < size.disk_bytes {
-                    let key = table.key_at(table.offset_of(&keys.start)? + offset)?;
-                    // The sample is garbage if this run or a newer one has a tombstone for the key. SSTables
-                    // without tombstones do not need to be read.
-                    let above = around(&self.runs[..=age], &key).filter(|it| it.0.summary.size.deleted > 0);
-                    hidden += u64::from(find(above, &key, Reach::Disk, |_| ())? == Some(None));
-                    offset += stride;
-                }
-                offset -= size.disk_bytes;
-            }
-        }
-        Ok(hidden >= SAMPLES / KEPT_PART)
+    /// A cheap check of whether rows of any kind can, given how many keys were flushed since the last sample.
+    fn may_have_much_hidden(&self, unsampled_keys: Option<u64>) -> bool {
+        let unsampled = unsampled_keys.unwrap_or(u64::MAX).saturating_mul(self.size.row_bytes_max);
+        let bytes = self.hidden_bytes().saturating_add(unsampled).min(self.hidden_bytes_max());
+        bytes >= (self.size.bytes / 100 * HIDDEN_PERCENT_MAX).max(FREED_BYTES[0])
+    }
+
+    /// Measures the garbage, and returns whether there is enough to compact all runs. Blocks on disk I/O.
+    pub(super) fn sample_garbage(&self) -> Result<bool, StoreError> {
+        // A tree of a few blocks is sampled only because of its tombstones, and a wrong decision costs little.
+        let count = (self.size.bytes / SAMPLE_STRIDE_MIN).clamp(SAMPLES / 16, SAMPLES);
+        let rows = self.sample_rows(&(Vec::new()..END.to_vec()), count)?;
+        let all = rows.len().max(1) as u64;
+        let count = |fates: &[Fate]| rows.iter().filter(|row| fates.contains(&row.fate)).count() as u64;
+        let deleted = count(&[Fate::Deleted, Fate::Tombstone]);
+        let hidden = deleted + count(&[Fate::Overwritten]);
+        self.folder.hidden_bytes.store((self.size.bytes * hidden).div_ceil(all), Relaxed);
+        Ok(deleted * KEPT_PART >= all || hidden * 100 >= all * HIDDEN_PERCENT_MAX)
     }
 }
 

@@ -104,6 +104,24 @@ impl Partitions {
     }
 }
 
+/// What the index says about one data block.
+pub(super) struct IndexEntry<'a> {
+    partition: Cow<'a, Arc<Decoded>>,
+    at: usize,
+}
+
+impl IndexEntry<'_> {
+    pub(super) fn place(&self) -> FileSpan {
+        self.partition.listing().place(self.at)
+    }
+
+    /// Returns the key of the block's only row, if that is a long row.
+    pub(super) fn long_row_key(&self) -> Option<&[u8]> {
+        let listing = self.partition.listing();
+        listing.long_row(self.at).map(|_| listing.last_key(self.at))
+    }
+}
+
 /// Size and position queries that use only the index. They may block on disk I/O. A block's bytes are attributed to
 /// its last key, because a large row always ends its block.
 impl Table {
@@ -125,10 +143,10 @@ impl Table {
         Ok(())
     }
 
-    /// Returns the position of the only block that can contain the key.
-    pub(super) fn place_of(&self, key: &[u8], reach: Reach) -> Result<Option<FileSpan>, StoreError> {
+    /// Finds the only block that can contain the key.
+    pub(super) fn block_for(&self, key: &[u8], reach: Reach) -> Result<Option<IndexEntry<'_>>, StoreError> {
         let partition = self.layout(reach)?.index.find(self, key, reach, Use::Sometimes)?;
-        Ok(partition.and_then(|it| it.listing().find(key).map(|block| it.listing().place(block))))
+        Ok(partition.and_then(|partition| Some(IndexEntry { at: partition.listing().find(key)?, partition })))
     }
 
     /// Returns the on-disk size of all blocks before the one that can contain the key.
@@ -138,7 +156,7 @@ impl Table {
         Ok(match key {
             _ if *key <= *keys.start => 0,
             _ if *key >= *keys.end => end,
-            _ => self.place_of(key, Reach::Disk)?.map_or(end, |place| place.offset),
+            _ => self.block_for(key, Reach::Disk)?.map_or(end, |block| block.place().offset),
         })
     }
 
@@ -146,8 +164,8 @@ impl Table {
         Ok(self.summary.size.part(self.offset_of(&keys.end)?.saturating_sub(self.offset_of(&keys.start)?)))
     }
 
-    /// Returns the last key of the block that contains the byte at `offset`.
-    pub(super) fn key_at(&self, offset: u64) -> Result<Vec<u8>, StoreError> {
+    /// Finds the block that contains the byte at `offset`.
+    pub(super) fn block_at(&self, offset: u64) -> Result<IndexEntry<'_>, StoreError> {
         let index = &self.layout(Reach::Disk)?.index;
         let partition = |at| index.get(self, at, Reach::Disk, Use::Sometimes);
         // Binary search for the last partition whose first block starts at or before `offset`.
@@ -162,8 +180,7 @@ impl Table {
 
         let partition = partition(low)?;
         let listing = partition.listing();
-        Ok(listing
-            .last_key((1..listing.len()).take_while(|&at| listing.place(at).offset <= offset).count())
-            .into())
+        let at = (1..listing.len()).take_while(|&at| listing.place(at).offset <= offset).count();
+        Ok(IndexEntry { partition, at })
     }
 }

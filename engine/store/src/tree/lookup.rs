@@ -6,11 +6,13 @@
 use super::cache::Use;
 use super::extent::Run;
 use super::files::Reach;
-use super::table::Table;
+use super::table::{Layout, Table};
 use super::{Tables, stored};
 use crate::error::StoreError;
+use crate::format::Keys;
 use crate::format::block::Kind;
 use crate::format::filter::hash_of;
+use crate::format::prefixes::prefix_of;
 use bytes::Bytes;
 use floe_shard::Versioned;
 use std::sync::atomic::Ordering::Relaxed;
@@ -74,8 +76,12 @@ pub(super) fn find<'a, T>(
             table.count(false, used);
             continue;
         }
-        let Some(place) = table.place_of(key, reach)? else { continue };
-        let block = table.block(place, Kind::Rows, reach)?;
+        let Some(entry) = table.block_for(key, reach)? else { continue };
+        if entry.long_row_key().is_some_and(|only| only != key) {
+            table.count(false, used);
+            continue;
+        }
+        let block = table.block(entry.place(), Kind::Rows, reach)?;
         let found = block.rows().get(key);
         table.count(found.is_some(), used);
         if let Some(value) = found {
@@ -85,7 +91,48 @@ pub(super) fn find<'a, T>(
     Ok(None)
 }
 
+/// Looks for a stored key in these runs without reading a long value or caching a data block. Returns whether its
+/// newest row is a tombstone, or `None` if there is no row.
+pub(super) fn is_deleted_in(runs: &[Run], key: &[u8]) -> Result<Option<bool>, StoreError> {
+    let hash = hash_of(key);
+    for (table, _) in around(runs, key) {
+        if table.rules_out(key, hash, Reach::Disk, Use::Sometimes)? {
+            continue;
+        }
+        let Some(entry) = table.block_for(key, Reach::Disk)? else { continue };
+        let is_deleted = match entry.long_row_key() {
+            Some(only) => (only == key).then_some(false),
+            None => {
+                table.load(entry.place(), Kind::Rows, Reach::Disk)?.rows().get(key).map(|row| row.is_none())
+            }
+        };
+        if is_deleted.is_some() {
+            return Ok(is_deleted);
+        }
+    }
+    Ok(None)
+}
+
 impl Table {
+    /// Whether the prefix filter proves that the SSTable has no row within `keys`.
+    pub(super) fn rules_out_range(&self, keys: &Keys, reach: Reach) -> Result<bool, StoreError> {
+        let Layout { filter: Some(filter), has_prefixes: true, .. } = self.layout(reach)? else {
+            return Ok(false);
+        };
+        let prefix = prefix_of(keys);
+        let partitions = filter.listing(self, reach)?.span(keys);
+        // A range that reaches into three partitions contains all keys of the middle one.
+        if prefix.is_empty() || partitions.len() > 2 {
+            return Ok(false);
+        }
+        for at in partitions {
+            if !filter.get(self, at, reach, Use::Often)?.rules_out_prefix(prefix) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Updates the count of consecutive hits. It is stored only if it changes, because all readers share the cache
     /// line.
     fn count(&self, is_hit: bool, used: Use) {

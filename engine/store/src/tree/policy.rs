@@ -110,14 +110,15 @@ impl SizeTieredPicker {
     }
 
     /// Returns the longest sequence of newest runs whose compaction costs no more than the seeks that it would have
-    /// saved the last `scans` scans.
+    /// saved the last `scans` scans, and rewrites at most `budget_bytes`.
     ///
     /// For example, compacting 5 runs into one saves each scan 4 seeks, which are worth 4 KiB. If the runs total 40
     /// MiB, the compaction is due after 10,240 scans.
-    pub(super) fn due_after(&self, scans: u64) -> Option<Range<usize>> {
+    pub(super) fn due_after(&self, scans: u64, budget_bytes: u64) -> Option<Range<usize>> {
         let pays = |runs: &Range<usize>| {
-            scans * (runs.len() as u64 - 1) * BYTES_PER_SEEK
-                >= self.bytes(runs.clone()).max(SCANNED_BYTES_MIN)
+            let bytes = self.bytes(runs.clone());
+            bytes <= budget_bytes
+                && scans * (runs.len() as u64 - 1) * BYTES_PER_SEEK >= bytes.max(SCANNED_BYTES_MIN)
         };
         (2..=self.free).rev().map(|count| 0..count).find(pays)
     }
@@ -242,8 +243,9 @@ mod tests {
             newer_percent: 50,
         };
         assert_eq!(
-            [10_000, 100_000, 300_000].map(|scans| picker.due_after(scans)),
+            [10_000, 100_000, 300_000].map(|scans| picker.due_after(scans, u64::MAX)),
             [None, Some(0..2), Some(0..3)]
         );
+        assert_eq!([39, 40].map(|mib| picker.due_after(300_000, mib << 20)), [None, Some(0..2)]);
     }
 }

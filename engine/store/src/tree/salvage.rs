@@ -86,7 +86,7 @@ impl Tree {
         let mut rows = Rows::new(self, Reason::Flush);
         read_blocks(extent, lost, |block| {
             for row in block.rows_from(None) {
-                let key = row.key.map(|part| &block.0[part]).concat();
+                let key = block.key(&row);
                 let value = row.value.map(|value| &block.0[value]);
                 if extent.keys.contains(&key) {
                     rows.add(&key, value.as_ref().map(std::slice::from_ref))?;
@@ -98,8 +98,7 @@ impl Tree {
     }
 
     fn replace_runs(&self, runs: Vec<Run>, corrupt: &[Arc<Table>]) -> Result<(), StoreError> {
-        let compaction = CompactionJob { inputs: runs, is_deepest: true, rewrites_all: true };
-        let merged = compaction.write(self, Vec::new()..END.to_vec())?;
+        let merged = CompactionJob::new(runs, true, true).write_all(self)?;
         // The corrupt files are kept under other names, in case an expert can get more out of them.
         for table in corrupt.iter().filter(|table| table.path().is_file()) {
             let aside = unused_stray_name(&self.folder.path, table.number.to_string().as_ref());
@@ -137,7 +136,7 @@ fn read_blocks(
         lost.push(extent.keys.clone());
         return Ok(());
     };
-    // The index has only the last key of each block, so a block covers all keys after the previous one.
+    // The index has only an upper bound for each block, so a block covers all keys after the previous one.
     let mut start = extent.keys.start.clone();
     let mut keys_up_to = |last_key: &[u8]| {
         let end = [last_key, &[0]].concat();

@@ -98,7 +98,7 @@ impl Scrub {
 
     /// Verifies the SSTables that the cursor passes as it advances from `from` by `span`.
     fn step(&self, from: u64, span: u64, period: Duration) {
-        let bytes: u64 = self.files.trees().iter().map(|tree| tree.size_of_files.disk_bytes).sum();
+        let bytes: u64 = self.files.trees().iter().map(|tree| tree.file_bytes).sum();
         let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
         for tree in self.files.published() {
             // Do not hold a version while reading, because it would pin the files that a compaction replaces.

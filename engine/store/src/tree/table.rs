@@ -3,6 +3,7 @@
 //! A `Table` owns its file, and all readers of the file share the `Table`. The file is opened on the first read.
 //! Once the table list no longer refers to it, the file is deleted when the last reference is dropped.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,8 @@ pub(super) struct Table {
     pub(super) summary: Summary,
     /// The file's stamp (see `damage.rs`) when its identity was last verified.
     pub(super) stamp: AtomicU64,
+    /// The length of the file. The table list does not have it, so it is a lower bound until the file is first checked.
+    pub(super) file_bytes: AtomicU64,
     /// The number of consecutive gets that found their key here, up to a cap.
     pub(super) hits: AtomicU8,
     layout: OnceLock<Layout>,
@@ -57,6 +60,8 @@ pub(super) struct ListedTable {
 pub(super) struct Layout {
     pub(super) index: Partitions,
     pub(super) filter: Option<Partitions>,
+    /// Whether the filter also contains key prefixes.
+    pub(super) has_prefixes: bool,
     metadata: FileSpan,
     /// How the data blocks and the index blocks are compressed.
     compressed: [Compressed; 2],
@@ -65,7 +70,7 @@ pub(super) struct Layout {
 impl Layout {
     fn read(file: &File, path: &Path) -> Result<(Self, Summary), StoreError> {
         let sections = Sections::read(file, path)?;
-        let Metadata { summary, blocks, compressed } = sections.metadata(file)?;
+        let Metadata { summary, blocks, compressed, key_version_bytes } = sections.metadata(file)?;
         let partitions = |kind: Kind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
             [Some(_), Some(listing)] if blocks[kind as usize] != 1 => {
                 Some(Partitions::listed_at(listing, kind))
@@ -75,7 +80,8 @@ impl Layout {
         let index =
             partitions(Kind::Index, ["index", "tli"]).ok_or_else(|| StoreError::foreign_table(path))?;
         let filter = partitions(Kind::Filter, ["filter", "filter_tli"]);
-        Ok((Self { index, filter, metadata: sections.need("meta")?, compressed }, summary))
+        let has_prefixes = key_version_bytes > 0;
+        Ok((Self { index, filter, has_prefixes, metadata: sections.need("meta")?, compressed }, summary))
     }
 }
 
@@ -89,17 +95,22 @@ impl Table {
         let folder = folder.clone();
         let stamp = stamp.into();
         let is_listed = true.into();
-        Self { folder, number, id, checksum, summary, stamp, hits, layout, is_listed }
+        let file_bytes = summary.size.disk_bytes.into();
+        Self { folder, number, id, checksum, summary, stamp, file_bytes, hits, layout, is_listed }
     }
 
     /// Opens an SSTable that has no entry in a table list to describe it, by reading its metadata.
     pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
-        let stamp = rustix::fs::fstat(&file).map_or(0, |it| stamp_of(&it));
+        let stat = rustix::fs::fstat(&file);
+        let stamp = stat.as_ref().map_or(0, stamp_of);
         let (layout, summary) = Layout::read(&file, &path)?;
         let mut table = Self::new(folder, ListedTable { number, checksum, stamp, summary });
         table.layout = layout.into();
+        if let Ok(stat) = stat {
+            table.file_bytes = (stat.st_size as u64).into();
+        }
         Ok(table)
     }
 
@@ -154,7 +165,7 @@ impl Table {
 
     /// Reads a block from the file, bypassing the block cache.
     pub(super) fn load(&self, place: FileSpan, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
-        self.decode(&self.read(place, reach, |_| {})?, place, kind, reach)
+        self.decode(self.read(place, reach, |_| {})?.into(), place, kind, reach)
     }
 
     /// Reads raw bytes from the file. `before_read` is called with the open file first, for example to request
@@ -178,7 +189,7 @@ impl Table {
     /// Verifies and decodes the block at the start of `bytes`.
     pub(super) fn decode(
         &self,
-        bytes: &[u8],
+        bytes: Cow<'_, [u8]>,
         place: FileSpan,
         kind: Kind,
         reach: Reach,

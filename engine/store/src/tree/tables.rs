@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::extent::{Extent, Run, common, overlapping, tables_of};
 use super::folder::Folder;
@@ -24,6 +25,8 @@ pub(crate) struct Tables {
     /// The SSTables that the runs refer to, oldest first. They may contain rows outside of any extent.
     pub(super) files: Vec<Arc<Table>>,
     pub(crate) size_of_files: Size,
+    /// The length of those files, including their indexes and filters.
+    pub(crate) file_bytes: u64,
     pub(super) folder: Arc<Folder>,
     /// `None` before the first flush.
     pub(crate) flushed: Option<Flushed>,
@@ -47,7 +50,8 @@ impl Tables {
         let size = runs.iter().flatten().map(|extent| extent.size).sum();
         let files = tables_of(&runs);
         let size_of_files = files.iter().map(|table| table.summary.size).sum();
-        Self { runs, size, files, size_of_files, folder: folder.clone(), flushed }
+        let file_bytes = files.iter().map(|table| table.file_bytes.load(Relaxed)).sum();
+        Self { runs, size, files, size_of_files, file_bytes, folder: folder.clone(), flushed }
     }
 
     pub(super) fn take_files(&mut self) -> Vec<Arc<Table>> {

@@ -12,7 +12,6 @@ use super::table::Table;
 use super::{TABLES, Tree, new_identity, stored};
 use crate::error::StoreError;
 use crate::format::builder::Builder;
-use crate::format::filter::Layout;
 use crate::limiter::{Reason, Writing};
 use crate::manifest::SummedFile;
 
@@ -26,6 +25,8 @@ pub(crate) struct Rows<'a> {
     done: Run,
     draft: Option<Draft<'a>>,
     last_key: Vec<u8>,
+    /// The uncompressed size of the SSTables that have been completed.
+    pub(super) written_bytes: u64,
 }
 
 /// An SSTable that is being written. Dropping it deletes the file, unless `finish` has passed ownership to a
@@ -45,17 +46,23 @@ impl<'a> Draft<'a> {
         let file = File::create_new(&path)
             .and_then(|file| SummedFile::new(file, 0))
             .map_err(|it| StoreError::io(&path, &it))?;
-        let layout = if limiter.is_upgraded() { Layout::OneLine } else { Layout::Spread };
         Ok(Self {
             folder,
             number,
             file,
-            builder: Builder::new(first, limiter.compresses(), layout),
+            builder: Builder::new(first, limiter.table_format()),
             is_whole: false,
         })
     }
 
     fn write(&mut self, writing: &mut Writing) -> io::Result<()> {
+        for buffer in self.builder.buffers.drain(..) {
+            // A large value is written in pieces, so that the rate limit applies within it.
+            for piece in buffer.chunks(4 * WRITE_BYTES) {
+                self.file.write(piece)?;
+                writing.wrote(piece.len() as u64, &self.file.file, &self.folder.path)?;
+            }
+        }
         self.file.write(&self.builder.out)?;
         writing.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
     }
@@ -92,6 +99,7 @@ impl<'a> Rows<'a> {
             done: Run::new(),
             draft: None,
             last_key: Vec::new(),
+            written_bytes: 0,
         }
     }
 
@@ -110,15 +118,15 @@ impl<'a> Rows<'a> {
             let dir = self.tree.folder.path.display();
             return Err(StoreError::other(format!("{dir}: the rows of a table are not in order")));
         }
-        key.clone_into(&mut self.last_key);
         let draft = match &mut self.draft {
             Some(draft) => draft,
             none => none.insert(Draft::new(self.tree, key)?),
         };
-        draft.builder.add(key, value);
+        draft.builder.add(&self.last_key, key, value);
+        key.clone_into(&mut self.last_key);
         if draft.builder.bytes() >= self.tree.limiter.table_bytes() {
             self.end_table()?;
-        } else if draft.builder.out.len() >= WRITE_BYTES {
+        } else if draft.builder.out.len() >= WRITE_BYTES || !draft.builder.buffers.is_empty() {
             draft.write(&mut self.writing).map_err(|error| draft.io_error(&error))?;
         }
         Ok(())
@@ -141,6 +149,7 @@ impl<'a> Rows<'a> {
 
     fn end_table(&mut self) -> Result<(), StoreError> {
         if let Some(draft) = self.draft.take() {
+            self.written_bytes += draft.builder.bytes();
             self.done.push(Extent::whole(&Arc::new(draft.finish(&self.last_key, &mut self.writing)?)));
         }
         Ok(())

@@ -1,0 +1,244 @@
+//! The space, reads and writes that the workloads of databases cost. The tests count bytes rather than measuring time.
+
+use super::file_calls::{Call, watch};
+use super::*;
+use std::fs;
+
+/// A store that flushes and compacts only on the test's thread, so that this thread's I/O counters include all of it.
+struct Shard {
+    store: LsmStore,
+    index: u64,
+    random: Random,
+    dir: tempfile::TempDir,
+}
+
+impl Shard {
+    fn new(settings: Compaction) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = stores(dir.path()).0;
+        let limits = LsmSettings { background_bytes_per_second: u64::MAX, ..LsmSettings::default() };
+        stores.tune(&limits, settings);
+        Self { store: LsmStore::new(shard(), &stores), index: 0, random: Random::new(1), dir }
+    }
+
+    fn write(&mut self, batch: &WriteBatch) {
+        self.index += 1;
+        assert_eq!(apply(&mut self.store, self.index, &payload(batch)).0, CommandResult::Written);
+    }
+
+    /// Writes rows with values that do not compress.
+    fn put(&mut self, keys: impl IntoIterator<Item = String>, len: usize) {
+        for key in keys {
+            let value = Vec::from_iter((0..len).map(|_| self.random.below(256) as u8));
+            self.write(WriteBatch::new().put(key, value));
+        }
+    }
+
+    fn flush(&mut self) {
+        saved(self.store.flush(&head(self.index)).unwrap());
+        self.store.flush_ended();
+    }
+
+    fn file_bytes(&self) -> u64 {
+        let files = fs::read_dir(self.dir.path().join("store/t1/tables")).unwrap();
+        files.flat_map(|file| file.unwrap().metadata()).map(|file| file.len()).sum()
+    }
+
+    fn estimated_bytes(&self) -> u64 {
+        self.store.size_of(KeyRange::all())().unwrap().0
+    }
+
+    /// Scans all rows in pages of 1 MiB, and returns their number.
+    fn count_rows(&self, is_keys_only: bool) -> usize {
+        let mut start = Bytes::new();
+        let mut count = 0;
+        loop {
+            let mut query = Query::Scan {
+                start,
+                end: "".into(),
+                limit: 0,
+                bytes_max: 1 << 20,
+                reverse: false,
+                view: None,
+            };
+            if is_keys_only {
+                query.set_keys_only();
+            }
+            let page = rows(read(&self.store, &query));
+            let Some(last) = page.last() else { return count };
+            start = [&last.key[..], &[0]].concat().into();
+            count += page.len();
+        }
+    }
+}
+
+fn names(rows: impl Iterator<Item = u64>) -> impl Iterator<Item = String> {
+    rows.map(|row| format!("row/{row:08}"))
+}
+
+/// Returns by how much `work` increases one of this thread's I/O counters.
+fn counted(counter: &str, work: impl FnOnce()) -> u64 {
+    let count = || {
+        let text = fs::read_to_string("/proc/thread-self/io").unwrap();
+        text.lines().find_map(|line| line.strip_prefix(counter)?.trim().parse::<u64>().ok()).unwrap()
+    };
+    let before = count();
+    work();
+    count() - before
+}
+
+#[test]
+fn the_space_of_values_that_were_emptied_is_not_counted_and_comes_back() {
+    let mut shard = Shard::new(Compaction::default());
+    shard.put(names(0..200), 20_000);
+    shard.flush();
+    shard.put(names(10..200), 0);
+    assert!(shard.estimated_bytes() < 400_000, "{} bytes before the flush", shard.estimated_bytes());
+    shard.flush();
+    assert!((100_000..400_000).contains(&shard.estimated_bytes()), "{} bytes", shard.estimated_bytes());
+    shard.store.settle();
+    assert!(shard.file_bytes() < 220_000 && shard.store.size_bytes() < 220_000, "{}", shard.file_bytes());
+}
+
+#[test]
+fn a_memtable_asks_for_a_flush_if_it_has_emptied_large_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _background) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    (1..).zip(names(0..200)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(20_000)));
+    saved(store.flush(&head(200)).unwrap());
+    store.flush_ended();
+    assert!(!store.is_mostly_deleted());
+
+    (201..).zip(names(0..190)).for_each(|(index, key)| put(&mut store, index, &key, ""));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !store.is_mostly_deleted() {
+        assert!(Instant::now() < deadline, "no sample has found the replaced values");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn new_small_rows_beside_large_ones_cause_no_compaction() {
+    let mut shard = Shard::new(Compaction::default());
+    shard.put(names((0..400).step_by(2)), 20_000);
+    shard.flush();
+    shard.put(names((1..400).step_by(2)), 0);
+    shard.flush();
+    shard.store.settle();
+    assert_eq!(shard.store.table_runs(), 2);
+}
+
+#[test]
+fn deleting_three_of_every_four_rows_is_noticed_whichever_of_them_remains() {
+    for kept in 0..4 {
+        let mut shard = Shard::new(Compaction::default());
+        // Four of these rows fill a block.
+        shard.put(names(0..2000), 1100);
+        shard.flush();
+        for key in names((0..2000).filter(|row| row % 4 != kept)) {
+            shard.write(WriteBatch::new().delete(key));
+        }
+        shard.flush();
+        // The pending search for gaps holds a view until it has run.
+        shard.store.look_now();
+        shard.store.settle();
+        assert!(shard.file_bytes() < 600_000, "{} bytes with row {kept} of four", shard.file_bytes());
+    }
+}
+
+#[test]
+fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables() {
+    const TABLE_BYTES: u64 = 32 << 10;
+    let mut shard = Shard::new(Compaction { table_bytes: TABLE_BYTES, ..Compaction::default() });
+    shard.put(["a".into()], 100);
+    shard.flush();
+    for run in 0..3 {
+        shard.put(["a".into()], 100);
+        shard.put(names((run..3000).step_by(3)), 1000);
+        shard.flush();
+    }
+
+    let before = shard.file_bytes();
+    let mut most = before;
+    let measure = |_: &Call| {
+        most = most.max(shard.file_bytes());
+        None
+    };
+    let Some(has_compacted) = watch(|| shard.store.compact_now(), measure) else { return };
+    assert!(has_compacted && shard.store.table_runs() == 1);
+    assert!(most - before < 10 * TABLE_BYTES, "{most} bytes at most, and {before} before");
+}
+
+#[test]
+fn a_time_series_with_a_rolling_range_delete_is_written_once() {
+    const FLUSH_ROWS: u64 = 200;
+    const WINDOW_ROWS: u64 = 20 * FLUSH_ROWS + 77;
+    let mut shard = Shard::new(Compaction { table_bytes: 1 << 20, ..Compaction::default() });
+    let written = counted("wchar:", || {
+        for end in (1..=120).map(|flush| flush * FLUSH_ROWS) {
+            shard.put(names(end - FLUSH_ROWS..end), 1000);
+            if let Some(oldest) = end.checked_sub(WINDOW_ROWS) {
+                shard.write(WriteBatch::new().delete_range("row/", format!("row/{oldest:08}")));
+            }
+            shard.flush();
+            while shard.store.compact_now() {}
+        }
+    });
+    assert!(written < 120 * FLUSH_ROWS * 1012 * 13 / 10, "{written} bytes");
+    assert!(shard.file_bytes() < WINDOW_ROWS * 1012 * 13 / 10, "{} bytes", shard.file_bytes());
+    assert_eq!(shard.count_rows(false) as u64, WINDOW_ROWS);
+}
+
+#[test]
+fn a_long_value_is_read_only_by_those_who_need_it_and_only_once() {
+    let mut shard = Shard::new(Compaction::default());
+    for run in 0..3 {
+        shard.put(names((run..12).step_by(3)).map(|name| name + "/attributes"), 5);
+        shard.put(names((run..12).step_by(3)).map(|name| name + "/body"), 700_000);
+        shard.flush();
+    }
+    let get = Query::Get { key: "row/00000004/attributes".into() };
+    let of_get = counted("rchar:", || drop(read(&shard.store, &get)));
+    let of_keys = counted("rchar:", || assert_eq!(shard.count_rows(true), 24));
+    let of_rows = counted("rchar:", || assert_eq!(shard.count_rows(false), 24));
+    assert!(of_get < 8192 && of_keys < 20_000, "a get reads {of_get} bytes, and all keys take {of_keys}");
+    assert!(of_rows < 12 * 700_000 * 12 / 10, "all rows take {of_rows} bytes");
+}
+
+#[test]
+fn long_keys_are_stored_once_and_the_whole_files_are_counted() {
+    let mut shard = Shard::new(Compaction::default());
+    let mut random = Random::new(2);
+    let mut key = |_| String::from_iter((0..4096).map(|_| char::from(b' ' + random.below(95) as u8)));
+    shard.put((0..500).map(&mut key), 10);
+    shard.flush();
+    assert!(shard.file_bytes() < 500 * 4106 * 11 / 10, "{} bytes", shard.file_bytes());
+    assert_eq!(shard.store.current_view().tables.unwrap().file_bytes, shard.file_bytes());
+}
+
+#[test]
+fn with_prefix_filters_a_scan_of_an_absent_prefix_rarely_reads_a_block() {
+    let reads = [0, 4].map(|key_version_bytes| {
+        let mut shard = Shard::new(Compaction { key_version_bytes, ..Compaction::default() });
+        for version in 0..3 {
+            shard.put(names((0..8000).step_by(2)).map(|name| format!("{name}/v{version:03}")), 200);
+            shard.flush();
+        }
+        let count = |name: &str| {
+            rows(read(&shard.store, &scan(&format!("{name}/"), &format!("{name}0"), 0, false))).len()
+        };
+        assert_eq!(count("row/00000040"), 3);
+        counted("syscr:", || names((1..8000).step_by(40)).for_each(|name| assert_eq!(count(&name), 0)))
+    });
+    assert!(reads[0] > 500 && reads[1] < 60, "{reads:?} reads for 200 scans, without and with filters");
+}
+
+#[test]
+fn the_first_short_scan_does_not_sort_the_memtable() {
+    let mut shard = Shard::new(Compaction::default());
+    shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
+    let found = rows(read(&shard.store, &scan("row/00002500", "", 2, false)));
+    assert!(found.iter().map(|row| &row.key).eq(&Vec::from_iter(names(2500..2502))));
+    assert!(!shard.store.current_view().is_quick_to_scan());
+}
