@@ -190,7 +190,10 @@ impl Engine {
             background.as_ref().map(BackgroundGuard::stores),
         ));
         let needs: Box<dyn Fn() -> Needs + Send> = match &background {
-            Some(background) => Box::new(parts.maintenance_task(background)),
+            Some(background) => {
+                parts.upgrade_store_formats(background);
+                Box::new(background.needs())
+            }
             None => Box::new(Needs::default),
         };
         let space_monitor =

@@ -287,7 +287,7 @@ numbers! {
         counter store_merges_failed,
         /// Bytes of rows whose compaction is due or in progress.
         gauge store_backlog_bytes,
-        /// Bytes of the rows in all tables, after compression.
+        /// Bytes of all SSTable files, including their indexes and filters.
         gauge store_disk_bytes,
         /// Highest number of sorted runs in any shard. At 30, that shard's flushes stall.
         highest store_runs_max,

@@ -22,9 +22,8 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::node_budgets::NodeBudgets;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
-use floe_os::space::Needs;
 use floe_shard::{CoreAddr, Descriptor};
-use floe_store::BackgroundGuard;
+use floe_store::{BackgroundGuard, Formats};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
@@ -124,24 +123,15 @@ impl Parts {
             .keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
     }
 
-    /// Returns the callback for the periodic disk space check. It reports how much space the store needs, and also
-    /// switches the store to the newer file formats once the cluster version allows them.
-    pub fn maintenance_task(&self, background: &BackgroundGuard) -> impl Fn() -> Needs + Send + use<> {
-        let needs = background.needs();
-        let stores = background.stores();
+    /// Lets the store write newer file formats as soon as the cluster version allows them.
+    pub fn upgrade_store_formats(&self, background: &BackgroundGuard) {
         let cluster_state = self.entry.cluster_state.clone();
-        move || {
-            let version = cluster_state.cluster_version();
-            if version.has(ClusterFeature::NewStoreFormats)
-                && let Some(stores) = stores.upgrade()
-            {
-                stores.finish_upgrade();
-                if version.has(ClusterFeature::CompactIndexes) {
-                    stores.use_compact_indexes();
-                }
-            }
-            needs()
-        }
+        let Some(stores) = background.stores().upgrade() else { return };
+        stores.upgrade_when(move || match cluster_state.cluster_version() {
+            version if version.has(ClusterFeature::CompactIndexes) => Formats::V0_5,
+            version if version.has(ClusterFeature::NewStoreFormats) => Formats::V0_4,
+            _ => Formats::V0_3,
+        });
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {

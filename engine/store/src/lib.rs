@@ -71,7 +71,7 @@ mod tests;
 
 pub use lsm_store::LsmStore;
 pub use salvage::salvage;
-pub use settings::{Compaction, Compression, LsmSettings};
+pub use settings::{Compaction, Compression, Formats, LsmSettings};
 pub use stores::{BackgroundGuard, StoreMetrics, Stores};
 
 /// The name that release 0.1.0 exposed.

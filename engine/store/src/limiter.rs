@@ -18,7 +18,7 @@ use super::memtable::Budget;
 use super::tree::CompactionDebt;
 use crate::format::builder::TableFormat;
 use crate::format::filter::Layout;
-use crate::{Compaction, Compression};
+use crate::{Compaction, Compression, Formats};
 use floe_os::space::{Measured, Needs};
 use floe_os::sys;
 use floe_shard::Pressure;
@@ -26,7 +26,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -52,7 +52,9 @@ pub(super) struct Limiter {
     /// Whether the upgrade is finished, so that no release before 0.4.0 will read new files.
     pub(super) is_upgraded: AtomicBool,
     /// Whether no release before 0.5.0 will read them either.
-    pub(super) has_compact_indexes: AtomicBool,
+    has_compact_indexes: AtomicBool,
+    /// Sets those two flags as soon as the cluster version allows it.
+    pub(super) allowed_formats: OnceLock<Box<dyn Fn() -> Formats + Send + Sync>>,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
     /// Tells running compactions to abort.
@@ -77,6 +79,7 @@ impl Limiter {
             key_version_bytes: 0.into(),
             is_upgraded: false.into(),
             has_compact_indexes: false.into(),
+            allowed_formats: OnceLock::new(),
             is_idle: false.into(),
             stops: false.into(),
         }
@@ -103,7 +106,18 @@ impl Limiter {
         }
     }
 
+    /// Switches to newer formats. It never switches back.
+    pub(super) fn upgrade_to(&self, formats: Formats) {
+        self.is_upgraded.fetch_or(formats >= Formats::V0_4, Ordering::Relaxed);
+        self.has_compact_indexes.fetch_or(formats >= Formats::V0_5, Ordering::Relaxed);
+    }
+
     pub(super) fn is_upgraded(&self) -> bool {
+        if !self.has_compact_indexes.load(Ordering::Relaxed)
+            && let Some(allowed) = self.allowed_formats.get()
+        {
+            self.upgrade_to(allowed());
+        }
         self.is_upgraded.load(Ordering::Relaxed)
     }
 

@@ -58,3 +58,13 @@ impl Default for Compaction {
         }
     }
 }
+
+/// The newest release whose file formats the store may write. No older release will read its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Formats {
+    V0_3,
+    /// Adds LZ4, cache-line filters and a table list that can express cuts.
+    V0_4,
+    /// Adds compact indexes and prefix filters.
+    V0_5,
+}

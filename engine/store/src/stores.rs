@@ -17,7 +17,7 @@ use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
 use super::tree::{CompactionDebt, CompactionStep, Scrub, Tables, Tree, TreeResources};
-use crate::{Compaction, LsmSettings};
+use crate::{Compaction, Formats, LsmSettings};
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
 use floe_os::space::Needs;
@@ -142,13 +142,14 @@ impl Stores {
     }
 
     /// Switches new SSTables and table lists to the formats of 0.4.0, which earlier releases cannot read.
-    pub fn finish_upgrade(&self) {
-        self.shared.limiter.is_upgraded.store(true, Ordering::Relaxed);
+    #[cfg(test)]
+    pub(crate) fn finish_upgrade(&self) {
+        self.shared.limiter.upgrade_to(Formats::V0_4);
     }
 
-    /// Also switches new SSTables to the format of 0.5.0, with compact indexes and prefix filters.
-    pub fn use_compact_indexes(&self) {
-        self.shared.limiter.has_compact_indexes.store(true, Ordering::Relaxed);
+    /// Asks `allowed` for the formats before each write of a file, until it returns the newest ones.
+    pub fn upgrade_when(&self, allowed: impl Fn() -> Formats + Send + Sync + 'static) {
+        self.shared.limiter.allowed_formats.get_or_init(|| Box::new(allowed));
     }
 
     /// Returns how many runs of similar size trigger a compaction.

@@ -37,8 +37,7 @@ mod workloads;
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();
-    stores.finish_upgrade();
-    stores.use_compact_indexes();
+    stores.upgrade_when(|| Formats::V0_5);
     (stores, background)
 }
 

@@ -93,8 +93,8 @@ use std::time::Instant;
 
 /// A sentinel that sorts after every user key in its stored form.
 const END: [u8; 2] = [0xFF, 1];
-/// Under a rolling range delete, a run may consist of about this many SSTables that are too small for a trivial move.
-const ROLLING_TABLES_MAX: u64 = 256;
+/// Under a rolling range delete, small SSTables are not combined until a tree has this many files.
+const ROLLING_TABLES_MAX: usize = 256;
 /// The subdirectory of a tree's directory that holds its SSTables.
 pub(super) const TABLES: &str = "tables";
 
@@ -216,15 +216,10 @@ impl Tree {
         let is_same = left.extents().map(|it| it.id).eq(tables.extents().map(|it| it.id));
         drop(tables);
 
-        let mut compactions = self.compactions.lock();
         if !is_same {
-            compactions.garbage.on_cut(&deleted, Instant::now());
+            self.compactions.lock().garbage.on_cut(&deleted, Instant::now());
         }
-        // In a rolling window, even small SSTables will be dropped before compacting them would pay.
-        let rolling_bytes_min =
-            if compactions.garbage.is_rolling() { left.size.bytes / ROLLING_TABLES_MAX } else { u64::MAX };
-        let bytes_min = self.limiter.moved_bytes_min().min(rolling_bytes_min);
-        drop(compactions);
+        let bytes_min = self.moved_bytes_min(&left);
 
         // If nothing was cut, release the lock so that compactions can commit while the new run is written.
         if is_same {
@@ -239,12 +234,19 @@ impl Tree {
         self.commit_run(&mut list, Arc::new(left), run, bytes_min, Some(head)).map(|()| bytes)
     }
 
+    /// Returns the size from which an SSTable that overlaps nothing is kept as it is. Under a rolling range delete,
+    /// even a small one will be dropped before rewriting it would pay.
+    fn moved_bytes_min(&self, tables: &Tables) -> u64 {
+        let is_rolling = self.compactions.lock().garbage.is_rolling();
+        if is_rolling && tables.files.len() < ROLLING_TABLES_MAX { 0 } else { self.limiter.moved_bytes_min() }
+    }
+
     /// Returns what remains of an extent after the deleted ranges are cut out of it.
     ///
     /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in three
-    /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list; the extent is being compacted, and
-    /// the compaction would have to restart after each cut; or the list's format cannot express cuts (`takes_cuts`
-    /// is false).
+    /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list; the extent is being
+    /// compacted, and the compaction would have to restart after each cut; or the list's format cannot express cuts
+    /// (`takes_cuts` is false).
     ///
     /// Writing tombstones reads the deleted rows. A corrupt tree may not be able to, so it cuts small ranges too.
     fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], takes_cuts: bool) -> Run {
@@ -288,7 +290,7 @@ impl Tree {
         let runs = below.below(run, joins_from_bytes);
         drop(below);
         self.commit(list, runs, head)?;
-        self.compactions.lock().on_flushed(size, bytes_below);
+        self.compactions.lock().on_flushed(size, bytes_below, self.folder.scans.load(Relaxed) > 0);
         Ok(())
     }
 

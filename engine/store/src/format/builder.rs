@@ -3,9 +3,9 @@
 //! Data blocks are output as soon as they are full. Index and filter partitions are kept in memory and follow the
 //! last data block.
 //!
-//! A long value starts a new block, so that reading its neighbors does not read it too. The index has separators instead
-//! of long keys. For example, if one block ends with `apple...` and the next starts with `berry...`, `b` is enough to
-//! tell them apart.
+//! A long value starts a new block, so that reading its neighbors does not read it too. The index has separators
+//! instead of long keys. For example, if one block ends with `apple...` and the next starts with `berry...`, `b` is
+//! enough to tell them apart.
 //!
 //! Floe has its own encoder because the writer of the lsm-tree crate allocates for each row, which took 15 % of the
 //! time of a random fill.

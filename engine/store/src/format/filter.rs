@@ -1,7 +1,7 @@
 //! One partition of an SSTable's Bloom filter.
 //!
 //! ```text
-//! "LSM" 3 | layout u8 | n u8 | bits u64 | probes u64 | n x prefix length u16 | the bits, the highest of each byte first
+//! "LSM" 3 | layout u8 | n u8 | bits u64 | probes u64 | n x prefix length u16 | the bits, highest of a byte first
 //! ```
 //!
 //! Besides the keys, the filter contains their prefixes of each listed length, if the key is at least that long. The

@@ -176,8 +176,11 @@ fn a_time_series_with_a_rolling_range_delete_is_written_once() {
     const WINDOW_ROWS: u64 = 20 * FLUSH_ROWS + 77;
     let mut shard = Shard::new(Compaction { table_bytes: 1 << 20, ..Compaction::default() });
     let written = counted("wchar:", || {
-        for end in (1..=120).map(|flush| flush * FLUSH_ROWS) {
-            shard.put(names(end - FLUSH_ROWS..end), 1000);
+        let mut end = 0;
+        // Some flushes are tiny, as they are when the write buffer is short.
+        for rows in [2 * FLUSH_ROWS - 5, 5].repeat(60) {
+            end += rows;
+            shard.put(names(end - rows..end), 1000);
             if let Some(oldest) = end.checked_sub(WINDOW_ROWS) {
                 shard.write(WriteBatch::new().delete_range("row/", format!("row/{oldest:08}")));
             }

@@ -10,12 +10,12 @@
 //! Several compactions can run in one tree. A new one only takes runs that are newer than every busy run.
 //!
 //! Scans could trigger a compaction after every flush, so they have a budget. They may have as many bytes rewritten as
-//! were flushed, which at most doubles the write amplification, plus a small constant rate.
+//! were flushed, which raises the write amplification by at most one, plus a small constant rate.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use floe_raft::Index;
 use parking_lot::MutexGuard;
@@ -31,6 +31,9 @@ use crate::limiter::MERGE_BYTES_MAX;
 
 /// The rate at which the budget for scans grows without flushes, so that a tree that is only read improves too.
 const SCAN_BUDGET_BYTES_PER_SECOND: u64 = 64 << 10;
+/// The bytes that were flushed before the scans began join the budget after this long without a flush. While flushes go
+/// on, the compacted run would soon have others on top of it again.
+const LOAD_ENDS_AFTER: Duration = Duration::from_secs(60);
 /// Under an even load, all shards would start a full compaction at the same time. A tree whose oldest run has at
 /// least this size therefore uses a pseudo-random threshold between 35 and 65 percent.
 const STAGGERED_BYTES_MIN: u64 = 16 << 20;
@@ -53,10 +56,15 @@ pub(super) struct CompactionState {
     pub(super) busy: BTreeSet<u64>,
     /// Whether the last compaction included the oldest run and failed. If so, a smaller one is tried next.
     has_failed: bool,
+    /// Whether a rewrite is running. Its last output is published before it ends, and must not be rewritten again.
+    is_rewriting: bool,
     pub(super) garbage: GarbageWatch,
     /// How many bytes scans may have compacted, as of `scan_budget_at`.
     scan_budget_bytes: u64,
     scan_budget_at: Option<Instant>,
+    /// The bytes that were flushed while nobody was scanning, and the time of the last flush.
+    loaded_bytes: u64,
+    flushed_at: Option<Instant>,
     /// The log index up to which an operator requested a rewrite. `rewritten` is the index up to which one has
     /// finished.
     ordered: Index,
@@ -71,16 +79,21 @@ impl CompactionState {
     }
 
     /// Accounts for the run that a flush has added to a tree of `tree_bytes`.
-    pub(super) fn on_flushed(&mut self, run: Size, tree_bytes: u64) {
+    pub(super) fn on_flushed(&mut self, run: Size, tree_bytes: u64, is_scanned: bool) {
         self.garbage.on_flushed(run.keys);
-        self.scan_budget_bytes = self.scan_budget_bytes.min(tree_bytes) + run.bytes;
+        self.flushed_at = Some(Instant::now());
+        let bytes = if is_scanned { &mut self.scan_budget_bytes } else { &mut self.loaded_bytes };
+        *bytes = tree_bytes.min(*bytes) + run.bytes;
     }
 
     /// Returns how many bytes scans may have compacted now. No more than the size of the tree can be saved up.
     fn scan_budget(&mut self, tables: &Tables) -> u64 {
         let now = Instant::now();
         let seconds = self.scan_budget_at.replace(now).map_or(0.0, |at| (now - at).as_secs_f64());
-        let earned = (seconds * SCAN_BUDGET_BYTES_PER_SECOND as f64) as u64;
+        let mut earned = (seconds * SCAN_BUDGET_BYTES_PER_SECOND as f64) as u64;
+        if self.flushed_at.is_some_and(|at| now >= at + LOAD_ENDS_AFTER) {
+            earned += std::mem::take(&mut self.loaded_bytes);
+        }
         self.scan_budget_bytes = (self.scan_budget_bytes + earned).min(tables.size.bytes);
         self.scan_budget_bytes
     }
@@ -182,8 +195,8 @@ impl Tree {
 
     fn step(&self) -> Result<CompactionStep, StoreError> {
         self.maybe_end_doubt()?;
-        // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
         let is_sampled = self.maybe_sample()?;
+        // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
         let index = self.tables().flushed.as_ref().map_or(0, |it| it.index);
         let (mut compaction, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
@@ -197,6 +210,7 @@ impl Tree {
         let mut compactions = self.compactions.lock();
         compactions.busy.retain(|extent| !compaction.claimed.contains(extent));
         compactions.has_failed = compaction.is_deepest && is_whole.is_err();
+        compactions.is_rewriting &= !is_rewrite;
         if is_whole? && is_rewrite {
             compactions.garbage.on_rewritten();
             compactions.rewritten = if compaction.rewrites_all { index } else { compactions.rewritten };
@@ -236,7 +250,8 @@ impl Tree {
             tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| compactions.has(it))).count();
         let is_rewrite_due = compactions.garbage.is_large || compactions.is_ordered();
         let has_failed = std::mem::take(&mut compactions.has_failed);
-        let is_rewrite = is_rewrite_due && !has_failed && picker.free == all && has_room;
+        let is_rewrite =
+            is_rewrite_due && !compactions.is_rewriting && !has_failed && picker.free == all && has_room;
 
         let for_reads = || {
             let budget_bytes = compactions.scan_budget(&tables);
@@ -255,11 +270,11 @@ impl Tree {
         }
 
         let job = if let Some(runs) = due {
-            CompactionJob::new(
-                tables.runs[runs.clone()].to_vec(),
-                runs.end == all,
-                is_rewrite && compactions.is_ordered(),
-            )
+            let mut inputs = tables.runs[runs.clone()].to_vec();
+            if compactions.garbage.is_rolling() && !is_rewrite {
+                leave_out_front(&mut inputs);
+            }
+            CompactionJob::new(inputs, runs.end == all, is_rewrite && compactions.is_ordered())
         } else if let Some(extent) =
             tables.most_cut(compactions.garbage.is_rolling()).filter(|it| !compactions.has(it))
         {
@@ -268,6 +283,7 @@ impl Tree {
             return Err(if is_rewrite_due { CompactionStep::Blocked } else { CompactionStep::Idle });
         };
         compactions.busy.extend(&job.claimed);
+        compactions.is_rewriting |= is_rewrite;
         Ok((job, is_rewrite))
     }
 
@@ -279,4 +295,13 @@ impl Tree {
         let left = bytes.saturating_sub(freed).min(disk_bytes);
         self.limiter.has_room(&self.folder.path, left.min(MERGE_BYTES_MAX)).unwrap_or(false)
     }
+}
+
+/// Removes the extents at the start of the oldest input that lie below all other inputs, except for the last of them,
+/// which identifies the run. A rolling range delete can then go on cutting them while the compaction runs.
+fn leave_out_front(inputs: &mut [Run]) {
+    let Some((oldest, newer)) = inputs.split_last_mut() else { return };
+    let is_below = |extent: &Extent| newer.iter().all(|run| extent.keys.end <= run[0].keys.start);
+    let below = oldest.partition_point(|extent| is_below(extent));
+    oldest.drain(..below.saturating_sub(1));
 }

@@ -113,6 +113,7 @@ impl CompactionJob {
         };
         let mut rows = Rows::new(tree, Reason::Compaction(&tree.debt));
         let mut cursor = seek(start)?;
+        let moved_bytes_min = tree.moved_bytes_min(&tree.tables());
         // The end of the last stretch that was examined for a move.
         let mut examined = Vec::new();
 
@@ -126,7 +127,7 @@ impl CompactionJob {
                 && *examined <= *key
             {
                 examined = next.map_or(&extent.keys.end[..], |next| next.min(&extent.keys.end)).to_vec();
-                if let Some(moved) = self.movable(extent, key, &examined, tree.limiter.moved_bytes_min()) {
+                if let Some(moved) = self.movable(extent, key, &examined, moved_bytes_min) {
                     rows.add_extent(moved)?;
                     cursor = seek(examined.clone())?;
                     continue;

@@ -212,8 +212,8 @@ impl Tables {
         Ok(replaced >= (self.size.bytes / KEPT_PART).max(2 * bytes))
     }
 
-    /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes. Under a
-    /// rolling range delete, that takes as much garbage as there are rows.
+    /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes. Under
+    /// a rolling range delete, that takes as much garbage as there are rows.
     pub(super) fn most_cut(&self, is_rolling: bool) -> Option<&Arc<Extent>> {
         let cut_bytes = self.size_of_files.bytes.saturating_sub(self.size.bytes);
         if !self.is_worth_freeing(cut_bytes, CUT_PART) || is_rolling && cut_bytes < self.size.bytes {
