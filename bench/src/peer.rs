@@ -6,7 +6,7 @@
 
 mod etcd;
 mod grpc;
-mod librocksdb;
+pub mod librocksdb;
 mod postgres;
 
 use crate::error::BenchError;

@@ -7,7 +7,10 @@
 //!
 //! Those compactions include Floe's idle compaction, so both engines have settled before the reads. A read phase
 //! starts with up to 4 GiB of SSTables in the page cache. Only Floe's side verifies values.
+//!
+//! With `--workloads`, it measures the workloads of databases instead (`databases.rs`).
 
+mod databases;
 mod figures;
 mod node;
 mod rocksdb;
@@ -19,6 +22,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use serde::Serialize;
 
+use self::databases::Kind;
 use self::figures::{Compared, text_of};
 use self::node::Node;
 use self::rocksdb::RocksDb;
@@ -44,6 +48,12 @@ pub struct StoreOptions {
         default_value = "fill,get,get-absent,scan-10,scan-100,scan-all,overwrite"
     )]
     phases: Vec<Phase>,
+    /// Instead of the phases, run these workloads of databases, each on an empty store
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["phases", "rows", "payload", "shards", "data", "html"])]
+    workloads: Vec<Kind>,
+    /// Size of each workload's rows, in MB
+    #[arg(long, default_value_t = 200, requires = "workloads", value_parser = value_parser!(u32).range(1..=20_000))]
+    megabytes: u32,
     /// Seconds to run each read phase
     #[arg(long, default_value = "5", value_parser = positive)]
     seconds: f64,
@@ -119,6 +129,9 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a read returned a wrong result.
 pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
+    if !options.workloads.is_empty() {
+        return databases::run(options);
+    }
     if options.data.is_none() && !matches!(options.phases[0], Phase::Fill | Phase::FillAscending) {
         return Err(BenchError::Command {
             said: "--phases must begin with a fill, unless --data already contains the rows".into(),

@@ -389,3 +389,16 @@ fn the_store_is_filled_read_and_plotted() {
     }
     assert!(std::fs::read_to_string(html).unwrap().contains("<svg"));
 }
+
+#[test]
+fn the_workloads_of_databases_read_what_they_have_written() {
+    let json = file("workloads.json");
+    let line = "store --workloads versioned,blobs --megabytes 2";
+    let (ok, text) = run(&Vec::from_iter(line.split(' ').chain(["--json", &json])));
+    assert!(ok, "{text}");
+    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    for workload in (0..2).map(|at| &report["workloads"][at]) {
+        assert!(workload["put_bytes"].as_u64() > Some(2_000_000) && workload["wrong"] == 0, "{workload}");
+        assert_eq!(workload["rocksdb"].is_object(), report["peer"].is_string(), "{workload}");
+    }
+}

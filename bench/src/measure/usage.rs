@@ -73,6 +73,11 @@ pub fn read_calls() -> u64 {
     proc_number("self/io", "syscr:")
 }
 
+/// The bytes that those calls have returned, whether from the page cache or from the disk.
+pub fn read_bytes() -> u64 {
+    proc_number("self/io", "rchar:")
+}
+
 /// The current thread's share of [`disk_bytes`]. It includes read-ahead that the thread didn't wait for.
 pub fn disk_bytes_of_thread() -> u64 {
     proc_number("thread-self/io", "read_bytes:")

@@ -15,13 +15,18 @@ const PROGRAM: &str = "./librocksdb";
 
 /// Compiles the driver in `dir`, and returns its command.
 pub fn build(dir: &Path) -> Result<&'static str, BenchError> {
+    compile(dir, include_str!("librocksdb.cc"))
+}
+
+/// Compiles a program that uses the library in `dir`, and returns its command.
+pub fn compile(dir: &Path, source: &str) -> Result<&'static str, BenchError> {
     let prefix = std::env::var_os(PREFIX).and_then(|prefix| std::fs::canonicalize(prefix).ok());
     let Some(prefix) = prefix.filter(|prefix| prefix.join("include/rocksdb/db.h").exists()) else {
         return Err(BenchError::NotInstalled { program: format!("RocksDB under ${PREFIX}") });
     };
     // Command lines are split at whitespace, so they refer to the prefix through a link.
     std::os::unix::fs::symlink(prefix, dir.join("prefix")).map_err(BenchError::file(dir))?;
-    std::fs::write(dir.join("driver.cc"), include_str!("librocksdb.cc")).map_err(BenchError::file(dir))?;
+    std::fs::write(dir.join("driver.cc"), source).map_err(BenchError::file(dir))?;
     let library = "-Iprefix/include -Lprefix/lib -Wl,-rpath,$ORIGIN/prefix/lib -lrocksdb";
     run_to_end(dir, &format!("c++ -std=c++20 -O2 driver.cc {library} -o {PROGRAM}"))?;
     Ok(PROGRAM)

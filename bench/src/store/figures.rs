@@ -126,11 +126,11 @@ impl Compared {
     }
 }
 
-fn fraction(number: f64) -> String {
+pub fn fraction(number: f64) -> String {
     format!("{number:.2}")
 }
 
-fn megabytes(bytes: u64) -> Option<String> {
+pub fn megabytes(bytes: u64) -> Option<String> {
     Some(whole(bytes as f64 / 1e6) + " MB")
 }
 

@@ -22,13 +22,13 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The longest wait for compaction.
 const SETTLE_MAX: Duration = Duration::from_secs(600);
 /// How long the SSTables must stay unchanged before compaction counts as finished. The longer wait is used after a
-/// range delete or with more than `SMALL_BYTES` of data, because the node starts those compactions only after
+/// deletion or with more than `SMALL_BYTES` of data, because the node starts those compactions only after
 /// several seconds.
 const QUIET: [Duration; 2] = [SECOND, Duration::from_secs(13)];
 const SMALL_BYTES: u64 = 8 << 20;
 
 pub struct Node<'a> {
-    engine: Engine,
+    pub engine: Engine,
     options: &'a StoreOptions,
     dir: PathBuf,
     rows: Rows,
@@ -38,7 +38,7 @@ pub struct Node<'a> {
     wrong: u64,
 }
 
-fn failed(said: impl ToString) -> BenchError {
+pub fn failed(said: impl ToString) -> BenchError {
     BenchError::Command { said: said.to_string() }
 }
 
@@ -74,9 +74,11 @@ impl<'a> Node<'a> {
             client.admin().shards().len()
         );
 
-        // Let shards split by size, as in a cluster. Splitting by load would gain nothing on a single node.
+        // Let shards split by size, as in a cluster, unless a workload's batches must stay within one shard. Splitting
+        // by load would gain nothing on a single node.
         let mut policy = client.admin().status().wait()?.policy;
-        policy.split_bytes = floe::Policy::new(policy.balance, 1).split_bytes;
+        policy.split_bytes =
+            if options.workloads.is_empty() { floe::Policy::new(policy.balance, 1).split_bytes } else { 0 };
         policy.split_load = 0;
         client.admin().set_policy(policy).wait()?;
 
@@ -110,9 +112,7 @@ impl<'a> Node<'a> {
         let ops = tally.done.load(Relaxed) as f64;
 
         if phase.puts() || phase == Phase::DeleteHalf {
-            figures.settle_seconds = self
-                .settle(QUIET[usize::from(!phase.puts() || self.table_bytes() > SMALL_BYTES)], &progress)
-                .as_secs_f64();
+            figures.settle_seconds = self.settle(!phase.puts(), &progress).as_secs_f64();
         }
 
         figures.common = meter.stop(phase, options, ops, seconds, self.table_bytes());
@@ -152,9 +152,10 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Waits until the SSTables have been unchanged for `quiet`, with no compaction backlog. Returns the time until
+    /// Waits until the SSTables have been unchanged for a while, with no compaction backlog. Returns the time until
     /// their last change.
-    fn settle(&self, quiet: Duration, progress: &Progress) -> Duration {
+    pub fn settle(&self, has_deleted: bool, progress: &Progress) -> Duration {
+        let quiet = QUIET[usize::from(has_deleted || self.table_bytes() > SMALL_BYTES)];
         let begun = Instant::now();
         let mut changed = Duration::ZERO;
         let mut before = self.table_bytes();
@@ -180,7 +181,7 @@ impl<'a> Node<'a> {
             .2
     }
 
-    fn table_bytes(&self) -> u64 {
+    pub fn table_bytes(&self) -> u64 {
         bytes_of(&usage::table_files(&self.dir))
     }
 

@@ -16,6 +16,12 @@ pub struct RocksDb<'a> {
     pub version: String,
 }
 
+/// Returns the SSTables of a RocksDB database.
+pub fn tables_in(dir: &Path) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    files.map(|file| file.path()).filter(|file| file.extension().is_some_and(|it| it == "sst")).collect()
+}
+
 impl<'a> RocksDb<'a> {
     /// Returns `None` if `db_bench` is not installed.
     pub fn find(dir: &'a Path, options: &'a StoreOptions, floe: &Node) -> Result<Option<Self>, BenchError> {
@@ -58,8 +64,7 @@ impl<'a> RocksDb<'a> {
     }
 
     fn tables(&self) -> Vec<PathBuf> {
-        let files = std::fs::read_dir(self.dir.join("rocksdb")).into_iter().flatten().flatten();
-        files.map(|file| file.path()).filter(|file| file.extension().is_some_and(|it| it == "sst")).collect()
+        tables_in(&self.dir.join("rocksdb"))
     }
 
     fn run(&self, phase: Phase, name: &str, line: &str) -> Result<Figures, BenchError> {

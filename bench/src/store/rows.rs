@@ -11,7 +11,7 @@ const PIECES: usize = 10_000;
 /// 2^64 divided by the golden ratio. It is odd, so multiplying by it is a permutation.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-fn mixed(number: u64) -> u64 {
+pub fn mixed(number: u64) -> u64 {
     (0..3).fold(number.wrapping_add(1), |it, _| (it ^ it >> 32).wrapping_mul(GOLDEN)) >> 16
 }
 
@@ -22,7 +22,7 @@ pub fn key(row: u64) -> [u8; KEY_BYTES] {
 pub struct Rows {
     pub count: u64,
     value_bytes: usize,
-    pieces: Vec<u8>,
+    pub pieces: Vec<u8>,
 }
 
 impl Rows {
@@ -33,7 +33,12 @@ impl Rows {
     }
 
     pub fn value(&self, row: u64) -> &[u8] {
-        &self.pieces[mixed(row) as usize % PIECES * PIECE_BYTES..][..self.value_bytes]
+        &self.pieces[Self::offset_of(row)..][..self.value_bytes]
+    }
+
+    /// Returns where a row's value starts in [`Rows::pieces`].
+    pub fn offset_of(row: u64) -> usize {
+        mixed(row) as usize % PIECES * PIECE_BYTES
     }
 
     /// Yields every row number once, in a pseudorandom order.

@@ -11,9 +11,9 @@ use super::rows::{Rows, key};
 use super::{Phase, StoreOptions};
 
 /// The pause after a put is rejected as busy.
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
+pub const BUSY_PAUSE: Duration = Duration::from_millis(10);
 /// The phase fails if puts are rejected for this long without any success.
-const BUSY_MAX: Duration = Duration::from_secs(120);
+pub const BUSY_MAX: Duration = Duration::from_secs(120);
 
 /// The caller's counters. Only its thread writes them, so they need no atomic read-modify-write.
 #[derive(Default)]
