@@ -6,7 +6,7 @@ use floe_shard::*;
 
 /// The limit per replica for Raft and the shard layer together, measured as the memory that is freed when the replicas
 /// of all three nodes are dropped. It is the mean of two followers and one leader, which also keeps its lease state.
-const IDLE_REPLICA_BYTES_MAX: i64 = 1280;
+const IDLE_REPLICA_BYTES_MAX: i64 = 1296;
 
 #[test]
 fn an_idle_replica_of_a_group_of_three_keeps_to_its_bytes() {

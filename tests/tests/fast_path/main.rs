@@ -57,19 +57,19 @@ fn cost(shards: u32, callers: u64, puts: u64, shortcuts: Shortcuts) -> Cost {
 #[test]
 fn a_put_that_is_alone_in_its_shard_stays_cheap() {
     let cost = cost(1000, 256, 40_000, Shortcuts::default());
-    assert!(cost.replica_turns <= 3.9 && cost.slow_visits <= 0.1 && cost.allocations <= 2.0, "{cost:?}");
+    assert!(cost.replica_turns <= 3.9 && cost.slow_visits <= 0.1 && cost.allocations <= 1.9, "{cost:?}");
 }
 
 #[test]
 fn puts_to_few_shards_share_their_turns() {
     let cost = cost(48, 1024, 40_000, Shortcuts::default());
-    assert!(cost.replica_turns <= 0.22 && cost.slow_visits <= 0.1 && cost.allocations <= 0.75, "{cost:?}");
+    assert!(cost.replica_turns <= 0.22 && cost.slow_visits <= 0.1 && cost.allocations <= 0.6, "{cost:?}");
 }
 
 #[test]
 fn a_single_caller_stays_cheap() {
     let cost = cost(48, 1, 2000, Shortcuts::default());
-    assert!(cost.replica_turns <= 6.2 && cost.slow_visits <= 0.1 && cost.allocations <= 33.0, "{cost:?}");
+    assert!(cost.replica_turns <= 6.2 && cost.slow_visits <= 0.1 && cost.allocations <= 30.0, "{cost:?}");
 }
 
 #[test]
