@@ -26,7 +26,9 @@ const CALM_NS: Nanos = 200_000_000;
 pub struct DiskQueue {
     /// The number of logs with a write in flight.
     writing: AtomicUsize,
+    /// The times of the last write that has queued, and of the first one after the last calm period.
     queued_at: AtomicU64,
+    queueing_since: AtomicU64,
 }
 
 #[derive(Default)]
@@ -39,12 +41,17 @@ pub(crate) struct GroupCommitDelay {
     issued_at: Nanos,
     fastest_ns: Option<Nanos>,
     pub stretch_ns: Nanos,
+    stretched_at: Nanos,
 }
 
 impl GroupCommitDelay {
     /// Returns when the next small frame may be issued.
     pub fn ends_at(&mut self, now: Nanos) -> Nanos {
-        if self.stretch_ns > 0 && now >= self.disk.0.queued_at.load(Relaxed) + CALM_NS {
+        // A log that was idle during a calm period notices it only afterwards.
+        let DiskQueue { queued_at, queueing_since, .. } = &*self.disk.0;
+        if self.stretch_ns > 0
+            && (now >= queued_at.load(Relaxed) + CALM_NS || self.stretched_at < queueing_since.load(Relaxed))
+        {
             self.stretch_ns = 0;
         }
         self.issued_at + self.stretch_ns.max(if self.is_writing { self.ns } else { 0 })
@@ -71,9 +78,39 @@ impl GroupCommitDelay {
         if others >= OTHERS_MIN && took_ns > QUEUED_TIMES * fastest_ns {
             let longest = (self.ns * Nanos::from(*logs) / 2).min(STRETCH_NS_MAX);
             self.stretch_ns = longest.min(self.stretch_ns + longest / 8);
-            disk.queued_at.store(now, Relaxed);
+            self.stretched_at = now;
+            if now >= disk.queued_at.swap(now, Relaxed) + CALM_NS {
+                disk.queueing_since.store(now, Relaxed);
+            }
         } else {
             self.stretch_ns -= self.stretch_ns.div_ceil(64);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Nanos = 1_000_000;
+
+    /// Has all logs write at `now`. Only the first one's write queues, because it completes while the others write.
+    fn write_together(logs: &mut [GroupCommitDelay], now: Nanos, took_ns: Nanos) {
+        logs.iter_mut().for_each(|log| log.on_issued(now));
+        logs.iter_mut().for_each(|log| log.on_written(now + took_ns, took_ns, true));
+    }
+
+    #[test]
+    fn a_stretch_from_before_a_calm_period_does_not_return_when_other_logs_queue() {
+        let disk = Arc::new(DiskQueue::default());
+        let mut logs =
+            [(); 4].map(|()| GroupCommitDelay { ns: MS, disk: (disk.clone(), 64), ..<_>::default() });
+        write_together(&mut logs, 0, MS);
+        write_together(&mut logs[..3], 10 * MS, 5 * MS);
+        assert_eq!(logs[0].ends_at(15 * MS), 14 * MS);
+
+        write_together(&mut logs[1..], 1000 * MS, 5 * MS);
+        assert_eq!(logs[1].ends_at(1005 * MS), 1004 * MS);
+        assert_eq!(logs[0].ends_at(1005 * MS), 10 * MS);
     }
 }
