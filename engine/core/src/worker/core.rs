@@ -322,7 +322,7 @@ impl Core {
         self.router.count(&cx.config.metrics);
         gauges::count(&mut self.load, cx);
         if !is_short {
-            gauges::measure_disk(cx);
+            gauges::measure_wal(cx);
         }
 
         let takes_short_turns = cx.config.shortcuts.fast_path && self.stopping.is_none();

@@ -20,6 +20,11 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     set(&metrics.wal_bytes, wal.bytes);
     set(&metrics.wal_entries, wal.entries);
     set(&metrics.wal_queued_bytes, cx.wal.queued_bytes() as u64);
+    // All cores share one disk, and the metrics of the cores are added up, so only core 0 reports it.
+    if cx.config.me.core == 0 {
+        set(&metrics.disk_free_bytes, cx.config.disk.free_bytes());
+        set(&metrics.disk_full, cx.config.disk.fill() as u64);
+    }
     set(&metrics.log_memory_bytes, cx.multi.log_bytes() as u64);
     set(&metrics.session_bytes, cx.multi.session_bytes() as u64);
     let (buffer_bytes, gaps) = cx.multi.watch_stats();
@@ -43,15 +48,9 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     set(&metrics.groups_settling, liveness.settling as u64);
 }
 
-/// Updates the gauges of disk space. They change slowly and take longer to compute, so short turns skip them.
-pub(super) fn measure_disk(cx: &mut Context) {
-    let metrics = &cx.config.metrics;
-    set(&metrics.wal_disk_bytes, cx.wal.bytes_used());
-    // All cores share one disk, and the metrics of the cores are added up, so only core 0 reports it.
-    if cx.config.me.core == 0 {
-        set(&metrics.disk_free_bytes, cx.config.disk.free_bytes());
-        set(&metrics.disk_full, cx.config.disk.fill() as u64);
-    }
+/// Updates the WAL's size on disk. It changes slowly and takes longer to compute, so short turns skip it.
+pub(super) fn measure_wal(cx: &mut Context) {
+    set(&cx.config.metrics.wal_disk_bytes, cx.wal.bytes_used());
 }
 
 pub(super) fn count_stalled(cx: &mut Context) {
