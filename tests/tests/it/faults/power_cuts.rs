@@ -2,7 +2,7 @@
 
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
 use crate::faults::process_faults::{TABLES, await_agreement};
-use crate::fixture::{GUARD, Processes, client_at};
+use crate::fixture::{GUARD, Processes, await_that, client_at};
 
 use floe::{BusyReason, Client, Consistency, ScanOptions, WriteError};
 use floe_checker::random::Random;
@@ -164,11 +164,12 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
         let victims: &[usize] = if cut % 2 == 0 { &one } else { &[1, 2, 3] };
         let before = book.acknowledged();
         under_load(&client, &book, || {
+            // Nodes serve before they have bootstrapped or elected leaders, which takes a while on a busy machine.
+            await_that("no write is acknowledged", || book.acknowledged() > before);
             thread::sleep(Duration::from_millis(random.between(150, 500)));
             black_out(&mut cluster, &disks, victims, Duration::from_millis(random.below(40)));
             thread::sleep(Duration::from_millis(200));
         });
-        assert!(book.acknowledged() > before, "cut {cut} met no load");
         check_each(&cluster, &book);
     }
     let kept = book.acknowledged();
