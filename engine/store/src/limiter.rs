@@ -49,11 +49,9 @@ pub(super) struct Limiter {
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
     key_version_bytes: AtomicUsize,
-    /// Whether the upgrade is finished, so that no release before 0.4.0 will read new files.
-    pub(super) is_upgraded: AtomicBool,
-    /// Whether no release before 0.5.0 will read them either.
-    has_compact_indexes: AtomicBool,
-    /// Sets those two flags as soon as the cluster version allows it.
+    /// The [`Formats`] that new files may use.
+    formats: AtomicU8,
+    /// Raises `formats` as soon as the cluster version allows it.
     pub(super) allowed_formats: OnceLock<Box<dyn Fn() -> Formats + Send + Sync>>,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
@@ -77,8 +75,7 @@ impl Limiter {
             written: Default::default(),
             wants_compression: true.into(),
             key_version_bytes: 0.into(),
-            is_upgraded: false.into(),
-            has_compact_indexes: false.into(),
+            formats: (Formats::V0_3 as u8).into(),
             allowed_formats: OnceLock::new(),
             is_idle: false.into(),
             stops: false.into(),
@@ -96,8 +93,8 @@ impl Limiter {
 
     /// Returns the format for a new SSTable, which depends on the settings and on the cluster version.
     pub(super) fn table_format(&self) -> TableFormat {
-        let is_upgraded = self.is_upgraded();
-        let is_newest = is_upgraded && self.has_compact_indexes.load(Ordering::Relaxed);
+        let is_upgraded = self.may_write(Formats::V0_4);
+        let is_newest = is_upgraded && self.may_write(Formats::V0_5);
         TableFormat {
             compresses: is_upgraded && self.wants_compression.load(Ordering::Relaxed),
             layout: if is_upgraded { Layout::OneLine } else { Layout::Spread },
@@ -108,17 +105,17 @@ impl Limiter {
 
     /// Switches to newer formats. It never switches back.
     pub(super) fn upgrade_to(&self, formats: Formats) {
-        self.is_upgraded.fetch_or(formats >= Formats::V0_4, Ordering::Relaxed);
-        self.has_compact_indexes.fetch_or(formats >= Formats::V0_5, Ordering::Relaxed);
+        self.formats.fetch_max(formats as u8, Ordering::Relaxed);
     }
 
-    pub(super) fn is_upgraded(&self) -> bool {
-        if !self.has_compact_indexes.load(Ordering::Relaxed)
+    pub(super) fn may_write(&self, formats: Formats) -> bool {
+        let is_allowed = || self.formats.load(Ordering::Relaxed) >= formats as u8;
+        if !is_allowed()
             && let Some(allowed) = self.allowed_formats.get()
         {
             self.upgrade_to(allowed());
         }
-        self.is_upgraded.load(Ordering::Relaxed)
+        is_allowed()
     }
 
     /// Returns the total bytes written by flushes and by compactions, in that order.

@@ -134,6 +134,9 @@ pub(super) struct Tree {
     debt: AtomicU8,
     /// Whether anything was committed since the tree was opened.
     has_changed: AtomicBool,
+    /// Whether the passing of time may make a compaction of garbage due. It keeps the periodic check of an idle tree
+    /// down to one load.
+    may_await_garbage: AtomicBool,
     limiter: Arc<Limiter>,
     pub(super) shrinkage: Shrinkage,
 }
@@ -152,6 +155,7 @@ impl Tree {
             compactions: Mutex::default(),
             debt,
             has_changed: false.into(),
+            may_await_garbage: true.into(),
             shrinkage: Shrinkage::default(),
             limiter,
         }

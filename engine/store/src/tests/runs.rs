@@ -121,7 +121,9 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
         let mut random = Random::new(seed);
         let mut tree = Tree::create(&path, &shared).unwrap();
         for round in 0..24 {
-            shared.limiter.is_upgraded.store(round > 8 * (seed % 3), Relaxed);
+            if round > 8 * (seed % 3) {
+                shared.limiter.upgrade_to(Formats::V0_4);
+            }
             std::thread::scope(|scope| {
                 let mergers = [(); 2]
                     .map(|()| scope.spawn(|| while tree.compact().unwrap() == CompactionStep::Done {}));
@@ -138,7 +140,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
                 assert_eq!(tables_of_tree(&path).unwrap().len(), files, "seed {seed}");
-                if !shared.limiter.is_upgraded() {
+                if !shared.limiter.may_write(Formats::V0_4) {
                     visit_by_lsm_tree(&path, &model);
                 }
                 tree = Tree::open(&path, &shared).unwrap();
@@ -178,7 +180,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
         tree.tables().size.disk_bytes != tree.tables().size.bytes
     };
     assert!(!is_compressed("before the upgrade", 2));
-    shared.limiter.is_upgraded.store(true, Relaxed);
+    shared.limiter.upgrade_to(Formats::V0_4);
     assert!(is_compressed("half", 2) && !is_compressed("noise", 1));
     shared.limiter.tune(u64::MAX, Compaction { compression: Compression::None, ..Compaction::default() });
     assert!(!is_compressed("turned off", 2));
@@ -198,6 +200,57 @@ fn many_scans_make_a_merge_due() {
         }
         assert_eq!((tree.is_due_for_reads(), tree.compact()), (step == CompactionStep::Done, Ok(step)));
     }
+}
+
+#[test]
+fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    for value_bytes in [8000, 1000, 100] {
+        fill(&tree, 0..KEYS, || vec![7; value_bytes]);
+    }
+    for _ in 0..20_000 {
+        drop(scan(&tree.tables(), 0..2, false));
+    }
+    assert!(!tree.is_due_for_reads());
+    tree.end_load();
+    assert!(tree.is_due_for_reads());
+}
+
+#[test]
+fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    fill(&tree, 0..KEYS, || vec![7; 1000]);
+    assert!(!tree.is_due_for_space());
+
+    fill(&tree, 0..KEYS, Vec::new);
+    assert_eq!(tree.compact(), Ok(CompactionStep::Idle));
+    assert!(!tree.is_due_for_space());
+    tree.skip_pauses();
+    assert!(tree.is_due_for_space());
+}
+
+/// Another compaction thread may look for work at every file call of a rewrite, including those after its output is published.
+#[test]
+fn a_requested_rewrite_runs_only_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared = resources(64 << 20);
+    shared.limiter.upgrade_to(Formats::V0_4);
+    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    fill(&tree, 0..KEYS, Vec::new);
+    assert_eq!(tree.rewrite_up_to(1), Ok(false));
+
+    let mut found_work = false;
+    let look_for_work = |_: &Call| {
+        found_work |= tree.would_compact();
+        None
+    };
+    let Some(step) = watch(|| tree.compact(), look_for_work) else { return };
+    assert_eq!((step, tree.rewrite_up_to(1)), (Ok(CompactionStep::Done), Ok(true)));
+    assert!(!found_work);
 }
 
 /// Just as a compaction creates its first SSTable, a flush either deletes part of the range or widens it. The
@@ -227,7 +280,7 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
 fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    shared.limiter.is_upgraded.store(true, Relaxed);
+    shared.limiter.upgrade_to(Formats::V0_4);
     let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();

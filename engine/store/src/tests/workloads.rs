@@ -174,23 +174,52 @@ fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables(
 fn a_time_series_with_a_rolling_range_delete_is_written_once() {
     const FLUSH_ROWS: u64 = 200;
     const WINDOW_ROWS: u64 = 20 * FLUSH_ROWS + 77;
-    let mut shard = Shard::new(Compaction { table_bytes: 1 << 20, ..Compaction::default() });
-    let written = counted("wchar:", || {
-        let mut end = 0;
-        // Some flushes are tiny, as they are when the write buffer is short.
-        for rows in [2 * FLUSH_ROWS - 5, 5].repeat(60) {
-            end += rows;
-            shard.put(names(end - rows..end), 1000);
-            if let Some(oldest) = end.checked_sub(WINDOW_ROWS) {
-                shard.write(WriteBatch::new().delete_range("row/", format!("row/{oldest:08}")));
+    // With keys on both sides of the series, every SSTable overlaps all others.
+    for other_keys in [&[][..], &["catalog", "statistics"]] {
+        let mut shard = Shard::new(Compaction { table_bytes: 1 << 20, ..Compaction::default() });
+        let written = counted("wchar:", || {
+            let mut end = 0;
+            // Some flushes are tiny, as they are when the write buffer is short.
+            for rows in [2 * FLUSH_ROWS - 5, 5].repeat(60) {
+                end += rows;
+                shard.put(names(end - rows..end), 1000);
+                shard.put(other_keys.iter().map(|key| key.to_string()), 10);
+                if let Some(oldest) = end.checked_sub(WINDOW_ROWS) {
+                    shard.write(WriteBatch::new().delete_range("row/", format!("row/{oldest:08}")));
+                }
+                shard.flush();
+                shard.store.settle();
+            }
+        });
+        assert!(written < 120 * FLUSH_ROWS * 1012 * 13 / 10, "{written} bytes with {other_keys:?}");
+        let stored = shard.file_bytes();
+        assert!(stored < WINDOW_ROWS * 1012 * 13 / 10, "{stored} bytes with {other_keys:?}");
+        assert_eq!(shard.count_rows(false), WINDOW_ROWS as usize + other_keys.len());
+    }
+}
+
+/// Each round shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
+#[test]
+fn the_tables_settle_below_twice_the_live_rows() {
+    const ROWS: u64 = 2000;
+    for deletes_one_in in [u64::MAX, 2] {
+        let mut shard = Shard::new(Compaction::default());
+        shard.put(names(0..ROWS), 4000);
+        for round in 1..30 {
+            for row in (round..ROWS).step_by(40) {
+                if round % deletes_one_in == 0 {
+                    shard.write(WriteBatch::new().delete(format!("row/{row:08}")));
+                } else {
+                    shard.put(names(row..row + 1), 0);
+                }
             }
             shard.flush();
-            while shard.store.compact_now() {}
+            shard.store.look_now();
+            shard.store.settle();
+            let live = ROWS / 40 * (40 - round) * 4012;
+            assert!(shard.file_bytes() < 2 * live, "{} bytes for {live} of rows", shard.file_bytes());
         }
-    });
-    assert!(written < 120 * FLUSH_ROWS * 1012 * 13 / 10, "{written} bytes");
-    assert!(shard.file_bytes() < WINDOW_ROWS * 1012 * 13 / 10, "{} bytes", shard.file_bytes());
-    assert_eq!(shard.count_rows(false) as u64, WINDOW_ROWS);
+    }
 }
 
 #[test]

@@ -140,6 +140,17 @@ impl Tree {
         self.compactions.lock().garbage.skip_pauses();
     }
 
+    #[cfg(test)]
+    pub(crate) fn would_compact(&self) -> bool {
+        self.choose().is_ok()
+    }
+
+    /// Pretends that the last flush was long enough ago to end a bulk load.
+    #[cfg(test)]
+    pub(crate) fn end_load(&self) {
+        self.compactions.lock().flushed_at = Instant::now().checked_sub(LOAD_ENDS_AFTER);
+    }
+
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
@@ -148,9 +159,15 @@ impl Tree {
 
     /// Whether garbage that was tolerated for a while should be examined now.
     pub(crate) fn is_due_for_space(&self) -> bool {
+        if !self.may_await_garbage.load(Relaxed) {
+            return false;
+        }
         let now = Instant::now();
         let garbage = &mut self.compactions.lock().garbage;
-        garbage.maybe_stop_rolling(now) || garbage.sample_due(&self.tables(), now) == SampleDue::Now
+        let has_stopped_rolling = garbage.maybe_stop_rolling(now);
+        let due = garbage.sample_due(&self.tables(), now);
+        self.may_await_garbage.store(due != SampleDue::No || garbage.is_waiting(), Relaxed);
+        has_stopped_rolling || due == SampleDue::Now
     }
 
     /// Whether scans or idleness have made a compaction due.
@@ -187,10 +204,15 @@ impl Tree {
     /// Runs one compaction, if one is due. A corrupt tree is never compacted.
     pub(crate) fn compact(&self) -> Result<CompactionStep, StoreError> {
         let step = if self.folder.damage.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
-        step.inspect_err(|error| {
+        if let Err(error) = &step {
             self.folder.files.record_io_error(&self.folder.path, None, error);
-            self.compactions.lock().give_order_up(error);
-        })
+        }
+
+        // A step follows every change of the tree. The lock keeps `is_due_for_space` from clearing the flag on the
+        // basis of an older version.
+        let mut compactions = self.compactions.lock();
+        self.may_await_garbage.store(true, Relaxed);
+        step.inspect_err(|error| compactions.give_order_up(error))
     }
 
     fn step(&self) -> Result<CompactionStep, StoreError> {

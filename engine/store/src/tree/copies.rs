@@ -7,13 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{TABLES, Tables, Tree, TreeResources, list};
+use crate::Formats;
 use crate::error::StoreError;
 use crate::manifest::{Content, TableFile, TreeVersion};
 
 impl Tree {
     /// Creates an empty tree in `dir`, which must not exist. The tree is not durable until its first flush.
     pub(crate) fn create(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
-        let empty = TreeVersion { list: (0, list::empty(shared.limiter.is_upgraded())), tables: Vec::new() };
+        let empty = TreeVersion {
+            list: (0, list::empty(shared.limiter.may_write(Formats::V0_4))),
+            tables: Vec::new(),
+        };
         let made = fs::create_dir(dir).and_then(|()| lay_out(dir, &empty, |_| PathBuf::new()));
         made.map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)

@@ -96,6 +96,11 @@ impl GarbageWatch {
         self.rolled_at.is_some()
     }
 
+    /// Whether a delay is running, at whose end the garbage should be examined again.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.is_rolling() || self.suspected_since.is_some()
+    }
+
     /// Ends the rolling state if it has timed out, and returns whether it did.
     pub(super) fn maybe_stop_rolling(&mut self, now: Instant) -> bool {
         self.rolled_at.take_if(|at| now >= *at + ROLLING_FOR).is_some()

@@ -34,6 +34,7 @@ use super::folder::Folder;
 use super::table::{ListedTable, Table};
 use super::verify;
 use super::{END, Rows, Tables, Tree, keys_of};
+use crate::Formats;
 use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
@@ -156,7 +157,7 @@ impl List {
 
     /// Whether the next list can refer to arbitrary parts of an SSTable, which the old format cannot.
     pub(super) fn takes_cuts(&self, tree: &Tree) -> bool {
-        matches!(self.format, Format::Pair(_)) || tree.limiter.is_upgraded()
+        matches!(self.format, Format::Pair(_)) || tree.limiter.may_write(Formats::V0_4)
     }
 
     /// Trims runs to the shard's key range, giving the extents that startup would derive from a list in this
@@ -177,7 +178,9 @@ impl List {
         head: Option<Head>,
     ) -> Result<(), StoreError> {
         match (&self.format, &head) {
-            (Format::Released(_), _) if tree.limiter.is_upgraded() => self.format = Format::Pair(Pair::new()),
+            (Format::Released(_), _) if tree.limiter.may_write(Formats::V0_4) => {
+                self.format = Format::Pair(Pair::new())
+            }
             // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
             (Format::Released(_), Some(head)) => {
                 let mut rows = Rows::new(tree, Reason::Flush);

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::folder::Folder;
 use super::list::{List, sync};
 use super::{TABLES, Tables, Tree, TreeResources};
+use crate::Formats;
 use crate::error::StoreError;
 
 /// The most that one startup reads to verify SSTables without a recorded identity, for example after an upgrade.
@@ -41,8 +42,9 @@ impl Tree {
     pub(crate) fn open_corrupt(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
         let folder = Folder::new(dir, &shared.files);
         let tree = Self::from_list(&folder, List::open(&folder, &0.into())?, shared);
-        let is_upgraded = tree.list.lock().takes_cuts(&tree);
-        shared.limiter.is_upgraded.store(is_upgraded, Relaxed);
+        if tree.list.lock().takes_cuts(&tree) {
+            shared.limiter.upgrade_to(Formats::V0_4);
+        }
         Ok(tree)
     }
 

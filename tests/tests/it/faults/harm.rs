@@ -65,6 +65,8 @@ impl Operator {
                 .set("cores", random.between(1, 2))
                 .set("flush_log_bytes", random.between(16, 64) << 10)
                 .set("store.compact_after_tables", random.between(2, 6))
+                // Only even nodes have prefix filters, so SSTables move between nodes with different settings.
+                .set("store.key_version_bytes", 1 - node % 2)
                 .set("store.cache_bytes", "1MiB")
                 .set("store.open_files_max", 16)
                 .set("scrub_period", random.pick(&["5s", "never"]))

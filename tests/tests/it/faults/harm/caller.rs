@@ -120,14 +120,17 @@ impl Caller {
                     "{key} is wrong"
                 );
             }
-            90..95 => self.read_all(),
+            90..93 => self.read_all(),
+            93..95 => self.read_prefix(&key[..key.len() - 1]),
             95..99 => self.renew_snapshot(),
             _ => self.back_up(),
         }
     }
 
     fn value(&mut self) -> Bytes {
-        (0..self.random.below(400)).flat_map(|_| self.random.next_u64().to_le_bytes()).collect()
+        // A value of more than 4 KiB is stored in a block of its own.
+        let words_max = if self.random.one_in(16) { 2000 } else { 400 };
+        (0..self.random.below(words_max)).flat_map(|_| self.random.next_u64().to_le_bytes()).collect()
     }
 
     fn write_batch(&mut self, first: u64) {
@@ -176,6 +179,12 @@ impl Caller {
 
     fn read_all(&self) {
         assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::default())), &self.model);
+    }
+
+    fn read_prefix(&self, prefix: &str) {
+        let mut expected = self.model.clone();
+        expected.retain(|key, _| key.starts_with(prefix));
+        assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::prefix(prefix))), &expected);
     }
 
     /// Checks the previous snapshot, and takes a new one. A snapshot may be lost along with the replica that holds it,
