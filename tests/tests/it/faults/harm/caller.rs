@@ -184,7 +184,10 @@ impl Caller {
     fn read_prefix(&self, prefix: &str) {
         let mut expected = self.model.clone();
         expected.retain(|key, _| key.starts_with(prefix));
-        assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::prefix(prefix))), &expected);
+        assert_rows(
+            insist("scan", || self.client.scan_blocking(ScanOptions::prefix(prefix.to_owned()))),
+            &expected,
+        );
     }
 
     /// Checks the previous snapshot, and takes a new one. A snapshot may be lost along with the replica that holds it,
