@@ -233,7 +233,7 @@ fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
     assert!(tree.is_due_for_space());
 }
 
-/// Another compaction thread may look for work at every file call of a rewrite, including those after its output is published.
+/// Another thread may look for work at every file call of a rewrite, even after its output is published.
 #[test]
 fn a_requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
