@@ -16,8 +16,8 @@ const CHANGES: [&str; 3] = ["split", "merge", "leader"];
 fn change_shard(cluster: &Cluster, change: &str) {
     let client = cluster.client(1).with_timeout(GUARD);
     match change {
-        "split" => _ = client.admin().split_blocking("k").unwrap(),
-        "merge" => _ = client.admin().merge_blocking("k").unwrap(),
+        "split" => client.admin().split_blocking("k").unwrap(),
+        "merge" => client.admin().merge_blocking("k").unwrap(),
         _ => {
             let shard = client.shard_of("m");
             let leader = cluster.engine(1).leaders()[&shard].map_or(1, |node| node.0);
@@ -191,9 +191,9 @@ fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
 fn prefixes_and_ranges_are_deleted_and_counted_by_the_conventions_of_rust() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
-    let keys: [&[u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];
+    let keys: [&'static [u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];
     let remaining_after = |delete: &dyn Fn(&Transaction)| {
-        keys.iter().for_each(|key| _ = client.put_blocking(key.to_vec(), "").unwrap());
+        keys.iter().for_each(|key| _ = client.put_blocking(*key, "").unwrap());
         let tx = client.begin();
         delete(&tx);
         let counted = block_on(tx.count(..)).unwrap();
