@@ -93,7 +93,7 @@ impl LsmView {
         deleted_max: u64,
         see: &mut dyn FnMut(Bytes, Versioned) -> bool,
     ) -> Result<Walk, StoreError> {
-        self.walk(Reading { reverse, ..Reading::FORWARD }, bounds, deleted_max, |found| {
+        self.walk(Reading { reverse, ..Reading::FORWARD }, bounds, deleted_max, &mut |found| {
             found.take().map(|row| see(row.key, row.value))
         })
     }
@@ -105,7 +105,7 @@ impl LsmView {
         how: Reading,
         (low, high): (&[u8], Option<&[u8]>),
         deleted_max: u64,
-        mut see: impl FnMut(FoundRow<'_, '_>) -> Result<bool, StoreError>,
+        see: &mut dyn FnMut(FoundRow<'_, '_>) -> Result<bool, StoreError>,
     ) -> Result<Walk, StoreError> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
         let known = self.empty_ranges.of(self.at, &bounds);
@@ -177,7 +177,7 @@ impl LsmView {
                 Some(place) => (&place[..], bounds.1),
                 None => bounds,
             };
-            let walk = self.walk(how, bounds, DELETED_MAX, |found| {
+            let walk = self.walk(how, bounds, DELETED_MAX, &mut |found| {
                 // The first row that does not fit only shows that there are more, so avoid reading its value.
                 let is_over = |bytes: usize| bytes > *bytes_max as usize && !rows.is_empty();
                 more = rows.len() >= limit || is_over(bytes + found.bytes_min());
@@ -226,13 +226,13 @@ impl LsmView {
         let backward = Reading { reverse: true, ..forward };
         // The walks skip the gaps that earlier searches found, and step only through what was deleted since.
         for _ in 0..PAGES_PER_LOOK {
-            match self.walk(forward, (&low, None), DELETED_MAX, |_| Ok(false))?.stopped_at {
+            match self.walk(forward, (&low, None), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => low = key.to_bytes(),
                 None => break,
             }
         }
         for _ in 0..PAGES_PER_LOOK {
-            match self.walk(backward, (b"", Some(&high)), DELETED_MAX, |_| Ok(false))?.stopped_at {
+            match self.walk(backward, (b"", Some(&high)), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => high = successor(&key).to_bytes(),
                 None => break,
             }

@@ -38,7 +38,7 @@ impl FoundRow<'_, '_> {
     }
 
     /// Returns the row. Its value is empty if the scan is for keys only.
-    #[inline(always)]
+    #[inline]
     pub(super) fn take(self) -> Result<Row, StoreError> {
         let value = self.layer.take_value(self.buffer)?;
         Ok(Row { key: self.buffer.copy(self.key), value })
@@ -53,7 +53,7 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    #[inline(always)]
+    #[inline]
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() >= SHARED_BYTES[0] {
             return Bytes::copy_from_slice(bytes);
@@ -141,7 +141,6 @@ impl<'a> Layer<'a> {
     }
 
     /// Takes the value of the next row, which is not a tombstone.
-    #[inline(always)]
     fn take_value(&mut self, buffer: &mut Buffer) -> Result<Versioned, StoreError> {
         let without_value = |version| Versioned { version, value: Bytes::new() };
         let is_keys_only = self.how.is_keys_only;
@@ -166,7 +165,6 @@ impl<'a> Layer<'a> {
         }
     }
 
-    #[inline(always)]
     fn step(&mut self) -> Result<(), StoreError> {
         if let Rows::InTables(_, cursor) = &mut self.rows {
             cursor.step()?;
@@ -175,7 +173,6 @@ impl<'a> Layer<'a> {
         Ok(())
     }
 
-    #[inline(always)]
     fn fetch(&mut self) {
         self.key.clear();
         let fetched = match &mut self.rows {
