@@ -141,8 +141,7 @@ pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
 pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;
 pub use floe_core::transaction::{
-    Conflict, ConflictReason, LimitUsage, Savepoint, TransactionPages, TransactionRows, TransactionScan,
-    TransactionStream, TransactionUsage,
+    Savepoint, TransactionPages, TransactionRows, TransactionScan, TransactionStream,
 };
 pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
