@@ -9,14 +9,10 @@
 //! because a segment is at most twice as large as the previous one, which is still empty when the filling starts.
 //! While the WAL is not writing, the zeros are written without pauses. This includes the case in which the WAL is
 //! waiting for this very segment.
-//!
-//! Between pieces the filling thread sleeps, and the core wakes it when the WAL has written enough. Polling for that
-//! would cost a lightly loaded node a few percent of its CPU time.
 
 use super::direct;
 use floe_os::sys;
 use floe_wal::disk::BLOCK;
-use parking_lot::{Condvar, Mutex};
 use rkyv::util::AlignedVec;
 use std::fs::OpenOptions;
 use std::io;
@@ -35,10 +31,8 @@ const PIECE_MIN: u64 = 256 << 10;
 const PIECE_WRITES: u64 = 8;
 /// The largest piece. Pieces grow when the filling falls behind.
 const PIECE_MAX: u64 = 1 << 20;
-/// How long to sleep before checking again whether the WAL has stopped writing.
+/// How long to sleep before checking the WAL's progress again.
 const PAUSE: Duration = Duration::from_millis(4);
-/// The longest sleep while the WAL is writing.
-const BUSY_PAUSE: Duration = Duration::from_millis(40);
 /// After this many pauses without a write, the WAL counts as idle and pacing stops.
 const IDLE_PAUSES: u32 = 2;
 
@@ -46,39 +40,20 @@ const IDLE_PAUSES: u32 = 2;
 /// writes (measured with ext4 on virtio).
 const LARGE_WRITE: u64 = 96 << 10;
 
-/// Statistics of a core's WAL writes. Only that core records writes.
+/// Statistics of a core's WAL writes. Only that core updates them.
 #[derive(Default)]
 pub(super) struct LogWrites {
     bytes: AtomicU64,
     /// A moving average of the write size.
     mean_bytes: AtomicU64,
-    /// The total at which the filling thread wants to be woken, or 0.
-    wake_at_bytes: AtomicU64,
-    sleeper: Mutex<()>,
-    has_written: Condvar,
 }
 
 impl LogWrites {
     pub(super) fn record(&self, bytes: u64) {
-        let total = self.bytes.fetch_add(bytes, Ordering::SeqCst) + bytes;
-        if (1..=total).contains(&self.wake_at_bytes.load(Ordering::SeqCst)) {
-            let _sleeper = self.sleeper.lock();
-            self.wake_at_bytes.store(0, Ordering::SeqCst);
-            self.has_written.notify_all();
-        }
-
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mean = self.mean_bytes.load(Ordering::Relaxed);
         // Cap the sample, so that one huge write among small ones does not dominate the average.
         self.mean_bytes.store((mean * 15 + bytes.min(4 * LARGE_WRITE)) / 16, Ordering::Relaxed);
-    }
-
-    /// Sleeps until the WAL has written `total` bytes, or for at most `timeout`.
-    fn await_total(&self, total: u64, timeout: Duration) {
-        let mut sleeper = self.sleeper.lock();
-        self.wake_at_bytes.store(total, Ordering::SeqCst);
-        if self.bytes.load(Ordering::SeqCst) < total {
-            self.has_written.wait_for(&mut sleeper, timeout);
-        }
     }
 
     fn are_large(&self) -> bool {
@@ -110,7 +85,7 @@ impl Pace {
             self.pauses = 0;
         }
 
-        let least = least_piece(write_bytes);
+        let least = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
         if self.owed >= least {
             let piece = (self.owed / 4 / PIECE_MIN * PIECE_MIN).clamp(least, PIECE_MAX);
             self.owed -= piece;
@@ -121,17 +96,6 @@ impl Pace {
         let idle = u64::from(self.pauses.saturating_sub(IDLE_PAUSES));
         (idle > 0).then(|| (idle * PIECE_MIN).min(PIECE_MAX))
     }
-
-    /// Sleeps after [`Pace::next`] has returned `None`.
-    fn pause(&self, log: &LogWrites, write_bytes: u64) {
-        let due_at = self.log_bytes + (least_piece(write_bytes) - self.owed).div_ceil(LEAD);
-        let has_just_written = self.pauses == 1;
-        log.await_total(due_at, if has_just_written { BUSY_PAUSE } else { PAUSE });
-    }
-}
-
-fn least_piece(write_bytes: u64) -> u64 {
-    (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX)
 }
 
 /// Extends an empty file to `len` zeros, with disk space allocated for all of them.
@@ -155,9 +119,9 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         if log.are_large() && sys::reserve(&file, len).is_ok() {
             break;
         }
-        let write_bytes = log.mean_bytes.load(Ordering::Relaxed);
-        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), write_bytes) else {
-            pace.pause(log, write_bytes);
+        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
+        else {
+            std::thread::sleep(PAUSE);
             continue;
         };
         let piece = &zeros[..due.min(len - at) as usize];
@@ -225,20 +189,6 @@ mod tests {
         fill(file.path(), 1 << 20, &log).unwrap();
         assert!(std::fs::read(file.path()).unwrap() == vec![0; 1 << 20]);
         assert!(file.as_file().metadata().unwrap().blocks() * 512 >= 1 << 20);
-    }
-
-    #[test]
-    fn the_write_that_makes_a_piece_due_wakes_the_filling_thread() {
-        let log = LogWrites::default();
-        std::thread::scope(|scope| {
-            scope.spawn(|| log.await_total(8192, Duration::MAX));
-            while log.wake_at_bytes.load(Ordering::SeqCst) == 0 {
-                std::thread::yield_now();
-            }
-            log.record(4096);
-            assert_eq!(log.wake_at_bytes.load(Ordering::SeqCst), 8192);
-            log.record(4096);
-        });
     }
 
     #[test]

@@ -32,8 +32,6 @@ const SHARDS_MAX: usize = 1024;
 const REPORT_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of replicas that one turn examines.
 const LOOKS_MAX: usize = 2048;
-/// It takes several passes over them, in groups that are small enough to stay in the CPU cache.
-const CACHED_REPLICAS: usize = 128;
 /// While more than `LOOKS_MAX` replicas change between two scans, a size is reported only if it has changed by at
 /// least this much.
 const SIZE_NEWS_BYTES_MIN: u64 = 64 << 10;
@@ -186,15 +184,11 @@ impl Agent {
 
         self.looked.get_or_insert((cx.now, 0));
         let shards = self.unseen.split_off(self.unseen.len().saturating_sub(LOOKS_MAX));
-        let mut news = Vec::new();
-        for shards in shards.chunks(CACHED_REPLICAS) {
-            for (at, &shard) in shards.iter().enumerate() {
-                cx.multi.prefetch(at == 0, |ahead| shards.get(at + ahead).copied());
-                maybe_give_way(shard, cx);
-            }
-            look_for_splits(cluster_state, shards, cx);
-            news.append(&mut self.news_of(shards, cx));
+        for &shard in shards.iter() {
+            maybe_give_way(shard, cx);
         }
+        look_for_splits(cluster_state, &shards, cx);
+        let news = self.news_of(&shards, cx);
         let replicas = cx.multi.replica_count() as u64;
         // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.unled.is_empty() {
