@@ -141,7 +141,8 @@ pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
 pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;
 pub use floe_core::transaction::{
-    Savepoint, TransactionPages, TransactionRows, TransactionScan, TransactionStream,
+    Conflict, ConflictReason, LimitUsage, Savepoint, TransactionPages, TransactionRows, TransactionScan,
+    TransactionStream, TransactionUsage,
 };
 pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};

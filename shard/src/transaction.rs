@@ -82,7 +82,7 @@ pub use lock_monitor::{LockStats, OverdueLock};
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub(crate) use page::PageUnderWay;
 pub use part::{
-    Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, Part, RANGE_DELETES_MAX,
+    Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, PART_BYTES_MAX, Part, RANGE_DELETES_MAX,
     TRANSACTION_BYTES_MAX,
 };
 pub(crate) use participant::Participant;

@@ -106,8 +106,8 @@ impl CommitOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransactError {
-    /// Something that the transaction read has changed since, or a shard that it read from has split or changed its
-    /// leader. The transaction did not commit. Run it again from the beginning.
+    /// Something that the transaction read has changed since, or could not be validated. The transaction did not
+    /// commit. Run it again from the beginning. `Transaction::conflict` returns the keys and the reason.
     #[error("conflict: data that the transaction read has changed; run it again")]
     Conflict,
     /// The transaction exceeds the limit that the text names.
@@ -117,6 +117,9 @@ pub enum TransactError {
     /// bits.
     #[error("the value of key \"{}\" is not a decimal integer, or the sum overflows", crate::key_text::escape(.0))]
     NotACounter(bytes::Bytes),
+    /// This key does not have the version that `Transaction::if_version` requires, or does not exist.
+    #[error("key \"{}\" does not have the required version", crate::key_text::escape(.0))]
+    WrongVersion(bytes::Bytes),
     /// One of the transaction's reads failed.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -130,7 +133,7 @@ impl TransactError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Conflict => true,
-            Self::TooLarge(_) | Self::NotACounter(_) => false,
+            Self::TooLarge(_) | Self::NotACounter(_) | Self::WrongVersion(_) => false,
             Self::Read(error) => error.is_retryable(),
             Self::Write(error) => error.is_retryable(),
         }

@@ -10,8 +10,10 @@
 //!
 //! | runs in | module | purpose |
 //! |---|---|---|
-//! | client | `interactive`, `scan`, `write_set` | the `Transaction` API, its retry loop and its write buffer |
+//! | client | `interactive`, `scan`, `writes`, `write_set` | the `Transaction` API and its write buffer |
+//! | client | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
 //! | client | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
+//! | client | `reread` | repeats the reads whose locks were lost, for example in a split |
 //! | client | `queue_position` | the call's ticket and claims, which order it on contended keys |
 //! | client | `caller`, `views` | sends a commit; holds and renews a snapshot |
 //! | node | `service` | admits requests once the cluster has enabled transactions |
@@ -20,6 +22,7 @@
 //! | node | `snapshot`, `sharing` | takes a snapshot by pausing writers, once for all waiting callers |
 
 mod caller;
+mod conflict;
 mod coordinator;
 mod interactive;
 mod plan;
@@ -27,7 +30,9 @@ mod queue_position;
 mod read_set;
 mod read_validator;
 mod reader;
+mod reread;
 mod resolver;
+mod retry;
 mod scan;
 mod service;
 mod sharing;
@@ -37,11 +42,14 @@ mod tests;
 mod turn;
 mod views;
 mod write_set;
+mod writes;
 
 pub use caller::{Caller, RECHECKED_ROWS_MAX, commit_outcome};
+pub use conflict::{Conflict, ConflictReason};
 pub use coordinator::Coordinator;
 pub use interactive::{Transaction, checked_key};
 pub use scan::{TransactionPages, TransactionRows, TransactionScan, TransactionStream};
 pub use service::Service;
 pub use views::Views;
 pub use write_set::Savepoint;
+pub use writes::{LimitUsage, TransactionUsage};

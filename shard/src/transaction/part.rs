@@ -17,9 +17,14 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// The maximum size of a part that a shard locks. Only the primary's part may be larger.
 pub const LOCKED_PART_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of range deletes in one transaction. It is low because each may have to be cut at every shard
+/// What remains of [`TRANSACTION_BYTES_MAX`] for conditions and writes. The writes are applied as one plain command,
+/// which has an overhead of its own.
+pub const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - FIXED_BYTES;
+/// The maximum number of range deletes in one transaction. It is limited because each may have to be cut at every shard
 /// boundary.
-pub const RANGE_DELETES_MAX: usize = 256;
+pub const RANGE_DELETES_MAX: usize = 4096;
+/// Releases before 0.5 treat a step with more range deletes than this as malformed.
+const OLDER_RANGE_DELETES_MAX: usize = 256;
 /// The length of the longest `i64` in decimal.
 const SUM_BYTES_MAX: usize = 20;
 
@@ -162,6 +167,12 @@ impl Part {
         self.validated_ranges().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
     }
 
+    /// Whether the part uses features that release 0.4 cannot apply.
+    pub fn is_of_0_5(&self) -> bool {
+        self.changes.iter().filter(|it| matches!(it, Change::DeleteRange(..))).count()
+            > OLDER_RANGE_DELETES_MAX
+    }
+
     /// The ranges that the leaders have to validate.
     pub fn validated_ranges(&self) -> impl Iterator<Item = &LeaderValidatedRange> {
         self.checks.iter().filter_map(|check| if let Check::Vouched(it) = check { Some(&**it) } else { None })
@@ -212,9 +223,8 @@ pub(super) fn check_limits<'a>(
     let count = |is: fn(&&Change) -> bool| changes.iter().filter(is).count();
     let additions = count(|change| matches!(change, Change::Add(..)));
     let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
-    // The writes are applied as one plain command, so leave room for that command's overhead.
-    match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() + FIXED_BYTES {
-        size if size > TRANSACTION_BYTES_MAX => Err(CommandError::TransactionTooLarge(size)),
+    match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() {
+        size if size > PART_BYTES_MAX => Err(CommandError::TransactionTooLarge(size + FIXED_BYTES)),
         _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),
         _ if ranges > RANGE_DELETES_MAX => Err(CommandError::TooManyRangeDeletes(ranges)),
         _ => Ok(()),

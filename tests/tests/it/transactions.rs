@@ -4,6 +4,7 @@ mod backups;
 mod contention;
 mod endings;
 mod kills;
+mod layers;
 mod reading;
 mod restores;
 mod unattended_backups;
@@ -228,7 +229,9 @@ fn a_transaction_works_at_its_limits_and_names_the_one_that_it_breaks() {
     );
     assert!(refusal(&|tx| fill(tx, &["1", "2", "3", "4", "5", "6"])).contains("at most 16777216"));
     assert!(refusal(&|tx| tx.put("a", vec![0; floe::VALUE_BYTES_MAX + 1])).starts_with("too large"));
-    assert!(refusal(&|tx| (0..300).for_each(|_| tx.delete_range("a", "b"))).contains("at most 256"));
+    assert!(
+        refusal(&|tx| (0..5000).for_each(|at| tx.delete_prefix(format!("{at}/")))).contains("at most 4096")
+    );
     assert!(refusal(&|tx| (0..2000).for_each(|at| tx.add(at.to_string(), 1))).contains("at most 1024"));
     assert!(refusal(&|tx| tx.put("", "")).contains("at least one byte"));
     assert_eq!(

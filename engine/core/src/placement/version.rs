@@ -62,6 +62,8 @@ pub enum ClusterFeature {
     WalSnapshots,
     /// SSTables with separators and long rows in their index, and with key prefixes in their filter.
     CompactIndexes,
+    /// Transactions with more than 256 range deletes.
+    ManyRangeDeletes,
 }
 
 impl ClusterFeature {
@@ -80,9 +82,11 @@ impl ClusterFeature {
             | Self::VersionFloors
             | Self::NewStoreFormats
             | Self::CompressedBackups => ClusterVersion::V0_4,
-            Self::LeaderSweeps | Self::RecordedVersionFloors | Self::WalSnapshots | Self::CompactIndexes => {
-                ClusterVersion::V0_5
-            }
+            Self::LeaderSweeps
+            | Self::RecordedVersionFloors
+            | Self::WalSnapshots
+            | Self::CompactIndexes
+            | Self::ManyRangeDeletes => ClusterVersion::V0_5,
         }
     }
 }

@@ -47,9 +47,9 @@ const REQUEST_BYTES: usize = 1024;
 /// `TIME_TO_LIVE_MS_MAX`.
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
-/// How many times a `Commit` is sent to a busy shard before the attempt is aborted. The attempt's own prepared
+/// How many times a `Prepare` or a `Commit` is sent to a busy shard before the attempt is aborted. The attempt's own
 /// parts may be what overloads that core, and a new attempt would overload it again.
-const COMMIT_TRIES: u32 = 10;
+const BUSY_TRIES: u32 = 10;
 /// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
 const TURNS_MAX: u32 = 4;
 
@@ -229,7 +229,7 @@ impl Coordinator {
                         .encode(route.range_epoch, stamp)
                 }
             };
-            let tries = if prepared.is_empty() { 1 } else { COMMIT_TRIES };
+            let tries = if prepared.is_empty() { 1 } else { BUSY_TRIES };
             result = numbers.translate(self.write_while_busy(route, command, tries, attempt).await);
         }
 
@@ -260,14 +260,20 @@ impl Coordinator {
         let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
             let hull = part.hull();
             let step = TransactionStep::Prepare { id, primary: primary.clone(), time_to_live_ms, part };
-            (self.write(route, step.encode(route.range_epoch, None), attempt), hull, numbers)
+            let command = step.encode(route.range_epoch, None);
+            (self.write(route, command.clone(), attempt), route, command, hull, numbers)
         }));
 
         // Wait for every response even after a failure, to learn which parts have to be aborted.
         let mut prepared = Vec::new();
         let mut verdict = Ok(Reply::Done);
-        for (answer, hull, numbers) in sent {
-            let result = numbers.translate(answer.await.outcome());
+        for (answer, route, command, hull, numbers) in sent {
+            let mut result = answer.await.outcome();
+            // The rejected parts are sent again one at a time, which gives their cores time to work off the others.
+            if matches!(result, Err(Reply::Refused(Refusal::Busy(_)))) && verdict == Ok(Reply::Done) {
+                result = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, attempt)).await;
+            }
+            let result = numbers.translate(result);
             // A `Prepare` whose outcome is unknown may have taken its locks.
             prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
             verdict = match result {
@@ -413,12 +419,22 @@ mod tests {
         assert_eq!(sent, [(1, Some(1000)), (2, Some(1000)), (2, None), (3, Some(2000)), (3, None)]);
     }
 
+    /// Seed 0 of the simulator's combined runs found this. A transaction's parts in some 70 shards exceeded the log
+    /// memory of their cores in every attempt, so it never committed.
+    #[test]
+    fn a_prepare_that_finds_its_shard_busy_is_sent_again_a_few_times() {
+        let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
+        let after = |refusals| commit([vec![busy.clone(); refusals], vec![Reply::Done; 2]].concat());
+        assert_eq!(after(1), (Ok(Reply::Done), vec![(1, Some(1000)), (1, Some(1000)), (1, None)]));
+        assert_eq!(after(BUSY_TRIES as usize).0, busy.outcome());
+    }
+
     #[test]
     fn a_commit_that_finds_its_shard_busy_is_sent_again_a_few_times() {
         let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
         let after =
             |refusals| commit([vec![Reply::Done], vec![busy.clone(); refusals], vec![Reply::Done]].concat());
         assert_eq!(after(1), (Ok(Reply::Done), vec![(1, Some(1000)), (1, None), (1, None)]));
-        assert_eq!(after(COMMIT_TRIES as usize).0, busy.outcome());
+        assert_eq!(after(BUSY_TRIES as usize).0, busy.outcome());
     }
 }

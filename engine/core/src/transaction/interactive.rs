@@ -1,27 +1,27 @@
-//! [`Transaction`], the public handle of an interactive transaction, and the retry loop behind `Client::transact`.
+//! [`Transaction`], the public handle of an interactive transaction, with its reads and its commit.
 //!
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. It
-//! commits by sending the writes as one batch whose conditions are its reads. After a conflict, the retry loop
-//! starts a new attempt that inherits only the call's ticket and claims (`QueuePosition`).
-//!
-//! Writes return no result. A write that is rejected, for example because it exceeds a limit, is remembered and
-//! reported by the next read or by the commit.
+//! commits by sending the writes as one batch whose conditions are its reads. Its other methods are in `writes.rs`,
+//! `scan.rs` and `retry.rs`.
 
 use super::caller::{checked, commit_outcome};
+use super::conflict::Conflict;
 use super::queue_position::QueuePosition;
 use super::reader::{Mode, Reader};
 use super::views::Views;
 use crate::error::{ReadError, TransactError, WriteError};
 use crate::op::Reply;
-use crate::routing::port::{Backoff, Port};
+use crate::routing::port::Port;
 use crate::routing::task::block_on;
 use crate::scan_options::ScanOptions;
 use crate::transaction::Caller;
-use crate::transaction::write_set::{Savepoint, WriteSet};
+use crate::transaction::write_set::WriteSet;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Access, Change, LOCKED_PART_BYTES_MAX, Part, Reads, SmallBytes, Span};
-use floe_shard::{CommandError, Data, KEY_BYTES_MAX, KeyRange, LeaderReply, Refusal, Row, UnknownReason};
+use floe_shard::transaction::{Access, LOCKED_PART_BYTES_MAX, Page, Part, Reads, SmallBytes, Span};
+use floe_shard::{
+    CommandError, KEY_BYTES_MAX, KeyRange, LeaderReply, Refusal, Row, UnknownReason, Versioned,
+};
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::ops::ControlFlow;
@@ -42,23 +42,25 @@ const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::Deadlin
 /// Clones refer to the same transaction. Dropping the last clone aborts it without blocking.
 #[derive(Clone)]
 pub struct Transaction {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     /// The read mode of this handle. Other handles of the same transaction may differ.
     mode: Mode,
 }
 
-struct Shared {
-    reader: Arc<Reader>,
+pub(super) struct Shared {
+    pub(super) reader: Arc<Reader>,
     /// If set, the transaction reads this snapshot instead of asking the leaders, and cannot write.
-    snapshot: Option<Arc<Views>>,
+    pub(super) snapshot: Option<Arc<Views>>,
     /// The transaction belongs to `Client::transact`, so the application must not commit it.
     is_managed: bool,
-    state: Mutex<State>,
+    /// Why the previous attempt of `Client::transact` failed.
+    pub(super) previous_conflict: Option<Conflict>,
+    pub(super) state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct State {
-    writes: WriteSet,
+pub(super) struct State {
+    pub(super) writes: WriteSet,
     /// The error that all further calls return. Unlike a rejected write, it cannot be rolled back.
     failure: Option<TransactError>,
     has_ended: bool,
@@ -69,14 +71,23 @@ struct State {
 }
 
 impl State {
+    pub(super) fn has_conflicted(&self) -> bool {
+        self.failure == Some(TransactError::Conflict) || self.outcome == Some(Err(TransactError::Conflict))
+    }
+
+    /// Records that a write was dropped because the transaction cannot continue.
+    pub(super) fn on_write_dropped(&mut self) {
+        self.has_lost_write |= self.has_ended;
+    }
+
     /// Fails if the transaction has failed, has ended, or has a rejected write that was not rolled back.
-    fn check_goes_on(&self) -> Result<(), TransactError> {
+    pub(super) fn check_goes_on(&self) -> Result<(), TransactError> {
         self.check_is_open()?;
         self.writes.rejection().cloned().map_or(Ok(()), Err)
     }
 
     /// Fails if the transaction cannot continue even after a rollback.
-    fn check_is_open(&self) -> Result<(), TransactError> {
+    pub(super) fn check_is_open(&self) -> Result<(), TransactError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
             None if self.has_ended => Err(WriteError::Refused("the transaction has ended".into()).into()),
@@ -85,7 +96,7 @@ impl State {
     }
 
     /// Fails the transaction permanently, unless it has already failed or ended. Returns what its calls now fail with.
-    fn fail(&mut self, failure: TransactError) -> TransactError {
+    pub(super) fn fail(&mut self, failure: TransactError) -> TransactError {
         match self.check_is_open() {
             Ok(()) => self.failure.insert(failure).clone(),
             Err(earlier) => earlier,
@@ -94,74 +105,41 @@ impl State {
 }
 
 impl Caller {
-    /// Runs `body` in a transaction, and retries it after each conflict until the deadline.
-    pub async fn transact<T, E, F>(self, mut body: impl FnMut(Transaction) -> F) -> Result<T, E>
-    where
-        F: Future<Output = Result<T, E>>,
-        E: From<TransactError>,
-    {
-        let deadline = self.deadline();
-        let mut backoff = Backoff::for_conflicts();
-        let mut transaction = self.begin_as(true, QueuePosition::default(), None);
-        loop {
-            let result = body(transaction.clone()).await;
-            // A conflict is retried even if `body` returned an error, because the conflict may have caused that
-            // error.
-            match transaction.end(result.is_ok()).await {
-                Err(TransactError::Conflict) => drop(result),
-                ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
-            }
-            transaction =
-                transaction.next_attempt(&mut backoff, deadline).await.ok_or(TransactError::Conflict)?;
-        }
-    }
-
-    /// Blocking version of [`Caller::transact`].
-    pub fn transact_blocking<T, E: From<TransactError>>(
-        self,
-        mut body: impl FnMut(Transaction) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let deadline = self.deadline();
-        let mut backoff = Backoff::for_conflicts();
-        let mut transaction = self.begin_as(true, QueuePosition::default(), None);
-        loop {
-            let result = body(transaction.clone());
-            match transaction.end_blocking(result.is_ok()) {
-                Err(TransactError::Conflict) => drop(result),
-                ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
-            }
-            let next = block_on(transaction.next_attempt(&mut backoff, deadline), deadline);
-            transaction = next.flatten().ok_or(TransactError::Conflict)?;
-        }
-    }
-
     /// Begins a transaction.
     pub fn begin(self) -> Transaction {
-        self.begin_as(false, QueuePosition::default(), None)
+        Transaction::new(self.shared(QueuePosition::default()))
     }
 
     /// Begins a read-only transaction on a snapshot.
     pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
-        self.begin_as(false, QueuePosition::default(), Some(snapshot))
+        Transaction::new(Shared { snapshot: Some(snapshot), ..self.shared(QueuePosition::default()) })
     }
 
-    fn begin_as(
+    /// Begins an attempt of `Client::transact`.
+    pub(super) fn begin_attempt(
         self,
-        is_managed: bool,
-        queue_position: QueuePosition,
-        snapshot: Option<Arc<Views>>,
+        position: QueuePosition,
+        previous_conflict: Option<Conflict>,
     ) -> Transaction {
-        let shared = Shared {
+        Transaction::new(Shared { is_managed: true, previous_conflict, ..self.shared(position) })
+    }
+
+    fn shared(self, queue_position: QueuePosition) -> Shared {
+        Shared {
             reader: Reader::new(self, queue_position),
-            snapshot,
-            is_managed,
+            snapshot: None,
+            is_managed: false,
+            previous_conflict: None,
             state: Mutex::default(),
-        };
-        Transaction { shared: Arc::new(shared), mode: Mode::Checked }
+        }
     }
 }
 
 impl Transaction {
+    fn new(shared: Shared) -> Self {
+        Self { shared: Arc::new(shared), mode: Mode::Checked }
+    }
+
     /// Reads the value of a key. Gets that are awaited together share one request per shard.
     ///
     /// # Errors
@@ -182,6 +160,36 @@ impl Transaction {
     /// The same as for [`Transaction::get`].
     pub fn get_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         Ok(self.get_many_blocking([key])?.remove(0))
+    }
+
+    /// Reads a value together with its version, which a later transaction can require with
+    /// [`Transaction::if_version`]. A row that this transaction has written has version 0.
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::get`].
+    pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, TransactError> {
+        let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
+        let span = Span::Key(key.clone());
+        let is_hidden = self.state()?.writes.hides(&key);
+        let stored = if is_hidden {
+            None
+        } else {
+            self.stored_page(span, &Reads::default(), self.deadline()).await?.rows.pop()
+        };
+
+        let writes = &self.state()?.writes;
+        let version =
+            stored.as_ref().filter(|_| !writes.has_written(&key)).map_or(0, |(_, version, _)| *version);
+        let value = writes.value_of(&key, stored.map(|(.., value)| value))?;
+        Ok(value.map(|value| Versioned { version, value: value.to_bytes() }))
+    }
+
+    /// Blocking version of [`Transaction::get_versioned`].
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::get`].
+    pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, TransactError> {
+        self.wait(self.get_versioned(key))
     }
 
     /// Reads many keys, using one request for up to 256 keys of a shard. Returns a value or `None` for each key, in
@@ -296,64 +304,10 @@ impl Transaction {
         self.wait(self.scan(options))
     }
 
-    /// Sets the value of a key when the transaction commits.
-    ///
-    /// If one key is contended, write it first. The shard of the first key written decides the commit, and its keys
-    /// are never locked.
-    pub fn put<K, V>(&self, key: impl Data<K>, value: impl Data<V>) {
-        self.write(Change::Put(key.into_bytes().into(), value.into_bytes().into()));
-    }
-
-    /// Deletes a key when the transaction commits.
-    pub fn delete<K>(&self, key: impl Data<K>) {
-        self.write(Change::Delete(key.into_bytes().into()));
-    }
-
-    /// Deletes every key from `start` (inclusive) to `end` (exclusive), however many there are.
-    ///
-    /// `end` must not be empty. If `start` is not below `end`, the call does nothing. A transaction may delete up
-    /// to 256 ranges.
-    pub fn delete_range<S, E>(&self, start: impl Data<S>, end: impl Data<E>) {
-        self.write(Change::DeleteRange(start.into_bytes().into(), end.into_bytes().into()));
-    }
-
-    /// Adds `amount` to a [counter](floe_shard::WriteBatch::add). This does not read the key, so additions do not
-    /// conflict with each other.
-    pub fn add<K>(&self, key: impl Data<K>, amount: i64) {
-        self.write(Change::Add(key.into_bytes().into(), amount));
-    }
-
-    /// Creates a savepoint, so that [`Transaction::rollback_to`] can undo the writes that follow.
-    pub fn savepoint(&self) -> Savepoint {
-        self.shared.state.lock().writes.savepoint()
-    }
-
-    /// Undoes the writes since a savepoint, including one that was rejected because it exceeded a limit.
-    ///
-    /// All reads remain conditions of the commit. The savepoint can be used again, but later savepoints become
-    /// invalid.
-    ///
-    /// # Errors
-    /// The transaction has conflicted or ended, or a write was rejected before the savepoint. An invalid savepoint,
-    /// such as one from another attempt, is also an error and fails the whole transaction.
-    pub fn rollback_to(&self, savepoint: &Savepoint) -> Result<(), TransactError> {
-        let mut state = self.shared.state.lock();
-        state.check_is_open()?;
-        state.writes.rollback_to(savepoint).map_err(|unknown| state.fail(unknown))?;
-        state.check_goes_on()
-    }
-
-    /// The size that counts against `TRANSACTION_BYTES_MAX`: the buffered writes, plus the keys and range bounds
-    /// that were read.
-    pub fn size_bytes(&self) -> usize {
-        let written = self.shared.state.lock().writes.bytes();
-        written + self.shared.reader.state.lock().reads.bytes()
-    }
-
     /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
     ///
-    /// A transaction without writes commits without a request. Afterwards its clones can no longer read or write,
-    /// and committing one of them returns the same outcome.
+    /// A transaction without writes or required versions commits without a request. Afterwards its clones can no longer
+    /// read or write, and committing one of them returns the same outcome.
     ///
     /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
     /// because the closure could still return an error, which promises that nothing was written.
@@ -384,27 +338,12 @@ impl Transaction {
     }
 
     /// Locks the state, or returns the reason why the transaction cannot continue.
-    fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
+    pub(super) fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
         let state = self.shared.state.lock();
         state.check_goes_on().map(|()| state)
     }
 
-    fn write(&self, change: Change) {
-        const READ_ONLY: &str = "a snapshot transaction is read-only: use `Client::transact` to write";
-        let mut state = self.shared.state.lock();
-        // A write cannot return an error, so the next read or the commit reports it.
-        if state.check_goes_on().is_err() {
-            state.has_lost_write |= state.has_ended;
-        } else if self.shared.snapshot.is_some() {
-            state.writes.reject(WriteError::Refused(READ_ONLY.into()).into());
-        } else {
-            state.writes.apply(change);
-        }
-        drop(state);
-        self.shared.reader.maybe_renew();
-    }
-
-    fn port(&self) -> &dyn Port {
+    pub(super) fn port(&self) -> &dyn Port {
         &*self.shared.reader.caller.port
     }
 
@@ -458,10 +397,7 @@ impl Transaction {
             }
         };
 
-        let page = match &self.shared.snapshot {
-            Some(views) => views.page(self.port(), &piece, how, deadline)?.await?,
-            None => self.fail_on_conflict(self.shared.reader.page(piece, how, self.mode, deadline).await)?,
-        };
+        let page = self.stored_page(piece, how, deadline).await?;
 
         let writes = &mut self.state()?.writes;
         let covered = page.covered.to_range();
@@ -472,25 +408,20 @@ impl Transaction {
         Ok((covered, rows))
     }
 
-    /// Prepares the next attempt after a conflict. Returns `None` if the call's deadline has passed.
-    async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
-        let mut queue_position = self.shared.reader.take_queue_position();
-        let changes = self.shared.state.lock().writes.changes();
-        let has_line = queue_position.on_lost(&changes, self.port());
-        let next = self.shared.reader.caller.clone().begin_as(true, queue_position, None);
-        // Leaders that support claims queue the next attempt themselves. Only older ones require a backoff.
-        if !has_line {
-            backoff.wait(self.port(), deadline).await.ok()?;
+    /// Reads one key or the first page of a range, without the transaction's own writes.
+    async fn stored_page(&self, span: Span, how: &Reads, deadline: Nanos) -> Result<Page, TransactError> {
+        match &self.shared.snapshot {
+            Some(views) => Ok(views.page(self.port(), &span, how, deadline)?.await?),
+            None => self.fail_on_conflict(self.shared.reader.page(span, how, self.mode, deadline).await),
         }
-        (self.port().now() < deadline).then_some(next)
     }
 
     /// Commits or aborts. The claims are released unless the attempt is going to be retried.
-    async fn end(&self, commits: bool) -> Result<(), TransactError> {
+    pub(super) async fn end(&self, commits: bool) -> Result<(), TransactError> {
         let outcome = match self.take_writes(commits) {
             ControlFlow::Break(outcome) => outcome,
-            ControlFlow::Continue((changes, primary)) => {
-                let outcome = self.send_commit(changes, primary).await;
+            ControlFlow::Continue((batch, primary)) => {
+                let outcome = self.send_commit(batch, primary).await;
                 self.shared.state.lock().outcome.insert(outcome).clone()
             }
         };
@@ -500,12 +431,9 @@ impl Transaction {
         outcome
     }
 
-    /// Marks the transaction as ended, and returns its writes and its primary key. Breaks with the outcome instead
-    /// if there is nothing to send.
-    fn take_writes(
-        &self,
-        commits: bool,
-    ) -> ControlFlow<Result<(), TransactError>, (Vec<Change>, SmallBytes)> {
+    /// Marks the transaction as ended, and returns its writes, its required versions and its primary key. Breaks with
+    /// the outcome instead if there is nothing to send.
+    fn take_writes(&self, commits: bool) -> ControlFlow<Result<(), TransactError>, (Part, SmallBytes)> {
         let mut state = self.shared.state.lock();
         // A repeated commit returns the first outcome, but must not report success for writes made after the end.
         let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
@@ -525,19 +453,25 @@ impl Transaction {
         };
         // If the future is dropped during the commit, clones continue to see this unknown outcome.
         state.outcome = Some(Err(UNANSWERED.into()));
-        ControlFlow::Continue((state.writes.changes(), primary))
+        let batch = Part { checks: state.writes.required().to_vec(), changes: state.writes.changes() };
+        ControlFlow::Continue((batch, primary))
     }
 
-    async fn send_commit(&self, changes: Vec<Change>, primary: SmallBytes) -> Result<(), TransactError> {
+    async fn send_commit(&self, mut batch: Part, primary: SmallBytes) -> Result<(), TransactError> {
         let Reader { caller, state: reading, .. } = &*self.shared.reader;
         let (mut transact, line) = {
             let mut reading = reading.lock();
             // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
             // and aborting its parts.
-            if reading.is_overtaken && self.shared.is_managed && !reading.queue_position.is_in_line() {
-                return Err(TransactError::Conflict);
+            let is_overtaken = reading.claimed.is_some() || reading.read_validator.has_broken_lock();
+            if is_overtaken && self.shared.is_managed && !reading.queue_position.is_in_line() {
+                let conflict = Conflict::overtaken(reading.claimed.as_ref());
+                return Err(reading.on_conflict(conflict));
             }
-            let batch = Part { checks: reading.reads.take_checks(caller.rechecked_rows_max), changes };
+            // The reads come first, so that a row that was both read and required causes a retry if it has changed.
+            let mut checks = reading.reads.take_checks(caller.rechecked_rows_max);
+            checks.append(&mut batch.checks);
+            batch.checks = checks;
             let line = reading.queue_position.line(&batch, self.port());
             (checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line)
         };
@@ -548,16 +482,19 @@ impl Transaction {
         let batch = &transact.batch;
         reading.queue_position.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
 
+        let reads = &batch.checks[..batch.checks.len() - writes.required().len()];
         match reply {
-            Reply::Leader(lost) if *lost == LeaderReply::Broken => Err(TransactError::Conflict),
-            Reply::ConditionFailed { condition } => {
-                // Additions are numbered after the conditions. A failed addition is not a conflict, because a retry
-                // would fail in the same way.
-                let addition =
-                    (condition as usize).checked_sub(batch.checks.len()).and_then(|at| writes.addition(at));
-                Err(addition
-                    .map_or(TransactError::Conflict, |key| TransactError::NotACounter(key.to_bytes())))
+            Reply::Leader(lost) if *lost == LeaderReply::Broken => {
+                let only_read = if let [read] = reads { Some(read.span().cloned()) } else { None };
+                Err(reading.on_conflict(Conflict::overtaken(only_read.as_ref())))
             }
+            Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
+                Some(read) => reading.on_conflict(Conflict::changed(&read.span().cloned())),
+                // This is not a conflict, because a retry would fail in the same way.
+                None => writes
+                    .failure_of(condition as usize - reads.len())
+                    .unwrap_or_else(|| reading.on_conflict(Conflict::overtaken(None))),
+            }),
             Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() => {
                 let rows = caller.rechecked_rows_max;
                 let limits =
@@ -572,7 +509,7 @@ impl Transaction {
         }
     }
 
-    fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
+    pub(super) fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
         block_on(self.end(commits), self.deadline()).unwrap_or(Err(UNANSWERED.into()))
     }
 }

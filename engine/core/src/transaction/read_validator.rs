@@ -26,7 +26,7 @@
 //! ```
 //!
 //! The round starts at 108 and asks the leaders of `a` and `b`. If both locks are intact, all three reads were
-//! valid from 105 to 106, and `c` is returned. If either is gone, the transaction fails with a conflict.
+//! valid from 105 to 106, and `c` is returned. If either is gone, its key is read again (`reread.rs`).
 //!
 //! A read's start is never compared with its own end, because every read was valid when the leader executed it.
 //! Only durations cross the network, so clocks do not need to be synchronized. The leader shortens each age by the
@@ -80,29 +80,18 @@ impl ReadValidator {
         self.last_tick
     }
 
-    /// Records the response to a read. Returns whether it reveals that another lock in the same shard was broken.
-    /// Takes time linear in the number of locks.
-    pub(super) fn add(
-        &mut self,
-        id: LockId,
-        first: &Span,
-        sent_at: Nanos,
-        age_ns: Nanos,
-        now: Nanos,
-    ) -> bool {
+    /// Records the response to a read. Takes time linear in the number of locks.
+    pub(super) fn add(&mut self, id: LockId, first: &Span, sent_at: Nanos, age_ns: Nanos, now: Nanos) {
         let answered_at = self.tick(now);
-        let mut has_broken = false;
         // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
         // each bound.
         let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
         let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
 
-        // Every other lock must now be valid beyond the start of this read. A leader keeps one lock per reader, so
-        // two different tokens from one shard mean that the older lock is gone.
-        for ((route, _), other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
-            if_planted!(Bug::OwnShardNotValidated if *route == id.0 => continue);
+        // Every other lock must now be valid beyond the start of this read, including an older one in the same shard.
+        for (_other_id, other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
+            if_planted!(Bug::OwnShardNotValidated if _other_id.0 == id.0 => continue);
             other.needed_until = other.needed_until.max(from);
-            has_broken |= *route == id.0;
         }
 
         let at = self.locks.binary_search_by_key(&id, |it| it.0).unwrap_or_else(|at| {
@@ -142,7 +131,12 @@ impl ReadValidator {
         own.validating = own.validating.map(|began| began.min(until));
         own.answered_at = answered_at;
         self.true_from = self.true_from.max(from);
-        has_broken
+    }
+
+    /// Whether a lock is known to be gone. A leader keeps one lock per reader, so two different tokens from one shard
+    /// mean that the older lock was dropped.
+    pub(super) fn has_broken_lock(&self) -> bool {
+        self.locks.windows(2).any(|pair| pair[0].0.0 == pair[1].0.0)
     }
 
     /// Whether the reads whose responses arrived before `tick` are consistent, and may be returned to the
@@ -156,7 +150,7 @@ impl ReadValidator {
         tick <= self.settled_before
     }
 
-    /// Starts a validation round. Returns its start time, and the locks that it must find intact.
+    /// Starts a validation round. Returns its start time, and the sorted locks that it must find intact.
     pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
         let began = self.tick(now);
         for (_, lock) in &mut self.locks {
@@ -165,16 +159,25 @@ impl ReadValidator {
         (began, self.locks.iter().filter(|(_, lock)| lock.validating.is_some()).map(|(id, _)| *id).collect())
     }
 
-    /// Ends a round that found all its locks intact.
-    pub(super) fn end_round(&mut self, began: Nanos) {
-        for (_, lock) in &mut self.locks {
-            lock.true_until = lock.true_until.max(lock.validating.take().unwrap_or(0));
+    /// Ends a round that found all its locks intact, except for those in the sorted list `lost`.
+    pub(super) fn end_round(&mut self, began: Nanos, lost: &[LockId]) {
+        for (id, lock) in &mut self.locks {
+            let validated = lock.validating.take().filter(|_| lost.binary_search(id).is_err());
+            lock.true_until = lock.true_until.max(validated.unwrap_or(0));
+        }
+        if !lost.is_empty() {
+            return;
         }
 
         // The round settles only the reads that were answered before it began. A later response may need a lock
         // that the round did not check, or need it for longer.
         let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
         self.settled_before = self.settled_before.max(covered);
+    }
+
+    /// Forgets the locks in the sorted list `lost`. No read may depend on them any more.
+    pub(super) fn forget_lost(&mut self, lost: &[LockId]) {
+        self.locks.retain(|(id, _)| lost.binary_search(id).is_err());
     }
 
     /// Returns the locks that are due for renewal, and marks them as renewed. Only the newest lock of each shard is

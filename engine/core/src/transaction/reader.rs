@@ -13,15 +13,17 @@
 //! 2. `send` issues one `ReadMany` request per shard, and both run in parallel.
 //! 3. `accept` checks each response, and adds it to the read set and to the `ReadValidator`.
 //! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
-//!    `Validate` to the shard of `a` and `b`, and reports a conflict if that lock is gone.
+//!    `Validate` to the shard of `a` and `b`, and reads both again if that lock is gone.
 //!
 //! Batched gets and validation rounds run as separate tasks, because several futures wait for them and the
 //! application may drop any of those.
 
 use super::Caller;
+use super::conflict::Conflict;
 use super::queue_position::QueuePosition;
-use super::read_set::ReadSet;
+use super::read_set::{ReadSet, Summary};
 use super::read_validator::{LockId, ReadValidator};
+use super::reread::reread;
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
 use crate::routing::port::{Backoff, UNAWAITED_NS};
@@ -50,6 +52,8 @@ pub(super) enum Mode {
     ForUpdate,
     /// The read is not a condition of the commit, and does not need to be consistent with the other reads.
     Unchecked,
+    /// The read repeats earlier ones whose lock is gone. It gets a lock, but `reread` updates the read set.
+    Reread,
 }
 
 pub(super) struct Reader {
@@ -64,8 +68,10 @@ pub(super) struct State {
     pub(super) reads: ReadSet,
     pub(super) read_validator: ReadValidator,
     pub(super) queue_position: QueuePosition,
-    /// A row that was read has changed, or a queued call is about to write it, so a commit would most likely fail.
-    pub(super) is_overtaken: bool,
+    /// A read whose rows a queued call is about to write, so that a commit would most likely fail.
+    pub(super) claimed: Option<Span>,
+    /// The first conflict that was found.
+    pub(super) conflict: Option<Conflict>,
     /// The validation round in flight. There is at most one.
     round: Option<Shared<()>>,
     /// A get has yielded to let other gets join its batch.
@@ -75,6 +81,12 @@ pub(super) struct State {
 }
 
 impl State {
+    /// Records a conflict, unless there is an earlier one.
+    pub(super) fn on_conflict(&mut self, conflict: Conflict) -> TransactError {
+        self.conflict.get_or_insert(conflict);
+        TransactError::Conflict
+    }
+
     /// Adds a key to the pending batch. Returns the position of its value in the batch's result, and that result.
     fn gather(&mut self, key: &SmallBytes) -> (usize, Shared<Values>) {
         let (keys, shared) = self.gathered.get_or_insert_default();
@@ -84,7 +96,7 @@ impl State {
 }
 
 /// A span that has yet to be read, and the position of its page in the result.
-type Wanted = (Span, usize);
+pub(super) type Wanted = (Span, usize);
 
 /// A `ReadMany` request in flight.
 struct Sent {
@@ -150,8 +162,9 @@ impl Reader {
     ) -> Result<Values, TransactError> {
         let wanted = keys.iter().cloned().map(Span::Key).zip(0..).collect();
         let mut values = vec![None; keys.len()];
-        let take = |at: usize, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
-        self.read(wanted, &Reads::default(), mode, deadline, take).await.map(|()| values)
+        let take = |at: usize, _, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
+        self.fetch(wanted, &Reads::default(), mode, deadline, take).await?;
+        self.settle(mode, deadline).await.map(|()| values)
     }
 
     /// Reads one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only flag.
@@ -163,23 +176,25 @@ impl Reader {
         deadline: Nanos,
     ) -> Result<Page, TransactError> {
         let mut found = None;
-        self.read(vec![(range, 0)], how, mode, deadline, |_, page| found = Some(page)).await?;
+        self.fetch(vec![(range, 0)], how, mode, deadline, |_, _, page| found = Some(page)).await?;
+        self.settle(mode, deadline).await?;
         Ok(found.expect("each span gets a page"))
     }
 
-    /// Reads one page for each wanted span and passes it to `take`. The caller must not use the pages unless this
-    /// returns `Ok`, because they are validated only at the end.
-    async fn read(
-        self: &Arc<Self>,
+    /// Reads one page for each wanted span, and passes it to `take` with the span's position and its shard. The spans
+    /// must be all keys or all ranges. The application must not get the pages until [`Reader::settle`] has succeeded.
+    pub(super) async fn fetch(
+        &self,
         mut wanted: Vec<Wanted>,
         how: &Reads,
         mode: Mode,
         deadline: Nanos,
-        mut take: impl FnMut(usize, Page),
+        mut take: impl FnMut(usize, Route, Page),
     ) -> Result<(), TransactError> {
         let port = &*self.caller.port;
         let mut backoff = Backoff::default();
-        let mut keys_max = READ_KEYS_MAX;
+        // A request reads either several keys or one range.
+        let mut keys_max = if let Some((Span::Key(_), _)) = wanted.first() { READ_KEYS_MAX } else { 1 };
         let mut requests_max = REQUESTS_MAX;
         while !wanted.is_empty() {
             // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
@@ -220,7 +235,7 @@ impl Reader {
                 };
                 // A response may cover only the first of the spans. The rest are requested again.
                 for ((_, at), page) in asked.drain(..pages.len()).zip(pages) {
-                    take(at, page);
+                    take(at, route, page);
                 }
                 wanted.append(&mut asked);
             }
@@ -229,8 +244,7 @@ impl Reader {
                 backoff.wait(port, deadline).await.map_err(read_failure)?;
             }
         }
-
-        if mode == Mode::Unchecked { Ok(()) } else { self.settle(deadline).await }
+        Ok(())
     }
 
     /// Removes the trailing spans that belong to one shard from `wanted`, and sends a request for them. Returns
@@ -307,25 +321,37 @@ impl Reader {
         let first = pages.first().filter(|_| all_fit && pages.len() <= asked.len())?;
 
         port.hear_of_ticket(highest_ticket);
-        if mode != Mode::Unchecked {
-            // All pages of one response were read from one state and under one lock.
-            let has_broken =
-                state.read_validator.add((route, first.lock), &first.covered, sent_at, age_ns, port.now());
-            state.is_overtaken |= has_broken || are_claimed;
-            for page in pages.iter() {
-                state.reads.add((route, first.lock), page);
+        if mode == Mode::Unchecked {
+            return Some(pages);
+        }
+
+        // All pages of one response were read from one state and under one lock.
+        let lock = (route, first.lock);
+        state.read_validator.add(lock, &first.covered, sent_at, age_ns, port.now());
+        if are_claimed {
+            state.claimed.get_or_insert_with(|| first.covered.clone());
+        }
+        for page in pages.iter().filter(|_| mode != Mode::Reread) {
+            if let Err(conflict) = state.reads.add(&page.covered, Summary::of(page), lock) {
+                state.on_conflict(conflict);
             }
         }
         Some(pages)
     }
 
-    /// Waits until all reads so far are known to be consistent. That takes at most two rounds: one that was already
-    /// in flight, and one that starts after it.
-    async fn settle(self: &Arc<Self>, deadline: Nanos) -> Result<(), TransactError> {
+    /// Waits until all reads so far are known to be consistent. Unless locks are lost, that takes at most two rounds:
+    /// one that was already in flight, and one that starts after it.
+    async fn settle(self: &Arc<Self>, mode: Mode, deadline: Nanos) -> Result<(), TransactError> {
+        if mode == Mode::Unchecked {
+            return Ok(());
+        }
         let mut tick = None;
         loop {
             let (round, begun) = {
-                let State { read_validator, round, .. } = &mut *self.state.lock();
+                let State { read_validator, round, conflict, .. } = &mut *self.state.lock();
+                if conflict.is_some() {
+                    return Err(TransactError::Conflict);
+                }
                 // Keep the tick of the first iteration, so that responses which arrive later cannot delay this read
                 // forever.
                 let tick = *tick.get_or_insert_with(|| read_validator.tick(0));
@@ -336,36 +362,37 @@ impl Reader {
                 (round.get_or_insert_default().clone(), begun)
             };
             if let Some((began, locks)) = begun {
-                spawn(self.clone().validate(began, locks, deadline));
+                let this = self.clone();
+                spawn(async move {
+                    let result = this.validate(began, locks, deadline).await;
+                    let round = this.state.lock().round.take().expect("only a round's own task ends it");
+                    round.keep(result);
+                });
             }
             round.wait().await.clone()?;
         }
     }
 
-    /// Runs one validation round, and wakes the reads that wait for it.
-    async fn validate(self: Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
+    /// Runs one validation round, and repeats the reads whose locks are gone.
+    async fn validate(&self, began: Nanos, locks: Vec<LockId>, deadline: Nanos) -> Result<(), TransactError> {
         let port = &*self.caller.port;
         let reader = self.id;
-        let mut result = Ok(());
-        let ask = |(route, lock)| port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline);
-        for reply in Vec::from_iter(locks.into_iter().map(ask)) {
-            result = Err(match reply.await.of_leader() {
-                Ok(LeaderReply::Done) => continue,
-                Ok(LeaderReply::Broken) => TransactError::Conflict,
+        let ask = |id @ (route, lock)| {
+            (id, port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
+        };
+        let mut lost = Vec::new();
+        for (id, reply) in Vec::from_iter(locks.into_iter().map(ask)) {
+            match reply.await.of_leader() {
+                Ok(LeaderReply::Done) => {}
+                Ok(LeaderReply::Broken) => lost.push(id),
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
-                Err(failure) if failure.is_of_routing() => TransactError::Conflict,
-                other => read_failure(other.err().unwrap_or(Reply::MISFIT)).into(),
-            });
-            break;
+                Err(failure) if failure.is_of_routing() => lost.push(id),
+                other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
+            }
         }
 
-        let mut state = self.state.lock();
-        if result.is_ok() {
-            state.read_validator.end_round(began);
-        }
-        let round = state.round.take().expect("only a round's own task ends it");
-        drop(state);
-        round.keep(result);
+        self.state.lock().read_validator.end_round(began, &lost);
+        if lost.is_empty() { Ok(()) } else { Box::pin(reread(self, lost, deadline)).await }
     }
 
     /// Renews the call's claims and this attempt's optimistic locks if they are due. Every read and write calls

@@ -52,6 +52,33 @@ impl Transaction {
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> TransactionScan {
         self.scan_range(with_prefix(prefix.as_ref()))
     }
+
+    /// Counts the rows in a range, including the transaction's own. This is a scan of the keys, so it takes time linear
+    /// in the result, and a change of any of the rows causes a conflict. The client's timeout applies to each page.
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::get`].
+    pub fn count<R: KeyBounds>(
+        &self,
+        range: R,
+    ) -> impl Future<Output = Result<u64, TransactError>> + Send + use<R> {
+        let mut pages = self.scan_range(range).keys_only().pages;
+        async move {
+            let mut count = 0;
+            while let Some(page) = pages.next().await {
+                count += page?.len() as u64;
+            }
+            Ok(count)
+        }
+    }
+
+    /// Blocking version of [`Transaction::count`].
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::get`].
+    pub fn count_blocking(&self, range: impl KeyBounds) -> Result<u64, TransactError> {
+        self.scan_range(range).keys_only().into_iter().try_fold(0, |count, key| key.map(|_| count + 1))
+    }
 }
 
 /// A page-by-page scan within a transaction, created by [`Transaction::pages`].

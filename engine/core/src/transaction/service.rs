@@ -60,7 +60,25 @@ impl Service {
         if !self.is_enabled.load(Relaxed) {
             Box::pin(self.await_enabled(deadline)).await?;
         }
+        if let Op::Transact(transact, _) = &op
+            && transact.batch.is_of_0_5()
+            && !Box::pin(self.has(ClusterFeature::ManyRangeDeletes, deadline)).await
+        {
+            return Err(disabled(
+                "more than 256 range deletes need cluster version 0.5: run `floe upgrade finish`".into(),
+            ));
+        }
         self.coordinator.serve(op, deadline).await
+    }
+
+    /// Whether the cluster is known to have a feature. The node's copy of the registry may be behind, so the placement
+    /// driver is asked before the answer is no.
+    async fn has(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
+        if self.cluster_state.cluster_version().has(feature) {
+            return true;
+        }
+        let reply = self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta();
+        matches!(reply, Ok(MetaReply::Status(status)) if status.version.has(feature))
     }
 
     /// Waits until transactions are enabled, and asks the placement driver to enable them if necessary. The node's
@@ -87,10 +105,7 @@ impl Service {
         // If the local registry is still behind, ask for the cluster version too. Otherwise the first requests
         // would be restricted to the features of release 0.3.
         self.look_for_upgrade();
-        if state() != Some(Transactions::On)
-            && let Ok(MetaReply::Status(status)) =
-                self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta()
-            && status.version.has(ClusterFeature::ExtendedTransactions)
+        if state() != Some(Transactions::On) && self.has(ClusterFeature::ExtendedTransactions, deadline).await
         {
             self.coordinator.on_upgraded();
         }

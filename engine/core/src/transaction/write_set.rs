@@ -5,8 +5,11 @@
 //! because its result depends on the stored value.
 
 use crate::error::{TransactError, WriteError};
+use bytes::Bytes;
 use floe_shard::command::number;
-use floe_shard::transaction::{Change, RANGE_DELETES_MAX, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX};
+use floe_shard::transaction::{
+    Change, Check, RANGE_DELETES_MAX, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX,
+};
 use floe_shard::{CommandError, KeyRange, Row, Versioned};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -25,14 +28,16 @@ const EMPTIED_MAX: usize = 64;
 #[must_use = "keep the savepoint in order to roll back to it"]
 pub struct Savepoint(Arc<Mark>);
 
-/// The state of the write set when a savepoint was created. `replaced` and `deleted` are the lengths of those
-/// lists.
+/// The state of the write set when a savepoint was created. `replaced`, `deleted` and `required` are the lengths of
+/// those lists.
 #[derive(Debug)]
 struct Mark {
     replaced: usize,
     deleted: usize,
+    required: usize,
     primary: Option<SmallBytes>,
     bytes: usize,
+    additions: usize,
     rejection: Option<TransactError>,
 }
 
@@ -45,9 +50,12 @@ type Stored = (SmallBytes, u64, SmallBytes);
 pub(super) struct WriteSet {
     deleted: Vec<KeyRange>,
     by_key: BTreeMap<SmallBytes, Change>,
+    /// The conditions that the application has added.
+    required: Vec<Check>,
     /// The first key that was written, whose shard decides the commit.
     primary: Option<SmallBytes>,
     bytes: usize,
+    additions: usize,
     /// The reason why a write was rejected. The set is incomplete until it is rolled back to a point before that
     /// write.
     rejection: Option<TransactError>,
@@ -67,8 +75,26 @@ impl WriteSet {
         self.bytes
     }
 
+    pub(super) fn additions(&self) -> usize {
+        self.additions
+    }
+
+    pub(super) fn range_deletes(&self) -> usize {
+        self.deleted.len()
+    }
+
+    /// Returns the key whose shard decides the commit, or `None` if there is nothing to commit.
     pub(super) fn primary(&self) -> Option<SmallBytes> {
-        self.primary.clone()
+        self.primary.clone().or_else(|| self.required.first().map(|check| check.span().start().into()))
+    }
+
+    pub(super) fn required(&self) -> &[Check] {
+        &self.required
+    }
+
+    pub(super) fn require(&mut self, check: Check) {
+        self.bytes += check.size();
+        self.required.push(check);
     }
 
     pub(super) fn rejection(&self) -> Option<&TransactError> {
@@ -111,28 +137,33 @@ impl WriteSet {
         };
 
         self.bytes += change.size();
+        self.additions += usize::from(matches!(change, Change::Add(..)));
         let former = self.by_key.insert(key.clone(), change);
         self.on_replaced(key, former);
         Ok(())
     }
 
     fn delete_range(&mut self, change: &Change) -> Result<(), TransactError> {
-        if self.deleted.len() == RANGE_DELETES_MAX {
+        let range = change.span().cloned().to_range();
+        let is_new = !self.deleted.iter().any(|earlier| earlier.covers(&range));
+        if is_new && self.deleted.len() == RANGE_DELETES_MAX {
             return Err(TransactError::of_limit(CommandError::TooManyRangeDeletes(RANGE_DELETES_MAX + 1)));
         }
-        let range = change.span().cloned().to_range();
         let replaced =
             self.by_key.extract_if(SmallBytes::from(&range.start)..SmallBytes::from(&range.end), |_, _| true);
         for (key, former) in Vec::from_iter(replaced) {
             self.on_replaced(key, Some(former));
         }
-        self.bytes += change.size();
-        self.deleted.push(range);
+        if is_new {
+            self.bytes += change.size();
+            self.deleted.push(range);
+        }
         Ok(())
     }
 
     fn on_replaced(&mut self, key: SmallBytes, former: Option<Change>) {
         self.bytes -= former.as_ref().map_or(0, Change::size);
+        self.additions -= usize::from(matches!(former, Some(Change::Add(..))));
         self.drop_dead_savepoints();
         self.replaced.extend((!self.savepoints.is_empty()).then_some((key, former)));
     }
@@ -149,8 +180,10 @@ impl WriteSet {
         let mark = Arc::new(Mark {
             replaced: self.replaced.len(),
             deleted: self.deleted.len(),
-            primary: self.primary(),
+            required: self.required.len(),
+            primary: self.primary.clone(),
             bytes: self.bytes,
+            additions: self.additions,
             rejection: self.rejection.clone(),
         });
         self.savepoints.push(Arc::downgrade(&mark));
@@ -169,10 +202,12 @@ impl WriteSet {
             };
         }
         self.deleted.truncate(mark.deleted);
+        self.required.truncate(mark.required);
         // The rollback may have made rows in these ranges visible again.
         self.emptied.clear();
         self.primary = mark.primary.clone();
         self.bytes = mark.bytes;
+        self.additions = mark.additions;
         self.rejection.clone_from(&mark.rejection);
         Ok(())
     }
@@ -202,6 +237,11 @@ impl WriteSet {
             Some(change) => !matches!(change, Change::Add(..)),
             None => self.deleted.iter().any(|range| range.contains(key)),
         }
+    }
+
+    /// Whether the transaction has a put, a delete or an addition for the key.
+    pub(super) fn has_written(&self, key: &[u8]) -> bool {
+        self.by_key.contains_key(key)
     }
 
     /// Returns the value that the transaction sees, given the stored one.
@@ -292,13 +332,14 @@ impl WriteSet {
         deleted.chain(self.by_key.values().cloned()).collect()
     }
 
-    /// Returns the key of an addition, given its position among the additions in [`WriteSet::changes`].
-    pub(super) fn addition(&self, number: usize) -> Option<SmallBytes> {
-        self.by_key
-            .iter()
-            .filter(|(_, change)| matches!(change, Change::Add(..)))
-            .nth(number)
-            .map(|(key, _)| key.clone())
+    /// Returns the error for a failed condition, given its position among the required versions followed by the
+    /// additions in [`WriteSet::changes`].
+    pub(super) fn failure_of(&self, number: usize) -> Option<TransactError> {
+        if let Some(check) = self.required.get(number) {
+            return Some(TransactError::WrongVersion(Bytes::copy_from_slice(check.span().start())));
+        }
+        let mut additions = self.by_key.iter().filter(|(_, change)| matches!(change, Change::Add(..)));
+        additions.nth(number - self.required.len()).map(|(key, _)| TransactError::NotACounter(key.to_bytes()))
     }
 }
 

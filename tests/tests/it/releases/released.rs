@@ -179,8 +179,16 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
     let events = Vec::from_iter(events.take_while(|event| *event != floe::watch::Event::CaughtUp));
     assert!(format!("{events:?}").contains("after the cursor"), "{events:?}");
 
+    let delete_many_ranges = || {
+        let tx = client.begin();
+        (0..257).for_each(|at| tx.delete_prefix(format!("absent/{at}/")));
+        tx.commit_blocking()
+    };
+    assert!(delete_many_ranges().unwrap_err().to_string().contains("floe upgrade finish"));
+
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    delete_many_ranges().unwrap();
     assert_has_rows_and_pin(&client);
 }
 

@@ -83,7 +83,7 @@ fn a_rollback_undoes_a_rejected_write_only_if_that_came_after_the_savepoint() {
         |tx| tx.put(vec![b'k'; floe::KEY_BYTES_MAX + 1], ""),
         |tx| tx.put("row", vec![0; floe::VALUE_BYTES_MAX + 1]),
         |tx| (0..5).for_each(|at| tx.put(format!("row{at}"), vec![0; floe::VALUE_BYTES_MAX])),
-        |tx| (0..300).for_each(|at| tx.delete_range(format!("{at:03}/"), format!("{at:03}0"))),
+        |tx| (0..4097).for_each(|at| tx.delete_range(format!("{at:04}/"), format!("{at:04}0"))),
         |tx| tx.add("earlier", 1),
     ];
     for (number, statement) in statements.into_iter().enumerate() {

@@ -1,0 +1,114 @@
+//! Repeats the reads whose optimistic lock is gone, to find out whether their rows have really changed.
+//!
+//! A write drops a lock, but so do a split, a merge, a new leader and a shortage of memory. A transaction should
+//! survive those, because an application such as a SQL session may be unable to run it again. So the rows are read
+//! again and compared in the same way as at a commit, by their number and their highest version.
+//!
+//! For example, a transaction has scanned `a..z` and found 5 rows with versions up to 70. The shard then splits at `m`.
+//! The next read needs a validation round, which finds the lock gone. `a..m` now has 3 rows up to version 70, and
+//! `m..z` has 2 up to version 64. That is the same result, so the two pieces replace the range in the read set.
+//!
+//! A repeated read is a new read with its own validity interval, and does not extend the old one. An absent row may
+//! have come and gone in between, so the result says nothing about that time. The transaction's point in time
+//! therefore moves forward, and the next round confirms its other reads for the new point.
+
+use super::conflict::Conflict;
+use super::read_set::Summary;
+use super::read_validator::LockId;
+use super::reader::{Mode, Reader};
+use crate::error::TransactError;
+use floe_raft::Nanos;
+use floe_shard::transaction::{Page, Reads, Span};
+
+/// The progress of repeating one read.
+struct Repeated {
+    span: Span,
+    expected: Summary,
+    /// The pages so far, and the summary of all of them.
+    pieces: Vec<(Span, Summary, LockId)>,
+    found: Summary,
+    /// The part of the span that has yet to be read.
+    rest: Option<Span>,
+}
+
+impl Repeated {
+    fn new((span, expected): (Span, Summary)) -> Self {
+        Self { rest: Some(span.clone()), span, expected, pieces: Vec::new(), found: Summary::default() }
+    }
+
+    fn add(&mut self, page: &Page, lock: LockId) {
+        let summary = Summary::of(page);
+        self.found.rows = self.found.rows.saturating_add(summary.rows);
+        self.found.newest = self.found.newest.max(summary.newest);
+        self.pieces.push((page.covered.clone(), summary, lock));
+        self.rest = match (&page.covered, &self.span) {
+            (Span::Range(_, reached), Span::Range(_, end)) if reached != end => {
+                Some(Span::Range(reached.clone(), end.clone()))
+            }
+            _ => None,
+        };
+    }
+
+    /// Whether the pages so far prove a change.
+    fn has_changed(&self) -> bool {
+        let has_too_much = self.found.rows > self.expected.rows || self.found.newest > self.expected.newest;
+        has_too_much || self.rest.is_none() && self.found != self.expected
+    }
+}
+
+/// Moves the reads under the sorted locks in `lost` to new locks, or fails with a conflict if one of them has changed.
+/// After any other error the reads that are left keep their lost lock, so the next round continues with them.
+pub(super) async fn reread(
+    reader: &Reader,
+    mut lost: Vec<LockId>,
+    deadline: Nanos,
+) -> Result<(), TransactError> {
+    loop {
+        // A response that was in flight during the round may add another read under a lost lock.
+        let reads = {
+            let mut state = reader.state.lock();
+            let reads = state.reads.under(&lost);
+            if reads.is_empty() {
+                state.read_validator.forget_lost(&lost);
+                return Ok(());
+            }
+            reads
+        };
+        let (keys, ranges) =
+            reads.into_iter().map(Repeated::new).partition(|it| matches!(it.span, Span::Key(_)));
+        repeat(reader, keys, &mut lost, deadline).await?;
+        repeat(reader, ranges, &mut lost, deadline).await?;
+    }
+}
+
+/// Repeats reads that are all of keys or all of ranges. Each iteration fetches the next page of every one.
+async fn repeat(
+    reader: &Reader,
+    mut reads: Vec<Repeated>,
+    lost: &mut Vec<LockId>,
+    deadline: Nanos,
+) -> Result<(), TransactError> {
+    let how = Reads { is_keys_only: true, ..Reads::default() };
+    while !reads.is_empty() {
+        let wanted = reads.iter().filter_map(|read| read.rest.clone()).zip(0..).collect();
+        let take = |at: usize, route, page: Page| {
+            let lock = (route, page.lock);
+            // The lock still exists if the round has only failed to reach its leader.
+            lost.retain(|it| *it != lock);
+            reads[at].add(&page, lock);
+        };
+        reader.fetch(wanted, &how, Mode::Reread, deadline, take).await?;
+
+        let mut state = reader.state.lock();
+        if let Some(changed) = reads.iter().find(|read| read.has_changed()) {
+            return Err(state.on_conflict(Conflict::changed(&changed.span)));
+        }
+        for read in reads.extract_if(.., |read| read.rest.is_none()) {
+            state.reads.remove(&read.span);
+            for (span, summary, lock) in read.pieces {
+                state.reads.add(&span, summary, lock).map_err(|conflict| state.on_conflict(conflict))?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,218 @@
+//! Tests what a database layer needs from a long-running transaction: reads that survive changes of the shards,
+//! versions, the details of conflicts, and writes that report their limits.
+
+use super::{all_rows, cluster};
+use crate::api::clients;
+use crate::fixture::{GUARD, block_on};
+use floe::testing::Cluster;
+use floe::{
+    Client, CommandError, ConflictReason, NodeId, ScanOptions, TransactError, Transaction, WriteBatch,
+};
+use std::time::Duration;
+
+/// Each of these drops the optimistic locks on the keys from `h` to `m`.
+const CHANGES: [&str; 3] = ["split", "merge", "leader"];
+
+fn change_shard(cluster: &Cluster, change: &str) {
+    let client = cluster.client(1).with_timeout(GUARD);
+    match change {
+        "split" => client.admin().split_blocking("k").unwrap(),
+        "merge" => client.admin().merge_blocking("k").unwrap(),
+        _ => {
+            let shard = client.shard_of("m");
+            let leader = cluster.engine(1).leaders()[&shard].map_or(1, |node| node.0);
+            client.admin().transfer_leadership(shard, NodeId(leader % 3 + 1)).wait().unwrap();
+        }
+    }
+}
+
+/// Reads a row that was written just now, which requires the earlier reads to be validated.
+fn read_new_row(tx: &Transaction, client: &Client) -> Result<(), TransactError> {
+    client.put_blocking("z", "").unwrap();
+    tx.get_blocking("z").map(drop)
+}
+
+fn conflict_of(tx: &Transaction) -> String {
+    tx.conflict().expect("it has conflicted").to_string()
+}
+
+#[test]
+fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() {
+    let cluster = cluster(3, "lsm");
+    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
+        for change in CHANGES {
+            let mut rows = WriteBatch::new();
+            rows.delete_range("g", "n");
+            // There are more rows than a leader reads without a background job.
+            (0..600).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l"][at % 2]), ""));
+            ["j1", "j2", "j3", "k1", "k2", "k3", "m"].into_iter().for_each(|key| _ = rows.put(key, ""));
+            client.write_across_blocking(&rows).unwrap().committed().unwrap();
+
+            let [unharmed, of_key, of_gap, of_range] = [(); 4].map(|()| client.begin());
+            assert_eq!(unharmed.count_blocking("h".."m"), Ok(606));
+            unharmed.get_many_blocking(["g", "m"]).unwrap();
+            of_key.get_many_blocking(["g", "m1"]).unwrap();
+            of_gap.count_blocking("m2".."m4").unwrap();
+            of_range.count_blocking("j".."l").unwrap();
+            change_shard(&cluster, change);
+            read_new_row(&unharmed, &client).unwrap();
+            unharmed.put("a", change);
+            unharmed.commit_blocking().unwrap();
+
+            client.write_blocking(WriteBatch::new().put("m1", "").put("m3", "").delete("k2")).unwrap();
+            for tx in [&of_key, &of_gap, &of_range] {
+                assert_eq!(read_new_row(tx, &client), Err(TransactError::Conflict), "{change}");
+            }
+            assert_eq!(conflict_of(&of_key), r#"key "m1" has changed"#);
+            assert_eq!(conflict_of(&of_gap), r#"the range "m2".."m4" has changed"#);
+            assert!(conflict_of(&of_range).ends_with(r#".."l" has changed"#), "{}", conflict_of(&of_range));
+        }
+    }
+}
+
+#[test]
+fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let [meets_it, misses_it] = [(); 2].map(|()| client.begin());
+    for tx in [&meets_it, &misses_it] {
+        assert_eq!(tx.get_blocking("a"), Ok(None));
+    }
+    client.put_blocking("a", "").unwrap();
+    assert_eq!(meets_it.get_blocking("a"), Err(TransactError::Conflict));
+    client.delete_blocking("a").unwrap();
+    assert_eq!((read_new_row(&misses_it, &client), misses_it.conflict()), (Ok(()), None));
+}
+
+#[test]
+fn a_version_that_was_read_can_be_required_later() {
+    let cluster = cluster(1, "lsm");
+    for client in clients(&cluster) {
+        let version = client.put_blocking("h", "1").unwrap();
+        let tx = client.begin();
+        let version_of = |key| tx.get_versioned_blocking(key).unwrap().map(|row| (row.version, row.value));
+        assert_eq!([version_of("h"), version_of("absent")], [Some((version, "1".into())), None]);
+        tx.add("h", 1);
+        assert_eq!(version_of("h"), Some((0, "2".into())));
+
+        let mut runs = 0;
+        let mut require = |writes: &[&'static str]| {
+            client.transact_blocking(|tx| {
+                runs += 1;
+                tx.get_blocking("o")?;
+                let savepoint = tx.savepoint();
+                tx.if_version("undone", 1);
+                tx.rollback_to(&savepoint)?;
+                tx.if_version("h", version);
+                writes.iter().for_each(|key| tx.add(*key, 1));
+                Ok(())
+            })
+        };
+        let wrong = Err(TransactError::WrongVersion("h".into()));
+        assert_eq!([require(&[]), require(&["a", "h"])], [Ok(()), Ok(())]);
+        assert_eq!([require(&[]), require(&["a"])], [wrong.clone(), wrong]);
+        assert_eq!(runs, 4);
+    }
+}
+
+#[test]
+fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let read_and_lose = |tx: &Transaction| {
+        tx.get_many_blocking(["a", "h", "z"]).unwrap();
+        tx.put("o", "");
+        client.put_blocking("h", "").unwrap();
+    };
+    let tx = client.begin();
+    read_and_lose(&tx);
+    assert_eq!((tx.conflict(), tx.clone().commit_blocking()), (None, Err(TransactError::Conflict)));
+    let conflict = tx.conflict().unwrap();
+    assert_eq!(conflict.reason, ConflictReason::KeyChanged);
+    assert_eq!(conflict.keys.as_ref().unwrap().start, "h");
+
+    let previous = client.transact_blocking(|tx| {
+        if tx.previous_conflict().is_none() {
+            read_and_lose(&tx);
+        }
+        Ok::<_, TransactError>(tx.previous_conflict().cloned())
+    });
+    assert_eq!(previous, Ok(Some(conflict)));
+}
+
+#[test]
+fn a_closure_can_ask_for_retries_until_the_timeout() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    let mut reasons = Vec::new();
+    let result = client.transact_blocking(|tx| {
+        reasons.push(tx.previous_conflict().map(|conflict| conflict.reason));
+        tx.put(format!("run {}", reasons.len()), "");
+        if reasons.len() < 3 { Err(tx.retry()) } else { Ok(()) }
+    });
+    assert_eq!(result, Ok(()));
+    assert_eq!(reasons, [None, Some(ConflictReason::Requested), Some(ConflictReason::Requested)]);
+    assert_eq!(all_rows(&client), [("run 3".into(), "".into())]);
+
+    let hasty = client.with_timeout(Duration::from_millis(50));
+    assert_eq!(hasty.transact_blocking(|tx| Err::<(), _>(tx.retry())), Err(TransactError::Conflict));
+}
+
+#[test]
+fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    let tx = client.begin();
+    tx.get_blocking("a").unwrap();
+    assert!(tx.try_put("", "").is_err() && tx.try_delete("").is_err());
+
+    let added = (0..).take_while(|at| tx.try_add(format!("o{at}"), 1).is_ok()).count();
+    assert_eq!((added, tx.usage().additions.remaining(), tx.try_add("o7", 1)), (1024, 0, Ok(())));
+
+    let delete = |at: usize| tx.try_delete_range(format!("h{at}/")..format!("h{at}0"));
+    assert_eq!((0..).take_while(|at| delete(*at).is_ok()).count(), 4096);
+    assert_eq!((delete(7), tx.usage().range_deletes.used), (Ok(()), 4096));
+
+    // Fill the remaining bytes exactly.
+    let put = |at: usize, bytes| tx.try_put(format!("b{at:02}"), vec![0; bytes]);
+    let last = (0..).take_while(|at| put(*at, 1 << 20).is_ok()).count();
+    let value_bytes = tx.usage().bytes.remaining() - 32 - 3;
+    assert!(matches!(put(last, value_bytes + 1), Err(TransactError::TooLarge(_))));
+    put(last, value_bytes).unwrap();
+    let usage = tx.usage();
+    assert!(usage.bytes.remaining() == 0 && usage.locked_part_bytes.used < 200_000, "{usage:?}");
+
+    tx.commit_blocking().unwrap();
+    assert_eq!(client.get_blocking("o7").unwrap().unwrap(), "2");
+    assert_eq!(client.begin().count_blocking(..), Ok(1024 + last as u64 + 1));
+}
+
+#[test]
+fn prefixes_and_ranges_are_deleted_and_counted_by_the_conventions_of_rust() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let keys: [&'static [u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];
+    let remaining_after = |delete: &dyn Fn(&Transaction)| {
+        keys.iter().for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+        let tx = client.begin();
+        delete(&tx);
+        let counted = block_on(tx.count(..)).unwrap();
+        tx.commit_blocking().unwrap();
+        assert_eq!(all_rows(&client).len() as u64, counted);
+        counted
+    };
+    assert_eq!(remaining_after(&|tx| tx.delete_prefix("a")), 4);
+    assert_eq!(remaining_after(&|tx| tx.delete_prefix([0xFF])), 4);
+    assert_eq!(remaining_after(&|tx| tx.delete_prefix("")), 0);
+    assert_eq!(remaining_after(&|tx| tx.try_delete_range("h"..).unwrap()), 2);
+    assert_eq!(remaining_after(&|tx| tx.try_delete_range(..="h").unwrap()), 3);
+    assert_eq!(remaining_after(&|tx| tx.try_delete_range("a".."").unwrap()), 6);
+    assert_eq!(client.begin().count_blocking("h".."a"), Ok(0));
+
+    // The older calls take two keys.
+    assert_eq!(client.scan_blocking(ScanOptions::range("h", "a")), Ok(Vec::new()));
+    let mut backwards = WriteBatch::new();
+    backwards.delete_range("b", "a");
+    assert_eq!(client.write_blocking(&backwards), Err(CommandError::EmptyRange.into()));
+    assert_eq!(client.write_across_blocking(&backwards), Err(CommandError::EmptyRange.into()));
+}
