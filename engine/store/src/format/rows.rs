@@ -16,6 +16,7 @@ use super::block::{END_MARK, Entries, TRAILER_BYTES};
 use super::{put_var, shared_len, take_bytes, take_var};
 
 pub(super) const ROWS_PER_RESTART: u32 = 16;
+const LOOPED_BYTES_MAX: usize = 16;
 
 /// Builds one data block.
 #[derive(Default)]
@@ -79,7 +80,7 @@ impl RowBlock {
     #[inline]
     pub(crate) fn compare(&self, RowPlace { key: [shared, rest], .. }: &RowPlace, other: &[u8]) -> Ordering {
         let (front, back) = other.split_at(shared.len().min(other.len()));
-        self.0[shared.clone()].cmp(front).then_with(|| self.0[rest.clone()].cmp(back))
+        compare_bytes(&self.0[shared.clone()], front).then_with(|| compare_bytes(&self.0[rest.clone()], back))
     }
 
     /// Iterates over the rows from `key` on, or over all rows if it is `None`.
@@ -127,4 +128,11 @@ impl RowBlock {
             Some(RowPlace { key: [restart_key..restart_key + shared, rest], value })
         })
     }
+}
+
+/// Compares two parts of keys. A seek compares many, and most are so short that calling `memcmp` would cost more than
+/// a loop.
+#[inline]
+fn compare_bytes(one: &[u8], other: &[u8]) -> Ordering {
+    if one.len() > LOOPED_BYTES_MAX { one.cmp(other) } else { one.iter().cmp(other) }
 }
