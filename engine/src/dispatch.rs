@@ -11,11 +11,12 @@ pub(crate) mod change;
 
 use super::mailbox::Rerouter;
 use floe_core::op::{Op, Reply};
-use floe_core::routing::port::Port;
+use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::seam::Misrouted;
+use floe_core::views::read_cell::ReadCells;
 use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::Refusal;
@@ -31,6 +32,10 @@ pub(crate) trait RequestSink: Send + Sync + 'static {
     const LOOKS_UP: bool = false;
 
     fn routing_table(&self) -> &RoutingTable;
+    /// The published views that the caller may read, if the node is in its process.
+    fn cells(&self) -> Option<&ReadCells> {
+        None
+    }
     /// Sends one attempt. The response is delivered to `slot`, unless the request is rejected immediately.
     fn send(&self, request: Op, deadline: Nanos, slot: Arc<Slot>) -> Result<(), Refusal>;
     /// Like [`RequestSink::send`], but also delivers an immediate rejection to the slot.
@@ -191,6 +196,10 @@ impl<S: RequestSink> Port for SinkPort<S> {
 
     fn send(&self, request: Op, deadline: Nanos) -> Wait {
         begin(deadline, |slot| self.0.send(request, deadline, slot))
+    }
+
+    fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
+        self.0.cells()?.get_dated(key, clock::now)
     }
 }
 

@@ -141,8 +141,8 @@ pub use floe_core::protocol::control::{Notice, SettingSource, SettingStatus};
 pub use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 pub use floe_core::seam::StartReport;
 pub use floe_core::transaction::{
-    Conflict, ConflictReason, LimitUsage, Savepoint, TransactionPages, TransactionRows, TransactionScan,
-    TransactionStream, TransactionUsage,
+    AppendedKey, Conflict, ConflictReason, LimitUsage, Savepoint, TransactionPages, TransactionRows,
+    TransactionScan, TransactionStream, TransactionUsage,
 };
 pub use floe_core::worker::MachineFactory;
 pub use tls::{RevocationList, Tls, TlsError, TlsStatus, TrustStatus};
@@ -160,7 +160,7 @@ pub use floe_shard::request::{
 pub use floe_shard::transaction::TRANSACTION_BYTES_MAX;
 pub use floe_shard::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, BadDescriptor, CommandError, Data, DumpHead, Epoch, KEY_BYTES_MAX,
-    NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch, state_machine,
+    Mutation, NodeId, ReplicaPlace, ReplicaRole, ShardId, VALUE_BYTES_MAX, WriteBatch, state_machine,
 };
 pub use hdrhistogram::Histogram;
 

@@ -43,6 +43,10 @@ pub(crate) struct NodeHandle {
 }
 
 impl dispatch::RequestSink for NodeHandle {
+    fn cells(&self) -> Option<&ReadCells> {
+        Some(&self.cells)
+    }
+
     fn routing_table(&self) -> &routing_table::RoutingTable {
         &self.cells.routing_table
     }

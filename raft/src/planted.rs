@@ -461,6 +461,53 @@ bugs! {
     WalSnapshotNotCopied,
     /// Recovery uses the snapshot in a shard's base, although a later record names a newer one.
     StaleWalSnapshotRestored,
+    // --- decided parts, staged commits, reads from views, and appends
+    /// A transaction's get reads the value of a part whose outcome is not known.
+    UndecidedPartRead,
+    /// A transaction's get reads the value of an aborted part.
+    AbortedPartRead,
+    /// A row that is read from a decided part gets the version of the stored row.
+    DecidedReadVersioned,
+    /// The age of a row that is read from a decided part ignores when the decision arrived.
+    AgeFromStage,
+    /// A plain read passes the lock of a decided part.
+    GetSkipsDecided,
+    /// A pause takes its view while a decided part is not written yet.
+    PauseSkipsDecided,
+    /// A leader responds to `Resolve` before it is applied.
+    ResolveAnsweredEarly,
+    /// Deferred cleanups wait for their shard's next command forever.
+    CleanupNeverDue,
+    /// A staged part outside the primary leaves no record.
+    NoReceipt,
+    /// Those records are removed before the primary's part is resolved.
+    ReceiptForgottenEarly,
+    /// The primary's record does not name its own part, which may have split.
+    RecordOmitsOwnSpan,
+    /// An overdue primary also asks the split-off sides of the other parts, which keep no record.
+    AsksEveryHalf,
+    /// `CheckStatus` matches only the transaction's id, and not the witness.
+    StatusIgnoresKey,
+    /// A `Stage` succeeds even after `CheckStatus` has overtaken it.
+    StageIgnoresWatermark,
+    /// An overdue part is written as soon as the primary reports that it is staged.
+    StagedTakenForCommit,
+    /// An overdue primary resolves all parts, instead of deciding in its own log first.
+    RecoveryResolvesAll,
+    /// A leader acts on `Decide` before it is applied.
+    VerdictTakenForNews,
+    /// A coordinator aborts all parts although each may have been staged.
+    DoubtAbortsAll,
+    /// A coordinator assumes an abort although its `Decide` did not find the primary's part.
+    AbortTrustsAbsence,
+    /// An exactly-once commit is recorded as written when its primary's part is staged.
+    StampNotedAtStage,
+    /// A validation round confirms reads from views, which have no lock.
+    UnlockedReadValidated,
+    /// A repeated read is assumed to have been valid since the first one.
+    RereadKeepsStart,
+    /// An append ignores locks and leader-validated ranges on its prefix.
+    AppendPassesLocks [hunted: false],
 }
 
 impl Bug {

@@ -14,7 +14,7 @@
 //! can be keys and values.
 //!
 //! Version 2 adds a longer header for exactly-once writes (`head`), and additions to counters (`batch`). Versions 3
-//! and 4 carry the steps of a commit across shards (`transaction/step.rs`).
+//! to 5 carry the steps of a commit across shards (`transaction/step.rs`).
 
 mod archive;
 mod batch;
@@ -31,7 +31,9 @@ pub use head::{CommandHead, Stamp};
 #[doc(hidden)]
 pub use plain::{append_delete, append_put, as_plain};
 
-use crate::transaction::{Change, Check, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX};
+use crate::transaction::{
+    Change, Check, MUTATED_BYTES_MAX, Mutation, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,
+};
 use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
 use rkyv::rancor::Failure;
@@ -82,18 +84,24 @@ pub enum CommandError {
     /// The bytes are not an archived command.
     #[error("the bytes are not a valid command")]
     Malformed,
-    /// The batch has this many additions, which is more than [`ADDITIONS_MAX`].
+    /// The batch has this many additions, which is more than [`ADDITIONS_MAX`]. Mutations and appends count too.
     #[error("a batch with {0} additions is too large: at most {ADDITIONS_MAX} are allowed")]
     TooManyAdditions(usize),
     /// A transaction, or a batch across shards, has this size, which is more than 16 MiB.
     #[error("a transaction of {0} bytes is too large: at most {TRANSACTION_BYTES_MAX} are allowed")]
     TransactionTooLarge(usize),
-    /// A transaction, or a batch across shards, has this many range deletes, which is more than 256.
+    /// A transaction, or a batch across shards, has this many range deletes, which is more than 4,096.
     #[error("a transaction with {0} range deletes is too large: at most {RANGE_DELETES_MAX} are allowed")]
     TooManyRangeDeletes(usize),
     /// A range delete in a transaction, or in a batch across shards, has no end.
     #[error("a range delete in a transaction needs an end")]
     EndlessRange,
+    /// A mutation's operand, or the end of its integer, has this many bytes, which is more than 1 MiB.
+    #[error("a mutation of {0} bytes is too large: at most {MUTATED_BYTES_MAX} are allowed")]
+    MutationTooLarge(usize),
+    /// A batch with mutations was passed to a call that cannot apply them.
+    #[error("a batch with mutations must be written with `write_across`")]
+    MutationInPlainBatch,
 }
 
 /// A builder for an atomic batch of conditions and writes.
@@ -130,6 +138,7 @@ enum OwnedEffect {
     Put(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(Bytes, Bytes),
+    Mutate(Bytes, Mutation),
 }
 
 impl WriteBatch {
@@ -152,6 +161,15 @@ impl WriteBatch {
     pub fn add<K>(&mut self, key: impl Data<K>, amount: i64) -> &mut Self {
         self.additions.push(self.effects.len() as u32);
         self.put(key, &amount.to_le_bytes())
+    }
+
+    /// Applies a [`Mutation`] to a key's value. Only `Client::write_across` accepts such a batch, and it needs
+    /// cluster version 0.5.
+    ///
+    /// If the result is too large, the batch changes nothing, and the mutation is reported as a failed condition.
+    /// Mutations are numbered together with the additions.
+    pub fn mutate<K>(&mut self, key: impl Data<K>, mutation: Mutation) -> &mut Self {
+        self.push_effect(OwnedEffect::Mutate(key.into_bytes(), mutation))
     }
 
     /// Removes a key.
@@ -189,6 +207,7 @@ impl WriteBatch {
                     one.len() + other.len()
                 }
                 OwnedEffect::Delete(key) => key.len(),
+                OwnedEffect::Mutate(key, mutation) => key.len() + mutation.size(),
             };
         self.effects.push(effect);
         self
@@ -230,7 +249,10 @@ impl WriteBatch {
             | OwnedCondition::Version(key, _) => key,
         });
         let effects = self.effects.iter().map(|effect| match effect {
-            OwnedEffect::Put(key, _) | OwnedEffect::Delete(key) | OwnedEffect::DeleteRange(key, _) => key,
+            OwnedEffect::Put(key, _)
+            | OwnedEffect::Delete(key)
+            | OwnedEffect::DeleteRange(key, _)
+            | OwnedEffect::Mutate(key, _) => key,
         });
         conditions.chain(effects)
     }
@@ -259,6 +281,7 @@ impl From<&WriteBatch> for Part {
             OwnedEffect::Put(key, value) => Change::Put(key.into(), value.into()),
             OwnedEffect::Delete(key) => Change::Delete(key.into()),
             OwnedEffect::DeleteRange(start, end) => Change::DeleteRange(start.into(), end.into()),
+            OwnedEffect::Mutate(key, mutation) => Change::Mutate(key.into(), vec![mutation.clone()]),
         });
         Self { checks: checks.collect(), changes: changes.collect() }
     }
@@ -275,11 +298,12 @@ impl OwnedCondition {
 }
 
 impl OwnedEffect {
-    fn borrow(&self) -> Effect<'_> {
+    fn borrow(&self) -> Result<Effect<'_>, CommandError> {
         match self {
-            Self::Put(key, value) => Effect::Put { key, value },
-            Self::Delete(key) => Effect::Delete { key },
-            Self::DeleteRange(start, end) => Effect::DeleteRange { start, end },
+            Self::Put(key, value) => Ok(Effect::Put { key, value }),
+            Self::Delete(key) => Ok(Effect::Delete { key }),
+            Self::DeleteRange(start, end) => Ok(Effect::DeleteRange { start, end }),
+            Self::Mutate(..) => Err(CommandError::MutationInPlainBatch),
         }
     }
 }
@@ -287,10 +311,13 @@ impl OwnedEffect {
 /// Encodes a batch as a command for the shard whose descriptor has this range epoch.
 ///
 /// # Errors
-/// The batch is empty, or violates a limit.
+/// The batch is empty, violates a limit, or has mutations.
 pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandError> {
     let conditions: Vec<_> = batch.conditions.iter().map(OwnedCondition::borrow).collect();
-    let effects: Vec<_> = batch.effects.iter().map(OwnedEffect::borrow).collect();
+    let mut effects = Vec::with_capacity(batch.effects.len());
+    for effect in &batch.effects {
+        effects.push(effect.borrow()?);
+    }
     let command = Command { conditions: &conditions, effects: &effects };
     match batch.additions.len() {
         0 => encode_command(&command, range_epoch, &[]),

@@ -8,14 +8,13 @@
 #![allow(missing_docs)]
 
 use crate::changes::{ChangesReply, ChangesRequest};
-use crate::command::CommandHead;
 use crate::descriptor::KeyRange;
 use crate::group::Replica;
 use crate::job::job;
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
 use crate::request::{Refusal, RequestId};
-use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Ticket, Token, TransactionStep};
+use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Ticket, Token};
 use bytes::Bytes;
 use floe_raft::{Bug, EntryKind, Nanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -154,6 +153,8 @@ pub enum LeaderReply {
     AskAgain,
     /// The response to `Changes`.
     Changes(Box<ChangesReply>),
+    /// A step that needs cluster version 0.5 was applied with this version, which an append's key contains.
+    Written(u64),
 }
 
 // Release 0.3 reads both types as parts of larger archives, so their sizes must not change.
@@ -204,11 +205,7 @@ impl Replica {
                 let (job, size) = job(self.machine.internals().size_of(KeyRange { start, end }));
                 outbox.start_job(Waiter::Size(id, size), job);
             }
-            LeaderRequest::Cleanup(cleanup) => {
-                let command = TransactionStep::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
-                self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
-                outbox.stats.proposals += 1;
-            }
+            LeaderRequest::Cleanup(cleanup) => self.clean_up(now, id, cleanup, outbox)?,
             _ => self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?,
         }
         Ok(())

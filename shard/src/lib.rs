@@ -186,3 +186,5 @@ pub use split::{Half, Split, SplitEvent, SplitLimits};
 #[doc(hidden)]
 pub use status::LeaseSupports;
 pub use status::{Glance, Readable, ShardStatus, Stats};
+#[doc(inline)]
+pub use transaction::Mutation;

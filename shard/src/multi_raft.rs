@@ -18,6 +18,7 @@ mod repair;
 mod replicas;
 mod steady;
 mod submit;
+mod transactions;
 mod turn;
 mod wal_snapshots;
 
@@ -163,6 +164,7 @@ impl MultiRaft {
         self.leadership.hold_elections(&mut self.table, &mut self.outbox.stats);
         self.sessions.expire(&mut self.table);
         self.transactions.tick(&mut self.table);
+        self.maybe_propose_cleanups();
         self.recorders.tick(&mut self.table);
     }
 
@@ -212,6 +214,7 @@ impl MultiRaft {
             .deadline()
             .min(self.sessions.deadline())
             .min(self.transactions.deadline())
+            .min(self.outbox.deferring_shards.deadline())
             .min(self.recorders.deadline())
             .min(self.leadership.deadline(&self.table))
     }

@@ -25,7 +25,7 @@ use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Contention, Page, PageUnderWay, Recovery, Resumed};
+use crate::transaction::{Contention, DeferringShards, Page, PageUnderWay, Recovery, Resumed};
 use bytes::Bytes;
 use callers::Callers;
 use floe_raft::{ReplicaId, Term};
@@ -96,6 +96,9 @@ pub(crate) struct TurnOutbox {
     /// The number of transaction requests that found an earlier read invalidated.
     pub(crate) conflicts: u64,
     pub(crate) contention: Contention,
+    /// See [`crate::MultiRaft::enable_transaction_shortcuts`].
+    pub(crate) takes_transaction_shortcuts: bool,
+    pub(crate) deferring_shards: DeferringShards,
     /// The cluster's identity, or 0 if it is not known yet.
     pub(crate) origin: u128,
     /// The number of watch polls that found a gap.

@@ -20,11 +20,15 @@
 //!                     discards and unlocks
 //! ```
 //!
+//! A *staged* commit takes one round instead of two. Every shard, including the primary, receives `Stage` at once,
+//! and the transaction has committed if all of them lock their parts (`lock_table.rs`).
+//!
 //! | state | location | module |
 //! |---|---|---|
 //! | prepared parts, commit records, abort watermarks | replicated, and saved with the rows | `lock_table` |
 //! | optimistic locks on what transactions have read | the leader's memory | `optimistic` |
 //! | claims, which queue the calls that have conflicted | the leader's memory | `claims` |
+//! | outcomes whose `Resolve` is not applied yet | the leader's memory | `decisions` |
 //! | when versions were applied; writes in flight | the leader's memory | `history`, `inflight_writes` |
 //! | requests that wait for a lock, a claim or a pause | the leader's memory | `waiting` |
 //! | ranges whose writers a snapshot has paused | the leader's memory | `pauses` |
@@ -38,12 +42,12 @@
 //! - A commit does not depend on a leader's memory, because every replica checks the conditions and locks when it
 //!   applies the entry. The exception is a large scan, which the leader validates against the log that precedes the
 //!   entry (`LeaderValidatedRange`).
-//! - A timeout never aborts a part. Only the primary's log does, or a coordinator whose `Commit` is guaranteed not
-//!   to have been applied.
+//! - A timeout never aborts a part. Only the primary's log does, or a coordinator whose `Commit`, or one of whose
+//!   `Stage` entries, is guaranteed not to have been applied.
 //! - A transaction that may hold locks never waits, so there are no deadlocks.
 //!
-//! `Prepare` and `Commit` travel as ordinary writes, or inside `Propose` if they have a ticket. `Resolve`,
-//! `CheckStatus` and `Forget` are separate requests. Every store checks conditions with the same code, directly on
+//! `Prepare`, `Stage` and `Commit` travel as ordinary writes, or inside `Propose` if they have a ticket. The
+//! cleanups, such as `Resolve`, are separate requests. Every store checks conditions with the same code, directly on
 //! the log entry's archive. If the rows are on disk, a background job evaluates the conditions and returns only the
 //! result.
 
@@ -51,6 +55,7 @@ mod apply;
 mod archived;
 mod claims;
 mod contention;
+mod decisions;
 mod evaluate;
 mod few_keys;
 mod footprint;
@@ -59,6 +64,7 @@ mod inflight_writes;
 mod leader_locks;
 mod lock_monitor;
 mod lock_table;
+mod mutation;
 mod optimistic;
 mod page;
 mod part;
@@ -76,18 +82,23 @@ mod waiting;
 
 pub use archived::with_keys_read;
 pub(crate) use contention::Contention;
+pub(crate) use decisions::DeferringShards;
 pub use footprint::Footprint;
+pub use history::ViewNote;
 pub(crate) use lock_monitor::LockMonitor;
 pub use lock_monitor::{LockStats, OverdueLock};
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
+pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
 pub(crate) use page::PageUnderWay;
 pub use part::{
     Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, PART_BYTES_MAX, Part, RANGE_DELETES_MAX,
     TRANSACTION_BYTES_MAX,
 };
 pub(crate) use participant::Participant;
-pub use request::{Checkpoint, Claim, Page, Pages, READ_KEYS_MAX, Reads, Recovery, Resumed, Ticket, Token};
+pub use request::{
+    Checkpoint, Claim, Page, Pages, READ_KEYS_MAX, Reads, Recovery, RecoveryKind, Resumed, Ticket, Token,
+};
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
 pub(crate) use span_index::SpanIndex;
-pub use step::{Cleanup, STEP_VERSION, TransactionId, TransactionStep};
+pub use step::{Cleanup, STEP_VERSION, STEP_VERSION_OF_0_5, TransactionId, TransactionStep, witness_of};

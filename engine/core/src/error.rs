@@ -152,6 +152,7 @@ impl TransactError {
             CommandError::TransactionTooLarge(_)
             | CommandError::ValueTooLong(_)
             | CommandError::TooManyAdditions(_)
+            | CommandError::MutationTooLarge(_)
             | CommandError::TooManyRangeDeletes(_) => Self::TooLarge(limit.to_string()),
             _ => Self::Write(limit.into()),
         }

@@ -80,6 +80,8 @@ pub enum Feature {
     RecordedVersionFloors,
     /// Shorter encodings of a client's gets and writes, and of their responses.
     CompactClientRows,
+    /// Commits with mutations or appends.
+    Mutations,
 }
 
 impl Feature {
@@ -112,7 +114,7 @@ impl Feature {
             | Self::ManualCompaction
             | Self::ContendedKeys
             | Self::NodeMetrics => 7,
-            Self::RecordedVersionFloors | Self::CompactClientRows => 8,
+            Self::RecordedVersionFloors | Self::CompactClientRows | Self::Mutations => 8,
         })
     }
 }

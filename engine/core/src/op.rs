@@ -14,7 +14,7 @@ pub use transaction::{HeldView, HolderRequest, Line, Transact};
 use crate::placement::MetaRequest;
 use bytes::Bytes;
 use floe_shard::changes::{ChangesRequest, WaitPolicy};
-use floe_shard::transaction::Span;
+use floe_shard::transaction::{STEP_VERSION_OF_0_5, Span};
 use floe_shard::{
     Answer, BusyReason, CommandHead, Consistency, LeaderReply, LeaderRequest, MemberChange, NodeId, Query,
     Refusal, Rest, Route, Row, ShardId, UnknownReason, Versioned, ViewId,
@@ -147,6 +147,20 @@ impl Op {
         }
     }
 
+    /// Converts the result of a proposed step that may have appends, because control frames drop the version of
+    /// [`Reply::Written`].
+    #[inline]
+    pub(crate) fn keep_version(&self, reply: Reply) -> Reply {
+        match (self, reply) {
+            (Self::Leader(..), Reply::Written { version })
+                if self.command().is_some_and(|it| CommandHead::version_of(it) >= STEP_VERSION_OF_0_5) =>
+            {
+                Reply::Leader(LeaderReply::Written(version).into())
+            }
+            (_, reply) => reply,
+        }
+    }
+
     /// The required consistency, if the op is a read or a query.
     #[inline]
     pub fn consistency(&self) -> Option<Consistency> {
@@ -254,6 +268,30 @@ impl Reply {
             Self::Refused(_) | Self::Unknown(_) => Err(self),
             Self::Written { .. } => Ok(Self::Done),
             reply => Ok(reply),
+        }
+    }
+
+    /// The version at which a command was applied, if the reply has it.
+    pub fn version(&self) -> Option<u64> {
+        match self {
+            Self::Written { version } => Some(*version),
+            Self::Leader(reply) if let LeaderReply::Written(version) = **reply => Some(version),
+            _ => None,
+        }
+    }
+
+    /// Whether a command was applied or a batch has committed.
+    pub fn is_written(&self) -> bool {
+        *self == Self::Done || self.version().is_some()
+    }
+
+    /// Like [`Reply::outcome`], for a step of a commit. With `keeps_version`, a success is a
+    /// [`LeaderReply::Written`], which reaches even a remote client with its version.
+    pub(crate) fn outcome_of_step(self, keeps_version: bool) -> Outcome {
+        match self.version() {
+            Some(version) if keeps_version => Ok(Self::Leader(LeaderReply::Written(version).into())),
+            Some(_) => Ok(Self::Done),
+            None => self.outcome(),
         }
     }
 

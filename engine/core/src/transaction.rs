@@ -13,14 +13,18 @@
 //! | client | `interactive`, `scan`, `writes`, `write_set` | the `Transaction` API and its write buffer |
 //! | client | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
 //! | client | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
+//! | client | `appends` | versionstamped keys |
 //! | client | `reread` | repeats the reads whose locks were lost, for example in a split |
 //! | client | `queue_position` | the call's ticket and claims, which order it on contended keys |
 //! | client | `caller`, `views` | sends a commit; holds and renews a snapshot |
 //! | node | `service` | admits requests once the cluster has enabled transactions |
-//! | node | `coordinator`, `plan` | the two-phase commit, and the division of a batch by shard |
+//! | node | `coordinator`, `plan` | retries a commit, and divides its batch by shard |
+//! | node | `attempt` | the commit protocols, in one round and in two |
 //! | node | `turn`, `resolver` | queues a rejected commit; resolves prepared parts |
 //! | node | `snapshot`, `sharing` | takes a snapshot by pausing writers, once for all waiting callers |
 
+mod appends;
+mod attempt;
 mod caller;
 mod conflict;
 mod coordinator;
@@ -44,6 +48,7 @@ mod views;
 mod write_set;
 mod writes;
 
+pub use appends::AppendedKey;
 pub use caller::{Caller, RECHECKED_ROWS_MAX, commit_outcome};
 pub use conflict::{Conflict, ConflictReason};
 pub use coordinator::Coordinator;

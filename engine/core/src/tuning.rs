@@ -49,6 +49,8 @@ pub struct Shortcuts {
     pub snapshot_cost_bytes: u64,
     /// A snapshot of at most this size is stored in the WAL instead of a file (`shard/src/snapshot/in_wal.rs`).
     pub wal_snapshot_bytes_max: usize,
+    /// Whether transactions may read decided parts and published views (`shard/src/multi_raft/transactions.rs`).
+    pub transactions: bool,
 }
 
 impl Default for Shortcuts {
@@ -60,6 +62,7 @@ impl Default for Shortcuts {
             trimmed_wal_bytes_min: 32 << 20,
             snapshot_cost_bytes: 128 << 10,
             wal_snapshot_bytes_max: 128 << 10,
+            transactions: true,
         }
     }
 }

@@ -63,8 +63,8 @@ impl Client {
     /// Applies a batch atomically across any number of shards if all its conditions hold, and otherwise writes
     /// nothing.
     ///
-    /// It takes one round of consensus within one shard, and two across shards. If one key is contended, write it
-    /// first: the shard of the first key written decides the commit, and its keys are never locked.
+    /// It takes one round of consensus within one shard, or if the first key written also has a condition. Otherwise
+    /// it takes two, and does not lock the keys in that key's shard, so write a contended counter first.
     ///
     /// The batch may be up to 16 MiB, and only one shard may receive more than 4 MiB of it. Each range delete must
     /// have an end key.

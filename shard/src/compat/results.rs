@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! with a lock table: 28 zeros | its length u32 | 0xFFFFFFFE | the lock table | the session table
+//! with staged parts: the same, with the tag 0xFFFFFFFB
 //! with an ownership: version offset u64 | end epoch u64 | service u64 | 8 zeros | 0xFFFFFFFD | the rest
 //! while it records:  32 zeros | 0xFFFFFFFC | the rest
 //! ```
@@ -27,6 +28,7 @@ pub(crate) const ENCODED_BYTES_MAX: usize = SESSIONS_BYTES_MAX + 3 * HEAD_BYTES 
 const LOCKS_TAG: u32 = u32::MAX - 1;
 const OWNERSHIP_TAG: u32 = u32::MAX - 2;
 const RECORDING_TAG: u32 = u32::MAX - 3;
+const STAGED_LOCKS_TAG: u32 = u32::MAX - 4;
 
 /// A shard's session table, which holds the results of its exactly-once writes. It also carries the shard's other
 /// internal state, such as its locks.
@@ -108,10 +110,10 @@ impl Results {
             let ownership = Ownership { version_offset, end_epoch, service };
             state.ownership = (zeros == 0 && ownership != Ownership::FIRST).then_some(ownership)?;
         }
-        if tag(cursor.rest()) == Some(LOCKS_TAG) {
-            let (zeros, len, _) = (cursor.array()?, cursor.len32()?, cursor.u32()?);
-            *state.locks =
-                LockTable::decode(cursor.take(len)?).filter(|it| zeros == [0; 28] && !it.is_empty())?;
+        if matches!(tag(cursor.rest()), Some(LOCKS_TAG | STAGED_LOCKS_TAG)) {
+            let (zeros, len, tag) = (cursor.array()?, cursor.len32()?, cursor.u32()?);
+            *state.locks = LockTable::decode(cursor.take(len)?, tag == STAGED_LOCKS_TAG)
+                .filter(|it| zeros == [0; 28] && !it.is_empty())?;
         }
         state.sessions = SessionTable::decode(cursor.rest())?;
         Some(Self(state))
@@ -136,7 +138,7 @@ impl SystemState {
             let locks = self.locks.encode();
             out.put_bytes(0, 28);
             out.put_u32_le(locks.len() as u32);
-            out.put_u32_le(LOCKS_TAG);
+            out.put_u32_le(if self.locks.has_staged() { STAGED_LOCKS_TAG } else { LOCKS_TAG });
             out.put_slice(&locks);
         }
         if !self.is_empty() {
@@ -149,7 +151,7 @@ impl SystemState {
 /// Whether an encoded state contains anything other than sessions that never expire.
 pub(crate) fn is_extended(encoded: &[u8]) -> bool {
     SessionTable::is_expiring(encoded)
-        || matches!(tag(encoded), Some(LOCKS_TAG | OWNERSHIP_TAG | RECORDING_TAG))
+        || matches!(tag(encoded), Some(LOCKS_TAG | STAGED_LOCKS_TAG | OWNERSHIP_TAG | RECORDING_TAG))
 }
 
 fn tag(encoded: &[u8]) -> Option<u32> {

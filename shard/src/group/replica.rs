@@ -551,7 +551,8 @@ impl Replica {
         let applied = if !is_routed_right {
             Applied::WrongEpoch
         } else if entry.version >= STEP_VERSION {
-            let Some(applied) = self.apply_step(now, at, &Aligned::copy_of(payload), outbox) else {
+            let Some(applied) = self.apply_step(now, at, head.stamp, &Aligned::copy_of(payload), outbox)
+            else {
                 return Applied::Command(CommandResult::Malformed);
             };
             applied

@@ -136,6 +136,7 @@ impl Replica {
             if !self.with_participant(now, outbox, |it, cx| it.pass_command(id, &command, cx))? {
                 return Ok(());
             }
+            self.propose_deferred_cleanups(now, outbox);
         }
         self.turn_bytes = self.turn_bytes.saturating_add(command.len() as u32);
         self.propose(now, id, EntryKind::Command, version, command)?;

@@ -184,6 +184,7 @@ impl MultiRaft {
         }
 
         let needs_confirming = request.needs_confirming();
+        let _is_resolve = matches!(&*request, LeaderRequest::Cleanup(it) if !it.outcomes().0.is_empty());
         let reading = Reading::Leader(request);
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
         match needs_confirming {
@@ -191,6 +192,10 @@ impl MultiRaft {
             false => self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
         }
         self.open(slot);
+        if_planted!(Bug::ResolveAnsweredEarly if _is_resolve => {
+            self.abandon(id);
+            return Err(Answer::Done);
+        });
         Ok(())
     }
 

@@ -70,6 +70,7 @@ impl MultiRaft {
         self.fast_path.release_acks(sink);
         self.send_acks(sink);
         self.serve_deferred_reads();
+        self.maybe_propose_cleanups();
 
         let mut ready = std::mem::take(&mut self.turn.ready);
         // The length is read once, so a replica that queues itself again waits for the next turn.
@@ -87,6 +88,7 @@ impl MultiRaft {
         self.turn.has_backlog = stepped < queued;
         self.turn.steps = 0;
         self.turn.applied_bytes = 0;
+        self.outbox.deferring_shards.on_turn_ended(self.outbox.stats.proposals);
 
         self.snapshots.log_budget.update_levels(&mut self.table);
         self.snapshots.schedule.start_due(&mut self.table, &mut self.outbox, out);

@@ -10,14 +10,15 @@
 use super::evaluate::{Evaluation, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
 use super::lock_monitor::TIMEOUT_MIN_NS;
-use super::lock_table::{Prepared, Record};
+use super::lock_table::{Prepared, Record, Staged, Status};
 use super::part::{ArchivedPart, Change, Part, check_limits};
-use super::request::Recovery;
+use super::request::{Recovery, RecoveryKind};
+use super::small_bytes::SmallBytes;
 use super::span::{Access, Span};
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use crate::archive::owned;
 use crate::changes::record_write;
-use crate::command::COMMAND_HEAD_BYTES;
+use crate::command::{COMMAND_HEAD_BYTES, Stamp};
 use crate::group::{Applied, Context};
 use crate::job::{JobResult, job};
 use crate::machine::CommandResult;
@@ -31,6 +32,8 @@ pub(super) struct Pending(Index, JobResult<Evaluation>);
 /// Applies the step of one log entry.
 pub(super) struct Applier<'a, 'b> {
     pub(super) at: Mark,
+    /// The entry's exactly-once stamp.
+    pub(super) stamp: Option<Stamp>,
     pub(super) cx: &'a mut Context<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<Pending>,
@@ -42,6 +45,9 @@ fn refused(refusal: Refusal) -> Applied {
     Applied::Answered(Box::new(Answer::Refused(refusal)))
 }
 
+/// The result of `CheckStatus` for a staged part, and of `Decide` without one.
+const NOT_DECIDED: Applied = Applied::Command(CommandResult::ConditionFailed(0));
+
 impl Applier<'_, '_> {
     /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
     /// exceeds a limit.
@@ -50,6 +56,9 @@ impl Applier<'_, '_> {
         if let Some(part) = step.part() {
             changes = owned(&part.changes);
             check_limits(part.checks(), &changes).ok()?;
+        }
+        if step.locks_for().is_some() && changes.iter().any(|it| matches!(it, Change::Append(_))) {
+            return None;
         }
         if !step.lies_in(&self.cx.descriptor.range) {
             return Some(Applied::Command(CommandResult::OutOfRange));
@@ -81,13 +90,21 @@ impl Applier<'_, '_> {
             ArchivedTransactionStep::Commit { others, part, .. } if others.is_empty() => {
                 self.write_part(part, changes)
             }
-            ArchivedTransactionStep::Commit { id, primary, others, part } => self.commit(
-                owned(id),
-                Record { primary: owned(primary), others: owned(others) },
-                part,
-                changes,
-            ),
+            ArchivedTransactionStep::Commit { id, primary, others, part } => {
+                self.commit(owned(id), Record { key: owned(primary), others: owned(others) }, part, changes)
+            }
             ArchivedTransactionStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
+            ArchivedTransactionStep::Stage { id, primary, witness, hulls, time_to_live_ms, part } => {
+                let others =
+                    if witness[..] == primary[..] { owned(hulls) } else { vec![Span::Key(owned(primary))] };
+                let record = Record { key: owned(witness), others };
+                self.evaluate(part, changes).and_then(|changes| {
+                    let reads = read_locks(part);
+                    let time_to_live_ms = time_to_live_ms.into();
+                    let part = Prepared { primary: owned(primary), time_to_live_ms, reads, changes };
+                    self.stage(owned(id), part, record)
+                })
+            }
         };
         Some(done.err().unwrap_or(Applied::Command(CommandResult::Written)))
     }
@@ -100,6 +117,22 @@ impl Applier<'_, '_> {
         self.break_optimistic_locks(&part.changes);
         self.cx.system.locks.add_part(id, part);
         Ok(())
+    }
+
+    fn stage(&mut self, id: TransactionId, part: Prepared, record: Record) -> Result<(), Applied> {
+        // The transaction may have been aborted after `CheckStatus` found this part missing.
+        if self.cx.system.locks.is_barred(id) && !Bug::StageIgnoresWatermark.is_planted() {
+            return Err(refused(Refusal::Aborted));
+        }
+        self.check_room(part.size() + record.size())?;
+        self.prepare(id, part)?;
+        let stamp = self.stamp.map(|Stamp { handle, number, lowest_open }| (handle, number, lowest_open));
+        self.cx.system.locks.add_staged(id, Staged { record, stamp });
+        if Bug::StampNotedAtStage.is_planted() {
+            return Ok(());
+        }
+        // A finished answer bypasses the session table, which must not report a write before it has committed.
+        Err(Applied::Answered(Box::new(Answer::Written { version: self.at.index })))
     }
 
     /// Applies the primary's part, which commits the whole transaction.
@@ -119,8 +152,9 @@ impl Applier<'_, '_> {
         self.write_part(part, changes)?;
         // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
-            let Record { primary, others: spans } = record.clone();
-            let recovery = Recovery { id, primary, spans, has_record: true, timeout_ns: TIMEOUT_MIN_NS };
+            let Record { key, others: spans } = record.clone();
+            let recovery =
+                Recovery { id, key, spans, kind: RecoveryKind::Record, timeout_ns: TIMEOUT_MIN_NS };
             self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
@@ -132,12 +166,19 @@ impl Applier<'_, '_> {
         match cleanup {
             Cleanup::Resolve { id, commits } => self.resolve(&[id], commits),
             Cleanup::CommitAll(ids) => self.resolve(&ids, true),
-            Cleanup::CheckStatus { id, .. } if locks.records().contains_key(&id) => {}
-            // Reporting an abort is safe only if the transaction can never commit afterwards.
-            Cleanup::CheckStatus { id, .. } => {
-                locks.bar(id);
-                return Err(refused(Refusal::Aborted));
-            }
+            Cleanup::CheckStatus { id, key } => match locks.status(id, &key) {
+                Status::Committed => {}
+                Status::Staged => return Err(NOT_DECIDED),
+                // Reporting an abort is safe only if the transaction can never commit afterwards.
+                Status::Unknown => {
+                    locks.bar(id);
+                    return Err(refused(Refusal::Aborted));
+                }
+            },
+            Cleanup::Decide { id, primary, commits } => match locks.status(id, &primary) {
+                Status::Staged => self.resolve(&[id], commits),
+                Status::Committed | Status::Unknown => return Err(NOT_DECIDED),
+            },
             Cleanup::Forget(ids) => ids.into_iter().for_each(|id| locks.forget(id)),
         }
         Ok(())
@@ -146,17 +187,40 @@ impl Applier<'_, '_> {
     /// Writes or discards prepared parts, and ignores those that are already resolved. They can be written as one
     /// command, because they write different keys and the lock table is smaller than the largest command.
     fn resolve(&mut self, ids: &[TransactionId], commits: bool) {
-        let parts = ids.iter().filter_map(|id| self.cx.system.locks.take_part(*id)).filter(|_| commits);
-        let changes = parts.map(|part| part.changes).reduce(|mut all, next| {
-            all.extend(next);
-            all
-        });
-        self.write_changes(changes.unwrap_or_default());
+        let mut changes = Vec::new();
+        for &id in ids {
+            let staged = self.cx.system.locks.take_staged(id);
+            let Some(part) = self.cx.system.locks.take_part(id).filter(|_| commits) else { continue };
+            if let Some(staged) = staged {
+                self.record_staged_commit(id, &part.primary, staged);
+            }
+            changes.extend(part.changes);
+        }
+        // This breaks no optimistic lock. The parts did that when they took their locks, and whoever has read their
+        // keys since has got the new values.
+        self.write_changes(changes);
         if let Some(leader) = &mut self.leader {
             for id in ids.iter() {
                 leader.on_resolved(*id, commits);
             }
             leader.history.on_resolved(self.at.index);
+        }
+    }
+
+    fn record_staged_commit(
+        &mut self,
+        id: TransactionId,
+        primary: &SmallBytes,
+        Staged { record, stamp }: Staged,
+    ) {
+        // The result is stored even if the session table is full, because the write can no longer be rejected.
+        if let Some((handle, number, lowest_open)) = stamp {
+            let written = Answer::Written { version: self.at.index };
+            let index = self.cx.applied.index + 1;
+            self.cx.system.sessions.record(index, Stamp { handle, number, lowest_open }, &written);
+        }
+        if record.key == *primary || !Bug::NoReceipt.is_planted() {
+            self.cx.system.locks.add_record(id, record);
         }
     }
 
@@ -166,11 +230,32 @@ impl Applier<'_, '_> {
     }
 
     fn write_part(&mut self, part: &ArchivedPart, changes: Vec<Change>) -> Result<(), Applied> {
-        self.evaluate(part, changes).map(|changes| self.write_changes(changes))
+        let mut changes = self.evaluate(part, changes)?;
+        self.stamp_keys(&mut changes)?;
+        self.break_optimistic_locks(&changes);
+        self.write_changes(changes);
+        Ok(())
     }
 
-    /// Checks the part's conditions. If they hold, returns its writes with each addition replaced by a put of the
-    /// sum.
+    /// Replaces each append with a put of its versionstamped key.
+    fn stamp_keys(&self, changes: &mut [Change]) -> Result<(), Applied> {
+        let mut position = 0;
+        for change in changes {
+            let Change::Append(append) = change else { continue };
+            let key = append.key(self.at.index, position);
+            if !self.cx.descriptor.range.contains(&key) {
+                let reason =
+                    "a shard boundary lies above the next key of the append's prefix: merge those shards";
+                return Err(refused(Refusal::BadCommand { reason: reason.into() }));
+            }
+            *change = Change::Put(key, append.value.clone());
+            position += 1;
+        }
+        Ok(())
+    }
+
+    /// Checks the part's conditions. If they hold, returns its writes with each addition and mutation replaced by its
+    /// result.
     fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Vec<Change>, Applied> {
         // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
         // if that is not possible.
@@ -184,11 +269,14 @@ impl Applier<'_, '_> {
             return Err(Applied::Awaits(job));
         };
 
-        let mut sums = result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
+        let mut values =
+            result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
         for change in &mut changes {
-            if let Change::Add(key, _) = change {
-                let sum = sums.next().expect("each addition has a sum");
-                *change = Change::Put(key.clone(), sum.to_string().as_str().into());
+            if let Change::Add(key, _) | Change::Mutate(key, _) = change {
+                *change = match values.next().expect("each of them has a result") {
+                    Some(value) => Change::Put(key.clone(), value),
+                    None => Change::Delete(key.clone()),
+                };
             }
         }
         Ok(changes)
@@ -196,7 +284,6 @@ impl Applier<'_, '_> {
 
     /// Applies puts and deletes to the state machine, as a plain command without conditions.
     fn write_changes(&mut self, mut changes: Vec<Change>) {
-        self.break_optimistic_locks(&changes);
         if let Some(leader) = &mut self.leader
             && changes.iter().any(|it| !matches!(it, Change::Put(..)))
         {

@@ -3,10 +3,11 @@
 
 use super::part::{ArchivedChange, ArchivedCheck, ArchivedLeaderValidatedRange, ArchivedPart, Check};
 use super::span::{Access, Span, visit_batch};
-use super::step::{ArchivedCleanup, ArchivedTransactionStep, STEP_VERSION};
+use super::step::{ArchivedCleanup, ArchivedTransactionId, ArchivedTransactionStep, STEP_VERSION};
 use crate::archive::Aligned;
 use crate::command::{CommandHead, with_batch};
 use crate::descriptor::KeyRange;
+use floe_raft::Bug;
 use rkyv::rancor::Failure;
 
 /// A borrowed [`Check`], which refers either to a `Check` or to its archived form.
@@ -65,7 +66,29 @@ impl<'a> CheckRef<'a> {
     }
 }
 
+impl ArchivedChange {
+    fn span(&self) -> Span<&[u8]> {
+        match self {
+            Self::Put(key, _) | Self::Delete(key) | Self::Add(key, _) | Self::Mutate(key, _) => {
+                Span::Key(&key[..])
+            }
+            Self::DeleteRange(start, end) => Span::Range(&start[..], &end[..]),
+            Self::Append(append) => Span::Range(&append.prefix[..], &append.end[..]),
+        }
+    }
+
+    fn is_append(&self) -> bool {
+        matches!(self, Self::Append(_))
+    }
+}
+
 impl ArchivedPart {
+    /// Whether the range contains all keys of the part. An append's key is checked once it is known.
+    fn lies_in(&self, range: &KeyRange) -> bool {
+        self.changes.iter().all(|change| change.is_append() || change.span().lies_in(range))
+            && self.checks().all(|check| check.span().lies_in(range))
+    }
+
     pub(super) fn checks(&self) -> impl ExactSizeIterator<Item = CheckRef<'_>> + Clone {
         self.checks.iter().map(CheckRef::from)
     }
@@ -78,13 +101,11 @@ impl ArchivedPart {
 
     /// The spans that the part writes, followed by those that it reads.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Span<&[u8]>, Access)> {
-        let writes = self.changes.iter().map(|change| match change {
-            ArchivedChange::Put(key, _) | ArchivedChange::Delete(key) | ArchivedChange::Add(key, _) => {
-                Span::Key(&key[..])
-            }
-            ArchivedChange::DeleteRange(start, end) => Span::Range(&start[..], &end[..]),
-        });
-        writes.map(|span| (span, Access::Write)).chain(self.checks().map(|it| (it.span(), Access::Read)))
+        let writes =
+            self.changes.iter().filter(|it| !(it.is_append() && Bug::AppendPassesLocks.is_planted()));
+        writes
+            .map(|change| (change.span(), Access::Write))
+            .chain(self.checks().map(|it| (it.span(), Access::Read)))
     }
 }
 
@@ -96,8 +117,16 @@ impl ArchivedTransactionStep {
 
     pub(super) fn part(&self) -> Option<&ArchivedPart> {
         match self {
-            Self::Prepare { part, .. } | Self::Commit { part, .. } => Some(part),
+            Self::Prepare { part, .. } | Self::Commit { part, .. } | Self::Stage { part, .. } => Some(part),
             Self::Cleanup(_) => None,
+        }
+    }
+
+    /// If the step takes locks that outlast its entry, returns their transaction.
+    pub(super) fn locks_for(&self) -> Option<&ArchivedTransactionId> {
+        match self {
+            Self::Prepare { id, .. } | Self::Stage { id, .. } => Some(id),
+            Self::Commit { .. } | Self::Cleanup(_) => None,
         }
     }
 
@@ -109,13 +138,15 @@ impl ArchivedTransactionStep {
 
     /// Whether a shard with this range owns all keys that the step needs.
     pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
-        let has_primary = match self {
-            Self::Commit { primary, .. } | Self::Cleanup(ArchivedCleanup::CheckStatus { primary, .. }) => {
-                range.contains(primary)
-            }
+        let has_key = match self {
+            Self::Commit { primary: key, .. }
+            | Self::Stage { witness: key, .. }
+            | Self::Cleanup(
+                ArchivedCleanup::CheckStatus { key, .. } | ArchivedCleanup::Decide { primary: key, .. },
+            ) => range.contains(key),
             Self::Prepare { .. } | Self::Cleanup(_) => true,
         };
-        has_primary && self.part().is_none_or(|part| part.spans().all(|(span, _)| span.lies_in(range)))
+        has_key && self.part().is_none_or(|part| part.lies_in(range))
     }
 }
 
@@ -156,7 +187,8 @@ impl<'a> Payload<'a> {
 }
 
 /// Calls `use_keys` with the single keys whose rows are needed to apply `command`, which is a step or a batch: those
-/// of its conditions and additions. A step's ranges are left out, because the transaction has just scanned them.
+/// of its conditions, additions and mutations. A step's ranges are left out, because the transaction has just scanned
+/// them.
 pub fn with_keys_read<T>(
     command: &[u8],
     use_keys: impl FnOnce(&mut dyn Iterator<Item = &[u8]>) -> Option<T>,
@@ -173,7 +205,7 @@ pub fn with_keys_read<T>(
         Span::Range(..) => None,
     });
     let counters = part.changes.iter().filter_map(|change| match change {
-        ArchivedChange::Add(key, _) => Some(&key[..]),
+        ArchivedChange::Add(key, _) | ArchivedChange::Mutate(key, _) => Some(&key[..]),
         _ => None,
     });
     use_keys(&mut checked.chain(counters))

@@ -1,11 +1,13 @@
-//! Evaluates a part's conditions, and computes the sums of its additions. The same code serves every store.
+//! Evaluates a part's conditions, and computes the results of its additions and mutations. The same code serves every
+//! store.
 //!
 //! The core evaluates a part itself if that takes few rows and no disk access. Otherwise a background job evaluates
 //! it on a view. The shard applies nothing in the meantime, so the job gets the result that the core would have
 //! got, and returns only that result instead of the rows.
 
 use super::archived::CheckRef;
-use super::part::{ArchivedPart, Change, Check, Part};
+use super::mutation::MUTATED_BYTES_MAX;
+use super::part::{ArchivedPart, Change, Check, PART_BYTES_MAX, Part};
 use super::small_bytes::SmallBytes;
 use crate::command::number;
 use crate::group::Context;
@@ -21,8 +23,10 @@ pub(super) const QUICK_ROWS_MAX: u32 = 256;
 /// between them.
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// The sums of the additions, or the index of the condition that fails.
-pub(super) type Evaluation = Result<Vec<i64>, u32>;
+/// A key's value, or `None` if it is missing.
+type Value = Option<SmallBytes>;
+/// The result of each addition and mutation, or the index of the condition that fails.
+pub(super) type Evaluation = Result<Vec<Value>, u32>;
 
 /// Evaluates on the core. Returns `None` if that would need too many rows or disk access.
 pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context<'_>) -> Option<Evaluation> {
@@ -30,11 +34,8 @@ pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context
 }
 
 /// Whether one of the conditions fails. Returns `false` if finding out would need too many rows or disk access.
-pub(super) fn fails_now(checks: &[Check], cx: &Context<'_>) -> bool {
-    matches!(
-        Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.iter().map(CheckRef::from), &[]),
-        Ok(Err(_))
-    )
+pub(super) fn fails_now<'a>(checks: impl Iterator<Item = &'a Check>, cx: &Context<'_>) -> bool {
+    matches!(Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[]), Ok(Err(_)))
 }
 
 /// Evaluates in a background job, which may block on the disk.
@@ -61,25 +62,25 @@ enum Evaluator<'a, 'b> {
 impl Evaluator<'_, '_> {
     fn evaluate<'a>(
         &mut self,
-        checks: impl ExactSizeIterator<Item = CheckRef<'a>>,
+        checks: impl Iterator<Item = CheckRef<'a>>,
         changes: &[Change],
     ) -> Result<Evaluation, ReadError> {
-        let conditions = checks.len() as u32;
-        for (check, number) in checks.zip(0..) {
+        let mut conditions = 0;
+        for check in checks {
             if !self.holds(check)? {
-                return Ok(Err(number));
+                return Ok(Err(conditions));
             }
+            conditions += 1;
         }
 
-        // An addition fails if its key holds no number or the sum overflows. It is reported like a condition,
-        // numbered after the real ones.
-        let mut counters = BTreeMap::new();
+        // A failed addition or mutation is reported like a condition, numbered after the real ones.
+        let mut values = BTreeMap::new();
         for change in changes {
-            if let Change::Add(key, _) = change {
-                counters.insert(key, self.get(key)?.map_or(Some(0), |row| number(&row.value)));
+            if let Change::Add(key, _) | Change::Mutate(key, _) = change {
+                values.insert(key, self.get(key)?.map(|row| row.value.into()));
             }
         }
-        Ok(sum_up(changes, counters).map_err(|addition| conditions + addition))
+        Ok(compute(changes, values).map_err(|position| conditions + position))
     }
 
     fn holds(&mut self, check: CheckRef<'_>) -> Result<bool, ReadError> {
@@ -152,25 +153,47 @@ impl Evaluator<'_, '_> {
     }
 }
 
-/// Computes the sums, with each addition seeing the changes before it. A counter is `None` while its value is not a
-/// number.
-fn sum_up<'a>(changes: &'a [Change], mut counters: BTreeMap<&'a SmallBytes, Option<i64>>) -> Evaluation {
-    let mut sums = Vec::new();
+/// Computes the results of the additions and mutations from the stored `values`. Each sees the changes before it.
+///
+/// An addition fails if its key holds no number or the sum overflows, and a mutation if its result is too large.
+fn compute<'a>(changes: &'a [Change], mut values: BTreeMap<&'a SmallBytes, Value>) -> Evaluation {
+    let mut results = Vec::new();
+    if values.is_empty() {
+        return Ok(results);
+    }
+    // The results are written together with the other changes, so they must also fit into one command.
+    let mut room =
+        MUTATED_BYTES_MAX.min(PART_BYTES_MAX.saturating_sub(changes.iter().map(Change::size).sum()));
     for change in changes {
+        let position = results.len() as u32;
         match change {
-            Change::Put(key, value) => _ = counters.entry(key).and_modify(|it| *it = number(value)),
-            Change::Delete(key) => _ = counters.entry(key).and_modify(|it| *it = Some(0)),
+            Change::Put(key, value) => _ = values.entry(key).and_modify(|it| *it = Some(value.clone())),
+            Change::Delete(key) => _ = values.entry(key).and_modify(|it| *it = None),
             Change::DeleteRange(start, end) => {
-                for (_, it) in counters.range_mut::<SmallBytes, _>(start..end) {
-                    *it = Some(0);
+                for (_, it) in values.range_mut::<SmallBytes, _>(start..end) {
+                    *it = None;
                 }
             }
             Change::Add(key, amount) => {
-                let sum = counters[key].and_then(|before| before.checked_add(*amount));
-                sums.push(sum.ok_or(sums.len() as u32)?);
-                counters.insert(key, sum);
+                let before = values[key].as_deref().map_or(Some(0), number);
+                let sum = before.and_then(|before| before.checked_add(*amount)).ok_or(position)?;
+                let value = Some(SmallBytes::from(sum.to_string().as_str()));
+                results.push(value.clone());
+                values.insert(key, value);
             }
+            Change::Mutate(key, mutations) => {
+                let mut value = values[key].clone();
+                let room_after = |value: &Value| room.checked_sub(value.as_ref().map_or(0, |it| it.len()));
+                for mutation in mutations {
+                    value = mutation.apply(value);
+                    room_after(&value).ok_or(position)?;
+                }
+                room = room_after(&value).ok_or(position)?;
+                results.push(value.clone());
+                values.insert(key, value);
+            }
+            Change::Append(_) => {}
         }
     }
-    Ok(sums)
+    Ok(results)
 }

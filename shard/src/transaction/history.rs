@@ -9,10 +9,36 @@
 
 use super::request::Page;
 use super::span::Span;
+use crate::query::Versioned;
 use floe_raft::{Bug, Nanos, if_planted};
 
 /// When there are this many samples, every second one is dropped, so older samples become sparser.
 const SAMPLES_MAX: usize = 64;
+
+/// A view's note is at least this old. Newer rows may be contended, and their reads must learn about claims from the
+/// leader.
+const NOTE_AGE_NS_MIN: Nanos = 50_000_000;
+
+/// One sample of a [`History`], which is published with a view. It tells a transaction on another thread since when
+/// the older rows of that view have been unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ViewNote {
+    version: u64,
+    published_by: Nanos,
+    last_delete: u64,
+}
+
+impl ViewNote {
+    /// Returns a time since which the row, or the key's absence, has been unchanged, unless it is too new.
+    pub fn unchanged_since(&self, row: Option<&Versioned>) -> Option<Nanos> {
+        (row.map_or(self.last_delete, |row| row.version) <= self.version).then_some(self.published_by)
+    }
+
+    /// Whether this note covers more rows than the other one.
+    pub fn supersedes(&self, other: Option<Self>) -> bool {
+        other.is_none_or(|other| self.version > other.version)
+    }
+}
 
 /// The recent history of one shard, within one term and one range epoch.
 #[derive(Default)]
@@ -35,6 +61,12 @@ impl History {
     /// Called when a prepared part is written. It exists only as the hook for a planted bug.
     pub(super) fn on_resolved(&mut self, _version: u64) {
         if_planted!(Bug::AgeFromPrepare => self.samples.last_mut().into_iter().for_each(|it| it.0 = _version));
+    }
+
+    /// Returns the note for a view of the current state.
+    pub(super) fn note(&self, now: Nanos) -> Option<ViewNote> {
+        let &(version, published_by) = self.samples.iter().rfind(|(_, at)| at + NOTE_AGE_NS_MIN <= now)?;
+        Some(ViewNote { version, published_by, last_delete: self.last_delete })
     }
 
     /// Returns a time since which all these pages have been unchanged, if one is known.

@@ -13,6 +13,9 @@
 //! | a command with a ticket | is rejected | is rejected | is rejected for a lower ticket |
 //! | the `Claim` of a rejected commit | waits | waits | waits for a lower ticket |
 //!
+//! `Stage` counts as `Prepare`. The lock of a part whose outcome is known blocks only plain reads, scans and pauses
+//! (`decisions.rs`).
+//!
 //! A request whose transaction may hold locks in other shards is rejected rather than queued, which rules out
 //! deadlocks.
 //!
@@ -27,6 +30,7 @@
 
 use super::archived::Payload;
 use super::claims::{ClaimPosition, Claims, ENTRY_BYTES};
+use super::decisions::Decisions;
 use super::evaluate::fails_now;
 use super::history::History;
 use super::inflight_writes::InflightWrites;
@@ -35,7 +39,7 @@ use super::part::{ArchivedLeaderValidatedRange, ArchivedPart};
 use super::pauses::Pauses;
 use super::request::{Claim, Ticket, Token};
 use super::span::{Access, Span};
-use super::step::{ArchivedTransactionStep, STEP_VERSION, TransactionId};
+use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION, TransactionId};
 use super::waiting::{Blocked, Blocker, Waiting};
 use crate::LeaderReply;
 use crate::archive::owned;
@@ -64,6 +68,7 @@ pub(super) struct LeaderLocks {
     pub(super) waiting: Waiting,
     pub(super) pauses: Pauses,
     pub(super) history: History,
+    pub(super) decisions: Decisions,
     pub(super) inflight_writes: InflightWrites,
     /// Until when the history is worth keeping.
     read_until: Nanos,
@@ -101,7 +106,10 @@ impl LeaderLocks {
 
     /// Whether this state can be dropped without losing anything.
     pub(super) fn is_needless(&self, now: Nanos) -> bool {
-        self.optimistic.is_empty() && self.bars_nothing() && now >= self.read_until
+        self.optimistic.is_empty()
+            && self.bars_nothing()
+            && self.decisions.is_empty()
+            && now >= self.read_until
     }
 
     /// When the next pause times out or, if there is none, when the history can be dropped.
@@ -154,8 +162,33 @@ impl LeaderLocks {
         outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Requests)));
     }
 
-    /// A prepared part was written or discarded. An aborted call keeps its claims, because it is going to retry.
+    /// Defers a cleanup, and acts on the outcomes that it reports.
+    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut Context<'_>) {
+        let (ids, commits) = cleanup.outcomes();
+        for &id in ids {
+            self.decisions.insert(cx.now, id, commits);
+            self.on_decided(id, commits);
+        }
+        if !self.decisions.has_deferred() {
+            cx.outbox.deferring_shards.add(cx.now, cx.descriptor.shard);
+        }
+        self.decisions.defer(id, cleanup);
+    }
+
+    /// Whether a request or a pause may be waiting for a deferred cleanup.
+    pub(super) fn awaits_cleanups(&self) -> bool {
+        let is_awaited = |id| self.waiting.behind(Blocker::Part(id)).next().is_some();
+        self.decisions.has_deferred() && (!self.pauses.is_empty() || self.decisions.ids().any(is_awaited))
+    }
+
+    /// A prepared part was written or discarded.
     pub(super) fn on_resolved(&mut self, id: TransactionId, commits: bool) {
+        self.decisions.remove(id);
+        self.on_decided(id, commits);
+    }
+
+    /// Wakes the requests behind a part. An aborted call keeps its claims, because it is going to retry.
+    fn on_decided(&mut self, id: TransactionId, commits: bool) {
         self.waiting.free(Blocker::Part(id));
         if let Some(ticket) = self.claims.parts.remove(&id).filter(|_| commits) {
             self.leave(ticket);
@@ -185,7 +218,9 @@ impl LeaderLocks {
         spans: impl Iterator<Item = (&'a Span, Access)> + Clone,
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
-        let holder = spans.clone().find_map(|(span, access)| cx.system.locks.holder(span.borrowed(), access));
+        let holder = spans.clone().find_map(|(span, access)| {
+            self.decisions.undecided_holder(&cx.system.locks, span.borrowed(), access)
+        });
         let holder = holder.map(Blocker::Part);
         if holder.is_some_and(|part| self.waiting.is_overdue(part)) {
             // The lock may be stuck for a long time. Give up this call's claims while it waits, so that one stuck
@@ -226,8 +261,11 @@ impl LeaderLocks {
         // If a read is already outdated, or an earlier call is going to overwrite it, the commit would fail after
         // the wait. Report the conflict now.
         let mut reads = claim.reads.iter();
+        // A read may have come from a decided part, which the stored rows do not reflect yet.
+        let stored =
+            reads.clone().filter(|read| !self.decisions.covers(&cx.system.locks, read.span().borrowed()));
         if reads.any(|read| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some())
-            || fails_now(&claim.reads, cx)
+            || fails_now(stored, cx)
         {
             cx.outbox.reply_conflict(id);
             return None;
@@ -280,7 +318,7 @@ impl LeaderLocks {
         match (self.blocker_of(payload, place, cx), place, payload.step()) {
             (None, ClaimPosition::Arrived { .. }, _) => {}
             // Remember the ticket, so that the claims are released when the part commits.
-            (None, ClaimPosition::Ticket(ticket), Some(ArchivedTransactionStep::Prepare { id, .. })) => {
+            (None, ClaimPosition::Ticket(ticket), Some(step)) if let Some(id) = step.locks_for() => {
                 _ = self.claims.parts.insert(owned(id), ticket)
             }
             // Likewise, the claims are released when this command is written.
@@ -327,13 +365,15 @@ impl LeaderLocks {
 
     /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
     fn blocker_of(&self, command: Payload<'_>, place: ClaimPosition, cx: &Context<'_>) -> Option<Blocker> {
-        let locks = matches!(command.step(), Some(ArchivedTransactionStep::Prepare { .. }));
+        let locks = command.step().is_some_and(|step| step.locks_for().is_some());
         let mut ahead = None;
         let mut other = None;
         command.visit(|span, access| {
             ahead = ahead.max(self.claims.ahead_of(place, span, access));
             other = other
-                .or_else(|| cx.system.locks.holder(span, access).map(Blocker::Part))
+                .or_else(|| {
+                    self.decisions.undecided_holder(&cx.system.locks, span, access).map(Blocker::Part)
+                })
                 .or_else(|| self.pause_of(span, access));
             // A `Prepare` takes locks that outlast its entry, so it must also yield to write claims and to the
             // requests that are already waiting for these keys.

@@ -9,7 +9,7 @@
 //! would delay the core in ending the snapshot.
 
 use super::Participant;
-use super::request::Recovery;
+use super::request::{Recovery, RecoveryKind};
 use super::span::Span;
 use super::step::TransactionId;
 use crate::group::Context;
@@ -218,20 +218,24 @@ impl Watched {
         let mut ages = Vec::new();
         let mut overdue = Vec::new();
         let own = [Span::from(cx.descriptor.range.clone())];
-        let parts =
-            locks.parts().iter().map(|(id, it)| (id, &it.primary, &own[..], Some(it.time_to_live_ms)));
-        let records = locks.records().iter().map(|(id, it)| (id, &it.primary, &it.others[..], None));
-        for (&id, primary, spans, time_to_live_ms) in parts.chain(records) {
-            // A leader already requested a record's recovery when it applied the commit. A follower has not, so it
-            // does so as soon as it becomes the leader.
+        let parts = locks.parts().iter().map(|(id, part)| {
+            let (kind, spans) = match locks.staged_hulls(*id) {
+                Some(hulls) => (RecoveryKind::StagedPrimary, hulls),
+                None => (RecoveryKind::Part, &own[..]),
+            };
+            (id, kind, &part.primary, spans, Some(part.time_to_live_ms))
+        });
+        let records =
+            locks.records().iter().map(|(id, it)| (id, RecoveryKind::Record, &it.key, &it.others[..], None));
+        for (&id, kind, key, spans, time_to_live_ms) in parts.chain(records) {
+            // When a leader gets a record, somebody is already resolving its parts. A follower cannot count on that,
+            // so it requests a recovery as soon as it becomes the leader.
             let of_record = if leads { TIMEOUT_MIN_NS } else { 0 };
             let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
                 let timeout_ns = (now - age.since).clamp(TIMEOUT_MIN_NS, TIMEOUT_MAX_NS);
-                let primary = primary.clone();
-                let has_record = time_to_live_ms.is_none();
-                let recovery = Recovery { id, primary, spans: spans.to_vec(), has_record, timeout_ns };
+                let recovery = Recovery { id, key: key.clone(), spans: spans.to_vec(), kind, timeout_ns };
                 cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + timeout_ns;
             }

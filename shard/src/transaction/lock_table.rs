@@ -14,11 +14,22 @@
 //!   `Commit` is rejected. So is that of transaction 40, if it is still on its way, and the coordinator retries
 //!   both with new ids.
 //!
-//! Invariants:
+//! # Staged commits
+//!
+//! In a commit in one round, every shard has a *staged* part, including the primary. Each has a *witness*: the key at
+//! which others ask about it. The transaction has committed if all parts are staged. The coordinator learns that
+//! first. If it dies, the primary sends `CheckStatus` to all other witnesses, and a shard without the part raises its
+//! watermark, so that the part can no longer be staged.
+//!
+//! A staged part that commits leaves a record at its witness. The primary's record names all parts, and every other
+//! one names the primary key. Without these *receipts*, a primary that is resolved last would find a part missing,
+//! and abort a committed transaction. If there are staged parts, the table is saved with a fourth list for them.
+//!
+//! # Invariants
 //!
 //! - A watermark is never lowered or removed. Otherwise a `Commit` that `CheckStatus` has overtaken would succeed.
-//! - A record is removed only by `Forget`, after all parts are resolved. Otherwise a shard that was unavailable
-//!   would find no record, and abort its part of a committed transaction.
+//! - A record is removed only by `Forget`, after all parts that it names are resolved. Otherwise a shard that was
+//!   unavailable would find no record, and abort its part of a committed transaction.
 //! - Parts and records together take at most [`BYTES_MAX`].
 
 use super::part::Change;
@@ -60,9 +71,26 @@ pub(super) struct Prepared {
 /// The commit record of a transaction whose other parts may still be prepared.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    pub(super) primary: SmallBytes,
+    /// The key at which the record is found: the primary key, or the witness of a staged part.
+    pub(super) key: SmallBytes,
     /// The spans of the prepared parts. They are keys rather than shard ids, so they stay valid across splits.
     pub(super) others: Vec<Span>,
+}
+
+/// What a staged part has in addition to a prepared one. After a split, only the side with the witness keeps it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(super) struct Staged {
+    /// The record that the part leaves if it commits. It already counts toward the table's size.
+    pub(super) record: Record,
+    /// In the primary, the fields of the exactly-once stamp that is recorded if the part commits.
+    pub(super) stamp: Option<(u128, u64, u64)>,
+}
+
+/// The status of a transaction at one of its witnesses.
+pub(super) enum Status {
+    Committed,
+    Staged,
+    Unknown,
 }
 
 /// The saved form of the table: parts, records and watermarks.
@@ -73,6 +101,7 @@ type Lists = (Vec<(TransactionId, Prepared)>, Vec<(TransactionId, Record)>, Vec<
 pub(crate) struct LockTable {
     parts: BTreeMap<TransactionId, Prepared>,
     records: BTreeMap<TransactionId, Record>,
+    staged: BTreeMap<TransactionId, Staged>,
     /// For each coordinator, the highest serial that is barred from committing here.
     watermarks: BTreeMap<u128, (u64, u64)>,
     /// An index over the spans of `parts`. It is rebuilt when the table is loaded.
@@ -83,6 +112,7 @@ pub(crate) struct LockTable {
 impl PartialEq for LockTable {
     fn eq(&self, other: &Self) -> bool {
         (&self.parts, &self.records, &self.watermarks) == (&other.parts, &other.records, &other.watermarks)
+            && self.staged == other.staged
     }
 }
 
@@ -91,6 +121,7 @@ impl floe_raft::Part for LockTable {
         static EMPTY: LockTable = LockTable {
             parts: BTreeMap::new(),
             records: BTreeMap::new(),
+            staged: BTreeMap::new(),
             watermarks: BTreeMap::new(),
             locks: AccessIndex::EMPTY,
             bytes: 0,
@@ -118,7 +149,7 @@ impl Prepared {
 
 impl Record {
     pub(super) fn size(&self) -> usize {
-        ENTRY_BYTES + self.primary.len() + self.others.iter().map(Span::size).sum::<usize>()
+        ENTRY_BYTES + self.key.len() + self.others.iter().map(Span::size).sum::<usize>()
     }
 }
 
@@ -152,6 +183,16 @@ impl LockTable {
     /// Returns a transaction whose lock conflicts with this access.
     pub(super) fn holder(&self, span: Span<&[u8]>, access: Access) -> Option<TransactionId> {
         self.locks.conflict(span, access)
+    }
+
+    /// Like [`LockTable::holder`], but considers only the transactions that `counts` selects.
+    pub(super) fn holder_among(
+        &self,
+        span: Span<&[u8]>,
+        access: Access,
+        counts: impl Fn(TransactionId) -> bool,
+    ) -> Option<TransactionId> {
+        self.locks.conflict_among(span, access, counts)
     }
 
     /// Whether a lock conflicts with the plain command that has this payload.
@@ -188,6 +229,36 @@ impl LockTable {
         Some(part)
     }
 
+    /// Marks a part as staged.
+    pub(super) fn add_staged(&mut self, id: TransactionId, staged: Staged) {
+        self.take_staged(id);
+        self.bytes += staged.record.size();
+        self.staged.insert(id, staged);
+    }
+
+    pub(super) fn take_staged(&mut self, id: TransactionId) -> Option<Staged> {
+        self.staged.remove(&id).inspect(|staged| self.bytes -= staged.record.size())
+    }
+
+    /// If this shard has the primary's staged part of the transaction, returns the hulls of all its parts.
+    pub(super) fn staged_hulls(&self, id: TransactionId) -> Option<&[Span]> {
+        let record = &self.staged.get(&id)?.record;
+        (record.key == self.parts.get(&id)?.primary).then_some(&record.others[..])
+    }
+
+    /// Looks up a transaction at a witness. The key must match too, because after a merge the shard may have the part
+    /// or the record of the former neighbor, which has the same id.
+    pub(super) fn status(&self, id: TransactionId, key: &SmallBytes) -> Status {
+        let matches = |record: &Record| record.key == *key || Bug::StatusIgnoresKey.is_planted();
+        if self.records.get(&id).is_some_and(matches) {
+            Status::Committed
+        } else if self.staged.get(&id).is_some_and(|staged| matches(&staged.record)) {
+            Status::Staged
+        } else {
+            Status::Unknown
+        }
+    }
+
     pub(super) fn add_record(&mut self, id: TransactionId, record: Record) {
         self.bytes += record.size();
         self.bytes -= self.records.insert(id, record).map_or(0, |former| former.size());
@@ -221,10 +292,12 @@ impl LockTable {
             part.changes.retain(|change| change.span().overlaps(&own));
             !part.reads.is_empty() || !part.changes.is_empty()
         });
-        // A record follows its primary key, because `CheckStatus` is routed by that key. Both sides keep all
+        // A record follows its key, because `CheckStatus` is routed by that key. Both sides keep all
         // watermarks, because a barred transaction's primary key could be in either.
-        records.retain(|(_, record)| range.contains(&record.primary));
-        Self::of((parts, records, watermarks))
+        records.retain(|(_, record)| range.contains(&record.key));
+        let mut staged = self.staged_list();
+        staged.retain(|(_, staged)| range.contains(&staged.record.key));
+        Self::of((parts, records, watermarks), staged)
     }
 
     /// Whether a part has a write lock on this key or a higher one.
@@ -262,14 +335,27 @@ impl LockTable {
             .fold(self.bytes as u64, |hash, it| mix(mix(hash ^ it.0) ^ it.1))
     }
 
+    /// Whether the table has staged parts, and therefore the encoding that release 0.4 cannot read.
+    pub(crate) fn has_staged(&self) -> bool {
+        !self.staged.is_empty()
+    }
+
     pub(crate) fn encode(&self) -> AlignedVec {
-        rkyv::to_bytes::<Panic>(&self.lists()).always_ok()
+        if self.has_staged() {
+            rkyv::to_bytes::<Panic>(&(self.lists(), self.staged_list())).always_ok()
+        } else {
+            rkyv::to_bytes::<Panic>(&self.lists()).always_ok()
+        }
     }
 
     /// Returns `None` if the bytes are malformed or exceed the size limits.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let table = Self::of(unpack_behind(b"", bytes)?);
-        (bytes.len() <= LOCKS_ENCODED_BYTES_MAX && table.has_room_for(0)).then_some(table)
+    pub(crate) fn decode(bytes: &[u8], has_staged: bool) -> Option<Self> {
+        let (lists, staged) =
+            if has_staged { unpack_behind(b"", bytes)? } else { (unpack_behind(b"", bytes)?, Vec::new()) };
+        let table = Self::of(lists, staged);
+        let is_consistent =
+            table.has_staged() == has_staged && table.staged.keys().all(|id| table.parts.contains_key(id));
+        (is_consistent && bytes.len() <= LOCKS_ENCODED_BYTES_MAX && table.has_room_for(0)).then_some(table)
     }
 
     fn lists(&self) -> Lists {
@@ -277,13 +363,20 @@ impl LockTable {
         (Vec::from_iter(parts), Vec::from_iter(records), Vec::from_iter(watermarks))
     }
 
-    fn of((parts, records, watermarks): Lists) -> Self {
+    fn staged_list(&self) -> Vec<(TransactionId, Staged)> {
+        Vec::from_iter(self.staged.clone())
+    }
+
+    fn of((parts, records, watermarks): Lists, staged: Vec<(TransactionId, Staged)>) -> Self {
         let mut table = Self { watermarks: BTreeMap::from_iter(watermarks), ..Self::default() };
         for (id, part) in parts {
             table.add_part(id, part);
         }
         for (id, record) in records {
             table.add_record(id, record);
+        }
+        for (id, staged) in staged {
+            table.add_staged(id, staged);
         }
         table
     }

@@ -1,15 +1,17 @@
 //! Serves a transaction's read at the leader.
 //!
-//! The read first waits for write locks and, if it has a ticket, for earlier claims. It is then added to the
-//! reader's optimistic lock, and its rows are read: on the core if they are few and in memory, and otherwise in a
-//! background job. The response includes the age of the rows.
+//! The read first waits for write locks, unless it can use their part (`decisions.rs`), and, if it has a ticket, for
+//! earlier claims. It is then added to the reader's optimistic lock, and its rows are read: on the core if they are few
+//! and in memory, and otherwise in a background job. The response includes the age of the rows.
 
 use super::claims::ClaimPosition;
+use super::decisions::{Decisions, Source};
 use super::evaluate::QUICK_ROWS_MAX;
 use super::leader_locks::LeaderLocks;
 use super::request::{Page, Pages, READ_KEYS_MAX, Reads, Token};
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span};
+use super::step::TransactionId;
 use super::waiting::Blocker;
 use crate::LeaderReply;
 use crate::descriptor::KeyRange;
@@ -17,8 +19,9 @@ use crate::group::Context;
 use crate::job::{JobResult, job};
 use crate::machine::{QueryResult, StateView};
 use crate::outbox::{TurnOutbox, Waiter};
-use crate::query::{Query, Row};
+use crate::query::{Query, Row, Versioned};
 use crate::request::{Answer, Refusal, RequestId};
+use floe_raft::Bug;
 
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
@@ -55,12 +58,23 @@ impl Reads {
         self.spans.first().map(|(span, _)| span).filter(|span| matches!(span, Span::Range(..)))
     }
 
+    /// Returns a part whose write lock this read has to wait for.
+    fn holder(&self, span: &Span, decisions: &Decisions, cx: &Context<'_>) -> Option<TransactionId> {
+        match span {
+            Span::Key(key) if self.takes_decided => match decisions.source_of(&cx.system.locks, key) {
+                Source::Locked(id) => Some(id),
+                Source::Store | Source::Part(_) => None,
+            },
+            _ => cx.system.locks.holder(span.borrowed(), Access::Read),
+        }
+    }
+
     /// Reads on the core. Returns `None` if that would need too many rows or disk access.
-    fn read_now(&self, cx: &Context<'_>) -> Option<Vec<Page>> {
+    fn read_now(&self, decisions: &Decisions, cx: &Context<'_>) -> Option<Vec<Page>> {
         let limit = if self.limit == 0 { QUICK_ROWS_MAX } else { self.limit.min(QUICK_ROWS_MAX) };
         let is_whole = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
         let pages = self.pages_by(|span| match span {
-            Span::Key(key) => cx.machine.internals().row_now(key).map(QueryResult::Value).ok_or(()),
+            Span::Key(key) => row_now(key, decisions, cx).map(QueryResult::Value).ok_or(()),
             _ => cx
                 .view()
                 .view
@@ -110,6 +124,20 @@ impl Reads {
     }
 }
 
+/// Reads a key that no undecided part has locked. Returns `None` if that would need disk access.
+fn row_now(key: &[u8], decisions: &Decisions, cx: &Context<'_>) -> Option<Option<Versioned>> {
+    let Source::Part(value) = decisions.source_of(&cx.system.locks, key) else {
+        return cx.machine.internals().row_now(key);
+    };
+    // The row gets its version only when the part is written.
+    let stored =
+        Bug::DecidedReadVersioned.is_planted().then(|| cx.machine.internals().row_now(key)?).flatten();
+    Some(
+        value
+            .map(|value| Versioned { version: stored.map_or(0, |row| row.version), value: value.to_bytes() }),
+    )
+}
+
 impl Page {
     /// Builds a page, without a lock, from the result of reading `covered`. If more rows follow, the page covers
     /// the range only as far as its last row.
@@ -146,16 +174,24 @@ pub(super) fn serve(
 ) -> Option<Wait> {
     // Try the scan first to learn what its page covers. A scan with a limit then does not wait for, or block,
     // writers further along the range.
-    let peeked = reads.range().and_then(|_| reads.read_now(cx));
+    let peeked = reads.range().and_then(|_| reads.read_now(&locks.decisions, cx));
     let covered = peeked.as_ref().map(|pages| [(pages[0].covered.clone(), reads.spans[0].1)]);
     let spans = covered.as_ref().map_or(&reads.spans[..], |covered| covered);
     if let wait @ Some(_) = pass(reads, spans, peeked.is_none() && reads.range().is_some(), locks, cx) {
         return wait;
     }
 
+    let found = if reads.range().is_some() { peeked } else { reads.read_now(&locks.decisions, cx) };
+    // A job sees only the stored rows, so it has to wait even for decided parts.
+    if found.is_none()
+        && let Some(holder) =
+            spans.iter().find_map(|(span, _)| cx.system.locks.holder(span.borrowed(), Access::Read))
+    {
+        return Some((Blocker::Part(holder), Vec::new()));
+    }
+
     cx.outbox.stats.reads += reads.spans.len() as u64;
     let lock = locks.open_read(reads.reader, cx);
-    let found = if reads.range().is_some() { peeked } else { reads.read_now(cx) };
     // The extent of a page that a job reads is not known yet, so record the writes to the whole range until then.
     match reads.range().filter(|_| found.is_none()) {
         Some(range) => locks.optimistic.begin_page(asker.id, range.clone()),
@@ -186,13 +222,10 @@ fn pass(
     cx: &mut Context<'_>,
 ) -> Option<Wait> {
     let as_read = spans.iter().map(|(span, _)| (span, Access::Read));
+    let holder =
+        spans.iter().find_map(|(span, _)| reads.holder(span, &locks.decisions, cx)).map(Blocker::Part);
     let Some(ticket) = reads.ticket else {
-        let holder =
-            spans.iter().find_map(|(span, _)| cx.system.locks.holder(span.borrowed(), Access::Read))?;
-        return Some((
-            Blocker::Part(holder),
-            as_read.map(|(span, access)| (span.copied(), access)).collect(),
-        ));
+        return Some((holder?, as_read.map(|(span, access)| (span.copied(), access)).collect()));
     };
 
     let all =
@@ -206,7 +239,7 @@ fn pass(
         }
         return Some((ahead, Vec::new()));
     }
-    Some((locks.claim(ticket, all, cx)?, Vec::new()))
+    Some((locks.claim(ticket, all, cx).or(holder)?, Vec::new()))
 }
 
 /// Adds the age and the claim information to the pages, and releases the claims on the part of the range that they
@@ -221,6 +254,8 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
     let is_claimed = |page: &Page| locks.claims.is_to_be_written(page.covered.borrowed());
     // If the history does not reach the rows' versions, the age is 0, which is always safe.
     let since = locks.history.unchanged_since(&pages).unwrap_or(cx.now);
+    let decided_at = |page: &Page| locks.decisions.committed_at(&cx.system.locks, page.covered.borrowed());
+    let since = pages.iter().filter_map(decided_at).fold(since, u64::max);
     Pages {
         age_ns: cx.raft.surely_elapsed(cx.now.saturating_sub(since)),
         highest_ticket: cx.outbox.contention.highest_ticket,

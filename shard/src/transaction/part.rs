@@ -2,6 +2,7 @@
 //! module also defines their size limits. The archived layouts are part of the log format.
 
 use super::archived::CheckRef;
+use super::mutation::{Append, Mutation};
 use super::request::Token;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, hull};
@@ -69,7 +70,13 @@ pub enum Change {
     DeleteRange(SmallBytes, SmallBytes),
     /// Adds to a counter. A failure is reported like a failed condition, numbered after the real conditions.
     Add(SmallBytes, i64),
+    /// Applies mutations to a key's value, in order. A failure is numbered like that of an addition.
+    Mutate(SmallBytes, Vec<Mutation>),
+    /// Puts a value under a versionstamped key. Only a `Commit` may contain this.
+    Append(Box<Append>),
 }
+
+const _: () = assert!(size_of::<ArchivedChange>() == 24, "the archived layout is the log's format");
 
 /// Writes that are applied in order if all conditions hold.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -109,8 +116,25 @@ impl Change {
     /// The keys that it writes.
     pub fn span(&self) -> Span<&SmallBytes> {
         match self {
-            Self::Put(key, _) | Self::Delete(key) | Self::Add(key, _) => Span::Key(key),
+            Self::Put(key, _) | Self::Delete(key) | Self::Add(key, _) | Self::Mutate(key, _) => {
+                Span::Key(key)
+            }
             Self::DeleteRange(start, end) => Span::Range(start, end),
+            Self::Append(append) => Span::Range(&append.prefix, &append.end),
+        }
+    }
+
+    /// Whether its result depends on the stored value, so that it can fail.
+    pub fn reads_row(&self) -> bool {
+        matches!(self, Self::Add(..) | Self::Mutate(..))
+    }
+
+    /// How much it counts against [`ADDITIONS_MAX`].
+    pub fn additions(&self) -> usize {
+        match self {
+            Self::Put(..) | Self::Delete(_) | Self::DeleteRange(..) => 0,
+            Self::Add(..) | Self::Append(_) => 1,
+            Self::Mutate(_, mutations) => mutations.len(),
         }
     }
 
@@ -120,6 +144,8 @@ impl Change {
             + match self {
                 Self::Put(_, value) => value.len(),
                 Self::Add(..) => SUM_BYTES_MAX,
+                Self::Mutate(_, mutations) => mutations.iter().map(Mutation::size).sum(),
+                Self::Append(append) => 32 + append.value.len(),
                 Self::Delete(_) | Self::DeleteRange(..) => 0,
             }
     }
@@ -131,7 +157,12 @@ impl Change {
     pub fn check(&self) -> Result<(), CommandError> {
         match self.span() {
             Span::Key(key) if let Self::Put(_, value) = self => check_pair(key, value).map(drop),
+            Span::Key(key) if let Self::Mutate(_, mutations) = self => {
+                check_key(key)?;
+                mutations.iter().try_for_each(Mutation::check)
+            }
             Span::Key(key) => check_key(key).map(drop),
+            Span::Range(..) if let Self::Append(append) = self => append.check(),
             Span::Range(_, end) if end.is_empty() => Err(CommandError::EndlessRange),
             Span::Range(start, end) => check_bounds(start, end).map(drop),
         }
@@ -142,7 +173,7 @@ impl Change {
             Self::Put(key, value) => Some(Effect::Put { key, value }),
             Self::Delete(key) => Some(Effect::Delete { key }),
             Self::DeleteRange(start, end) => Some(Effect::DeleteRange { start, end }),
-            Self::Add(..) => None,
+            Self::Add(..) | Self::Mutate(..) | Self::Append(_) => None,
         }
     }
 }
@@ -169,8 +200,14 @@ impl Part {
 
     /// Whether the part uses features that release 0.4 cannot apply.
     pub fn is_of_0_5(&self) -> bool {
-        self.changes.iter().filter(|it| matches!(it, Change::DeleteRange(..))).count()
-            > OLDER_RANGE_DELETES_MAX
+        let range_deletes = self.changes.iter().filter(|it| matches!(it, Change::DeleteRange(..))).count();
+        range_deletes > OLDER_RANGE_DELETES_MAX
+            || self.changes.iter().any(|it| matches!(it, Change::Mutate(..) | Change::Append(_)))
+    }
+
+    /// Whether the part writes a versionstamped key.
+    pub fn has_appends(&self) -> bool {
+        self.changes.iter().any(|it| matches!(it, Change::Append(_)))
     }
 
     /// The ranges that the leaders have to validate.
@@ -220,9 +257,8 @@ pub(super) fn check_limits<'a>(
         span if !span.reaches(span.start()) => Err(CommandError::EmptyRange),
         Span::Range(..) => Ok(()),
     })?;
-    let count = |is: fn(&&Change) -> bool| changes.iter().filter(is).count();
-    let additions = count(|change| matches!(change, Change::Add(..)));
-    let ranges = count(|change| matches!(change, Change::DeleteRange(..)));
+    let additions: usize = changes.iter().map(Change::additions).sum();
+    let ranges = changes.iter().filter(|change| matches!(change, Change::DeleteRange(..))).count();
     match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() {
         size if size > PART_BYTES_MAX => Err(CommandError::TransactionTooLarge(size + FIXED_BYTES)),
         _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),

@@ -15,19 +15,21 @@
 
 use super::apply::{Applier, Pending};
 use super::claims::ClaimPosition;
+use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
 use super::page::{self, Asker, PageUnderWay, Wait};
 use super::pauses::{Pause, Stage};
 use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
-use super::step::{ArchivedTransactionStep, TransactionId};
+use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use super::waiting::{Blocked, Blocker};
 use crate::changes::WaitPolicy;
+use crate::command::Stamp;
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
-use floe_raft::{Bug, Mark, Nanos};
+use floe_raft::{Bug, Mark, Nanos, Term};
 use std::sync::Weak;
 
 /// The part of a replica's transaction state that is not replicated.
@@ -51,6 +53,20 @@ impl Participant {
     #[inline]
     pub(crate) fn has_leader_locks(&self) -> bool {
         self.leader.is_some()
+    }
+
+    #[inline]
+    pub(super) fn has_deferred_cleanups(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.decisions.has_deferred())
+    }
+
+    /// Returns the note for a view of the current state, if there is a history of this term and range epoch.
+    pub(super) fn view_note(&self, now: Nanos, term: Term, range_epoch: u64) -> Option<ViewNote> {
+        self.leader.as_ref().filter(|it| it.term == term && it.range_epoch == range_epoch)?.history.note(now)
+    }
+
+    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut Context<'_>) {
+        self.lead(cx).defer(id, cleanup, cx);
     }
 
     pub(crate) fn bars_flush(&self) -> bool {
@@ -113,11 +129,12 @@ impl Participant {
     pub(super) fn apply(
         &mut self,
         at: Mark,
+        stamp: Option<Stamp>,
         step: &ArchivedTransactionStep,
         cx: &mut Context<'_>,
     ) -> (Option<Applied>, Option<String>) {
         let leader = self.leader.as_deref_mut();
-        let mut applier = Applier { at, cx, leader, pending: &mut self.pending, failure: None };
+        let mut applier = Applier { at, stamp, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)
     }
 
@@ -134,7 +151,7 @@ impl Participant {
 
     /// Drops the leader's state if its term or range epoch has ended, and rejects the requests that wait in it.
     pub(crate) fn check_term(&mut self, cx: &mut Context<'_>) {
-        let Some(leader) = &self.leader else { return };
+        let Some(leader) = &mut self.leader else { return };
         // Both rejections make the sender reroute the request, to another shard or to the new leader.
         let refusal = match () {
             () if leader.range_epoch != cx.descriptor.epoch.range => cx.descriptor.wrong_epoch(),
@@ -142,7 +159,8 @@ impl Participant {
             () => cx.descriptor.not_leader(cx.raft.leader()),
         };
 
-        for id in leader.pauses.unanswered() {
+        let cleanups = leader.decisions.take_deferred().into_iter().map(|(id, _)| id);
+        for id in leader.pauses.unanswered().chain(cleanups) {
             cx.outbox.answer(id, Answer::Refused(refusal.clone()));
         }
         self.refuse_waiting(|_| true, &refusal, cx.outbox);
@@ -280,6 +298,11 @@ impl Participant {
         };
 
         let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };
+        if Bug::GetSkipsDecided.is_planted()
+            && self.leader.as_ref().is_some_and(|it| it.decisions.has(holder))
+        {
+            return Ok(Some(read));
+        }
         // Only leaders queue requests, so a follower redirects the read.
         if !cx.raft.is_leader() {
             let leader = cx.raft.leader().and_then(|id| cx.descriptor.node_of(id));
@@ -313,7 +336,7 @@ impl Participant {
     /// `bytes_max`.
     pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut Context<'_>) {
         let Some(leader) = &mut self.leader else { return };
-        for broken in leader.pauses.advance(&leader.waiting, &mut self.flush_guard, cx) {
+        for broken in leader.pauses.advance(&leader.waiting, &leader.decisions, &mut self.flush_guard, cx) {
             leader.waiting.free(Blocker::Pause(broken));
         }
         leader.inflight_writes.drop_applied(cx.applied.index);

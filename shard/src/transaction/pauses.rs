@@ -6,6 +6,7 @@
 //!
 //! A pause breaks at its time limit, when it meets an overdue lock, and when the leader's term or range epoch ends.
 
+use super::decisions::Decisions;
 use super::request::{Checkpoint, Resumed, Token};
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
@@ -82,13 +83,17 @@ impl Pauses {
     pub(super) fn advance(
         &mut self,
         waiting: &Waiting,
+        decisions: &Decisions,
         guard: &mut Weak<()>,
         cx: &mut Context<'_>,
     ) -> Vec<Token> {
         let mut broken = Vec::new();
         for (&token, pause) in &mut self.all {
-            let holder =
-                pause.spans.iter().find_map(|it| cx.system.locks.holder(it.borrowed(), Access::Read));
+            let counts = |id| !(Bug::PauseSkipsDecided.is_planted() && decisions.has(id));
+            let holder = pause
+                .spans
+                .iter()
+                .find_map(|it| cx.system.locks.holder_among(it.borrowed(), Access::Read, counts));
             if cx.now >= pause.until || holder.is_some_and(|id| waiting.is_overdue(Blocker::Part(id))) {
                 broken.push(token);
             } else if let Stage::Settling { id, index, snapshot, is_for_backup } = pause.stage

@@ -5,13 +5,15 @@
 //! has confirmed the term. Otherwise a deposed leader could validate keys that its successor has overwritten.
 
 use super::Participant;
-use super::step::ArchivedTransactionStep;
+use super::history::ViewNote;
+use super::step::{ArchivedTransactionStep, Cleanup, TransactionStep};
 use super::waiting::Blocked;
 use crate::archive::Aligned;
+use crate::command::{CommandHead, Stamp};
 use crate::group::{Applied, Context, Replica};
 use crate::outbox::TurnOutbox;
-use crate::request::Refusal;
-use floe_raft::{Mark, Nanos};
+use crate::request::{Answer, Refusal, RequestId};
+use floe_raft::{EntryKind, Mark, Nanos};
 
 impl Replica {
     /// Whether the replica has locks, commit records, pauses or blocked requests. If not, plain requests skip all
@@ -49,15 +51,74 @@ impl Replica {
         &mut self,
         now: Nanos,
         at: Mark,
+        stamp: Option<Stamp>,
         payload: &Aligned,
         outbox: &mut TurnOutbox,
     ) -> Option<Applied> {
         let step = ArchivedTransactionStep::within(payload)?;
-        let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, step, cx));
+        let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, stamp, step, cx));
         if let Some(why) = failure {
             self.break_down(why);
         }
         applied
+    }
+
+    /// Defers a cleanup if that is allowed, and otherwise proposes it after those that were deferred.
+    pub(crate) fn clean_up(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        cleanup: Cleanup,
+        outbox: &mut TurnOutbox,
+    ) -> Result<(), Refusal> {
+        if outbox.takes_transaction_shortcuts && cleanup.may_be_deferred() {
+            self.with_participant(now, outbox, |it, cx| it.defer(id, cleanup, cx));
+            return Ok(());
+        }
+        self.propose_deferred_cleanups(now, outbox);
+        self.propose_cleanup(now, id, cleanup, outbox)
+    }
+
+    /// Proposes the deferred cleanups. Returns whether there were any.
+    pub(crate) fn propose_deferred_cleanups(&mut self, now: Nanos, outbox: &mut TurnOutbox) -> bool {
+        if !self.work.participant.has_deferred_cleanups() {
+            return false;
+        }
+        self.with_participant(now, outbox, Participant::check_term);
+        let deferred = self.work.participant.leader().map(|leader| leader.decisions.take_deferred());
+        for (id, cleanup) in deferred.into_iter().flatten() {
+            let Err(refusal) = self.propose_cleanup(now, id, cleanup.clone(), outbox) else { continue };
+            outbox.answer(id, Answer::Refused(refusal));
+            // Without the entry, a command that passed these locks would run into them when it is applied.
+            if let Some(leader) = self.work.participant.leader() {
+                for &id in cleanup.outcomes().0 {
+                    leader.decisions.remove(id);
+                }
+            }
+        }
+        true
+    }
+
+    fn propose_cleanup(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        cleanup: Cleanup,
+        outbox: &mut TurnOutbox,
+    ) -> Result<(), Refusal> {
+        let command = TransactionStep::Cleanup(cleanup).encode(self.descriptor.epoch.range, None);
+        self.propose(now, id, EntryKind::Command, CommandHead::version_of(&command), command)?;
+        outbox.stats.proposals += 1;
+        Ok(())
+    }
+
+    /// Returns the note for a view of the current state, if this replica is a leader that keeps a history.
+    #[inline]
+    pub(crate) fn view_note(&self, now: Nanos) -> Option<ViewNote> {
+        self.work
+            .participant
+            .view_note(now, self.raft.term(), self.descriptor.epoch.range)
+            .filter(|_| self.is_leading())
     }
 
     /// Records that views of everything applied so far were published before `now`.
@@ -90,6 +151,9 @@ impl Replica {
                     outbox.answer(id, answer);
                 }
             }
+        }
+        if self.work.participant.leader().is_some_and(|leader| leader.awaits_cleanups()) {
+            self.propose_deferred_cleanups(now, outbox);
         }
     }
 }

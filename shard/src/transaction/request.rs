@@ -18,6 +18,11 @@ use std::sync::{Arc, Mutex};
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Token(pub(super) Term, pub(super) u64);
 
+impl Token {
+    /// A token that no leader issues.
+    pub const NONE: Self = Self(0, 0);
+}
+
 /// The maximum number of keys in one read request.
 pub const READ_KEYS_MAX: usize = 256;
 
@@ -45,7 +50,12 @@ pub struct Reads {
     pub is_keys_only: bool,
     /// Marks the first request of a retried attempt, which the metrics count.
     pub begins_retry: bool,
+    /// A key may be read from a committed part that is not written yet. Such a row has version 0. Release 0.4 has
+    /// zeroed padding in place of this flag, so it neither sets nor heeds it.
+    pub takes_decided: bool,
 }
+
+const _: () = assert!(size_of::<ArchivedReads>() == 80, "the archived layout is part of the protocol");
 
 /// The response to [`Reads`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -124,11 +134,21 @@ pub struct Checkpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub id: TransactionId,
-    pub primary: SmallBytes,
+    /// The key of the commit record, or the primary key of the part.
+    pub key: SmallBytes,
     /// The spans of the parts to resolve.
     pub spans: Vec<Span>,
-    /// If true, the leader has the commit record, which is removed at the end. If false, it has a prepared part,
-    /// and the primary must be asked for the outcome first.
-    pub has_record: bool,
+    pub kind: RecoveryKind,
     pub timeout_ns: Nanos,
+}
+
+/// What the leader has of the transaction that it asks to be finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryKind {
+    /// A commit record, which is removed at the end.
+    Record,
+    /// A part whose outcome only the primary knows.
+    Part,
+    /// The primary's staged part. The outcome depends on whether all other parts are staged.
+    StagedPrimary,
 }

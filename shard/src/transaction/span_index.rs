@@ -268,9 +268,19 @@ impl<O: Copy + Ord> AccessIndex<O> {
 
     /// Returns an owner whose span conflicts with this access.
     pub(super) fn conflict(&self, span: Span<&[u8]>, access: Access) -> Option<O> {
+        self.conflict_among(span, access, |_| true)
+    }
+
+    /// Like [`AccessIndex::conflict`], but considers only the owners that `counts` selects.
+    pub(super) fn conflict_among(
+        &self,
+        span: Span<&[u8]>,
+        access: Access,
+        counts: impl Fn(O) -> bool,
+    ) -> Option<O> {
         self.writes
-            .first(span)
-            .or_else(|| if access == Access::Write { self.reads.first(span) } else { None })
+            .find(span, &counts)
+            .or_else(|| if access == Access::Write { self.reads.find(span, &counts) } else { None })
     }
 }
 

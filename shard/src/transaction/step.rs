@@ -1,5 +1,5 @@
 //! [`TransactionStep`] defines the log entries of the two-phase commit. They are commands that only nodes may send. A
-//! step has command version 3, or 4 if release 0.3 cannot apply it.
+//! step has command version 3, 4 if release 0.3 cannot apply it, or 5 if release 0.4 cannot either.
 //!
 //! ```text
 //! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `TransactionStep`
@@ -14,11 +14,14 @@ use super::span::Span;
 use crate::archive::{SHORT_BYTES, unpack_behind};
 use crate::command::{CommandHead, Stamp};
 use bytes::Bytes;
+use floe_raft::Bug;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The lowest command version that denotes a [`TransactionStep`].
 pub const STEP_VERSION: u8 = 3;
+/// The command version of the steps that need cluster version 0.5.
+pub const STEP_VERSION_OF_0_5: u8 = 5;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +43,23 @@ pub enum TransactionStep {
     Commit { id: TransactionId, primary: SmallBytes, others: Vec<Span>, part: Part },
     /// A step that follows a commit or an abort.
     Cleanup(Cleanup),
+    /// Like `Prepare`, for a commit in one round. The transaction has committed if all its parts are staged.
+    /// `witness` is the key at which others ask about this part. Only the primary's entry has `hulls`, which contain
+    /// all parts, including its own.
+    Stage {
+        // The order of the fields keeps the archived type at its size.
+        time_to_live_ms: u32,
+        primary: SmallBytes,
+        id: TransactionId,
+        witness: SmallBytes,
+        hulls: Vec<Span>,
+        part: Part,
+    },
+}
+
+/// Returns the witness key of the staged part with this hull.
+pub fn witness_of(hull: &Span, primary: &SmallBytes) -> SmallBytes {
+    if hull.overlaps(&Span::Key(primary)) { primary.clone() } else { hull.start().into() }
 }
 
 /// A step that releases locks or records. It is idempotent, and exempt from backpressure.
@@ -47,13 +67,36 @@ pub enum TransactionStep {
 pub enum Cleanup {
     /// Writes or discards a prepared part, if it exists, and unlocks its keys.
     Resolve { id: TransactionId, commits: bool },
-    /// Succeeds if the transaction has a commit record. Otherwise it prevents the transaction from committing, and
-    /// is rejected as `Aborted`.
-    CheckStatus { id: TransactionId, primary: SmallBytes },
+    /// Asks about a transaction at its primary key or at another witness. Succeeds if there is a commit record, and
+    /// reports a failed condition if there is a staged part. Otherwise it prevents the transaction from committing,
+    /// and is rejected as `Aborted`.
+    CheckStatus { id: TransactionId, key: SmallBytes },
     /// Removes commit records whose parts have all been resolved.
     Forget(Vec<TransactionId>),
     /// Resolves several parts whose transactions have committed.
     CommitAll(Vec<TransactionId>),
+    /// Resolves the primary's staged part, which settles the outcome. Reports a failed condition if the part is not
+    /// there, in which case it says nothing about the outcome.
+    Decide { id: TransactionId, primary: SmallBytes, commits: bool },
+}
+
+impl Cleanup {
+    /// The transactions whose outcome was settled before this step was sent, and whether they have committed.
+    pub fn outcomes(&self) -> (&[TransactionId], bool) {
+        match self {
+            Self::Resolve { id, commits } => (std::slice::from_ref(id), *commits),
+            Self::CommitAll(ids) => (ids, true),
+            Self::Decide { id, commits, .. } if Bug::VerdictTakenForNews.is_planted() => {
+                (std::slice::from_ref(id), *commits)
+            }
+            Self::CheckStatus { .. } | Self::Forget(_) | Self::Decide { .. } => (&[], false),
+        }
+    }
+
+    /// Whether no decision waits for the step's result, so that the leader may defer it.
+    pub(crate) fn may_be_deferred(&self) -> bool {
+        matches!(self, Self::Forget(_)) || !self.outcomes().0.is_empty()
+    }
 }
 
 const _: () = assert!(size_of::<ArchivedTransactionStep>() == 80, "the archived layout is the log's format");
@@ -63,9 +106,16 @@ impl TransactionStep {
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
         let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));
         let archive = rkyv::api::high::to_bytes_in::<_, Panic>(self, buffer).always_ok();
-        let is_newer =
-            matches!(self, Self::Cleanup(Cleanup::CommitAll(_))) || self.part().is_some_and(Part::is_of_0_4);
-        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(is_newer, &archive)
+        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(self.version(), &archive)
+    }
+
+    fn version(&self) -> u8 {
+        match self {
+            Self::Stage { .. } | Self::Cleanup(Cleanup::Decide { .. }) => STEP_VERSION_OF_0_5,
+            _ if self.part().is_some_and(Part::is_of_0_5) => STEP_VERSION_OF_0_5,
+            Self::Cleanup(Cleanup::CommitAll(_)) => STEP_VERSION + 1,
+            _ => STEP_VERSION + u8::from(self.part().is_some_and(Part::is_of_0_4)),
+        }
     }
 
     /// Decodes the payload of a command. Returns `None` if it is malformed or exceeds a limit.
@@ -75,7 +125,7 @@ impl TransactionStep {
 
     pub(crate) fn part(&self) -> Option<&Part> {
         match self {
-            Self::Prepare { part, .. } | Self::Commit { part, .. } => Some(part),
+            Self::Prepare { part, .. } | Self::Commit { part, .. } | Self::Stage { part, .. } => Some(part),
             Self::Cleanup(_) => None,
         }
     }

@@ -1,10 +1,13 @@
 //! Tests when requests wait for locks and how that is bounded, on a shard with one replica. The simulator checks what
 //! transactions observe.
 
+mod appends;
 mod backups;
+mod decisions;
 mod lines;
 mod merges;
 mod queues;
+mod staging;
 
 use super::*;
 use crate::*;
@@ -235,7 +238,7 @@ fn a_waiting_scan_keeps_new_locks_away_until_its_lock_is_overdue() {
     leader.pass(SECOND * 9 / 10);
     assert_eq!(leader.recoveries, []);
     leader.pass(SECOND / 2);
-    assert!(matches!(leader.recoveries[..], [Recovery { has_record: false, .. }]));
+    assert!(matches!(leader.recoveries[..], [Recovery { kind: RecoveryKind::Part, .. }]));
     assert!(is_written(leader.call(prepare(3, putting("b", 1)))));
     leader.abort(1);
     assert_eq!(leader.answer(waiting), None, "it tests the new lock, too");
@@ -248,7 +251,7 @@ fn each_coordinator_has_a_watermark_of_its_own_which_never_falls() {
     let mut leader = Leader::new();
     let primary = SmallBytes::from("p");
     let aborted = Some(Answer::Refused(Refusal::Aborted));
-    let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary: primary.clone() });
+    let check = |id| LeaderRequest::Cleanup(Cleanup::CheckStatus { id, key: primary.clone() });
     let commit = |id| {
         write(
             TransactionStep::Commit {

@@ -9,6 +9,7 @@
 //! | `workload.rs` | the random mix of operations |
 //! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
 //! | `races.rs` | interleavings that each target one rule |
+//! | `staging.rs` | follows commits in one round, and disturbs some of them |
 //! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
 //! | `expiry.rs` | rows with a TTL |
 
@@ -18,6 +19,7 @@ mod expiry;
 mod keeping_up;
 mod port;
 mod races;
+mod staging;
 mod workload;
 
 use self::port::{Job, SimPort, World};
@@ -36,6 +38,7 @@ use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, StartReport};
 use floe_core::transaction::Coordinator;
+use floe_shard::transaction::RecoveryKind;
 use floe_shard::{Descriptor, LeaderRequest, UnknownReason};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -62,7 +65,7 @@ impl Transactions {
     pub(crate) fn new(plan: &Plan, mut foreign_keys: Vec<Bytes>) -> Self {
         foreign_keys.extend(expiry::keys().filter(|_| plan.watches()));
         foreign_keys.sort();
-        let world = plan.load.transacts.then(|| World::new(plan.seed, foreign_keys));
+        let world = plan.load.transacts.then(|| World::new(plan, foreign_keys));
         if let Some(world) = &world {
             world.lock().gap_causes = GapCauses::new(plan.tuning(plan.shard.clone()).watch);
         }
@@ -84,7 +87,7 @@ impl Cluster {
     /// Runs code that may wake the transactions' futures, and then schedules the jobs that they have requested.
     fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
         let Some(world) = self.transactions.world.clone() else { return };
-        world.set_time(self.now(), self.faults_on);
+        world.set_time(self);
         run(self, &world);
         let mut shared = world.lock();
         for (after, job) in shared.jobs.drain(..) {
@@ -114,8 +117,13 @@ impl Cluster {
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
             let upgraded = coordinator.clone();
             let is_mixed = world.lock().is_mixed;
+            // In mixed runs, some nodes never learn that commits may be staged.
+            let may_stage = cluster.plan.takes_shortcuts && !(is_mixed && node % 2 == 1);
             world.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
-                upgraded.on_upgraded()
+                upgraded.on_upgraded();
+                if may_stage {
+                    upgraded.allow_staging();
+                }
             });
             cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
@@ -160,7 +168,8 @@ impl Cluster {
         let port = self.transactions.coordinators[&node].2.clone();
         match task {
             BackgroundTask::Recover(all) => {
-                self.found.overdue_parts += all.iter().filter(|it| !it.has_record).count() as u64;
+                self.found.overdue_parts +=
+                    all.iter().filter(|it| it.kind != RecoveryKind::Record).count() as u64;
                 coordinator.resolver.recover(all);
             }
             BackgroundTask::Expiry(task) => spawn(task.run(port)),

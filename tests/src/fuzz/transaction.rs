@@ -71,7 +71,13 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let long = || "key that is too long to be kept inline".into();
     let part = || Part {
         checks: vec![Check::Equals(a(), long()), Check::Version(a(), 3), Check::Rows((a(), long()), 2, 9)],
-        changes: vec![Change::Put(long(), a()), Change::DeleteRange(a(), long()), Change::Add(a(), -1)],
+        changes: vec![
+            Change::Put(long(), a()),
+            Change::DeleteRange(a(), long()),
+            Change::Add(a(), -1),
+            Change::Mutate(a(), vec![floe_shard::Mutation::AddI64 { offset: 1, amount: 1 }]),
+            Change::Append(floe_shard::transaction::Append::new(a(), long()).into()),
+        ],
     };
     let plain = Part { checks: vec![Check::Absent(a())], changes: vec![Change::Delete(long())] };
     let id = TransactionId { coordinator: 1, serial: (2, 3) };
@@ -94,7 +100,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         TransactionRequest::Holder(1, HolderRequest::DropCheckpoints(7, Some(vec![1, 2]))),
         leader(LeaderRequest::Read { reader: 5, lock: Some(lock), span: span(), limit: 9, reverse: true }),
         leader(LeaderRequest::Pause { spans: vec![span()], limit_ns: 9, snapshot: 7, is_for_backup: true }),
-        leader(LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary: a() })),
+        leader(LeaderRequest::Cleanup(Cleanup::CheckStatus { id, key: a() })),
     ];
     let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
     let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
@@ -108,6 +114,15 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let steps = [
         TransactionStep::Prepare { id, primary: a(), time_to_live_ms: 1000, part: part() },
         TransactionStep::Commit { id, primary: a(), others: vec![span()], part: part() },
+        TransactionStep::Stage {
+            time_to_live_ms: 1000,
+            primary: a(),
+            id,
+            witness: a(),
+            hulls: vec![span()],
+            part: part(),
+        },
+        TransactionStep::Cleanup(Cleanup::Decide { id, primary: a(), commits: true }),
         TransactionStep::Cleanup(Cleanup::Forget(vec![id; 2])),
         TransactionStep::Cleanup(Cleanup::CommitAll(vec![id; 2])),
     ];

@@ -5,6 +5,7 @@ mod contention;
 mod endings;
 mod kills;
 mod layers;
+mod mutations;
 mod reading;
 mod restores;
 mod unattended_backups;

@@ -59,7 +59,9 @@ pub(super) fn size_of_leader_request(request: &LeaderRequest) -> usize {
     match request {
         LeaderRequest::Pause { spans, .. } => spans.iter().map(Span::size).sum(),
         LeaderRequest::Read { span, .. } => span.size(),
-        LeaderRequest::Cleanup(Cleanup::CheckStatus { primary, .. }) => primary.len(),
+        LeaderRequest::Cleanup(Cleanup::CheckStatus { key, .. } | Cleanup::Decide { primary: key, .. }) => {
+            key.len()
+        }
         LeaderRequest::Cleanup(Cleanup::Forget(ids) | Cleanup::CommitAll(ids)) => size_of_val(&ids[..]),
         LeaderRequest::Merge(MergeRequest::MayAbsorb(bytes, _) | MergeRequest::Absorb(bytes)) => bytes.len(),
         LeaderRequest::ReadMany(reads) => reads.spans.iter().map(|(span, _)| span.size()).sum(),

@@ -62,8 +62,10 @@ pub enum ClusterFeature {
     WalSnapshots,
     /// SSTables with separators and long rows in their index, and with key prefixes in their filter.
     CompactIndexes,
-    /// Transactions with more than 256 range deletes.
-    ManyRangeDeletes,
+    /// Commits with mutations, appends, or more than 256 range deletes.
+    Mutations,
+    /// Commits in one round.
+    StagedCommits,
 }
 
 impl ClusterFeature {
@@ -86,7 +88,8 @@ impl ClusterFeature {
             | Self::RecordedVersionFloors
             | Self::WalSnapshots
             | Self::CompactIndexes
-            | Self::ManyRangeDeletes => ClusterVersion::V0_5,
+            | Self::Mutations
+            | Self::StagedCommits => ClusterVersion::V0_5,
         }
     }
 }

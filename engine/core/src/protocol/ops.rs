@@ -130,6 +130,9 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, peer: ProtocolVersion) -> R
             UnsupportedOp::ExtendedCommand(node)
         }
         Op::Meta(request) if !request.fits(peer) => UnsupportedOp::UnfinishedUpgrade(node),
+        Op::Transact(transact, _) if !peer.has(Feature::Mutations) && transact.batch.is_of_0_5() => {
+            UnsupportedOp::UnfinishedUpgrade(node)
+        }
         _ if !peer.has(Feature::ExtendedCoordination) && op.for_0_3().is_none() => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }

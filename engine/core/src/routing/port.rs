@@ -6,7 +6,7 @@ use super::slot::Wait;
 use crate::op::{Op, Outcome, Reply};
 use floe_raft::Nanos;
 use floe_shard::transaction::Ticket;
-use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
+use floe_shard::{Descriptor, LeaderRequest, Refusal, Route, Versioned};
 use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
@@ -30,6 +30,25 @@ pub trait Port: Send + Sync {
     fn look_up(&self, position: Position, deadline: Nanos) -> Wait;
     /// Sends an op once, without retries.
     fn send(&self, request: Op, deadline: Nanos) -> Wait;
+
+    /// Reads a key from a view that a leader in this process has published. Returns `None` if there is no such view,
+    /// or if it cannot tell how old the row is.
+    fn get_from_view(&self, _key: &[u8]) -> Option<DatedRow> {
+        None
+    }
+
+    /// Whether transactions should send only the requests that they sent in release 0.4. The simulator uses this to
+    /// run older clients and coordinators.
+    fn imitates_0_4(&self) -> bool {
+        false
+    }
+}
+
+/// The result of a linearizable get.
+pub struct DatedRow {
+    pub row: Option<Versioned>,
+    /// A time since which the row, or the key's absence, has been unchanged.
+    pub unchanged_since: Nanos,
 }
 
 impl dyn Port + '_ {
@@ -72,7 +91,18 @@ impl dyn Port + '_ {
         &self,
         position: &Position,
         deadline: Nanos,
+        send: impl FnMut(&Descriptor) -> Wait,
+    ) -> Outcome<(Route, Reply)> {
+        self.route_with(position, deadline, send, Reply::outcome).await
+    }
+
+    /// Like `route`, but `outcome` decides what each reply means.
+    pub(crate) async fn route_with(
+        &self,
+        position: &Position,
+        deadline: Nanos,
         mut send: impl FnMut(&Descriptor) -> Wait,
+        outcome: impl Fn(Reply) -> Outcome,
     ) -> Outcome<(Route, Reply)> {
         let mut backoff = Backoff::default();
         loop {
@@ -82,7 +112,7 @@ impl dyn Port + '_ {
             };
             match sent {
                 None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
-                Some((route, sent)) => match sent.await.outcome() {
+                Some((route, sent)) => match outcome(sent.await) {
                     Err(failure) => self.refresh_route(position, failure, deadline)?,
                     Ok(reply) => return Ok((route, reply)),
                 },

@@ -7,6 +7,7 @@
 //! - If the commit came first, the session table answers the probe with the commit's result.
 //! - If the probe came first, the session table records its failure under the stamp, so the original commit can no
 //!   longer succeed. The client then sends the batch again with a new stamp.
+//! - If the primary's part is staged, the probe waits for its lock, and then one of the two cases applies.
 
 use crate::error::{CommitOutcome, WriteError, failure};
 use crate::op::{Line, Op, Outcome, Reply, Transact};
@@ -15,10 +16,10 @@ use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
-use crate::transaction::coordinator::stamped;
+use crate::transaction::attempt::stamped;
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
-use floe_shard::{BusyReason, CommandError, Refusal, Stamp};
+use floe_shard::{BusyReason, CommandError, Descriptor, Refusal, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -78,7 +79,7 @@ impl Caller {
         line: Option<Line>,
         deadline: Nanos,
     ) -> Outcome {
-        if transact.batch.size() > LOCKED_PART_BYTES_MAX {
+        if transact.batch.size() > LOCKED_PART_BYTES_MAX && !transact.batch.has_appends() {
             let primary = Box::pin(self.key_of_largest_part(&transact.batch, deadline)).await?;
             Arc::make_mut(transact).primary = as_primary(primary);
         }
@@ -130,8 +131,9 @@ impl Caller {
                 Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
                 Err(Reply::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
                 Err(doubt @ Reply::Unknown(_)) => {
-                    if self.probe(&transact.primary, write.stamp, deadline).await.ok_or(doubt)? {
-                        return Ok(Reply::Done);
+                    let result = self.probe(transact, write.stamp, deadline).await.ok_or(doubt)?;
+                    if result.is_written() {
+                        return Ok(result);
                     }
                 }
                 Err(Reply::Refused(Refusal::Forgotten { horizon: newer })) => horizon = newer,
@@ -147,24 +149,30 @@ impl Caller {
         }
     }
 
-    /// Returns whether the batch with this stamp has committed. If it has not, it never will. `None` means that the
-    /// outcome is still unknown.
-    async fn probe(&self, primary: &SmallBytes, stamp: Stamp, deadline: Nanos) -> Option<bool> {
+    /// Returns the result that is recorded for this stamp. If the batch has not committed, it never will. `None` means
+    /// that the outcome is still unknown.
+    async fn probe(
+        &self,
+        Transact { batch, primary, .. }: &Transact,
+        stamp: Stamp,
+        deadline: Nanos,
+    ) -> Option<Reply> {
+        let has_appends = batch.has_appends();
         // No row has version 0, so the condition always fails.
         let probe = Part { checks: vec![Check::Version(primary.clone(), 0)], changes: Vec::new() };
         let mut backoff = Backoff::default();
         let position = Position::At(primary.to_bytes());
         loop {
             let until = deadline.min(self.port.now() + ATTEMPT_TIMEOUT_NS);
-            let sent = self.port.route(&position, until, |shard| {
+            let send = |shard: &Descriptor| {
                 let command = stamped(
                     &probe.encode_plain(shard.epoch.range).expect("the key was validated"),
                     Some(stamp),
                 );
                 self.port.send(Op::Write { shard: shard.shard, command }, until)
-            });
-            match sent.await {
-                Ok((_, reply)) => return Some(reply == Reply::Done),
+            };
+            match self.port.route_with(&position, until, send, |it| it.outcome_of_step(has_appends)).await {
+                Ok((_, reply)) => return Some(reply),
                 Err(Reply::Refused(
                     Refusal::Forgotten { .. } | Refusal::Denied { .. } | Refusal::BadCommand { .. },
                 )) => return None,
@@ -189,7 +197,7 @@ fn as_primary(key: SmallBytes) -> SmallBytes {
 /// Converts the response to [`Caller::begin_commit`] into the public result.
 pub fn commit_outcome(answer: Reply) -> Result<CommitOutcome, WriteError> {
     match answer {
-        Reply::Done => Ok(CommitOutcome::Committed),
+        _ if answer.is_written() => Ok(CommitOutcome::Committed),
         Reply::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }

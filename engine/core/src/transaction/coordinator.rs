@@ -1,43 +1,29 @@
-//! [`Coordinator`] runs the two-phase commit for the batches that a node receives. `Service` passes it every
-//! transaction and snapshot request. It has no durable state, because the shards' lock tables record everything
-//! that remains to be done after a crash.
+//! [`Coordinator`] commits the batches that a node receives. `Service` passes it every transaction and snapshot
+//! request. It has no durable state, because the shards' lock tables record everything that remains to be done after a
+//! crash.
 //!
-//! For example, a batch writes `a` in shard 1 and `x` in shard 2, and `a` is its primary key:
+//! For each attempt, `Plan` divides the batch into one part per shard, and `Attempt` runs one of two protocols under a
+//! new transaction id. A commit in one round locks the primary's keys too. That costs nothing if the primary key was
+//! read, because such commits conflict anyway, but it would serialize blind additions to a hot counter. Those keep two
+//! rounds.
 //!
-//! 1. `Plan` divides the batch into one part per shard, and the attempt gets a new transaction id.
-//! 2. Shard 2 receives `Prepare`. It checks the conditions of its part, and locks `x`.
-//! 3. Shard 1 receives `Commit`. It checks its own conditions, writes `a`, and stores a commit record. This log
-//!    entry is the commit point, so the client gets its response now.
-//! 4. The leader of shard 1 has its node's `Resolver` write and unlock `x`. The coordinator is not involved.
-//!
-//! If step 2 or 3 is rejected, the coordinator aborts the prepared parts. If the outcome of step 3 is unknown, it
-//! leaves them alone, because only the primary knows whether they must be written. A batch within one shard skips
-//! steps 2 and 4, and is sent as a plain write if it can be expressed as one.
-//!
-//! Invariants:
-//!
-//! - `Commit` is sent only after every other shard has confirmed its `Prepare`.
-//! - Neither `Prepare` nor `Commit` is sent again if it may have been applied. A new attempt has a new id.
-//! - A part is aborted only if `Commit` was never sent, is known to have failed, or was barred by `CheckStatus`.
-//! - A commit starts to abort all its parts before it queues for a key, so it never waits while keeping locks.
+//! Invariant: a commit starts to abort all its parts before it queues for a key, so it never waits while keeping locks.
 
-use super::plan::{Plan, Share};
+use super::attempt::Attempt;
+use super::plan::Plan;
 use super::resolver::Resolver;
 use super::sharing::Sharing;
 use super::snapshot;
 use super::turn::Turn;
 use crate::metrics::CoreMetrics;
 use crate::op::{Line, Op, Outcome, Reply, Transact};
-use crate::routing::port::{Backoff, MS, Port};
-use crate::routing::slot::Wait;
-use bytes::Bytes;
+use crate::routing::port::{Backoff, Port};
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Change, Check, SmallBytes, Span, Ticket, TransactionId, TransactionStep};
-use floe_shard::{BusyReason, CommandHead, KEY_BYTES_MAX, LeaderRequest, Refusal, Route, Stamp};
-use std::collections::BTreeMap;
+use floe_shard::transaction::{Change, Check, LOCKED_PART_BYTES_MAX, Span, Ticket, TransactionId};
+use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 /// The memory budget for all batches and snapshot requests that a node has in flight.
 const BYTES_MAX: usize = 64 << 20;
@@ -47,9 +33,9 @@ const REQUEST_BYTES: usize = 1024;
 /// `TIME_TO_LIVE_MS_MAX`.
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
-/// How many times a `Prepare` or a `Commit` is sent to a busy shard before the attempt is aborted. The attempt's own
-/// parts may be what overloads that core, and a new attempt would overload it again.
-const BUSY_TRIES: u32 = 10;
+/// With more commits in flight, those without a ticket take two rounds. The rounds are then shared by many commits,
+/// and what counts is that two-phase commit needs fewer log entries.
+const STAGED_COMMITS_MAX: usize = 64;
 /// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
 const TURNS_MAX: u32 = 4;
 
@@ -62,18 +48,22 @@ pub struct Coordinator {
     attempts: AtomicU64,
     /// The part of `BYTES_MAX` that is in use.
     bytes: AtomicUsize,
+    /// The number of commits in flight.
+    commits: AtomicUsize,
+    /// The cluster has reached version 0.5, so `Stage` may be used.
+    may_stage: AtomicBool,
     pub resolver: Arc<Resolver>,
     sharing: Arc<Sharing>,
     /// The first core's metrics, which count for the whole node.
     metrics: Arc<CoreMetrics>,
 }
 
-/// The parameters of one commit attempt.
+/// What may differ between the attempts of one commit.
 #[derive(Clone, Copy)]
-struct Attempt {
+struct Terms {
     ticket: Option<Ticket>,
     time_to_live_ms: u32,
-    deadline: Nanos,
+    is_staged: bool,
 }
 
 impl Coordinator {
@@ -84,10 +74,21 @@ impl Coordinator {
         boot_epoch: u64,
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
-        let (attempts, bytes) = Default::default();
+        let (attempts, bytes, commits, may_stage) = Default::default();
         let resolver = Resolver::new(port.clone());
         let sharing = Sharing::new(port.clone());
-        Arc::new(Self { port, directory_id, boot_epoch, attempts, bytes, resolver, sharing, metrics })
+        Arc::new(Self {
+            port,
+            directory_id,
+            boot_epoch,
+            attempts,
+            bytes,
+            commits,
+            may_stage,
+            resolver,
+            sharing,
+            metrics,
+        })
     }
 
     /// Records that the cluster has reached version 0.4. Until then the coordinator behaves as in release 0.3.
@@ -97,6 +98,15 @@ impl Coordinator {
 
     pub fn is_upgraded(&self) -> bool {
         self.resolver.is_upgraded.load(Relaxed)
+    }
+
+    /// Records that the cluster allows commits in one round.
+    pub fn allow_staging(&self) {
+        self.may_stage.store(true, Relaxed);
+    }
+
+    pub fn may_stage(&self) -> bool {
+        self.may_stage.load(Relaxed)
     }
 
     /// Serves a commit or a snapshot, and forwards any other transaction request to its shard or node.
@@ -120,8 +130,11 @@ impl Coordinator {
                 Err(Reply::busy(BusyReason::Requests))
             }
             Op::Transact(batch, line) => {
-                self.commit(&batch, line, deadline).await.inspect(|reply| match reply {
-                    Reply::Done => _ = self.metrics.transaction_commits.fetch_add(1, Relaxed),
+                self.commits.fetch_add(1, Relaxed);
+                let result = self.commit(&batch, line, deadline).await;
+                self.commits.fetch_sub(1, Relaxed);
+                result.inspect(|reply| match reply {
+                    _ if reply.is_written() => _ = self.metrics.transaction_commits.fetch_add(1, Relaxed),
                     Reply::ConditionFailed { .. } => {
                         _ = self.metrics.transaction_conflicts.fetch_add(1, Relaxed)
                     }
@@ -161,9 +174,13 @@ impl Coordinator {
         let mut backoff = Backoff::default();
         let mut time_to_live_ms = TIME_TO_LIVE_MS;
         let mut refusals = 0;
+        let mut may_stage = self.may_stage() && suits_staging(transact);
         let mut turn = Turn::new(&*self.port, line.is_some());
         loop {
-            let mut result = self.attempt(transact, Attempt { ticket, time_to_live_ms, deadline }).await;
+            let is_staged =
+                may_stage && (ticket.is_some() || self.commits.load(Relaxed) <= STAGED_COMMITS_MAX);
+            let mut result =
+                self.attempt(transact, Terms { ticket, time_to_live_ms, is_staged }, deadline).await;
             let mut has_turn = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
@@ -171,7 +188,7 @@ impl Coordinator {
                 let ticket = *ticket
                     .get_or_insert_with(|| line.map_or_else(|| self.port.draw_ticket(), |it| it.ticket));
                 refusals += 1;
-                match Box::pin(turn.wait(transact, ticket, deadline)).await {
+                match Box::pin(turn.wait(transact, ticket, may_stage, deadline)).await {
                     Ok(()) => has_turn = refusals <= TURNS_MAX,
                     Err(reply) => result = reply.outcome(),
                 }
@@ -182,6 +199,8 @@ impl Coordinator {
                 Err(Reply::Refused(Refusal::Aborted)) => {
                     time_to_live_ms = TIME_TO_LIVE_MS_MAX.min(2 * time_to_live_ms)
                 }
+                // A `Stage` must not be sent again, whereas two-phase commit can wait for a busy shard.
+                Err(Reply::Refused(Refusal::Busy(_))) if is_staged => may_stage = false,
                 // The attempt did not commit. The next one divides the batch by the current routing table.
                 Err(Reply::Refused(
                     Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
@@ -196,153 +215,55 @@ impl Coordinator {
         }
     }
 
-    /// Runs one two-phase commit under a new transaction id.
-    async fn attempt(&self, transact: &Transact, attempt: Attempt) -> Outcome {
-        let mut plan = Plan::new(transact, &self.port.routing_table().map());
-        if attempt.ticket.is_some() && Bug::ClaimTrusted.is_planted() {
-            for it in plan.iter_mut() {
-                it.primary.1.part.checks.clear();
-            }
-        }
-        let Plan { primary: (route, Share { part, numbers }), others } = match plan {
+    /// Runs one attempt under a new transaction id.
+    async fn attempt(&self, transact: &Transact, terms: Terms, deadline: Nanos) -> Outcome {
+        let Terms { ticket, time_to_live_ms, is_staged } = terms;
+        let mut plan = match Plan::new(transact, &self.port.routing_table().map()) {
             Ok(plan) => plan,
             Err(reply) => return reply.outcome(),
         };
+        if ticket.is_some() && Bug::ClaimTrusted.is_planted() {
+            plan.primary.1.part.checks.clear();
+        }
 
-        // The boot epoch keeps ids increasing across restarts, which the primaries' abort watermarks rely on.
+        // The boot epoch keeps ids increasing across restarts, which the shards' abort watermarks rely on.
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
-        let id = TransactionId { coordinator: self.directory_id, serial };
-        let primary = &transact.primary;
-        let (prepared, mut result) = self.prepare(id, primary, others, attempt).await;
-        if result == Ok(Reply::Done) {
-            // Only the deciding entry carries the exactly-once stamp, so the primary's session table records the
-            // outcome of the whole batch.
-            let stamp =
-                transact.stamp.map(|(handle, number, lowest_open)| Stamp { handle, number, lowest_open });
-            // Without prepared parts no commit record is needed, so a plain write is enough if it can express the
-            // part.
-            let command = match prepared.is_empty().then(|| part.encode_plain(route.range_epoch)).flatten() {
-                Some(plain) if stamp.is_some() => stamped(&plain, stamp),
-                Some(plain) => plain,
-                None => {
-                    TransactionStep::Commit { id, primary: primary.clone(), others: prepared.clone(), part }
-                        .encode(route.range_epoch, stamp)
-                }
-            };
-            let tries = if prepared.is_empty() { 1 } else { BUSY_TRIES };
-            result = numbers.translate(self.write_while_busy(route, command, tries, attempt).await);
-        }
-
-        // If the outcome of `Commit` is unknown, the transaction may have committed, and an abort would lose some
-        // of its writes. The parts then stay locked until the primary resolves them or their leaders ask it.
-        let is_in_doubt = matches!(result, Err(Reply::Unknown(_))) && !Bug::AbortAfterDoubt.is_planted();
-        if result != Ok(Reply::Done) && !is_in_doubt && !prepared.is_empty() {
-            self.resolver.abort(id, prepared);
-        }
-        result
-    }
-
-    /// Sends `Prepare` to all shards except the primary, in parallel. Returns the spans that may now be locked, and
-    /// `Done` if every shard has confirmed.
-    async fn prepare(
-        &self,
-        id: TransactionId,
-        primary: &SmallBytes,
-        shares: BTreeMap<Route, Share>,
-        attempt @ Attempt { time_to_live_ms, .. }: Attempt,
-    ) -> (Vec<Span>, Outcome) {
-        let time_to_live_ns = Nanos::from(time_to_live_ms) * MS;
-        // From this time on the other participants may get the transaction aborted, so a much later confirmation is
-        // useless.
-        let overdue_at = self.port.now() + time_to_live_ns;
-        let attempt = Attempt { deadline: attempt.deadline.min(overdue_at + time_to_live_ns), ..attempt };
-
-        let sent = Vec::from_iter(shares.into_iter().map(|(route, Share { part, numbers })| {
-            let hull = part.hull();
-            let step = TransactionStep::Prepare { id, primary: primary.clone(), time_to_live_ms, part };
-            let command = step.encode(route.range_epoch, None);
-            (self.write(route, command.clone(), attempt), route, command, hull, numbers)
-        }));
-
-        // Wait for every response even after a failure, to learn which parts have to be aborted.
-        let mut prepared = Vec::new();
-        let mut verdict = Ok(Reply::Done);
-        for (answer, route, command, hull, numbers) in sent {
-            let mut result = answer.await.outcome();
-            // The rejected parts are sent again one at a time, which gives their cores time to work off the others.
-            if matches!(result, Err(Reply::Refused(Refusal::Busy(_)))) && verdict == Ok(Reply::Done) {
-                result = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, attempt)).await;
-            }
-            let result = numbers.translate(result);
-            // A `Prepare` whose outcome is unknown may have taken its locks.
-            prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
-            verdict = match result {
-                // A failed condition or a conflict is final, so it takes precedence over errors that allow a retry.
-                _ if matches!(verdict, Ok(Reply::ConditionFailed { .. } | Reply::Leader(_))) => continue,
-                Ok(Reply::Done) => continue,
-                Err(Reply::Unknown(_)) if Bug::DoubtTakenForYes.is_planted() => continue,
-                // `Commit` will not be sent, so the attempt has certainly failed and can be retried. `Aborted`
-                // doubles the time to live, which only an attempt that was too slow needs.
-                Err(Reply::Unknown(_) | Reply::Refused(Refusal::DeadlinePassed)) => {
-                    let is_late = self.port.now() >= overdue_at;
-                    Err(Reply::Refused(if is_late {
-                        Refusal::Aborted
-                    } else {
-                        Refusal::Locked { leader: None }
-                    }))
-                }
-                result => result,
-            };
-        }
-        (prepared, verdict)
-    }
-
-    /// Sends a command up to `tries` times while it is rejected as `Busy`, which guarantees that it was not
-    /// applied.
-    async fn write_while_busy(
-        &self,
-        route: Route,
-        command: Bytes,
-        mut tries: u32,
-        attempt: Attempt,
-    ) -> Outcome {
-        let mut backoff = Backoff::default();
-        loop {
-            let result = self.write(route, command.clone(), attempt).await.outcome();
-            tries -= 1;
-            if !matches!(result, Err(Reply::Refused(Refusal::Busy(_))))
-                || tries == 0
-                || backoff.wait(&*self.port, attempt.deadline).await.is_err()
-            {
-                return result;
-            }
-        }
-    }
-
-    /// Sends a command to a shard. With a ticket it travels in `Propose`, so that the call's own claims and those
-    /// of later calls do not block it.
-    fn write(&self, route: Route, command: Bytes, Attempt { ticket, deadline, .. }: Attempt) -> Wait {
-        match ticket {
-            Some(ticket) => self.port.ask_leader(route, LeaderRequest::Propose(ticket, command), deadline),
-            None => self.port.send(Op::Write { shard: route.shard, command }, deadline),
+        let attempt = Attempt {
+            port: &*self.port,
+            resolver: &self.resolver,
+            transact,
+            id: TransactionId { coordinator: self.directory_id, serial },
+            ticket,
+            time_to_live_ms,
+            began_at: self.port.now(),
+            deadline,
+        };
+        if is_staged && !plan.others.is_empty() {
+            attempt.commit_in_one_round(plan).await
+        } else {
+            attempt.commit_in_two_rounds(plan).await
         }
     }
 }
 
-/// Adds an exactly-once stamp to a plain command.
-pub(crate) fn stamped(command: &[u8], stamp: Option<Stamp>) -> Bytes {
-    let (head, payload) = CommandHead::split(command).expect("the command was just encoded");
-    CommandHead { stamp, ..head }.join(payload)
+/// Whether a batch may commit in one round. An append needs the single entry at which a transaction commits.
+fn suits_staging(Transact { batch, primary, .. }: &Transact) -> bool {
+    let key = Span::Key(primary);
+    batch.checks.iter().any(|check| check.span().overlaps(&key))
+        && batch.changes.iter().any(|change| change.span().overlaps(&key))
+        && !batch.has_appends()
+        && batch.size() <= LOCKED_PART_BYTES_MAX
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::attempt::BUSY_TRIES;
     use super::*;
-    use crate::op::Reply;
     use crate::routing::port::UNAWAITED_NS;
     use crate::routing::routing_table::{Position, RoutingTable};
-    use crate::routing::slot::Slot;
+    use crate::routing::slot::{Slot, Wait};
     use crate::routing::task::block_on;
+    use floe_shard::transaction::TransactionStep;
     use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
     use parking_lot::Mutex;
 
@@ -397,7 +318,7 @@ mod tests {
         let sent = Vec::from_iter(port.2.lock().iter().map(|step| match step {
             TransactionStep::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
             TransactionStep::Commit { id, .. } => (id.serial.1, None),
-            TransactionStep::Cleanup(_) => panic!("{step:?}"),
+            TransactionStep::Cleanup(_) | TransactionStep::Stage { .. } => panic!("{step:?}"),
         }));
         (result.unwrap(), sent)
     }

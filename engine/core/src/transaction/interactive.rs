@@ -2,7 +2,7 @@
 //!
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. It
 //! commits by sending the writes as one batch whose conditions are its reads. Its other methods are in `writes.rs`,
-//! `scan.rs` and `retry.rs`.
+//! `appends.rs`, `scan.rs` and `retry.rs`.
 
 use super::caller::{checked, commit_outcome};
 use super::conflict::Conflict;
@@ -397,6 +397,9 @@ impl Transaction {
             }
         };
 
+        // Whether a mutated row still exists may depend on its stored value.
+        let how =
+            &Reads { is_keys_only: how.is_keys_only && !self.state()?.writes.has_mutations(), ..how.clone() };
         let page = self.stored_page(piece, how, deadline).await?;
 
         let writes = &mut self.state()?.writes;
@@ -480,7 +483,10 @@ impl Transaction {
         let writes = &self.shared.state.lock().writes;
         let mut reading = reading.lock();
         let batch = &transact.batch;
-        reading.queue_position.on_commit(batch, reply == Reply::Done, &self.port().routing_table().map());
+        reading.queue_position.on_commit(batch, reply.is_written(), &self.port().routing_table().map());
+        if let Some(version) = reply.version() {
+            writes.on_committed(version);
+        }
 
         let reads = &batch.checks[..batch.checks.len() - writes.required().len()];
         match reply {

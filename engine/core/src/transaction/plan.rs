@@ -15,7 +15,8 @@ pub(super) struct Share {
     pub(super) numbers: Numbers,
 }
 
-/// Maps the position of each of a part's conditions, followed by its additions, to its position in the whole batch.
+/// Maps the position of each of a part's conditions, followed by its additions and mutations, to its position in the
+/// whole batch.
 #[derive(Default)]
 pub(super) struct Numbers(Vec<u32>);
 
@@ -68,7 +69,7 @@ impl Plan {
 
         let mut add = |shard, change: Change| {
             let share = plan.share_of(shard)?;
-            if matches!(change, Change::Add(..)) {
+            if change.reads_row() {
                 share.numbers.0.push(number);
                 number += 1;
             }
@@ -84,6 +85,13 @@ impl Plan {
         };
         for change in &batch.changes {
             let span = match change.span() {
+                _ if let Change::Append(append) = change => {
+                    if append.highest_key() != *primary {
+                        return Err(Reply::bad("an append's highest key must be the primary key".into()));
+                    }
+                    add(owner(primary), change.clone())?;
+                    continue;
+                }
                 Span::Key(key) => {
                     add(owner(key), change.clone())?;
                     continue;

@@ -2,24 +2,36 @@
 //!
 //! A key is checked by its version or its absence. A scanned page is checked by its row count and its highest
 //! version, which detects phantoms without listing the rows: a later put has a higher version, and a delete lowers
-//! the count.
+//! the count. A row that was read from a decided part has no version yet, so it is checked by its value.
 
 use super::conflict::Conflict;
 use super::read_validator::LockId;
-use floe_shard::transaction::{Check, LeaderValidatedRange, Page, Span};
+use floe_shard::transaction::{Check, LeaderValidatedRange, Page, SmallBytes, Span};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 /// A summary of the rows that were found in one span.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) rows: u32,
     pub(super) newest: Option<u64>,
+    /// The value of a row without a version.
+    pub(super) value: Option<SmallBytes>,
 }
 
 impl Summary {
     pub(super) fn of(Page { rows, .. }: &Page) -> Self {
-        Self { rows: rows.len() as u32, newest: rows.iter().map(|(_, version, _)| *version).max() }
+        let value = if let [(_, 0, value)] = &rows[..] { Some(value.clone()) } else { None };
+        Self { rows: rows.len() as u32, newest: rows.iter().map(|(_, version, _)| *version).max(), value }
+    }
+
+    /// Whether this is a row without a version, and the page has the same value.
+    pub(super) fn has_value_of(&self, page: &Page) -> bool {
+        self.value.is_some() && self.value.as_ref() == page.rows.first().map(|(.., value)| value)
+    }
+
+    fn size(&self, span: &Span) -> usize {
+        span.size() + self.value.as_ref().map_or(0, |value| value.len())
     }
 }
 
@@ -30,6 +42,8 @@ pub(super) struct ReadSet {
     found: BTreeMap<Span, (Summary, LockId)>,
     scanned_rows: usize,
     bytes: usize,
+    /// Whether a row without a version has been read.
+    has_values: bool,
 }
 
 impl ReadSet {
@@ -41,15 +55,24 @@ impl ReadSet {
         self.found.keys()
     }
 
+    /// Like [`ReadSet::add`], but lets the page replace an earlier read of the same value without a version.
+    pub(super) fn add_page(&mut self, page: &Page, lock: LockId) -> Result<(), Conflict> {
+        if self.has_values && self.found.get(&page.covered).is_some_and(|(it, _)| it.has_value_of(page)) {
+            self.remove(&page.covered);
+        }
+        self.add(&page.covered, Summary::of(page), lock)
+    }
+
     /// Records a read. Fails if the same span was read before with another result.
     pub(super) fn add(&mut self, span: &Span, summary: Summary, lock: LockId) -> Result<(), Conflict> {
         match self.found.entry(span.clone()) {
             Entry::Occupied(earlier) if earlier.get().0 != summary => return Err(Conflict::changed(span)),
             Entry::Occupied(_) => {}
             Entry::Vacant(entry) => {
+                self.scanned_rows += scanned_rows(span, &summary);
+                self.bytes += summary.size(span);
+                self.has_values |= summary.value.is_some();
                 entry.insert((summary, lock));
-                self.scanned_rows += scanned_rows(span, summary);
-                self.bytes += span.size();
             }
         }
         Ok(())
@@ -57,35 +80,36 @@ impl ReadSet {
 
     pub(super) fn remove(&mut self, span: &Span) {
         if let Some((summary, _)) = self.found.remove(span) {
-            self.scanned_rows -= scanned_rows(span, summary);
-            self.bytes -= span.size();
+            self.scanned_rows -= scanned_rows(span, &summary);
+            self.bytes -= summary.size(span);
         }
     }
 
     /// Returns the reads that depend on one of these locks, which must be sorted. Takes time linear in all reads.
     pub(super) fn under(&self, locks: &[LockId]) -> Vec<(Span, Summary)> {
         let reads = self.found.iter().filter(|(_, (_, lock))| locks.binary_search(lock).is_ok());
-        reads.map(|(span, (summary, _))| (span.clone(), *summary)).collect()
+        reads.map(|(span, (summary, _))| (span.clone(), summary.clone())).collect()
     }
 
     /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica
     /// reads the ranges again. Beyond that, the leaders validate them with their optimistic locks.
     pub(super) fn take_checks(&mut self, rows_max: usize) -> Vec<Check> {
         let are_vouched = self.scanned_rows > rows_max;
-        let check = |(span, (Summary { rows, newest }, (route, lock))): (Span, (Summary, LockId))| match (
-            span, newest,
-        ) {
-            (Span::Key(key), Some(version)) => Check::Version(key, version),
-            (Span::Key(key), None) => Check::Absent(key),
+        let check = |(span, (summary, (route, lock))): (Span, (Summary, LockId))| match (span, summary) {
+            (Span::Key(key), Summary { value: Some(value), .. }) => Check::Equals(key, value),
+            (Span::Key(key), Summary { newest: Some(version), .. }) => Check::Version(key, version),
+            (Span::Key(key), _) => Check::Absent(key),
             (Span::Range(start, end), _) if are_vouched => Check::Vouched(
                 LeaderValidatedRange { range: (start, end), shard: route.shard.0, lock }.into(),
             ),
-            (Span::Range(start, end), _) => Check::Rows((start, end), rows, newest.unwrap_or(0)),
+            (Span::Range(start, end), Summary { rows, newest, .. }) => {
+                Check::Rows((start, end), rows, newest.unwrap_or(0))
+            }
         };
         std::mem::take(&mut self.found).into_iter().map(check).collect()
     }
 }
 
-fn scanned_rows(span: &Span, summary: Summary) -> usize {
+fn scanned_rows(span: &Span, summary: &Summary) -> usize {
     if let Span::Range(..) = span { summary.rows as usize } else { 0 }
 }

@@ -28,13 +28,16 @@
 //! The round starts at 108 and asks the leaders of `a` and `b`. If both locks are intact, all three reads were
 //! valid from 105 to 106, and `c` is returned. If either is gone, its key is read again (`reread.rs`).
 //!
+//! A read from a published view takes no lock, so no round can extend it. It is used only if it needs no round, and is
+//! repeated at the leader if a later read does.
+//!
 //! A read's start is never compared with its own end, because every read was valid when the leader executed it.
 //! Only durations cross the network, so clocks do not need to be synchronized. The leader shortens each age by the
 //! lease margins to allow for clock drift.
 
 use floe_raft::{Bug, Nanos, if_planted};
-use floe_shard::Route;
 use floe_shard::transaction::{Span, Token};
+use floe_shard::{Route, ShardId};
 
 /// An active transaction renews a lock after this long, because leaders drop locks that seem abandoned.
 const RENEW_AFTER_NS: Nanos = 8_000_000_000;
@@ -44,6 +47,9 @@ const RENEW_CHECK_NS: Nanos = 1_000_000_000;
 /// Identifies an optimistic lock. A leader issues a new token when a write has broken the reader's previous lock,
 /// so one transaction can have several ids for one shard.
 pub(super) type LockId = (Route, Token);
+
+/// Stands for the lock of all reads that have none. It sorts before every real id.
+pub(super) const UNLOCKED: LockId = (Route { shard: ShardId::META, range_epoch: 0 }, Token::NONE);
 
 /// The validity of all reads under one optimistic lock. It needs validation unless `true_until > needed_until`.
 struct Lock {
@@ -58,6 +64,12 @@ struct Lock {
     validating: Option<Nanos>,
     /// The first span that was read under this lock.
     first: Span,
+}
+
+impl Lock {
+    fn new(first: Span) -> Self {
+        Self { true_until: 0, needed_until: 0, answered_at: 0, renewed_at: 0, validating: None, first }
+    }
 }
 
 /// The validity intervals of one transaction attempt's reads.
@@ -95,21 +107,7 @@ impl ReadValidator {
         }
 
         let at = self.locks.binary_search_by_key(&id, |it| it.0).unwrap_or_else(|at| {
-            let first = first.clone();
-            self.locks.insert(
-                at,
-                (
-                    id,
-                    Lock {
-                        true_until: 0,
-                        needed_until: 0,
-                        answered_at: 0,
-                        renewed_at: 0,
-                        validating: None,
-                        first,
-                    },
-                ),
-            );
+            self.locks.insert(at, (id, Lock::new(first.clone())));
             at
         });
 
@@ -131,6 +129,24 @@ impl ReadValidator {
         own.validating = own.validating.map(|began| began.min(until));
         own.answered_at = answered_at;
         self.true_from = self.true_from.max(from);
+    }
+
+    /// Records a read from a view that was loaded after `loaded_after`, and whose row has been unchanged since `from`.
+    /// Returns false, and records nothing, if an earlier read is not known to have been valid for that long.
+    pub(super) fn add_unlocked(&mut self, key: &Span, from: Nanos, loaded_after: Nanos) -> bool {
+        if self.locks.iter().any(|(_, lock)| lock.true_until <= from) {
+            return false;
+        }
+        let until = self.tick(loaded_after);
+        if self.locks.first().is_none_or(|(id, _)| *id != UNLOCKED) {
+            self.locks.insert(0, (UNLOCKED, Lock { true_until: until, ..Lock::new(key.clone()) }));
+        }
+        self.true_from = self.true_from.max(from);
+        self.locks[0].1.needed_until = self.true_from;
+        for (_, other) in &mut self.locks[1..] {
+            other.needed_until = other.needed_until.max(from);
+        }
+        true
     }
 
     /// Whether a lock is known to be gone. A leader keeps one lock per reader, so two different tokens from one shard
@@ -180,16 +196,21 @@ impl ReadValidator {
         self.locks.retain(|(id, _)| lost.binary_search(id).is_err());
     }
 
+    pub(super) fn is_renewal_check_due(&self, now: Nanos) -> bool {
+        now >= self.next_renewal_check
+    }
+
     /// Returns the locks that are due for renewal, and marks them as renewed. Only the newest lock of each shard is
     /// considered, because the older ones are gone.
     pub(super) fn take_due_renewals(&mut self, now: Nanos) -> Vec<LockId> {
         let mut due = Vec::new();
-        if now < self.next_renewal_check {
+        if !self.is_renewal_check_due(now) {
             return due;
         }
         self.next_renewal_check = now + RENEW_CHECK_NS;
         for of_shard in self.locks.chunk_by_mut(|(one, _), (other, _)| one.0 == other.0) {
             if let Some((id, lock)) = of_shard.last_mut()
+                && *id != UNLOCKED
                 && now >= lock.renewed_at + RENEW_AFTER_NS
             {
                 lock.renewed_at = now;
@@ -209,6 +230,7 @@ impl ReadValidator {
         let mut last = None;
         self.locks
             .iter()
+            .filter(|(id, _)| *id != UNLOCKED)
             .map(|((route, _), _)| *route)
             .filter(move |route| last.replace(*route) != Some(*route))
     }
@@ -222,7 +244,7 @@ mod tests {
     /// show that it was broken, so a validation round is needed.
     #[test]
     fn new_rows_under_one_lock_need_a_round_only_if_their_reads_have_overlapped() {
-        let lock = (Route { shard: floe_shard::ShardId(1), range_epoch: 1 }, Token::default());
+        let lock = (Route { shard: ShardId(1), range_epoch: 1 }, Token::default());
         for (sent_at, is_settled) in [(15, false), (25, true)] {
             let mut validator = ReadValidator::default();
             validator.add(lock, &Span::Key("a".into()), 10, 0, 20);

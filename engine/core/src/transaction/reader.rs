@@ -15,29 +15,34 @@
 //! 4. `settle` returns at once if the validity intervals overlap. If `x` was written a moment ago, it first sends
 //!    `Validate` to the shard of `a` and `b`, and reads both again if that lock is gone.
 //!
+//! A key whose leader is in this process skips all that if its row has not changed recently (`get_from_view`).
+//!
 //! Batched gets and validation rounds run as separate tasks, because several futures wait for them and the
 //! application may drop any of those.
 
 use super::Caller;
 use super::conflict::Conflict;
 use super::queue_position::QueuePosition;
-use super::read_set::{ReadSet, Summary};
-use super::read_validator::{LockId, ReadValidator};
+use super::read_set::ReadSet;
+use super::read_validator::{LockId, ReadValidator, UNLOCKED};
 use super::reread::reread;
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
-use crate::routing::port::{Backoff, UNAWAITED_NS};
+use crate::routing::port::{Backoff, DatedRow, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn, yield_now};
-use floe_raft::Nanos;
+use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
-use floe_shard::{Descriptor, LeaderReply, LeaderRequest, Refusal, Route, ShardMap};
+use floe_shard::{Descriptor, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The maximum number of requests that one read has in flight.
 const REQUESTS_MAX: usize = 64;
+
+/// A transaction that has read more than this does not read from decided parts, whose values count against its size.
+const DECIDED_READ_BYTES_MAX: usize = 64 << 10;
 
 /// The result of a task that several reads wait for.
 type Shared<T> = Arc<Promise<Result<T, TransactError>>>;
@@ -121,6 +126,10 @@ impl Reader {
         key: SmallBytes,
         deadline: Nanos,
     ) -> Result<Option<SmallBytes>, TransactError> {
+        if let Some(value) = self.get_from_view(&key) {
+            return self.settle(Mode::Checked, deadline).await.map(|()| value);
+        }
+
         // The first get joins a batch only if another get has created one. A lone get therefore needs no task.
         let is_first = !std::mem::replace(&mut self.state.lock().is_gathering, true);
         let mut joined = (!is_first).then(|| self.state.lock().gather(&key));
@@ -149,7 +158,7 @@ impl Reader {
             }
         }
 
-        let mut page = self.page(Span::Key(key), &Reads::default(), Mode::Checked, deadline).await?;
+        let mut page = self.page(Span::Key(key), &self.for_values(), Mode::Checked, deadline).await?;
         Ok(page.rows.pop().map(|(.., value)| value))
     }
 
@@ -160,11 +169,50 @@ impl Reader {
         mode: Mode,
         deadline: Nanos,
     ) -> Result<Values, TransactError> {
-        let wanted = keys.iter().cloned().map(Span::Key).zip(0..).collect();
+        let mut wanted = Vec::new();
         let mut values = vec![None; keys.len()];
+        for (at, key) in keys.iter().enumerate() {
+            match (mode == Mode::Checked).then(|| self.get_from_view(key)).flatten() {
+                Some(value) => values[at] = value,
+                None => wanted.push((Span::Key(key.clone()), at)),
+            }
+        }
         let take = |at: usize, _, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
-        self.fetch(wanted, &Reads::default(), mode, deadline, take).await?;
+        self.fetch(wanted, &self.for_values(), mode, deadline, take).await?;
         self.settle(mode, deadline).await.map(|()| values)
+    }
+
+    /// Describes a read that needs no versions, so that it can be served from decided parts.
+    fn for_values(&self) -> Reads {
+        let is_small = self.state.lock().reads.bytes() < DECIDED_READ_BYTES_MAX;
+        Reads { takes_decided: is_small && !self.caller.port.imitates_0_4(), ..Reads::default() }
+    }
+
+    /// Reads a key from a published view on this thread, without taking a lock. Returns `None` if the leader has to be
+    /// asked instead.
+    fn get_from_view(&self, key: &SmallBytes) -> Option<Option<SmallBytes>> {
+        let port = &*self.caller.port;
+        let mut state = self.state.lock();
+        // A call with a ticket has to leave claims, and a round in flight may be replacing the reads without a lock.
+        if state.queue_position.is_in_line() || state.round.is_some() {
+            return None;
+        }
+        let loaded_after = port.now();
+        let DatedRow { row, unchanged_since } = port.get_from_view(key)?;
+        let mut page = Page::new(Span::Key(key.clone()), false, QueryResult::Value(row));
+        if !state.read_validator.add_unlocked(&page.covered, unchanged_since, loaded_after) {
+            return None;
+        }
+        state.queue_position.has_line = true;
+        if let Err(conflict) = state.reads.add_page(&page, UNLOCKED) {
+            state.on_conflict(conflict);
+        }
+        let is_renewal_due = state.read_validator.is_renewal_check_due(loaded_after);
+        drop(state);
+        if is_renewal_due {
+            self.maybe_renew();
+        }
+        Some(page.rows.pop().map(|(.., value)| value))
     }
 
     /// Reads one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only flag.
@@ -327,12 +375,16 @@ impl Reader {
 
         // All pages of one response were read from one state and under one lock.
         let lock = (route, first.lock);
+        let age_ns =
+            if mode == Mode::Reread && Bug::RereadKeepsStart.is_planted() { Nanos::MAX } else { age_ns };
         state.read_validator.add(lock, &first.covered, sent_at, age_ns, port.now());
         if are_claimed {
             state.claimed.get_or_insert_with(|| first.covered.clone());
         }
         for page in pages.iter().filter(|_| mode != Mode::Reread) {
-            if let Err(conflict) = state.reads.add(&page.covered, Summary::of(page), lock) {
+            if let Err(conflict) = state.reads.add_page(page, lock)
+                && !port.imitates_0_4()
+            {
                 state.on_conflict(conflict);
             }
         }
@@ -374,13 +426,19 @@ impl Reader {
     }
 
     /// Runs one validation round, and repeats the reads whose locks are gone.
-    async fn validate(&self, began: Nanos, locks: Vec<LockId>, deadline: Nanos) -> Result<(), TransactError> {
+    async fn validate(
+        &self,
+        began: Nanos,
+        mut locks: Vec<LockId>,
+        deadline: Nanos,
+    ) -> Result<(), TransactError> {
         let port = &*self.caller.port;
         let reader = self.id;
         let ask = |id @ (route, lock)| {
             (id, port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
         };
-        let mut lost = Vec::new();
+        let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
+        lost.retain(|_| !Bug::UnlockedReadValidated.is_planted());
         for (id, reply) in Vec::from_iter(locks.into_iter().map(ask)) {
             match reply.await.of_leader() {
                 Ok(LeaderReply::Done) => {}
@@ -388,6 +446,9 @@ impl Reader {
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
                 Err(failure) if failure.is_of_routing() => lost.push(id),
                 other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
+            }
+            if !lost.is_empty() && port.imitates_0_4() {
+                return Err(TransactError::Conflict);
             }
         }
 

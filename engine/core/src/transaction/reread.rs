@@ -1,4 +1,5 @@
-//! Repeats the reads whose optimistic lock is gone, to find out whether their rows have really changed.
+//! Repeats the reads whose optimistic lock is gone, to find out whether their rows have really changed. A read from a
+//! published view never had a lock, and is treated in the same way.
 //!
 //! A write drops a lock, but so do a split, a merge, a new leader and a shortage of memory. A transaction should
 //! survive those, because an application such as a SQL session may be unable to run it again. So the rows are read
@@ -38,6 +39,10 @@ impl Repeated {
 
     fn add(&mut self, page: &Page, lock: LockId) {
         let summary = Summary::of(page);
+        // A row that came from a decided part has got its version by now.
+        if self.expected.has_value_of(page) {
+            self.expected = summary.clone();
+        }
         self.found.rows = self.found.rows.saturating_add(summary.rows);
         self.found.newest = self.found.newest.max(summary.newest);
         self.pieces.push((page.covered.clone(), summary, lock));
@@ -88,7 +93,8 @@ async fn repeat(
     lost: &mut Vec<LockId>,
     deadline: Nanos,
 ) -> Result<(), TransactError> {
-    let how = Reads { is_keys_only: true, ..Reads::default() };
+    let how =
+        Reads { is_keys_only: reads.iter().all(|read| read.expected.value.is_none()), ..Reads::default() };
     while !reads.is_empty() {
         let wanted = reads.iter().filter_map(|read| read.rest.clone()).zip(0..).collect();
         let take = |at: usize, route, page: Page| {

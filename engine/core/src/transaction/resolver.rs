@@ -1,19 +1,23 @@
 //! [`Resolver`] runs the second phase of a commit: it has prepared parts written or discarded, and then has the
 //! commit records removed.
 //!
-//! It works for the node's coordinator, which aborts failed attempts, and for the node's shard leaders, which emit
-//! a `Recovery` for each new commit record and each overdue part. All its requests are idempotent and best effort,
-//! because a leader repeats its `Recovery` for as long as the part or record exists.
+//! It works for the node's coordinator, which aborts failed attempts and finishes staged ones, and for the node's shard
+//! leaders, which emit a `Recovery` for each new commit record and each overdue part. All its requests are idempotent
+//! and best effort, because a leader repeats its `Recovery` for as long as the part or record exists.
 //!
-//! Invariant: a commit record is removed only after shards that cover all its spans have resolved their parts. A
-//! part that outlived the record would be aborted.
+//! Invariants:
+//!
+//! - A commit record is removed only after shards that cover all its spans have resolved their parts. A part that
+//!   outlived the record would be aborted.
+//! - `Resolve` is sent only once the outcome is settled. What the witnesses say about a staged transaction does not
+//!   settle it, because its coordinator may be aborting it at the same time. Only the first `Decide` does.
 
-use crate::op::Reply;
+use crate::op::{Outcome, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
-use crate::routing::task::spawn;
+use crate::routing::task::{Promise, spawn};
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Cleanup, Recovery, SmallBytes, Span, TransactionId};
+use floe_shard::transaction::{Cleanup, Recovery, RecoveryKind, SmallBytes, Span, TransactionId, witness_of};
 use floe_shard::{LeaderRequest, Refusal, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +33,20 @@ const PARTS_MAX: usize = 1024;
 /// A transaction, and a span in which it has a prepared part.
 type Locked = (TransactionId, Span);
 
+/// The result of `CheckStatus`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Committed,
+    Staged,
+    Aborted,
+}
+
 /// Resolves decided transactions on behalf of one node.
 pub struct Resolver {
     port: Arc<dyn Port>,
     /// The cluster has reached version 0.4, so `CommitAll` may be used.
     pub(super) is_upgraded: AtomicBool,
-    /// The primary key and the id of each commit record that is ready to be removed.
+    /// The key and the id of each commit record that is ready to be removed.
     finished: Mutex<Vec<(SmallBytes, TransactionId)>>,
 }
 
@@ -54,6 +66,23 @@ impl Resolver {
         spawn(async move { drop(this.resolve(parts_of(id, spans).collect(), false, deadline).await) });
     }
 
+    /// Starts to write the staged parts of a transaction that has committed, and then to remove their records.
+    pub(super) fn commit(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, hulls: Vec<Span>) {
+        let this = Arc::clone(self);
+        let deadline = self.port.now() + UNAWAITED_NS;
+        let records = Vec::from_iter(hulls.iter().map(|hull| (witness_of(hull, &primary), id)));
+        if Bug::ReceiptForgottenEarly.is_planted() {
+            let this = Arc::clone(self);
+            let receipts = records[1..].to_vec();
+            spawn(async move { this.forget(receipts).await });
+        }
+        spawn(async move {
+            if this.resolve(parts_of(id, hulls).collect(), true, deadline).await.is_empty() {
+                this.forget(records).await;
+            }
+        });
+    }
+
     /// Starts the recoveries that a core's leaders have requested in one turn. Committed transactions are resolved
     /// together, so that they share requests.
     pub fn recover(self: &Arc<Self>, recoveries: Vec<Recovery>) {
@@ -61,20 +90,18 @@ impl Resolver {
         let mut records = Vec::new();
         let mut parts = Vec::new();
         let mut deadline = 0;
-        for Recovery { id, primary, spans, has_record, timeout_ns } in recoveries {
-            if has_record {
-                records.push((primary, id));
-                parts.extend(parts_of(id, spans));
-                deadline = deadline.max(now + timeout_ns);
-                continue;
-            }
-            // This leader has an overdue part, and only the primary knows the outcome.
-            let this = Arc::clone(self);
-            spawn(async move {
-                if let Some(commits) = this.check_status(id, primary, now + timeout_ns).await {
-                    this.resolve(parts_of(id, spans).collect(), commits, now + 2 * timeout_ns).await;
+        for Recovery { id, key, spans, kind, timeout_ns } in recoveries {
+            match kind {
+                RecoveryKind::Record => {
+                    records.push((key, id));
+                    parts.extend(parts_of(id, spans));
+                    deadline = deadline.max(now + timeout_ns);
                 }
-            });
+                RecoveryKind::Part => spawn(self.clone().recover_part(id, key, spans, timeout_ns)),
+                RecoveryKind::StagedPrimary => {
+                    spawn(self.clone().recover_primary(id, key, spans, timeout_ns))
+                }
+            }
         }
 
         let this = Arc::clone(self);
@@ -85,20 +112,95 @@ impl Resolver {
         });
     }
 
-    /// Asks the primary whether the transaction has committed. If it has not, it never will. Returns `None` if the
-    /// primary gives no answer.
-    async fn check_status(&self, id: TransactionId, primary: SmallBytes, deadline: Nanos) -> Option<bool> {
-        let port = &*self.port;
-        let position = Position::At(primary.to_bytes());
-        let request = LeaderRequest::Cleanup(Cleanup::CheckStatus { id, primary });
-        match port
-            .route(&position, deadline, |it| port.ask_leader(it.route(), request.clone(), deadline))
-            .await
+    /// Finishes an overdue part, whose outcome only the primary knows.
+    async fn recover_part(
+        self: Arc<Self>,
+        id: TransactionId,
+        primary: SmallBytes,
+        spans: Vec<Span>,
+        timeout_ns: Nanos,
+    ) {
+        let now = self.port.now();
+        let commits = match self.check_status(id, primary, now + timeout_ns).await {
+            Some(Status::Committed) => true,
+            Some(Status::Aborted) => false,
+            Some(Status::Staged) if Bug::StagedTakenForCommit.is_planted() => true,
+            // A staged primary becomes overdue too, and then decides.
+            Some(Status::Staged) | None => return,
+        };
+        self.resolve(parts_of(id, spans).collect(), commits, now + 2 * timeout_ns).await;
+    }
+
+    /// Finishes an overdue staged transaction. It commits unless one of its parts is missing.
+    async fn recover_primary(
+        self: Arc<Self>,
+        id: TransactionId,
+        primary: SmallBytes,
+        hulls: Vec<Span>,
+        timeout_ns: Nanos,
+    ) {
+        let deadline = self.port.now() + timeout_ns;
+        let mut witnesses = Vec::from_iter(hulls.iter().map(|hull| witness_of(hull, &primary)));
+        witnesses.retain(|witness| *witness != primary);
+        if Bug::AsksEveryHalf.is_planted() {
+            let others = hulls.iter().filter(|hull| !hull.overlaps(&Span::Key(&primary))).cloned().collect();
+            witnesses.extend(
+                self.route(parts_of(id, others).collect()).iter().map(|it| SmallBytes::from(it.1.1.start())),
+            );
+        }
+        let asked = Vec::from_iter(witnesses.into_iter().map(|witness| {
+            let status = Arc::new(Promise::default());
+            let this = self.clone();
+            let result = status.clone();
+            spawn(async move { result.keep(this.check_status(id, witness, deadline).await) });
+            status
+        }));
+        let mut statuses = Vec::new();
+        for status in asked {
+            statuses.push(*status.wait().await);
+        }
+
+        let commits = !statuses.contains(&Some(Status::Aborted));
+        if commits && statuses.contains(&None) {
+            return;
+        }
+        if Bug::RecoveryResolvesAll.is_planted()
+            || self.decide(id, &primary, commits, deadline + timeout_ns).await == Some(true)
         {
-            Ok((_, Reply::Done)) => Some(true),
-            Err(Reply::Refused(Refusal::Aborted)) => Some(false),
+            if commits { self.commit(id, primary, hulls) } else { self.abort(id, hulls) }
+        }
+    }
+
+    /// Has the primary resolve its staged part. Returns whether the part was still there, in which case this has
+    /// settled the outcome, or `None` if the primary does not respond.
+    pub(super) async fn decide(
+        &self,
+        id: TransactionId,
+        primary: &SmallBytes,
+        commits: bool,
+        deadline: Nanos,
+    ) -> Option<bool> {
+        let decide = Cleanup::Decide { id, primary: primary.clone(), commits };
+        self.ask_at(primary, decide, deadline).await.ok().map(|reply| reply == Reply::Done)
+    }
+
+    /// Asks about a transaction at its primary key or another witness. Returns `None` if there is no response.
+    async fn check_status(&self, id: TransactionId, key: SmallBytes, deadline: Nanos) -> Option<Status> {
+        match self.ask_at(&key, Cleanup::CheckStatus { id, key: key.clone() }, deadline).await {
+            Ok(Reply::Done) => Some(Status::Committed),
+            Ok(Reply::ConditionFailed { .. }) => Some(Status::Staged),
+            Err(Reply::Refused(Refusal::Aborted)) => Some(Status::Aborted),
             _ => None,
         }
+    }
+
+    async fn ask_at(&self, key: &SmallBytes, cleanup: Cleanup, deadline: Nanos) -> Outcome {
+        let port = &*self.port;
+        let position = Position::At(key.to_bytes());
+        let request = LeaderRequest::Cleanup(cleanup);
+        let sent =
+            port.route(&position, deadline, |it| port.ask_leader(it.route(), request.clone(), deadline));
+        sent.await.map(|(_, reply)| reply)
     }
 
     /// Writes or discards the parts, retrying until the deadline. Returns the transactions that may still have a
@@ -175,8 +277,8 @@ impl Resolver {
         let map = self.port.routing_table().map();
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         let deadline = self.port.now() + UNAWAITED_NS;
-        for (primary, id) in finished {
-            let shard = map.locate(&primary).expect("the map covers every key");
+        for (key, id) in finished {
+            let shard = map.locate(&key).expect("the map covers every key");
             by_shard.entry(shard.route()).or_default().push(id);
         }
         for (route, ids) in by_shard {

@@ -47,6 +47,11 @@ impl Service {
         {
             self.coordinator.on_upgraded();
         }
+        if !self.coordinator.may_stage()
+            && self.cluster_state.cluster_version().has(ClusterFeature::StagedCommits)
+        {
+            self.coordinator.allow_staging();
+        }
     }
 
     /// Starts the recoveries that a core's leaders have requested.
@@ -62,11 +67,10 @@ impl Service {
         }
         if let Op::Transact(transact, _) = &op
             && transact.batch.is_of_0_5()
-            && !Box::pin(self.has(ClusterFeature::ManyRangeDeletes, deadline)).await
+            && !Box::pin(self.has(ClusterFeature::Mutations, deadline)).await
         {
-            return Err(disabled(
-                "more than 256 range deletes need cluster version 0.5: run `floe upgrade finish`".into(),
-            ));
+            let what = "mutations, appends, and more than 256 range deletes";
+            return Err(disabled(format!("{what} need cluster version 0.5: run `floe upgrade finish`")));
         }
         self.coordinator.serve(op, deadline).await
     }

@@ -115,7 +115,7 @@ fn a_large_commit_that_waits_claims_only_its_own_keys() {
     }
     let transact = Transact { batch: (&batch).into(), primary: "a/0".into(), stamp: None };
     let mut turn = Turn::new(&*port, false);
-    finish(turn.wait(&transact, Ticket { number: 1, call: 1 }, Nanos::MAX)).unwrap();
+    finish(turn.wait(&transact, Ticket { number: 1, call: 1 }, false, Nanos::MAX)).unwrap();
     let (.., LeaderRequest::Claim(claim)) = port.asked.lock().remove(0) else { panic!("it is no claim") };
     let is_claimed = |key: &str| claim.spans.iter().any(|(span, _)| span.overlaps(&Span::Key(key)));
     assert_eq!(["a/0", "b/0", "c/4999"].map(is_claimed), [true, false, true]);

@@ -36,17 +36,27 @@ impl<'a> Turn<'a> {
         Self { port, is_of_transaction, to_leave: BTreeSet::new() }
     }
 
-    /// Waits until nothing blocks the commit in any of its shards.
+    /// Waits until nothing blocks the commit in any of its shards. If it is going to be staged, it needs the keys
+    /// of the primary exclusively too.
     ///
     /// # Errors
     /// The result of this attempt. It is [`LeaderReply::Broken`] if a transaction's reads are outdated, so that
     /// waiting is pointless.
-    pub(super) async fn wait(&mut self, transact: &Transact, ticket: Ticket, deadline: Nanos) -> Outcome<()> {
+    pub(super) async fn wait(
+        &mut self,
+        transact: &Transact,
+        ticket: Ticket,
+        is_staged: bool,
+        deadline: Nanos,
+    ) -> Outcome<()> {
         let Plan { primary, others } = Plan::new(transact, &self.port.routing_table().map())?;
+        let locks_primary = is_staged && !others.is_empty();
         let mut asked = Vec::new();
         for (at, (route, share)) in std::iter::once(primary).chain(others).enumerate() {
-            let request =
-                Op::Leader(route, LeaderRequest::Claim(self.claim(ticket, share.part, at > 0)).into());
+            let request = Op::Leader(
+                route,
+                LeaderRequest::Claim(self.claim(ticket, share.part, at > 0 || locks_primary)).into(),
+            );
             asked.push((self.port.send(request.clone(), deadline), request));
             self.to_leave.extend((!self.is_of_transaction).then_some((route, ticket)));
         }
@@ -86,7 +96,7 @@ impl<'a> Turn<'a> {
 
     /// Ends the commit. A successful commit has already released its claims, and otherwise `drop` releases them.
     pub(super) fn end(mut self, result: Outcome) -> Outcome {
-        if result == Ok(Reply::Done) {
+        if result.as_ref().is_ok_and(Reply::is_written) {
             self.to_leave.clear();
         }
         result

@@ -1,16 +1,19 @@
 //! [`WriteSet`] is a transaction's write buffer. It also provides read-your-writes, by overlaying the buffered
 //! writes on the stored rows, and savepoints, by keeping an undo log while one exists.
 //!
-//! A stored row is *hidden* if the transaction has overwritten or deleted it. An addition does not hide a row,
-//! because its result depends on the stored value.
+//! A stored row is *hidden* if the transaction has overwritten or deleted it. An addition or a mutation does not
+//! hide a row, because its result depends on the stored value.
 
+use super::appends::{AppendedKey, Appends};
 use crate::error::{TransactError, WriteError};
+use crate::key_text::escape;
 use bytes::Bytes;
 use floe_shard::command::number;
 use floe_shard::transaction::{
-    Change, Check, RANGE_DELETES_MAX, Reads, SmallBytes, Span, TRANSACTION_BYTES_MAX,
+    Append, Change, Check, MUTATED_BYTES_MAX, Mutation, RANGE_DELETES_MAX, Reads, SmallBytes, Span,
+    TRANSACTION_BYTES_MAX,
 };
-use floe_shard::{CommandError, KeyRange, Row, Versioned};
+use floe_shard::{ADDITIONS_MAX, CommandError, KeyRange, Row, Versioned};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -28,13 +31,13 @@ const EMPTIED_MAX: usize = 64;
 #[must_use = "keep the savepoint in order to roll back to it"]
 pub struct Savepoint(Arc<Mark>);
 
-/// The state of the write set when a savepoint was created. `replaced`, `deleted` and `required` are the lengths of
-/// those lists.
+/// The state of the write set when a savepoint was created. The first four fields are the lengths of those lists.
 #[derive(Debug)]
 struct Mark {
     replaced: usize,
     deleted: usize,
     required: usize,
+    appends: usize,
     primary: Option<SmallBytes>,
     bytes: usize,
     additions: usize,
@@ -50,6 +53,9 @@ type Stored = (SmallBytes, u64, SmallBytes);
 pub(super) struct WriteSet {
     deleted: Vec<KeyRange>,
     by_key: BTreeMap<SmallBytes, Change>,
+    appends: Appends,
+    /// Whether a mutation has ever been buffered.
+    has_mutations: bool,
     /// The conditions that the application has added.
     required: Vec<Check>,
     /// The first key that was written, whose shard decides the commit.
@@ -85,7 +91,25 @@ impl WriteSet {
 
     /// Returns the key whose shard decides the commit, or `None` if there is nothing to commit.
     pub(super) fn primary(&self) -> Option<SmallBytes> {
-        self.primary.clone().or_else(|| self.required.first().map(|check| check.span().start().into()))
+        let required = || self.required.first().map(|check| check.span().start().into());
+        self.appends.primary().or_else(|| self.primary.clone()).or_else(required)
+    }
+
+    pub(super) fn has_mutations(&self) -> bool {
+        self.has_mutations
+    }
+
+    pub(super) fn append(&mut self, append: Append, key: AppendedKey) {
+        let result = self.appends.push(append, key).map(|bytes| {
+            self.bytes += bytes;
+            self.additions += 1;
+        });
+        self.on_buffered(result);
+    }
+
+    /// Tells the application the keys of its appends.
+    pub(super) fn on_committed(&self, version: u64) {
+        self.appends.on_committed(version);
     }
 
     pub(super) fn required(&self) -> &[Check] {
@@ -107,7 +131,12 @@ impl WriteSet {
 
     /// Buffers a write, or records why it is rejected.
     pub(super) fn apply(&mut self, change: Change) {
-        if let Err(reason) = self.try_apply(change) {
+        let result = self.try_apply(change);
+        self.on_buffered(result);
+    }
+
+    fn on_buffered(&mut self, result: Result<(), TransactError>) {
+        if let Err(reason) = result {
             self.reject(reason);
         } else if self.bytes > TRANSACTION_BYTES_MAX {
             self.reject(TransactError::of_limit(CommandError::TransactionTooLarge(self.bytes)));
@@ -129,7 +158,25 @@ impl WriteSet {
                 Some(amount) => Change::Add(key, amount),
                 None => return Err(TransactError::NotACounter(key.to_bytes())),
             },
-            // The transaction already knows the value, so the addition becomes a put of the sum.
+            (Change::Mutate(key, mutations), Some(Change::Mutate(_, before))) => {
+                if before.len() >= ADDITIONS_MAX {
+                    return Err(TransactError::of_limit(CommandError::TooManyAdditions(before.len() + 1)));
+                }
+                Change::Mutate(key, [&before[..], &mutations[..]].concat())
+            }
+            (change, Some(before)) if change.reads_row() && before.reads_row() => {
+                let reason =
+                    format!("key \"{}\" has both an addition and a mutation: use one kind", escape(&key));
+                return Err(WriteError::Refused(reason).into());
+            }
+            // The transaction already knows the value, so the change becomes a put or a delete of the result.
+            (Change::Mutate(key, mutations), _) if self.hides(&key) => {
+                match mutated(self.value_of(&key, None)?, &mutations) {
+                    Some(value) if value.len() > MUTATED_BYTES_MAX => return Err(too_large(&key)),
+                    Some(value) => Change::Put(key, value),
+                    None => Change::Delete(key),
+                }
+            }
             (Change::Add(key, amount), _) if self.hides(&key) => {
                 Change::Put(key.clone(), sum(&key, self.value_of(&key, None)?, amount)?)
             }
@@ -137,7 +184,8 @@ impl WriteSet {
         };
 
         self.bytes += change.size();
-        self.additions += usize::from(matches!(change, Change::Add(..)));
+        self.additions += change.additions();
+        self.has_mutations |= matches!(change, Change::Mutate(..));
         let former = self.by_key.insert(key.clone(), change);
         self.on_replaced(key, former);
         Ok(())
@@ -163,7 +211,7 @@ impl WriteSet {
 
     fn on_replaced(&mut self, key: SmallBytes, former: Option<Change>) {
         self.bytes -= former.as_ref().map_or(0, Change::size);
-        self.additions -= usize::from(matches!(former, Some(Change::Add(..))));
+        self.additions -= former.as_ref().map_or(0, Change::additions);
         self.drop_dead_savepoints();
         self.replaced.extend((!self.savepoints.is_empty()).then_some((key, former)));
     }
@@ -181,6 +229,7 @@ impl WriteSet {
             replaced: self.replaced.len(),
             deleted: self.deleted.len(),
             required: self.required.len(),
+            appends: self.appends.len(),
             primary: self.primary.clone(),
             bytes: self.bytes,
             additions: self.additions,
@@ -203,6 +252,7 @@ impl WriteSet {
         }
         self.deleted.truncate(mark.deleted);
         self.required.truncate(mark.required);
+        self.appends.truncate(mark.appends);
         // The rollback may have made rows in these ranges visible again.
         self.emptied.clear();
         self.primary = mark.primary.clone();
@@ -234,12 +284,12 @@ impl WriteSet {
     /// Whether the transaction has overwritten or deleted the key, so that its stored value no longer matters.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         match self.by_key.get(key) {
-            Some(change) => !matches!(change, Change::Add(..)),
+            Some(change) => !change.reads_row(),
             None => self.deleted.iter().any(|range| range.contains(key)),
         }
     }
 
-    /// Whether the transaction has a put, a delete or an addition for the key.
+    /// Whether the transaction has a change of its own for the key.
     pub(super) fn has_written(&self, key: &[u8]) -> bool {
         self.by_key.contains_key(key)
     }
@@ -253,6 +303,7 @@ impl WriteSet {
         match self.by_key.get(key) {
             Some(Change::Put(_, value)) => Ok(Some(value.clone())),
             Some(Change::Add(_, amount)) => sum(key, stored, *amount).map(Some),
+            Some(Change::Mutate(_, mutations)) => Ok(mutated(stored, mutations)),
             _ => Ok(stored.filter(|_| !self.hides(key))),
         }
     }
@@ -314,7 +365,8 @@ impl WriteSet {
                         .next_if(|row| row.0 == *key)
                         .map(|(.., value)| value)
                         .filter(|_| !is_keys_only);
-                    (key.clone(), 0, self.value_of(key, before)?.expect("a put or an add yields a value"))
+                    let Some(value) = self.value_of(key, before)? else { continue };
+                    (key.clone(), 0, value)
                 }
             };
             rows.push(Row { key: key.to_bytes(), value: Versioned { version, value: value.to_bytes() } });
@@ -329,18 +381,34 @@ impl WriteSet {
             .iter()
             .cloned()
             .map(|range| Change::DeleteRange(range.start.into(), range.end.into()));
-        deleted.chain(self.by_key.values().cloned()).collect()
+        deleted.chain(self.by_key.values().cloned()).chain(self.appends.changes()).collect()
     }
 
     /// Returns the error for a failed condition, given its position among the required versions followed by the
-    /// additions in [`WriteSet::changes`].
+    /// additions and mutations in [`WriteSet::changes`].
     pub(super) fn failure_of(&self, number: usize) -> Option<TransactError> {
         if let Some(check) = self.required.get(number) {
             return Some(TransactError::WrongVersion(Bytes::copy_from_slice(check.span().start())));
         }
-        let mut additions = self.by_key.iter().filter(|(_, change)| matches!(change, Change::Add(..)));
-        additions.nth(number - self.required.len()).map(|(key, _)| TransactError::NotACounter(key.to_bytes()))
+        let (key, change) =
+            self.by_key.iter().filter(|(_, it)| it.reads_row()).nth(number - self.required.len())?;
+        Some(if let Change::Add(..) = change {
+            TransactError::NotACounter(key.to_bytes())
+        } else {
+            too_large(key)
+        })
     }
+}
+
+fn mutated(value: Option<SmallBytes>, mutations: &[Mutation]) -> Option<SmallBytes> {
+    mutations.iter().fold(value, |value, mutation| mutation.apply(value))
+}
+
+fn too_large(key: &[u8]) -> TransactError {
+    let key = escape(key);
+    TransactError::TooLarge(format!(
+        "with key \"{key}\", the mutated values of its shard exceed {MUTATED_BYTES_MAX} bytes"
+    ))
 }
 
 fn sum(key: &SmallBytes, value: Option<SmallBytes>, amount: i64) -> Result<SmallBytes, TransactError> {

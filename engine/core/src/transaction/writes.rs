@@ -9,7 +9,7 @@ use super::write_set::{Savepoint, WriteSet};
 use crate::bounds::{KeyBounds, half_open, with_prefix};
 use crate::error::{TransactError, WriteError};
 use floe_shard::transaction::{
-    Change, Check, LOCKED_PART_BYTES_MAX, PART_BYTES_MAX, RANGE_DELETES_MAX, SmallBytes,
+    Change, Check, LOCKED_PART_BYTES_MAX, Mutation, PART_BYTES_MAX, RANGE_DELETES_MAX, SmallBytes,
 };
 use floe_shard::{ADDITIONS_MAX, CommandError, Data, KEY_BYTES_MAX, KeyRange};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub struct TransactionUsage {
     pub locked_part_bytes: LimitUsage,
     /// The number of deleted ranges. Below cluster version 0.5, a commit accepts only 256.
     pub range_deletes: LimitUsage,
-    /// The number of keys with an addition.
+    /// The number of keys with an addition, plus the number of mutations and appends.
     pub additions: LimitUsage,
 }
 
@@ -52,8 +52,9 @@ impl LimitUsage {
 impl Transaction {
     /// Sets the value of a key when the transaction commits.
     ///
-    /// If one key is contended, write it first. The shard of the first key written decides the commit, and its keys
-    /// are never locked.
+    /// The shard of the first key written decides the commit. If the transaction has read that key, a commit across
+    /// shards takes one round of consensus. Otherwise it takes two, but does not lock that shard's keys, which suits a
+    /// contended counter.
     pub fn put<K, V>(&self, key: impl Data<K>, value: impl Data<V>) {
         self.write(Change::Put(key.into_bytes().into(), value.into_bytes().into()));
     }
@@ -81,6 +82,14 @@ impl Transaction {
     /// conflict with each other.
     pub fn add<K>(&self, key: impl Data<K>, amount: i64) {
         self.write(Change::Add(key.into_bytes().into(), amount));
+    }
+
+    /// Applies a [`Mutation`] to a key's value. Like an addition, it does not read the key, and causes no conflict.
+    /// Later reads of the transaction see its result.
+    ///
+    /// It needs cluster version 0.5. A transaction cannot use both `add` and `mutate` on one key.
+    pub fn mutate<K>(&self, key: impl Data<K>, mutation: Mutation) {
+        self.write(Change::Mutate(key.into_bytes().into(), vec![mutation]));
     }
 
     /// Makes the commit fail with [`TransactError::WrongVersion`] unless the key has this version, which may come from
@@ -131,6 +140,15 @@ impl Transaction {
     /// The same as for [`Transaction::try_put`].
     pub fn try_add<K>(&self, key: impl Data<K>, amount: i64) -> Result<(), TransactError> {
         self.try_buffer(|writes| writes.apply(Change::Add(key.into_bytes().into(), amount)))
+    }
+
+    /// Like [`Transaction::mutate`], but reports a rejected write at once. Only the commit finds out if the result is
+    /// too large.
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::try_put`].
+    pub fn try_mutate<K>(&self, key: impl Data<K>, mutation: Mutation) -> Result<(), TransactError> {
+        self.try_buffer(|writes| writes.apply(Change::Mutate(key.into_bytes().into(), vec![mutation])))
     }
 
     /// Creates a savepoint, so that [`Transaction::rollback_to`] can undo the writes that follow.
@@ -199,7 +217,7 @@ impl Transaction {
         self.buffer(|writes| writes.apply(change));
     }
 
-    fn buffer(&self, write: impl FnOnce(&mut WriteSet)) {
+    pub(super) fn buffer(&self, write: impl FnOnce(&mut WriteSet)) {
         let mut state = self.shared.state.lock();
         if state.check_goes_on().is_err() {
             state.on_write_dropped();

@@ -33,6 +33,7 @@
 mod planted;
 
 use crate::op::{Op, Reply};
+use crate::routing::port::DatedRow;
 use crate::routing::routing_table::RoutingTable;
 use crate::views::checks::Checks;
 use crate::views::compactions::Compactions;
@@ -41,6 +42,7 @@ use arc_swap::{ArcSwapOption, Guard};
 use floe_raft::{Index, Nanos, Planted, Support, Term, if_planted, is_planted};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
+use floe_shard::transaction::ViewNote;
 use floe_shard::{MultiRaft, NodeId, Readable, ShardId, StateView, View, ViewId};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -122,6 +124,8 @@ pub struct Open {
     state: StateView,
     /// The index of the last entry that the view includes.
     applied: Index,
+    /// Tells a transaction how old the view's rows are.
+    note: Option<ViewNote>,
     /// The latest local time at which the view is known to have been current, or 0 if that is unknown.
     fresh_at: AtomicU64,
     /// Whether the view has been read since it was published.
@@ -193,6 +197,16 @@ impl ReadCells {
     ) -> Option<Option<Versioned>> {
         let open = self.look(shard, consistency)?;
         open.as_ref()?.view_with(range_epoch, key, consistency, clock())?.get_now(key)
+    }
+
+    /// Like [`ReadCells::get_now`], for a transaction. It also returns `None` unless the row is known to be old.
+    pub fn get_dated(&self, key: &[u8], clock: impl FnOnce() -> Nanos) -> Option<DatedRow> {
+        let route = self.routing_table.map().locate(key)?.route();
+        let open = self.look(route.shard, Consistency::Linearizable)?;
+        let open = open.as_ref()?;
+        let note = open.note?;
+        let row = open.view_with(route.range_epoch, key, Consistency::Linearizable, clock())?.get_now(key)?;
+        Some(DatedRow { unchanged_since: note.unchanged_since(row.as_ref())?, row })
     }
 
     /// Reads a page of a scan if that needs no waiting. `None` means that the read must be sent as a request.
@@ -330,7 +344,8 @@ impl Cell {
         // Update or end the grant first, because readers may still hold the old `Open`.
         open.grant.until.store(if goes_on { now.until() } else { 0 }, Ordering::SeqCst);
         let is_same = goes_on && open.applied == now.readable.applied;
-        if is_same && !open.state.view.is_outdated() {
+        let has_newer_note = || now.multi.view_note(now.shard).is_some_and(|it| it.supersedes(open.note));
+        if is_same && !open.state.view.is_outdated() && !has_newer_note() {
             return open.fresh_at.store(now.readable.fresh_at, Ordering::Relaxed);
         }
 
@@ -359,6 +374,7 @@ impl Cell {
             grant,
             state,
             applied,
+            note: now.multi.view_note(now.shard),
             fresh_at,
             used: AtomicBool::new(false),
             unread_before,

@@ -41,6 +41,9 @@ pub(super) fn open(
     if config.shortcuts.fast_path {
         multi.enable_fast_path();
     }
+    if config.shortcuts.transactions {
+        multi.enable_transaction_shortcuts();
+    }
     config.cells.keep_unread_views(config.shortcuts.unread_views_max);
     // Requests that wait for one locked key must not use up all the core's request slots.
     multi.limit_blocked(config.requests_max / 2);

@@ -528,9 +528,11 @@ impl Router {
         let Some(Pending { origin, deadline, since, op, place, .. }) = self.requests.remove(id) else {
             return;
         };
+        let is_applied = matches!(answer, Reply::Written { .. } | Reply::Value(_));
+        let answer = op.keep_version(answer);
         // If the store is under write pressure, delay the response to a write that was applied here.
         if let (Some(command), RequestState::Submitted, false) = (op.command(), place, self.is_closed)
-            && matches!(answer, Reply::Written { .. } | Reply::Value(_))
+            && is_applied
             && let write_pressure @ 1.. = cx.multi.write_pressure(op.shard())
             && let Some(due) = self.write_throttle.charge(cx.now, command.len(), write_pressure, deadline)
         {

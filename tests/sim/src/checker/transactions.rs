@@ -4,7 +4,7 @@
 //! The checker knows nothing about locks. It maintains the *committed state*, and keeps every earlier one. A
 //! *moment* is an index into that sequence. Each write puts a value that contains the write's number into its
 //! primary's shard. The whole write takes effect in the committed state when any state machine first applies one of
-//! its values. The properties are:
+//! its values, or when a node first acts on its commit in one round. The properties are:
 //!
 //! - A write's reads and conditions hold in the state just before it takes effect.
 //! - All reads of one call match the committed state at a single moment during the call, even if the call aborts
@@ -44,6 +44,7 @@ struct Write {
     changes: Vec<Change>,
     /// The version at which each of its puts was applied.
     applied: BTreeMap<Bytes, Index>,
+    is_committed: bool,
     is_refused: bool,
 }
 
@@ -158,21 +159,26 @@ impl CommittedState {
         if writer < self.writes_in_doubt {
             return;
         }
-        let is_first = self.writes[writer].applied.is_empty();
-        let is_serial = is_first && self.explain(self.moment(), &self.writes[writer].reads.clone());
+        // Every replica reports each put, but always with the same version.
+        let write = &mut self.writes[writer];
+        if *write.applied.entry(key).or_insert(index) != index {
+            self.violation.get_or_insert(Violation::new("applied twice", format!("{write:?} at {index}")));
+        }
+        self.on_committed(writer);
+    }
+
+    /// Lets a write take effect, unless it already has.
+    pub fn on_committed(&mut self, writer: usize) {
+        if writer < self.writes_in_doubt || self.writes[writer].is_committed {
+            return;
+        }
+        let is_serial = self.explain(self.moment(), &self.writes[writer].reads.clone());
         let mut state = self.states[self.moment()].clone();
         let write = &mut self.writes[writer];
-        // Every replica reports each put, but always with the same version. Only the first report commits the
-        // write.
-        let broken = match *write.applied.entry(key).or_insert(index) {
-            other if other != index => Some("applied twice"),
-            _ if !is_first => return,
-            _ if write.is_refused => Some("refused but applied"),
-            _ => (!is_serial).then_some("serializability"),
-        };
-        if let Some(property) = broken {
-            self.violation
-                .get_or_insert(Violation::new(property, format!("{write:?} at {index}, in {state:?}")));
+        write.is_committed = true;
+        if write.is_refused || !is_serial {
+            let property = if write.is_refused { "refused but applied" } else { "serializability" };
+            self.violation.get_or_insert(Violation::new(property, format!("{write:?} in {state:?}")));
         }
 
         for change in write.changes.iter().cloned() {
@@ -180,7 +186,7 @@ impl CommittedState {
                 Change::Put(key, value) => drop(state.insert(key.to_bytes(), value.to_bytes())),
                 Change::Delete(key) => drop(state.remove(&*key)),
                 Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
-                Change::Add(key, _) if state.get(&*key).is_some_and(is_blank) => {
+                Change::Add(key, _) | Change::Mutate(key, _) if state.get(&*key).is_some_and(is_blank) => {
                     state.insert(key.to_bytes(), blank(self.states.len()));
                 }
                 Change::Add(key, amount) => {
@@ -188,6 +194,12 @@ impl CommittedState {
                         state.get(&*key).map_or(0, |it| number(it).expect("nothing is put into a counter"));
                     state.insert(key.to_bytes(), (before + amount).to_string().into());
                 }
+                Change::Mutate(key, mutations) => {
+                    let before = state.remove(&*key).map(Into::into);
+                    let after = mutations.iter().fold(before, |value, mutation| mutation.apply(value));
+                    state.extend(after.map(|value| (key.to_bytes(), value.to_bytes())));
+                }
+                Change::Append(_) => unreachable!("no append is simulated"),
             }
         }
         self.states.push(state);
@@ -197,7 +209,7 @@ impl CommittedState {
     pub fn on_outcome(&mut self, writer: usize, is_done: bool) {
         let write = &mut self.writes[writer];
         write.is_refused = !is_done;
-        if is_done == write.applied.is_empty() {
+        if is_done != write.is_committed {
             let property = if is_done { "durability" } else { "refused but applied" };
             self.violation.get_or_insert(Violation::new(property, format!("done: {is_done}, but {write:?}")));
         }

@@ -7,22 +7,24 @@
 //! While faults are on, requests and responses may be delayed, even beyond the time to live of a prepared part. A
 //! client's connection may break at any point of a commit.
 
+use super::staging::{Fate, Stagings};
 use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, RowHistory};
 use crate::checker::transactions::CommittedState;
 use crate::client::Call;
 use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
+use crate::plan::Plan;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::op::{Op, OpClass, Reply};
-use floe_core::routing::port::Port;
+use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Recovery, STEP_VERSION, Ticket, TransactionStep};
+use floe_shard::transaction::{Recovery, RecoveryKind, STEP_VERSION, Ticket, TransactionStep};
 use floe_shard::{CommandHead, Refusal, UnknownReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -42,7 +44,11 @@ pub(super) struct World(Arc<Mutex<Shared>>);
 
 pub(super) struct Shared {
     now: Nanos,
-    faults_on: bool,
+    /// The incarnation and the local time of each node that is running.
+    node_times: Vec<Option<(u64, Nanos)>>,
+    pub(super) faults_on: bool,
+    imitates_0_4: bool,
+    pub(super) stagings: Stagings,
     /// In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
     pub(super) is_mixed: bool,
     pub(super) random: Random,
@@ -63,13 +69,17 @@ pub(super) struct Shared {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, foreign_keys: Vec<Bytes>) -> Self {
+    pub(super) fn new(plan: &Plan, foreign_keys: Vec<Bytes>) -> Self {
+        let seed = plan.seed;
         let mut random = Random::new(seed ^ 0x7A45);
         let keys = *random.pick(&[8, 24, 64]);
         let checker = CommittedState::default();
         Self(Arc::new(Mutex::new(Shared {
             now: 0,
+            node_times: Vec::new(),
             faults_on: false,
+            imitates_0_4: plan.imitates_0_4,
+            stagings: Stagings::default(),
             is_mixed: seed % 4 == 3,
             random,
             keys,
@@ -89,10 +99,16 @@ impl World {
         self.0.lock().expect("nobody panics with it")
     }
 
-    pub(super) fn set_time(&self, now: Nanos, faults_on: bool) {
+    pub(super) fn set_time(&self, cluster: &Cluster) {
         let shared = &mut *self.lock();
+        let now = cluster.now();
         shared.now = now;
-        shared.faults_on = faults_on;
+        shared.faults_on = cluster.faults_on;
+        shared.node_times.clear();
+        let nodes = cluster.nodes.iter();
+        shared
+            .node_times
+            .extend(nodes.map(|it| it.process.as_ref().map(|_| (it.incarnation, it.clock.local(now)))));
     }
 
     pub(super) fn after(&self, ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
@@ -123,6 +139,9 @@ pub(super) struct SimPort {
     /// Set for a coordinator, which lives only as long as this incarnation of its node. A client can switch to
     /// another node.
     incarnation: Option<u64>,
+    /// The incarnation whose views `cells` has.
+    cells_incarnation: u64,
+    imitates_0_4: bool,
     /// The maximum extra delay of each request and each response.
     lag_ns: Nanos,
     /// Whether the client has crashed, so that it sends nothing more.
@@ -156,7 +175,8 @@ fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, requ
         && cluster.random.percent(3)
     {
         id.serial.1 -= 1;
-        let late = Recovery { id, primary, spans: Vec::new(), has_record: false, timeout_ns: SEC };
+        let late =
+            Recovery { id, key: primary, spans: Vec::new(), kind: RecoveryKind::Part, timeout_ns: SEC };
         world.after(HELD_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
         return true;
     }
@@ -171,8 +191,20 @@ impl SimPort {
     pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
         let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
         let (is_dead, tickets) = Default::default();
-        let incarnation = Some(cluster.nodes[node].incarnation);
-        Self { world: world.clone(), cells, node, incarnation, lag_ns: 0, is_dead, tickets }
+        let cells_incarnation = cluster.nodes[node].incarnation;
+        let incarnation = Some(cells_incarnation);
+        let imitates_0_4 = world.lock().imitates_0_4;
+        Self {
+            world: world.clone(),
+            cells,
+            node,
+            incarnation,
+            cells_incarnation,
+            imitates_0_4,
+            lag_ns: 0,
+            is_dead,
+            tickets,
+        }
     }
 
     /// Creates another client of the same node.
@@ -180,7 +212,7 @@ impl SimPort {
         let world = self.world.clone();
         let cells = self.cells.clone();
         let (is_dead, tickets) = Default::default();
-        Arc::new(Self { world, cells, node: self.node, incarnation: None, lag_ns, is_dead, tickets })
+        Arc::new(Self { world, cells, incarnation: None, lag_ns, is_dead, tickets, ..*self })
     }
 
     fn lag(&self) -> Nanos {
@@ -189,7 +221,10 @@ impl SimPort {
 
     pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
         let node = any_node(cluster)?;
-        Some(Self { incarnation: None, ..Self::of_coordinator(world, cluster, node) })
+        let port = Self::of_coordinator(world, cluster, node);
+        let is_mixed = world.lock().is_mixed;
+        let imitates_0_4 = port.imitates_0_4 || is_mixed && port.below(3) == 0;
+        Some(Self { incarnation: None, imitates_0_4, ..port })
     }
 
     /// Sends a request over the simulated network. `arrive` is called with the node that it reaches, if any, and
@@ -246,6 +281,22 @@ impl Port for SimPort {
         self.sleep(0)
     }
 
+    fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
+        if self.imitates_0_4 || self.is_dead.load(Relaxed) {
+            return None;
+        }
+        let node_time = self.world.lock().node_times[self.node];
+        let (_, local) = node_time.filter(|(incarnation, _)| *incarnation == self.cells_incarnation)?;
+        let found = self.cells.get_dated(key, || local)?;
+        // A real client shares its node's clock. Here that one drifts against the port's, by less than 2 %.
+        let age_ns = local.saturating_sub(found.unchanged_since) / 50 * 49;
+        Some(DatedRow { unchanged_since: self.now().saturating_sub(age_ns), ..found })
+    }
+
+    fn imitates_0_4(&self) -> bool {
+        self.imitates_0_4
+    }
+
     fn send(&self, request: Op, deadline: Nanos) -> Wait {
         if self.is_dead.load(Relaxed) {
             return self.sleep(0);
@@ -257,15 +308,25 @@ impl Port for SimPort {
             _ => None,
         };
         self.tickets.lock().expect("nobody panics with it").extend(ticket);
+        let fate = self.world.lock().follow_staging(&request);
         if request.class() == OpClass::Coordination && request.command().is_none() {
-            return self.coordinate(request, deadline);
+            return self.coordinate(request, deadline, fate == Fate::Stalled);
         }
         // A write carries the time that it had left when it was sent, so it still takes effect if it arrives late.
         let timeout_ns = deadline.saturating_sub(self.now());
-        let stalls = request.command().is_some() && self.world.lock().random.percent(1);
+        let stalls =
+            request.command().is_some() && self.world.lock().random.percent(1) || fate == Fate::Stalled;
         let world = self.world.clone();
         self.travel(deadline, stalls, move |cluster, node, _, slot| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
+            let mut slot = slot;
+            if let Fate::Unanswered | Fate::Lost = fate {
+                let slot = std::mem::replace(&mut slot, Slot::new());
+                world.after(cluster.random.below(2 * SEC), move |_| slot.answer(BROKEN));
+            }
+            if fate == Fate::Lost {
+                return;
+            }
             let number = cluster.transactions.next_number();
             cluster.transactions.awaited.insert(number, slot);
             let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
@@ -278,11 +339,11 @@ impl Port for SimPort {
 
 impl SimPort {
     /// Sends a coordination request. A client's goes to its node's coordinator, and a coordinator's goes to a core.
-    fn coordinate(&self, request: Op, deadline: Nanos) -> Wait {
+    fn coordinate(&self, request: Op, deadline: Nanos, stalls: bool) -> Wait {
         let world = self.world.clone();
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
-        self.travel(deadline, false, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
+        self.travel(deadline, stalls, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
                 let number = cluster.transactions.next_number();

@@ -10,6 +10,9 @@ use floe_shard::transaction::{Change, SmallBytes, Span};
 use std::sync::Arc;
 
 pub(super) async fn any(port: Arc<SimPort>) {
+    if !port.imitates_0_4() && port.below(3) == 0 {
+        return absent_row_comes_and_goes(port).await;
+    }
     match port.below(4) {
         0 => snapshots_around_commit(port).await,
         1 => commit_during_round(port).await,
@@ -81,6 +84,29 @@ async fn commit_during_round(port: Arc<SimPort>) {
     commit(port, [first, last.clone()]).await;
     drop(attempt.get_many(&[last]).await);
     validated.await;
+}
+
+/// Reads an absent row, and then a row that exists only while the first one does too. The first is gone again by the
+/// time it is read a second time.
+async fn absent_row_comes_and_goes(port: Arc<SimPort>) {
+    let [absent, other, third] = any_keys(&port);
+    if absent == other || absent == third {
+        return;
+    }
+    let write = |changes| {
+        let attempt = Attempt::begin(&port);
+        async move { drop(attempt.commit(changes).await) }
+    };
+    let put = |key: &SmallBytes| Change::Put(key.clone(), "".into());
+    write(vec![put(&third), Change::Delete(absent.clone())]).await;
+    let attempt = Attempt::begin(&port.sibling(80 * MS));
+    drop(attempt.get_many(std::slice::from_ref(&absent)).await);
+    write(vec![put(&absent), put(&other)]).await;
+    let key = other.clone();
+    let read = start(async move { drop(attempt.get_many(&[key]).await) });
+    port.sleep(port.below(40 * MS)).await;
+    write(vec![put(&other), Change::Delete(absent)]).await;
+    read.await;
 }
 
 /// Takes one snapshot before a commit and two after it. The node may still be busy with the first when the others

@@ -16,7 +16,7 @@ use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
 use floe_core::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
 use floe_core::views::held_views::HELD_NS_MAX;
-use floe_shard::transaction::{Change, Check, Part, SmallBytes, Span};
+use floe_shard::transaction::{Change, Check, Mutation, Part, SmallBytes, Span};
 use floe_shard::{Consistency, KeyRange, NodeId, Query, Refusal, Row, ShardId, ViewId};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
@@ -175,12 +175,21 @@ impl Attempt {
                     self.transaction.delete_range(start.to_bytes(), end.to_bytes())
                 }
                 Change::Add(key, amount) => self.transaction.add(key.to_bytes(), amount),
+                Change::Mutate(key, mutations) => {
+                    for mutation in mutations {
+                        self.transaction.mutate(key.to_bytes(), mutation);
+                    }
+                }
+                Change::Append(_) => unreachable!("no append is simulated"),
             }
         }
         writer
     }
 
     pub(super) async fn commit(&self, changes: Vec<Change>) -> Result<(), TransactError> {
+        if self.port.prefers_staging() {
+            self.get_many(&[changes[0].span().start().into()]).await?;
+        }
         let writer = self.write(changes);
         let outcome = self.transaction.clone().commit().await;
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
@@ -193,6 +202,17 @@ impl Attempt {
 impl SimPort {
     pub(super) fn below(&self, bound: u64) -> u64 {
         self.world.lock().random.below(bound)
+    }
+
+    /// Draws whether to read a write's primary key, which lets it commit in one round.
+    fn prefers_staging(&self) -> bool {
+        !self.imitates_0_4() && self.below(2) == 0
+    }
+
+    /// Draws a mutation that leaves a counter's value a number.
+    fn any_mutation(&self) -> Mutation {
+        let number = Bytes::from(self.below(4).to_string());
+        [Mutation::Min, Mutation::Max, Mutation::CompareAndDelete][self.below(3) as usize](number)
     }
 
     pub(super) fn moment(&self) -> usize {
@@ -233,6 +253,9 @@ impl SimPort {
                 Change::DeleteRange(start.into(), foreign.unwrap_or(end).into())
             }
             (at, 1..3) => Change::Delete(self.key(at)),
+            (at, 3..6) if at % 8 == 7 && !self.imitates_0_4() => {
+                Change::Mutate(self.key(at), vec![self.any_mutation()])
+            }
             (at, _) if at % 8 == 7 => Change::Add(self.key(at), 1),
             (at, _) => Change::Put(self.key(at), "".into()),
         });
@@ -291,8 +314,9 @@ impl SimPort {
         let since = self.moment();
         let mut changes = self.any_changes();
         let mut reads = Reads::new();
-        let checks = Vec::from_iter((0..self.below(3)).map(|_| {
-            let key = self.key(self.any_place());
+        let mut keys = Vec::from_iter((0..self.below(3)).map(|_| self.key(self.any_place())));
+        keys.extend(self.prefers_staging().then(|| SmallBytes::from(changes[0].span().start())));
+        let checks = Vec::from_iter(keys.into_iter().map(|key| {
             let value = self.world.lock().checker.get(&key.to_bytes());
             reads.push(found(key.clone(), value.clone()));
             value.map_or(Check::Absent(key.clone()), |value| Check::Equals(key, value.into()))

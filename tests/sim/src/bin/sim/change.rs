@@ -82,6 +82,7 @@ impl Change {
         }
         plan.bug = self.bug;
         plan.takes_shortcuts = self.shortcuts.unwrap_or(plan.takes_shortcuts);
+        plan.imitates_0_4 = self.shortcuts == Some(false);
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
         plan.load.keys = self.keys.unwrap_or(plan.load.keys);

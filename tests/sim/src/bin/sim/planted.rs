@@ -54,15 +54,21 @@ const SPLITS: &[Bug] = &[
 /// Bugs that `--support` finds much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
-const TRANSACTIONS: [RangeInclusive<Bug>; 2] =
-    [Bug::LocksTestedOnEntry..=Bug::VouchAnyLock, Bug::ResolveNotRecorded..=Bug::MarkDroppedEarly];
+const TRANSACTIONS: [RangeInclusive<Bug>; 3] = [
+    Bug::LocksTestedOnEntry..=Bug::VouchAnyLock,
+    Bug::ResolveNotRecorded..=Bug::MarkDroppedEarly,
+    Bug::UndecidedPartRead..=Bug::AppendPassesLocks,
+];
 /// Bugs that need `--merges`.
-const MERGES: [RangeInclusive<Bug>; 2] =
-    [Bug::FrozenShardThaws..=Bug::ParentKeepsRange, Bug::PiecesShareVersion..=Bug::MarkKeptByShard];
+const MERGES: [RangeInclusive<Bug>; 3] = [
+    Bug::FrozenShardThaws..=Bug::ParentKeepsRange,
+    Bug::PiecesShareVersion..=Bug::MarkKeptByShard,
+    Bug::RecordOmitsOwnSpan..=Bug::StatusIgnoresKey,
+];
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 /// Bugs in the shortcuts. All others are hunted without them, unless `--shortcuts true` is given.
-const SHORTCUTS: RangeInclusive<Bug> = Bug::HeldAckSentEarly..=Bug::StaleWalSnapshotRestored;
+const SHORTCUTS: RangeInclusive<Bug> = Bug::HeldAckSentEarly..=Bug::AppendPassesLocks;
 
 /// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
 /// caught it. Fails if any bug is not found.

@@ -1,0 +1,41 @@
+//! The shortcuts of transactions that concern a whole core: deferred cleanups (`transaction/decisions.rs`), and the
+//! notes that let transactions read published views (`transaction/history.rs`).
+
+use super::MultiRaft;
+use crate::ids::ShardId;
+use crate::transaction::ViewNote;
+
+#[doc(hidden)]
+impl MultiRaft {
+    /// Lets leaders defer cleanups, serve reads from decided parts, and provide notes for their views.
+    pub fn enable_transaction_shortcuts(&mut self) {
+        self.outbox.takes_transaction_shortcuts = true;
+    }
+
+    /// Returns the note that belongs to the current [`MultiRaft::view`] of a shard, if it has one.
+    pub fn view_note(&self, shard: ShardId) -> Option<ViewNote> {
+        let slot = self.table.running(shard).filter(|_| self.outbox.takes_transaction_shortcuts)?;
+        self.table[slot].view_note(self.table.now())
+    }
+}
+
+impl MultiRaft {
+    /// Proposes all deferred cleanups of this core, if they are due.
+    #[inline]
+    pub(super) fn maybe_propose_cleanups(&mut self) {
+        if self.outbox.deferring_shards.are_due(self.table.now(), self.outbox.stats.proposals) {
+            self.propose_cleanups();
+        }
+    }
+
+    fn propose_cleanups(&mut self) {
+        let now = self.table.now();
+        for shard in self.outbox.deferring_shards.take() {
+            if let Some(slot) = self.table.running(shard)
+                && self.table[slot].propose_deferred_cleanups(now, &mut self.outbox)
+            {
+                self.table.touch(slot);
+            }
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Versionstamped keys.
+
+use super::lines::ticket;
+use super::*;
+
+fn appending(prefix: &str) -> Part {
+    let append = |value: &str| Change::Append(Append::new(prefix.into(), value.into()).into());
+    Part { checks: Vec::new(), changes: vec![append("first"), append("second")] }
+}
+
+fn commit(part: Part) -> Bytes {
+    TransactionStep::Commit { id: id(1, 9), primary: "q".into(), others: Vec::new(), part }.encode(1, None)
+}
+
+#[test]
+fn an_append_waits_for_a_lock_on_its_prefix_and_gets_the_version_of_its_entry() {
+    let mut leader = Leader::new();
+    let scanned = Check::Rows(("q".into(), "r".into()), 0, 0);
+    assert!(is_written(leader.call(prepare(1, Part { checks: vec![scanned], changes: Vec::new() }))));
+    assert_eq!(CommandHead::version_of(&commit(appending("q"))), 5);
+    let appended = leader.submit(write(commit(appending("q"))));
+    assert_eq!(leader.answer(appended), None);
+    leader.abort(1);
+
+    let Some(Answer::Written { version }) = leader.answer(appended) else { panic!("it is still waiting") };
+    let view = leader.multi.view(SHARD).unwrap().view;
+    let value_at = |position| view.get(&[b"q", &version.to_be_bytes()[..], &[0, position]].concat()).unwrap();
+    assert_eq!([0, 1].map(|at| value_at(at).unwrap().value), ["first", "second"]);
+}
+
+#[test]
+fn an_append_in_flight_invalidates_a_scan_of_its_prefix() {
+    let mut leader = Leader::new();
+    let range = (SmallBytes::from("q"), SmallBytes::from("r"));
+    let lock = leader.read(None, Span::Range(range.0.clone(), range.1.clone())).unwrap().pages[0].lock;
+    leader.submit(write(commit(appending("q"))));
+    let scanned = Check::Vouched(LeaderValidatedRange { range, shard: SHARD.0, lock }.into());
+    let command = commit(Part { checks: vec![scanned], ..putting("a", 1) });
+    assert_eq!(leader.send(LeaderRequest::Propose(ticket(1), command)), Some(LeaderReply::Broken));
+}
+
+#[test]
+fn only_a_commit_may_append() {
+    let answer = Leader::new().call(prepare(1, appending("q")));
+    assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
+}

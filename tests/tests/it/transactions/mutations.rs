@@ -1,0 +1,162 @@
+//! Tests atomic mutations and versionstamped keys, with embedded, remote and exactly-once clients.
+
+use super::cluster;
+use crate::api::clients;
+use crate::fixture::GUARD;
+use floe::{
+    Bytes, Client, CommandError, CommitOutcome, Mutation, ScanOptions, TransactError, Transaction, WriteBatch,
+};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+const INCREMENT: Mutation = Mutation::AddI64 { offset: 1, amount: 1 };
+
+fn counter(count: i64) -> Option<Bytes> {
+    Some([b"t", &count.to_le_bytes()[..]].concat().into())
+}
+
+fn run(client: &Client, body: impl Fn(&Transaction)) -> Result<(), TransactError> {
+    client.transact_blocking(|tx| {
+        body(&tx);
+        Ok(())
+    })
+}
+
+#[test]
+fn concurrent_mutations_all_count_and_never_conflict() {
+    for store in ["lsm", "memory"] {
+        let cluster = cluster(3, store);
+        let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
+        for key in ["a", "z"] {
+            embedded.put_blocking(key, "t").unwrap();
+        }
+        let attempts = AtomicUsize::new(0);
+        let increment = |tx: &Transaction| {
+            attempts.fetch_add(1, Relaxed);
+            tx.mutate("a", INCREMENT);
+            tx.mutate("z", INCREMENT);
+            tx.mutate("z", INCREMENT);
+        };
+        std::thread::scope(|scope| {
+            for client in [embedded.clone(), remote.clone(), remote.exactly_once()] {
+                scope.spawn(move || (0..20).for_each(|_| run(&client, increment).unwrap()));
+            }
+        });
+        assert_eq!(["a", "z"].map(|key| embedded.get_blocking(key).unwrap()), [counter(60), counter(120)]);
+        assert_eq!(attempts.into_inner(), 60);
+    }
+}
+
+#[test]
+fn a_transaction_sees_its_own_mutations() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    client.write_blocking(WriteBatch::new().put("a1", "x").put("a2", "y").put("a3", "b")).unwrap();
+    let tx = client.begin();
+    tx.mutate("a1", Mutation::CompareAndDelete("x".into()));
+    tx.mutate("a2", Mutation::CompareAndDelete("x".into()));
+    tx.mutate("a3", Mutation::Max("c".into()));
+    let savepoint = tx.savepoint();
+    tx.mutate("a3", Mutation::Append("undone".into()));
+    tx.rollback_to(&savepoint).unwrap();
+    tx.put("a4", "t");
+    tx.mutate("a4", INCREMENT);
+    assert!(tx.try_add("a3", 1).unwrap_err().to_string().contains("both an addition and a mutation"));
+
+    let keys = ["a1", "a2", "a3", "a4"];
+    let expected = vec![None, Some("y".into()), Some("c".into()), counter(1)];
+    assert_eq!((tx.get_many_blocking(keys), tx.count_blocking("a".."b")), (Ok(expected.clone()), Ok(3)));
+    tx.commit_blocking().unwrap();
+    assert_eq!(keys.map(|key| client.get_blocking(key).unwrap()), &expected[..]);
+}
+
+#[test]
+fn a_mutation_whose_result_is_too_large_fails_the_whole_commit() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    client.put_blocking("z", vec![0; 1 << 20]).unwrap();
+    let grow = || Mutation::Append("x".into());
+    let result = run(&client, |tx| {
+        tx.put("a", "");
+        tx.mutate("z", grow());
+    });
+    assert!(matches!(&result, Err(TransactError::TooLarge(why)) if why.contains("key \"z\"")), "{result:?}");
+
+    let mut batch = WriteBatch::new();
+    batch.if_absent("a").add("a", 1).mutate("z", grow());
+    assert_eq!(client.write_across_blocking(&batch), Ok(CommitOutcome::ConditionFailed { condition: 2 }));
+    assert_eq!(client.get_blocking("a"), Ok(None));
+    let plain = client.write_blocking(WriteBatch::new().mutate("a", grow()));
+    assert_eq!(plain, Err(CommandError::MutationInPlainBatch.into()));
+    let far = Mutation::AddI64 { offset: u32::MAX, amount: 1 };
+    assert!(matches!(client.begin().try_mutate("a", far), Err(TransactError::TooLarge(_))));
+}
+
+#[test]
+fn a_consumer_sees_all_appends_in_order_while_their_prefix_splits() {
+    const PRODUCERS: usize = 12;
+    const EACH: usize = 15;
+    let cluster = cluster(3, "lsm");
+    let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
+    let attempts = AtomicUsize::new(0);
+    let produce = |producer: usize, client: Client| {
+        Vec::from_iter((0..EACH).map(|number| {
+            let value = format!("{producer}/{number}");
+            let key = client.transact_blocking(|tx| {
+                attempts.fetch_add(1, Relaxed);
+                tx.put(format!("a{producer}"), value.clone());
+                Ok::<_, TransactError>(tx.append("queue/", value.clone()))
+            });
+            (key.unwrap().get().unwrap(), Bytes::from(value))
+        }))
+    };
+
+    std::thread::scope(|scope| {
+        let clients = [embedded.clone(), remote.clone(), remote.exactly_once()].into_iter().cycle();
+        let producers =
+            Vec::from_iter((0..PRODUCERS).zip(clients).map(|(at, it)| scope.spawn(move || produce(at, it))));
+        // The consumer never looks back, so it would miss a row that appeared behind its cursor.
+        let mut seen = Vec::<(Bytes, Bytes)>::new();
+        let mut has_split = false;
+        let mut is_last_scan = false;
+        while !std::mem::replace(&mut is_last_scan, producers.iter().all(|it| it.is_finished())) {
+            let cursor = seen.last().map_or(b"queue/".to_vec(), |(key, _)| [key, &[0][..]].concat());
+            let rows = embedded.scan_blocking(ScanOptions::range(cursor, "queue0")).unwrap();
+            seen.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
+            if !has_split && seen.len() >= PRODUCERS {
+                embedded.admin().split_blocking(&seen[PRODUCERS / 2].0).unwrap();
+                has_split = true;
+            }
+        }
+
+        let mut appended = Vec::new();
+        for producer in producers {
+            let own = producer.join().unwrap();
+            assert!(own.is_sorted());
+            appended.extend(own);
+        }
+        appended.sort();
+        assert_eq!(seen, appended);
+    });
+    assert_eq!(attempts.into_inner(), PRODUCERS * EACH);
+}
+
+#[test]
+fn an_append_that_cannot_be_written_says_why() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1);
+    let tx = client.begin();
+    let first = tx.append("q", "");
+    let savepoint = tx.savepoint();
+    let undone = tx.append("q", "");
+    tx.append("other", "");
+    assert!(tx.get_blocking("a").unwrap_err().to_string().contains("only one prefix"));
+    tx.rollback_to(&savepoint).unwrap();
+    let second = tx.append("q", "");
+    tx.commit_blocking().unwrap();
+    assert!(first.get().is_some() && first.get() < second.get() && undone.get().is_none());
+
+    client.admin().split_blocking(b"q\x80").unwrap();
+    let rejected = run(&client, |tx| drop(tx.append("q", ""))).unwrap_err();
+    assert!(rejected.to_string().contains("merge those shards"), "{rejected}");
+}
