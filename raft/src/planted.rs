@@ -466,7 +466,7 @@ bugs! {
     UndecidedPartRead,
     /// A transaction's get reads the value of an aborted part.
     AbortedPartRead,
-    /// A row that is read from a decided part gets the version of the stored row.
+    /// A row that is read from a decided part gets a guessed version, which may become that of another write.
     DecidedReadVersioned,
     /// The age of a row that is read from a decided part ignores when the decision arrived.
     AgeFromStage,

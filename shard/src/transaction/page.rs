@@ -21,7 +21,7 @@ use crate::machine::{QueryResult, StateView};
 use crate::outbox::{TurnOutbox, Waiter};
 use crate::query::{Query, Row, Versioned};
 use crate::request::{Answer, Refusal, RequestId};
-use floe_raft::Bug;
+use floe_raft::if_planted;
 
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
@@ -129,13 +129,10 @@ fn row_now(key: &[u8], decisions: &Decisions, cx: &Context<'_>) -> Option<Option
     let Source::Part(value) = decisions.source_of(&cx.system.locks, key) else {
         return cx.machine.internals().row_now(key);
     };
-    // The row gets its version only when the part is written.
-    let stored =
-        Bug::DecidedReadVersioned.is_planted().then(|| cx.machine.internals().row_now(key)?).flatten();
-    Some(
-        value
-            .map(|value| Versioned { version: stored.map_or(0, |row| row.version), value: value.to_bytes() }),
-    )
+    // The row gets its version only when the part is written, and other entries may come first.
+    let mut version = 0;
+    if_planted!(Bug::DecidedReadVersioned => version = cx.system.ownership.versioned(cx.raft.last_mark()).index + 2);
+    Some(value.map(|value| Versioned { version, value: value.to_bytes() }))
 }
 
 impl Page {

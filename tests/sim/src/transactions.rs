@@ -326,7 +326,14 @@ impl Cluster {
             self.demand_no_locks()?;
         }
         self.operate(races::in_quiet, |_| {});
-        self.demand_no_locks()
+        self.demand_no_locks()?;
+        if self.plan.takes_shortcuts && !self.disaster.has_begun {
+            for plot in staging::Plot::SCRIPTED {
+                self.operate(|port| plot.run(port), |_| {});
+                self.demand_no_locks()?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until no operation is in flight and no replica holds a lock.

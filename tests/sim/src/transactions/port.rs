@@ -43,7 +43,7 @@ const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
 pub(super) struct World(Arc<Mutex<Shared>>);
 
 pub(super) struct Shared {
-    now: Nanos,
+    pub(super) now: Nanos,
     /// The incarnation and the local time of each node that is running.
     node_times: Vec<Option<(u64, Nanos)>>,
     pub(super) faults_on: bool,
@@ -233,13 +233,15 @@ impl SimPort {
         &self,
         deadline: Nanos,
         stalls: bool,
+        fate: Fate,
         arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot>) + Send + 'static,
     ) -> Wait {
         let slot = Slot::new();
         let node = self.node;
         let incarnation = self.incarnation;
         let wait = Wait { slot: slot.clone(), deadline };
-        self.world.after_travel(stalls, self.lag(), move |cluster| {
+        let late_ns = if let Fate::Late(ns) = fate { ns } else { 0 };
+        self.world.after_travel(stalls, self.lag() + late_ns, move |cluster| {
             let node = match incarnation {
                 Some(incarnation) => cluster.nodes[node].process_of(incarnation).map(|_| node),
                 None if cluster.coordinator(node).is_some() && cluster.random.percent(70) => Some(node),
@@ -310,21 +312,19 @@ impl Port for SimPort {
         self.tickets.lock().expect("nobody panics with it").extend(ticket);
         let fate = self.world.lock().follow_staging(&request);
         if request.class() == OpClass::Coordination && request.command().is_none() {
-            return self.coordinate(request, deadline, fate == Fate::Stalled);
+            return self.coordinate(request, deadline, fate);
         }
         // A write carries the time that it had left when it was sent, so it still takes effect if it arrives late.
         let timeout_ns = deadline.saturating_sub(self.now());
-        let stalls =
-            request.command().is_some() && self.world.lock().random.percent(1) || fate == Fate::Stalled;
+        let stalls = request.command().is_some() && self.world.lock().random.percent(1);
         let world = self.world.clone();
-        self.travel(deadline, stalls, move |cluster, node, _, slot| {
+        self.travel(deadline, stalls, fate, move |cluster, node, _, mut slot| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
-            let mut slot = slot;
-            if let Fate::Unanswered | Fate::Lost = fate {
+            if let Fate::Unanswered(ns) | Fate::Lost(ns) = fate {
                 let slot = std::mem::replace(&mut slot, Slot::new());
-                world.after(cluster.random.below(2 * SEC), move |_| slot.answer(BROKEN));
+                world.after(ns, move |_| slot.answer(BROKEN));
             }
-            if fate == Fate::Lost {
+            if let Fate::Lost(_) = fate {
                 return;
             }
             let number = cluster.transactions.next_number();
@@ -339,11 +339,11 @@ impl Port for SimPort {
 
 impl SimPort {
     /// Sends a coordination request. A client's goes to its node's coordinator, and a coordinator's goes to a core.
-    fn coordinate(&self, request: Op, deadline: Nanos, stalls: bool) -> Wait {
+    fn coordinate(&self, request: Op, deadline: Nanos, fate: Fate) -> Wait {
         let world = self.world.clone();
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
-        self.travel(deadline, stalls, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
+        self.travel(deadline, false, fate, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
                 let number = cluster.transactions.next_number();
