@@ -2,9 +2,8 @@
 //!
 //! Sorting a large memtable takes most of a second, which a scan for a few rows should not wait for. Until the keys are
 //! sorted, a scan therefore *selects* its first rows in one sequential pass over the chunks, which is about fifty times
-//! as fast. A second scan has the keys sorted in the background. A scan waits for that only if it needs more rows
-//! than it has selected, or if so many scans have selected that they would take the CPU from the sort. None of this
-//! adds work to a write.
+//! as fast. A second scan has the keys sorted in the background. Only a scan that needs more rows than it has selected
+//! waits for that. None of this adds work to a write.
 
 use super::{CHUNK_WORDS, HashedRows, NO_ROW};
 use crate::memtable::packed::{Packed, pack};
@@ -16,8 +15,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The number of rows that one pass selects.
 const SELECTED_ROWS: usize = if cfg!(test) { 5 } else { 256 };
-/// The number of scans that may select their rows before the rest wait for the sort.
-const SELECTIONS_MAX: u32 = 8;
 /// A prime that is larger than any number of chunks, so that its multiples visit each chunk once.
 const CHUNK_STRIDE: usize = 1_000_003;
 
@@ -37,7 +34,7 @@ impl HashedRows {
             // This is only a performance hint for `takes_rows`, so it needs no ordering.
             self.shared.is_scanned.store(true, Relaxed);
         }
-        if self.is_quick_to_scan() || self.selections.load(Relaxed) >= SELECTIONS_MAX {
+        if self.is_quick_to_scan() {
             return self.scan_sorted(range, reverse);
         }
 
