@@ -6,7 +6,7 @@
 //! got, and returns only that result instead of the rows.
 
 use super::archived::CheckRef;
-use super::mutation::MUTATED_BYTES_MAX;
+use super::mutation::{MUTATED_BYTES_MAX, Mutation};
 use super::part::{ArchivedPart, Change, Check, PART_BYTES_MAX, Part};
 use super::small_bytes::SmallBytes;
 use crate::command::number;
@@ -74,13 +74,53 @@ impl Evaluator<'_, '_> {
         }
 
         // A failed addition or mutation is reported like a condition, numbered after the real ones.
-        let mut values = BTreeMap::new();
+        Ok(self.compute(changes)?.map_err(|position| conditions + position))
+    }
+
+    /// Computes the results of the additions and mutations. Each sees the changes before it. An addition fails if its
+    /// key holds no number or the sum overflows, and a mutation if its result is too large.
+    ///
+    /// Stored values may be large, so only one of them is held at a time.
+    fn compute(&mut self, changes: &[Change]) -> Result<Evaluation, ReadError> {
+        let mut results = Vec::new();
+        // For each key that is read, the value that the changes so far have given it, if any.
+        let mut written = BTreeMap::<&SmallBytes, Option<Value>>::new();
         for change in changes {
             if let Change::Add(key, _) | Change::Mutate(key, _) = change {
-                values.insert(key, self.get(key)?.map(|row| row.value.into()));
+                written.insert(key, None);
             }
         }
-        Ok(compute(changes, values).map_err(|position| conditions + position))
+        if written.is_empty() {
+            return Ok(Ok(results));
+        }
+
+        // The results are written together with the other changes, so they must also fit into one command.
+        let bytes = changes.iter().map(Change::size).sum();
+        let mut room = MUTATED_BYTES_MAX.min(PART_BYTES_MAX.saturating_sub(bytes));
+        for change in changes {
+            match change {
+                Change::Put(key, value) => {
+                    _ = written.entry(key).and_modify(|it| *it = Some(Some(value.clone())))
+                }
+                Change::Delete(key) => _ = written.entry(key).and_modify(|it| *it = Some(None)),
+                Change::DeleteRange(start, end) => {
+                    for (_, it) in written.range_mut::<SmallBytes, _>(start..end) {
+                        *it = Some(None);
+                    }
+                }
+                Change::Add(key, _) | Change::Mutate(key, _) => {
+                    let stored = self.get(key)?.map(|row| row.value.into());
+                    let before = written[key].clone().unwrap_or(stored);
+                    let Some(after) = result_of(change, before, &mut room) else {
+                        return Ok(Err(results.len() as u32));
+                    };
+                    results.push(after.clone());
+                    written.insert(key, Some(after));
+                }
+                Change::Append(_) => {}
+            }
+        }
+        Ok(Ok(results))
     }
 
     fn holds(&mut self, check: CheckRef<'_>) -> Result<bool, ReadError> {
@@ -153,47 +193,19 @@ impl Evaluator<'_, '_> {
     }
 }
 
-/// Computes the results of the additions and mutations from the stored `values`. Each sees the changes before it.
-///
-/// An addition fails if its key holds no number or the sum overflows, and a mutation if its result is too large.
-fn compute<'a>(changes: &'a [Change], mut values: BTreeMap<&'a SmallBytes, Value>) -> Evaluation {
-    let mut results = Vec::new();
-    if values.is_empty() {
-        return Ok(results);
-    }
-    // The results are written together with the other changes, so they must also fit into one command.
-    let mut room =
-        MUTATED_BYTES_MAX.min(PART_BYTES_MAX.saturating_sub(changes.iter().map(Change::size).sum()));
-    for change in changes {
-        let position = results.len() as u32;
-        match change {
-            Change::Put(key, value) => _ = values.entry(key).and_modify(|it| *it = Some(value.clone())),
-            Change::Delete(key) => _ = values.entry(key).and_modify(|it| *it = None),
-            Change::DeleteRange(start, end) => {
-                for (_, it) in values.range_mut::<SmallBytes, _>(start..end) {
-                    *it = None;
-                }
-            }
-            Change::Add(key, amount) => {
-                let before = values[key].as_deref().map_or(Some(0), number);
-                let sum = before.and_then(|before| before.checked_add(*amount)).ok_or(position)?;
-                let value = Some(SmallBytes::from(sum.to_string().as_str()));
-                results.push(value.clone());
-                values.insert(key, value);
-            }
-            Change::Mutate(key, mutations) => {
-                let mut value = values[key].clone();
-                let room_after = |value: &Value| room.checked_sub(value.as_ref().map_or(0, |it| it.len()));
-                for mutation in mutations {
-                    value = mutation.apply(value);
-                    room_after(&value).ok_or(position)?;
-                }
-                room = room_after(&value).ok_or(position)?;
-                results.push(value.clone());
-                values.insert(key, value);
-            }
-            Change::Append(_) => {}
+/// Returns the value after an addition or a mutation, or `None` if it fails. A mutation's result must fit into `room`,
+/// and is subtracted from it.
+fn result_of(change: &Change, before: Value, room: &mut usize) -> Option<Value> {
+    match change {
+        Change::Add(_, amount) => {
+            let sum = before.as_deref().map_or(Some(0), number)?.checked_add(*amount)?;
+            Some(Some(sum.to_string().as_str().into()))
         }
+        Change::Mutate(_, mutations) => {
+            let after = Mutation::apply_all(mutations, before);
+            *room = room.checked_sub(after.as_ref().map_or(0, |value| value.len()))?;
+            Some(after)
+        }
+        _ => unreachable!("{change:?} does not read its row"),
     }
-    Ok(results)
 }

@@ -47,22 +47,30 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// Returns the value after the mutation. `None` stands for a missing key.
+    /// Returns the value after all these mutations. `None` stands for a missing key. The value is copied only once.
     #[doc(hidden)]
-    pub fn apply(&self, before: Option<SmallBytes>) -> Option<SmallBytes> {
+    pub fn apply_all(mutations: &[Self], before: Option<SmallBytes>) -> Option<SmallBytes> {
+        let before = before.map(|value| value.to_vec());
+        let after = mutations.iter().fold(before, |value, mutation| mutation.apply(value));
+        after.map(|value| value[..].into())
+    }
+
+    fn apply(&self, before: Option<Vec<u8>>) -> Option<Vec<u8>> {
         match self {
             Self::AddI64 { offset, amount } => {
                 let start = *offset as usize;
-                let mut value = before.map_or_else(Vec::new, |it| it.to_vec());
+                let mut value = before.unwrap_or_default();
                 value.resize(value.len().max(start + size_of::<i64>()), 0);
                 let integer = value[start..].first_chunk_mut().expect("the value was extended");
                 *integer = i64::from_le_bytes(*integer).wrapping_add(*amount).to_le_bytes();
-                Some(Bytes::from(value).into())
+                Some(value)
             }
-            Self::Min(bytes) => before.into_iter().chain([bytes.into()]).min(),
-            Self::Max(bytes) => before.into_iter().chain([bytes.into()]).max(),
+            Self::Min(bytes) => before.into_iter().chain([bytes.to_vec()]).min(),
+            Self::Max(bytes) => before.into_iter().chain([bytes.to_vec()]).max(),
             Self::Append(bytes) => {
-                Some(Bytes::from([before.as_deref().unwrap_or_default(), &bytes[..]].concat()).into())
+                let mut value = before.unwrap_or_default();
+                value.extend_from_slice(bytes);
+                Some(value)
             }
             Self::CompareAndDelete(bytes) => before.filter(|value| value[..] != bytes[..]),
         }
@@ -141,7 +149,8 @@ mod tests {
     use super::*;
 
     fn after(mutation: Mutation, before: Option<&str>) -> Option<String> {
-        mutation.apply(before.map(SmallBytes::from)).map(|value| value.escape_ascii().to_string())
+        Mutation::apply_all(&[mutation], before.map(SmallBytes::from))
+            .map(|value| value.escape_ascii().to_string())
     }
 
     #[test]

@@ -134,7 +134,7 @@ impl Change {
         match self {
             Self::Put(..) | Self::Delete(_) | Self::DeleteRange(..) => 0,
             Self::Add(..) | Self::Append(_) => 1,
-            Self::Mutate(_, mutations) => mutations.len(),
+            Self::Mutate(_, mutations) => mutations.len().max(1),
         }
     }
 

@@ -171,7 +171,7 @@ impl WriteSet {
             }
             // The transaction already knows the value, so the change becomes a put or a delete of the result.
             (Change::Mutate(key, mutations), _) if self.hides(&key) => {
-                match mutated(self.value_of(&key, None)?, &mutations) {
+                match Mutation::apply_all(&mutations, self.value_of(&key, None)?) {
                     Some(value) if value.len() > MUTATED_BYTES_MAX => return Err(too_large(&key)),
                     Some(value) => Change::Put(key, value),
                     None => Change::Delete(key),
@@ -303,7 +303,7 @@ impl WriteSet {
         match self.by_key.get(key) {
             Some(Change::Put(_, value)) => Ok(Some(value.clone())),
             Some(Change::Add(_, amount)) => sum(key, stored, *amount).map(Some),
-            Some(Change::Mutate(_, mutations)) => Ok(mutated(stored, mutations)),
+            Some(Change::Mutate(_, mutations)) => Ok(Mutation::apply_all(mutations, stored)),
             _ => Ok(stored.filter(|_| !self.hides(key))),
         }
     }
@@ -398,10 +398,6 @@ impl WriteSet {
             too_large(key)
         })
     }
-}
-
-fn mutated(value: Option<SmallBytes>, mutations: &[Mutation]) -> Option<SmallBytes> {
-    mutations.iter().fold(value, |value, mutation| mutation.apply(value))
 }
 
 fn too_large(key: &[u8]) -> TransactError {

@@ -215,8 +215,7 @@ impl Storage {
     }
 
     fn delete_all(&self, prefix: Vec<u8>) -> Result<()> {
-        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
-        self.writer().map(|transaction| transaction.delete_range(start, end))
+        self.writer().map(|transaction| transaction.delete_prefix(prefix))
     }
 
     fn schema(&self, table: &str) -> Result<Schema> {

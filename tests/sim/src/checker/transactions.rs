@@ -21,7 +21,7 @@ use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::KeyRange;
 use floe_shard::command::number;
-use floe_shard::transaction::Change;
+use floe_shard::transaction::{Change, Mutation};
 use std::collections::BTreeMap;
 
 const MARK: &str = "written by ";
@@ -196,7 +196,7 @@ impl CommittedState {
                 }
                 Change::Mutate(key, mutations) => {
                     let before = state.remove(&*key).map(Into::into);
-                    let after = mutations.iter().fold(before, |value, mutation| mutation.apply(value));
+                    let after = Mutation::apply_all(&mutations, before);
                     state.extend(after.map(|value| (key.to_bytes(), value.to_bytes())));
                 }
                 Change::Append(_) => unreachable!("no append is simulated"),
