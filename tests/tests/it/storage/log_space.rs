@@ -135,6 +135,13 @@ fn a_wal_of_overwrites_stays_well_below_its_limit() {
     // The core reconsiders the size of its WAL every five seconds.
     std::thread::sleep(Duration::from_secs(6));
     overwrite(&engine, &[1], 50 << 10, 250);
+    // Segments are freed only once a snapshot is saved, which a busy disk delays. The small writes keep the WAL from
+    // shrinking just because it is idle.
+    let until = Instant::now() + GUARD;
+    while engine.metrics().wal_disk_bytes >= 16 * SEGMENT_BYTES && Instant::now() < until {
+        overwrite(&engine, &[2], 1, 1);
+        std::thread::sleep(Duration::from_millis(200));
+    }
     // This WAL is too small to be trimmed at the shutdown.
     engine.shutdown();
     let replayed = Engine::open(config).unwrap().start_report().bytes;
