@@ -197,7 +197,7 @@ impl Shared {
 
 impl Cluster {
     fn split_within(&mut self, hull: &Span) {
-        let keys = u32::from(self.clients.keys());
+        let keys = self.clients.keys();
         let is_within = |key: &u32| {
             let boundary = self.clients.boundary_at(*key).to_vec();
             hull.start() < &boundary[..] && hull.overlaps(&Span::Key(&boundary))
