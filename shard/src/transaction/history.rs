@@ -19,7 +19,7 @@ const SAMPLES_MAX: usize = 64;
 /// leader.
 const NOTE_AGE_NS_MIN: Nanos = 50_000_000;
 
-/// One sample of a [`History`], which is published with a view. It tells a transaction on another thread since when
+/// One sample of a `History`, which is published with a view. It tells a transaction on another thread since when
 /// the older rows of that view have been unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViewNote {
