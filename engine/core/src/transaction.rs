@@ -2,7 +2,7 @@
 //! `shard/src/transaction.rs` describes the commit protocol and the shards' side of it.
 //!
 //! Transactions use optimistic concurrency control. The client reads from shard leaders, buffers its writes, and
-//! sends one batch whose conditions are its reads. The node that receives the batch coordinates a two-phase commit.
+//! sends one batch whose conditions are its reads. The node that receives the batch coordinates its commit.
 //!
 //! All of this is async code over a `Port`, which provides the clock, random numbers and access to the shards, so
 //! the simulator runs it unchanged. It needs no executor, because the thread that delivers a response also resumes

@@ -1,4 +1,4 @@
-//! [`TransactionStep`] defines the log entries of the two-phase commit. They are commands that only nodes may send. A
+//! [`TransactionStep`] defines the log entries of the commit protocols. They are commands that only nodes may send. A
 //! step has command version 3, 4 if release 0.3 cannot apply it, or 5 if release 0.4 cannot either.
 //!
 //! ```text

@@ -3,7 +3,7 @@
 //! crash.
 //!
 //! For each attempt, `Plan` divides the batch into one part per shard, and `Attempt` runs one of two protocols under a
-//! new transaction id. A commit in one round locks the primary's keys too. That costs nothing if the primary key was
+//! new transaction id. A commit in one round locks the primary's keys too. That matters little if the primary key was
 //! read, because such commits conflict anyway, but it would serialize blind additions to a hot counter. Those keep two
 //! rounds.
 //!

@@ -203,6 +203,7 @@ impl Reader {
         if !state.read_validator.add_unlocked(&page.covered, unchanged_since, loaded_after) {
             return None;
         }
+        // The leader is in this process and supports claims, so a retry can queue instead of backing off.
         state.queue_position.has_line = true;
         if let Err(conflict) = state.reads.add_page(&page, UNLOCKED) {
             state.on_conflict(conflict);
@@ -437,6 +438,7 @@ impl Reader {
         let ask = |id @ (route, lock)| {
             (id, port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
         };
+        // No leader can confirm the reads from views, so they are repeated like those whose lock is gone.
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
         lost.retain(|_| !Bug::UnlockedReadValidated.is_planted());
         for (id, reply) in Vec::from_iter(locks.into_iter().map(ask)) {
@@ -447,6 +449,7 @@ impl Reader {
                 Err(failure) if failure.is_of_routing() => lost.push(id),
                 other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
             }
+            // Release 0.4 did not repeat reads.
             if !lost.is_empty() && port.imitates_0_4() {
                 return Err(TransactError::Conflict);
             }

@@ -160,6 +160,7 @@ impl Resolver {
             statuses.push(*status.wait().await);
         }
 
+        // One missing part is enough to abort, but a commit needs a response from every witness.
         let commits = !statuses.contains(&Some(Status::Aborted));
         if commits && statuses.contains(&None) {
             return;
