@@ -42,7 +42,7 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
 #[inline]
 pub fn crc64(bytes: &[u8]) -> u64 {
     #[cfg(target_arch = "x86_64")]
-    if crc64::LENGTHS.contains(&bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
+    if crc64::suits(bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU has the only feature that the function enables.
         return unsafe { crc64::checksum(bytes) };
     }

@@ -8,16 +8,24 @@ use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128 as multiply, _mm_cvtsi128_si64, _mm_set_epi64x, _mm_srli_si128,
     _mm_xor_si128 as xor,
 };
-use std::ops::Range;
 
-/// The input lengths that [`checksum`] is used for. For longer inputs, `crc-fast` is just as fast.
-pub(super) const LENGTHS: Range<usize> = 16..768;
+/// From this length, `crc-fast` is at least as fast as [`checksum`].
+const LONG_BYTES: usize = 768;
 /// x^127 and x^191, modulo the polynomial.
 const FOLD: u128 = 0x21E9_761E_2526_21AC_EADC_41FD_2BA3_D420;
 /// The polynomial, and x^128 divided by it.
 const BARRETT: u128 = 0x34D9_2653_5897_936B_27EC_FA32_9AEF_9F77;
 /// The CRC's initial value, which inverts the first eight bytes.
 const INITIAL: u128 = u64::MAX as u128;
+
+/// Whether [`checksum`] should be used for an input of this length.
+#[inline]
+pub(super) fn suits(len: usize) -> bool {
+    // `crc-fast` touches 512-bit registers if it can. The first CPUs that had them, such as Skylake, then lower their
+    // clock rate for a while, which costs the whole core far more than the faster checksum saves.
+    let would_throttle = || is_x86_feature_detected!("avx512vl") && !is_x86_feature_detected!("vpclmulqdq");
+    len >= 16 && (len < LONG_BYTES || would_throttle())
+}
 
 #[target_feature(enable = "sse2")]
 #[inline]
@@ -56,7 +64,7 @@ mod tests {
     #[test]
     fn every_length_has_the_checksum_that_the_library_gives() {
         let mut random = Random::new(1);
-        for len in 0..super::LENGTHS.end + 20 {
+        for len in (0..super::LONG_BYTES + 20).chain([100_003]) {
             let bytes = Vec::from_iter((0..len).map(|_| random.below(256) as u8));
             assert_eq!(crate::sys::crc64(&bytes), checksum(CrcAlgorithm::Crc64Nvme, &bytes), "{len} bytes");
         }
