@@ -28,7 +28,7 @@ use floe_os::clock;
 use floe_os::throttled;
 use floe_raft::Nanos;
 use floe_shard::request::{BusyReason, Refusal};
-use floe_shard::{CoreAddr, NodeId, ShardStatus};
+use floe_shard::{CoreAddr, LeaderRequest, NodeId, ShardStatus};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
@@ -132,7 +132,13 @@ impl CoreHost {
 
         while let Some(control) = self.mailbox.take_control() {
             match control {
-                Control::Post(post) => self.admit_one(post, None),
+                Control::Post(post) => {
+                    if matches!(&post.request, Op::Leader(_, it) if matches!(**it, LeaderRequest::Cleanup(_)))
+                    {
+                        self.pacer.on_cleanup(clock::now());
+                    }
+                    self.admit_one(post, None);
+                }
                 Control::RunTasks(runner) => self.task_runner = Some(runner),
                 Control::Core { from, message } => self.inputs.push(Input::Core { from, message }),
                 // This connection may have been accepted before the node learned that it runs on a stale copy of

@@ -78,6 +78,11 @@ impl Pacer {
         self.rounds.on_taken(now, in_worker);
     }
 
+    /// Records that this node has sent the cleanup of a transaction.
+    pub(super) fn on_cleanup(&mut self, now: Nanos) {
+        self.rounds.on_cleanup(now, self.wait_ns_max);
+    }
+
     /// Returns the latest time at which the core must decide again, or `Nanos::MAX` if new writes will wake it.
     pub(super) fn deadline(&self) -> Nanos {
         self.holds_until

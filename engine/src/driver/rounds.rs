@@ -19,6 +19,8 @@
 //! - With hundreds of writes, the CPU and the disk should work in parallel, which `pacer.rs` arranges.
 //! - If a round takes too long, for example because a shard has no leader or the followers are far away, rounds are
 //!   suspended. The suspension doubles each time, so that other writes are rarely delayed while the cause lasts.
+//! - Frequent transactions suspend them too. A commit that is held back misses the WAL write of the cleanups before it,
+//!   and its next step depends on other nodes, so it does not come in this core's burst.
 
 use floe_raft::Nanos;
 
@@ -30,6 +32,8 @@ const WRITES_MAX: usize = 128;
 const PAUSE_PART: Nanos = 8;
 /// The longest suspension, in multiples of a round's timeout.
 const SUSPENDED_TIMEOUTS_MAX: u64 = 256;
+/// Each cleanup of a transaction suspends rounds for a timeout divided by this, up to a whole timeout.
+const CLEANUP_PART: Nanos = 10;
 
 /// New writes stay in the mailbox until `count` are queued, or until the time `until`.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,6 +63,14 @@ impl Rounds {
     pub(super) fn on_taken(&mut self, now: Nanos, writes: usize) {
         let starts = writes >= WRITES_MIN && now >= self.suspended_until;
         self.current = starts.then_some(Round { began_at: now, writes, pause_ends_at: None });
+    }
+
+    /// Ends the current round, and briefly suspends further ones. Rare transactions therefore change little.
+    pub(super) fn on_cleanup(&mut self, now: Nanos, timeout_ns: Nanos) {
+        self.current = None;
+        if self.suspended_until < now + timeout_ns {
+            self.suspended_until = self.suspended_until.max(now) + timeout_ns / CLEANUP_PART;
+        }
     }
 
     /// Returns how new writes are held back, or `None` if no round is in progress. A round lasts at most `timeout_ns`.
@@ -119,6 +131,21 @@ mod tests {
         assert_eq!(round(WRITES_MIN - 1).hold(1_000, WRITES_MIN - 1, 1, TIMEOUT_NS), None);
         assert_eq!(round(WRITES_MAX).hold(1_000, WRITES_MAX, 1, TIMEOUT_NS), None);
         assert_eq!(round(20).hold(1_000, 20, 1, 0), None);
+    }
+
+    #[test]
+    fn cleanups_suspend_rounds_in_proportion_to_their_number_for_at_most_a_timeout() {
+        for (cleanups, resumes_at) in [(1, 2_000), (3, 4_000), (1_000, 11_000)] {
+            let mut rounds = round(20);
+            for _ in 0..cleanups {
+                rounds.on_cleanup(1_000, TIMEOUT_NS);
+            }
+            assert_eq!(rounds.hold(1_000, 20, 1, TIMEOUT_NS), None);
+            for now in [resumes_at - 1, resumes_at] {
+                rounds.on_taken(now, 20);
+                assert_eq!(rounds.hold(now, 20, 1, TIMEOUT_NS).is_some(), now == resumes_at);
+            }
+        }
     }
 
     #[test]
