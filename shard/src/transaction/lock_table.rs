@@ -240,6 +240,10 @@ impl LockTable {
         self.staged.remove(&id).inspect(|staged| self.bytes -= staged.record.size())
     }
 
+    pub(super) fn is_staged(&self, id: TransactionId) -> bool {
+        self.staged.contains_key(&id)
+    }
+
     /// If this shard has the primary's staged part of the transaction, returns the hulls of all its parts.
     pub(super) fn staged_hulls(&self, id: TransactionId) -> Option<&[Span]> {
         let record = &self.staged.get(&id)?.record;

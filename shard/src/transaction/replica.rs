@@ -86,17 +86,50 @@ impl Replica {
         }
         self.with_participant(now, outbox, Participant::check_term);
         let deferred = self.work.participant.leader().map(|leader| leader.decisions.take_deferred());
-        for (id, cleanup) in deferred.into_iter().flatten() {
-            let Err(refusal) = self.propose_cleanup(now, id, cleanup.clone(), outbox) else { continue };
-            outbox.answer(id, Answer::Refused(refusal));
-            // Without the entry, a command that passed these locks would run into them when it is applied.
-            if let Some(leader) = self.work.participant.leader() {
-                for &id in cleanup.outcomes().0 {
-                    leader.decisions.remove(id);
+        let mut requests = Vec::new();
+        let mut committed = Vec::new();
+        for (request, cleanup) in deferred.into_iter().flatten() {
+            match cleanup {
+                // Each staged commit sends its own `Resolve`, but they can share an entry. A staged part also proves
+                // that all replicas are new enough for `CommitAll`.
+                Cleanup::Resolve { id, commits: true }
+                    if self.system.locks.is_staged(id) && committed.len() < Cleanup::PARTS_MAX =>
+                {
+                    requests.push(request);
+                    committed.push(id);
                 }
+                _ => self.propose_deferred(now, &[request], cleanup, outbox),
             }
         }
+        if !committed.is_empty() {
+            self.propose_deferred(now, &requests, Cleanup::CommitAll(committed), outbox);
+        }
         true
+    }
+
+    /// Proposes one entry, whose result answers all these requests.
+    fn propose_deferred(
+        &mut self,
+        now: Nanos,
+        requests: &[RequestId],
+        cleanup: Cleanup,
+        outbox: &mut TurnOutbox,
+    ) {
+        let Err(refusal) = self.propose_cleanup(now, requests[0], cleanup.clone(), outbox) else {
+            for &request in &requests[1..] {
+                self.proposals.push(self.raft.last_mark(), request);
+            }
+            return;
+        };
+        for &request in requests {
+            outbox.answer(request, Answer::Refused(refusal.clone()));
+        }
+        // Without the entry, a command that passed these locks would run into them when it is applied.
+        if let Some(leader) = self.work.participant.leader() {
+            for &id in cleanup.outcomes().0 {
+                leader.decisions.remove(id);
+            }
+        }
     }
 
     fn propose_cleanup(

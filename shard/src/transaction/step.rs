@@ -81,6 +81,9 @@ pub enum Cleanup {
 }
 
 impl Cleanup {
+    /// The maximum number of parts that are combined into one `CommitAll`.
+    pub const PARTS_MAX: usize = 1024;
+
     /// The transactions whose outcome was settled before this step was sent, and whether they have committed.
     pub fn outcomes(&self) -> (&[TransactionId], bool) {
         match self {

@@ -17,7 +17,7 @@ use super::snapshot;
 use super::turn::Turn;
 use crate::metrics::CoreMetrics;
 use crate::op::{Line, Op, Outcome, Reply, Transact};
-use crate::routing::port::{Backoff, Port};
+use crate::routing::port::{Backoff, MS, Port};
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Change, Check, LOCKED_PART_BYTES_MAX, Span, Ticket, TransactionId};
 use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
@@ -36,6 +36,8 @@ const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
 /// With more commits in flight, those without a ticket take two rounds. The rounds are then shared by many commits,
 /// and what counts is that two-phase commit needs fewer log entries.
 const STAGED_COMMITS_MAX: usize = 64;
+/// They continue to do so for this long, because commits arrive in bursts whose first ones would find the node idle.
+const BUSY_NS: Nanos = 200 * MS;
 /// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
 const TURNS_MAX: u32 = 4;
 
@@ -50,6 +52,8 @@ pub struct Coordinator {
     bytes: AtomicUsize,
     /// The number of commits in flight.
     commits: AtomicUsize,
+    /// Until this time, commits without a ticket take two rounds.
+    busy_until: AtomicU64,
     /// The cluster has reached version 0.5, so `Stage` may be used.
     may_stage: AtomicBool,
     pub resolver: Arc<Resolver>,
@@ -74,7 +78,7 @@ impl Coordinator {
         boot_epoch: u64,
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
-        let (attempts, bytes, commits, may_stage) = Default::default();
+        let (attempts, bytes, commits, busy_until, may_stage) = Default::default();
         let resolver = Resolver::new(port.clone());
         let sharing = Sharing::new(port.clone());
         Arc::new(Self {
@@ -84,6 +88,7 @@ impl Coordinator {
             attempts,
             bytes,
             commits,
+            busy_until,
             may_stage,
             resolver,
             sharing,
@@ -177,8 +182,7 @@ impl Coordinator {
         let mut may_stage = self.may_stage() && suits_staging(transact);
         let mut turn = Turn::new(&*self.port, line.is_some());
         loop {
-            let is_staged =
-                may_stage && (ticket.is_some() || self.commits.load(Relaxed) <= STAGED_COMMITS_MAX);
+            let is_staged = may_stage && (ticket.is_some() || !self.is_busy());
             let mut result =
                 self.attempt(transact, Terms { ticket, time_to_live_ms, is_staged }, deadline).await;
             let mut has_turn = false;
@@ -213,6 +217,15 @@ impl Coordinator {
             }
             self.metrics.commit_retries.fetch_add(1, Relaxed);
         }
+    }
+
+    /// Whether the node has recently had too many commits in flight to gain from staging them.
+    fn is_busy(&self) -> bool {
+        let now = self.port.now();
+        if self.commits.load(Relaxed) > STAGED_COMMITS_MAX {
+            self.busy_until.store(now + BUSY_NS, Relaxed);
+        }
+        now < self.busy_until.load(Relaxed)
     }
 
     /// Runs one attempt under a new transaction id.

@@ -104,3 +104,20 @@ fn staged_parts_are_saved_and_follow_their_witness_through_a_split() {
         [(true, false), (true, true)]
     );
 }
+
+#[test]
+fn only_staged_parts_that_have_committed_share_their_resolve_entry() {
+    let mut leader = Leader::with_shortcuts();
+    for step in [stage(1, "a", None), stage(2, "b", None), stage(3, "c", None), prepare(4, putting("d", 1))] {
+        assert!(is_written(leader.call(step)));
+    }
+    let requests =
+        [1, 2, 3, 4].map(|at| leader.clean_up(Cleanup::Resolve { id: id(1, at), commits: at != 2 }));
+    leader.pass(SECOND / 100);
+    assert!(requests.into_iter().all(|request| is_written(leader.answer(request))));
+
+    let view = leader.multi.view(SHARD).unwrap().view;
+    let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|key| view.get(key).unwrap().map(|row| row.version));
+    assert!(a.is_some() && a == c && b.is_none() && d.is_some() && d != a, "{:?}", [a, b, c, d]);
+    assert!(is_written(leader.status(3, "c")), "each part leaves its receipt");
+}
