@@ -21,6 +21,7 @@
 //! | node | `coordinator`, `plan` | retries a commit, and divides its batch by shard |
 //! | node | `attempt` | the commit protocols, in one round and in two |
 //! | node | `turn`, `resolver` | queues a rejected commit; resolves prepared parts |
+//! | node | `silent_shards` | remembers which shard a stuck recovery waits for |
 //! | node | `snapshot`, `sharing` | takes a snapshot by pausing writers, once for all waiting callers |
 
 mod appends;
@@ -40,6 +41,7 @@ mod retry;
 mod scan;
 mod service;
 mod sharing;
+mod silent_shards;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,7 @@ mod layers;
 mod mutations;
 mod reading;
 mod restores;
+mod stuck_locks;
 mod unattended_backups;
 
 use crate::api::clients;

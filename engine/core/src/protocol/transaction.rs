@@ -100,8 +100,8 @@ pub struct LockedKey {
     pub key: Bytes,
     /// The shard that owns the key.
     pub shard: u64,
-    /// The transaction's primary shard, which must confirm whether it has committed before the lock can be
-    /// released. For a commit in one round, that shard may in turn be waiting for any other shard of the transaction.
+    /// The shard that must respond before the lock can be released. That is the transaction's primary shard, except
+    /// for a key in the primary itself, which waits for another shard of the transaction.
     pub waits_for: u64,
     /// A lower bound on how long the key has been locked.
     pub age: std::time::Duration,

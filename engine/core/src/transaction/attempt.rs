@@ -168,6 +168,9 @@ impl Attempt<'_> {
             if !Bug::DoubtAbortsAll.is_planted()
                 && (is_of_primary || !Box::pin(self.abort_in_primary()).await)
             {
+                // The call's deadline may have passed. Keep trying, because otherwise the primary would hold its locks
+                // until the silent shard responds.
+                self.resolver.try_abort(id, self.transact.primary.clone(), staged);
                 return Err(unknown);
             }
             self.add_result(&mut verdict, Err(unknown));

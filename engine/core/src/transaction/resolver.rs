@@ -12,6 +12,7 @@
 //! - `Resolve` is sent only once the outcome is settled. What the witnesses say about a staged transaction does not
 //!   settle it, because its coordinator may be aborting it at the same time. Only the first `Decide` does.
 
+use super::silent_shards::SilentShards;
 use crate::op::{Outcome, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
@@ -27,8 +28,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// How long finished records are collected, so that each shard needs only one `Forget` for them.
 const FORGET_AFTER_NS: Nanos = 100 * MS;
-/// The maximum number of parts that one log entry resolves.
-const PARTS_MAX: usize = 1024;
 
 /// A transaction, and a span in which it has a prepared part.
 type Locked = (TransactionId, Span);
@@ -48,6 +47,7 @@ pub struct Resolver {
     pub(super) is_upgraded: AtomicBool,
     /// The key and the id of each commit record that is ready to be removed.
     finished: Mutex<Vec<(SmallBytes, TransactionId)>>,
+    pub(super) silent_shards: SilentShards,
 }
 
 fn parts_of(id: TransactionId, spans: Vec<Span>) -> impl Iterator<Item = Locked> {
@@ -56,7 +56,12 @@ fn parts_of(id: TransactionId, spans: Vec<Span>) -> impl Iterator<Item = Locked>
 
 impl Resolver {
     pub(super) fn new(port: Arc<dyn Port>) -> Arc<Self> {
-        Arc::new(Self { port, is_upgraded: AtomicBool::new(false), finished: Mutex::default() })
+        Arc::new(Self {
+            port,
+            is_upgraded: AtomicBool::new(false),
+            finished: Mutex::default(),
+            silent_shards: SilentShards::default(),
+        })
     }
 
     /// Starts to discard the parts of a transaction that is guaranteed not to have committed.
@@ -64,6 +69,17 @@ impl Resolver {
         let this = Arc::clone(self);
         let deadline = self.port.now() + UNAWAITED_NS;
         spawn(async move { drop(this.resolve(parts_of(id, spans).collect(), false, deadline).await) });
+    }
+
+    /// Starts to abort a staged transaction whose outcome is unknown. That fails if its primary has already decided.
+    pub(super) fn try_abort(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, hulls: Vec<Span>) {
+        let this = Arc::clone(self);
+        let deadline = self.port.now() + UNAWAITED_NS;
+        spawn(async move {
+            if this.decide(id, &primary, false, deadline).await == Some(true) {
+                this.abort(id, hulls);
+            }
+        });
     }
 
     /// Starts to write the staged parts of a transaction that has committed, and then to remove their records.
@@ -148,7 +164,7 @@ impl Resolver {
                 self.route(parts_of(id, others).collect()).iter().map(|it| SmallBytes::from(it.1.1.start())),
             );
         }
-        let asked = Vec::from_iter(witnesses.into_iter().map(|witness| {
+        let asked = Vec::from_iter(witnesses.iter().cloned().map(|witness| {
             let status = Arc::new(Promise::default());
             let this = self.clone();
             let result = status.clone();
@@ -162,7 +178,10 @@ impl Resolver {
 
         // One missing part is enough to abort, but a commit needs a response from every witness.
         let commits = !statuses.contains(&Some(Status::Aborted));
-        if commits && statuses.contains(&None) {
+        if commits && let Some(at) = statuses.iter().position(Option::is_none) {
+            let map = self.port.routing_table().map();
+            let shard_of = |key| map.locate(key).expect("the map covers every key").shard;
+            self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[at]));
             return;
         }
         if Bug::RecoveryResolvesAll.is_planted()
@@ -214,7 +233,7 @@ impl Resolver {
     ) -> BTreeSet<TransactionId> {
         let mut backoff = Backoff::default();
         let mut unresolved = BTreeSet::new();
-        let together = if commits && self.is_upgraded.load(Relaxed) { PARTS_MAX } else { 1 };
+        let together = if commits && self.is_upgraded.load(Relaxed) { Cleanup::PARTS_MAX } else { 1 };
         loop {
             // Route again in each iteration, because a shard may have split since the part was prepared.
             let routed = self.route(std::mem::take(&mut parts));

@@ -8,6 +8,7 @@ use super::Coordinator;
 use crate::metrics::CoreMetrics;
 use crate::op::{ControlError, Op, Outcome, Reply};
 use crate::placement::{Change, ClusterFeature, ClusterState, MetaReply, MetaRequest, Transactions};
+use crate::protocol::transaction::LockedKey;
 use crate::routing::port::{Backoff, Port};
 use crate::seam::StartReport;
 use floe_raft::Nanos;
@@ -58,6 +59,13 @@ impl Service {
     pub fn recover(&self, recoveries: Vec<Recovery>) {
         self.look_for_upgrade();
         self.coordinator.resolver.recover(recoveries);
+    }
+
+    /// Adds what the recoveries have learned about the shards that these keys wait for.
+    pub fn explain_locks(&self, keys: &mut [LockedKey]) {
+        for key in keys {
+            self.coordinator.resolver.silent_shards.explain(self.cores.now(), key);
+        }
     }
 
     pub async fn serve(&self, op: Op, deadline: Nanos) -> Outcome {

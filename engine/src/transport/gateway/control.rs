@@ -80,6 +80,9 @@ impl Visit {
                 let mut keys =
                     Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
                 keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
+                if let Some(service) = gateway.shared.transactions.get() {
+                    service.explain_locks(&mut keys);
+                }
                 Ok(ControlReply::LockedKeys(keys))
             }
             ControlRequest::ContendedKeys => Ok(ControlReply::ContendedKeys(contended_keys(gateway, permit))),

@@ -1,12 +1,11 @@
-//! Tests transactions on real processes that are killed or paused.
+//! Tests transactions on real processes that are killed.
 
-use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
-use floe::{Bytes, Client, Consistency, ReadError, TransactError, WriteBatch, WriteError};
+use crate::fixture::{Processes, eventually, holds, temp_dir};
+use floe::{Bytes, Client, TransactError};
 use floe_checker::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::time::Duration;
 
 const LISTS: u8 = 16;
 
@@ -123,44 +122,4 @@ fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
     });
     let finals = Vec::from_iter((0..LISTS).map(|at| list(client.get_blocking([at * 16]).unwrap())));
     assert!(is_strictly_serializable(&history.lock().unwrap(), &finals));
-}
-
-#[test]
-fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
-    let dir = temp_dir();
-    // With these timeouts, the connection to a paused node stays open, so a commit that is sent there has an unknown
-    // outcome.
-    let settings =
-        "shards = 2\nreplication = 1\nelection_timeout_min = \"1s\"\nelection_timeout_max = \"2s\"";
-    let mut cluster = Processes::prepare(dir.path(), 2, settings);
-    cluster[1].with_metrics().start();
-    cluster[2].start();
-    let primary = &cluster[2];
-    let connect = || client_at(&cluster[1].address);
-    let mut batch = WriteBatch::new();
-    connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
-    assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
-    primary.signal("STOP");
-    let hasty = connect().with_timeout(Duration::from_secs(1));
-    assert!(matches!(hasty.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
-    assert!(hasty.put_blocking("a", "lost").is_err());
-    assert_eq!(hasty.get_blocking("a"), Err(ReadError::TimedOut));
-    assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));
-    let status = run(&cluster[1].address, &["status"]);
-    let said = String::from_utf8_lossy(&status.stderr);
-    assert!(said.contains("key \"a\" in shard 1: locked") && said.contains("waits for shard 2"), "{said}");
-    let page = cluster[1].page("/metrics");
-    let gauge = |name| {
-        page.lines()
-            .find(|line| line.starts_with(name))
-            .unwrap()
-            .rsplit(' ')
-            .next()
-            .unwrap()
-            .parse::<f64>()
-            .unwrap()
-    };
-    assert!(gauge("floe_prepared_parts") == 1.0 && gauge("floe_oldest_lock_age") >= 1.0, "{page}");
-    primary.signal("CONT");
-    assert_eq!(connect().get_blocking("a").unwrap(), connect().get_blocking([0xF0]).unwrap());
 }

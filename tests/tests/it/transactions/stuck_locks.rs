@@ -1,0 +1,102 @@
+//! Tests the locks of a commit that has lost one of its shards.
+
+use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
+use floe::{Consistency, ReadError, WriteBatch, WriteError};
+use std::path::Path;
+use std::time::Duration;
+
+/// Starts two nodes with one shard each. Node 1 has the key `a`, and node 2 the key `F0`.
+fn two_nodes(dir: &Path) -> Processes {
+    // With these timeouts, the connection to a paused node stays open, so a commit that is sent there has an unknown
+    // outcome.
+    let settings =
+        "shards = 2\nreplication = 1\nelection_timeout_min = \"1s\"\nelection_timeout_max = \"2s\"";
+    let mut cluster = Processes::prepare(dir, 2, settings);
+    cluster[1].with_metrics().start();
+    cluster[2].start();
+    cluster
+}
+
+/// A batch that commits in one round, with its primary on node 1.
+fn staged_batch() -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    batch.if_absent("a").delete("a").put(&[0xF0], "");
+    batch
+}
+
+#[test]
+fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
+    let dir = temp_dir();
+    let cluster = two_nodes(dir.path());
+    let primary = &cluster[2];
+    let connect = || client_at(&cluster[1].address);
+    let mut batch = WriteBatch::new();
+    connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
+    assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
+    primary.signal("STOP");
+    let hasty = connect().with_timeout(Duration::from_secs(1));
+    assert!(matches!(hasty.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
+    assert!(hasty.put_blocking("a", "lost").is_err());
+    assert_eq!(hasty.get_blocking("a"), Err(ReadError::TimedOut));
+    assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));
+    let status = run(&cluster[1].address, &["status"]);
+    let said = String::from_utf8_lossy(&status.stderr);
+    assert!(said.contains("key \"a\" in shard 1: locked") && said.contains("waits for shard 2"), "{said}");
+    let page = cluster[1].page("/metrics");
+    let gauge = |name| {
+        page.lines()
+            .find(|line| line.starts_with(name))
+            .unwrap()
+            .rsplit(' ')
+            .next()
+            .unwrap()
+            .parse::<f64>()
+            .unwrap()
+    };
+    assert!(gauge("floe_prepared_parts") == 1.0 && gauge("floe_oldest_lock_age") >= 1.0, "{page}");
+    primary.signal("CONT");
+    assert_eq!(connect().get_blocking("a").unwrap(), connect().get_blocking([0xF0]).unwrap());
+}
+
+#[test]
+fn a_staged_commit_that_times_out_unlocks_its_healthy_shards() {
+    let dir = temp_dir();
+    let cluster = two_nodes(dir.path());
+    let client = client_at(&cluster[1].address);
+    eventually(|| {
+        cluster[2].signal("CONT");
+        client.write_across_blocking(&staged_batch()).unwrap().committed().unwrap();
+        cluster[2].signal("STOP");
+        // A node that has not learned the cluster version yet takes two rounds, and then knows that it has failed.
+        let outcome = client.with_timeout(Duration::from_millis(500)).write_across_blocking(&staged_batch());
+        holds(outcome, |it| matches!(it, Err(WriteError::OutcomeUnknown(_)))).map(drop)
+    });
+    client.put_blocking("a", "unlocked").unwrap();
+}
+
+#[test]
+fn the_status_names_the_shard_that_a_dead_coordinators_staged_commit_waits_for() {
+    let dir = temp_dir();
+    let mut cluster = two_nodes(dir.path());
+    // Repeat this if the kill comes before the part is staged, or after the coordinator has aborted it.
+    eventually(|| {
+        cluster[2].signal("CONT");
+        let client = client_at(&cluster[1].address);
+        client.write_across_blocking(&staged_batch()).unwrap().committed().unwrap();
+        assert_eq!(client.get_blocking("a"), Ok(None));
+        cluster[2].signal("STOP");
+        let _commit = client.write_across(&staged_batch());
+        std::thread::sleep(Duration::from_millis(500));
+        cluster[1].kill();
+        cluster[1].start();
+        let client = client_at(&cluster[1].address);
+        assert_eq!(client.get_blocking("b"), Ok(None));
+        holds(client.with_timeout(Duration::from_secs(3)).get_blocking("a"), Result::is_err).map(drop)
+    });
+    eventually(|| {
+        let said = String::from_utf8(run(&cluster[1].address, &["status"]).stderr).unwrap();
+        holds(said, |it| it.contains("key \"a\" in shard 1: locked") && it.contains("waits for shard 2"))
+    });
+    cluster[2].signal("CONT");
+    assert_eq!(client_at(&cluster[1].address).get_blocking("a"), Ok(None));
+}
