@@ -81,7 +81,13 @@ impl QueuePosition {
         if has_succeeded && self.claimed.is_empty() {
             return;
         }
-        for shard in batch.spans().filter_map(|(span, _)| map.locate(span.start())) {
+        let written = batch.changes.iter().map(|change| match change {
+            // If the prefix has been split, only its last shard takes part in the commit.
+            Change::Append(append) => map.locate(&append.highest_key()),
+            _ => map.locate(change.span().start()),
+        });
+        let read = batch.checks.iter().map(|check| map.locate(check.span().start()));
+        for shard in written.chain(read).flatten() {
             match has_succeeded {
                 true => self.claimed.remove(&shard.route()),
                 false => shard.epoch.range > 0 && self.claimed.insert(shard.route()),
@@ -109,5 +115,25 @@ impl QueuePosition {
         for route in self.claimed {
             port.ask_leader(route, LeaderRequest::Leave(ticket), port.now() + UNAWAITED_NS);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing::routing_table::RoutingTable;
+    use floe_shard::transaction::Append;
+    use floe_shard::{NodeId, pre_split};
+
+    #[test]
+    fn a_failed_append_to_a_split_prefix_may_have_claims_in_its_last_shard() {
+        let mut shards = pre_split(&[NodeId(1)], 2, 1);
+        shards[0].range.end = "queue/\0".into();
+        shards[1].range.start = "queue/\0".into();
+        let append = Change::Append(Append::new("queue/".into(), "".into()).into());
+        let batch = Part { checks: Vec::new(), changes: vec![append] };
+        let mut position = QueuePosition::default();
+        position.on_commit(&batch, false, &RoutingTable::new(&shards).map());
+        assert_eq!(position.claimed, [shards[1].route()].into());
     }
 }
