@@ -5,7 +5,7 @@ use super::{Ca, connect};
 use crate::fixture::Tally;
 use floe::machine::Machines;
 use floe::watch::Event;
-use floe::{Engine, KeyRange, ScanOptions, WriteError};
+use floe::{Engine, KeyRange, Mutation, ScanOptions, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
 
@@ -49,4 +49,27 @@ fn a_role_watches_only_its_prefix_and_sets_no_ttl() {
     assert!(matches!(client.watch_prefix("shop").into_iter().next(), Some(Err(floe::ReadError::Denied(_)))));
     let refused = client.admin().set_ttl_blocking("shop/".."shop0", Some(crate::fixture::GUARD)).unwrap_err();
     assert!(refused.to_string().contains("admin"), "{refused}");
+}
+
+#[test]
+fn mutations_and_appends_need_write_access_to_every_key_that_they_could_write() {
+    let ca = Ca::new();
+    let engine = ca.cluster(1).remove(0);
+    for (role, key, is_allowed) in [
+        ("write:shop/", "shop/", true),
+        ("write:shop/", "shop/orders/", true),
+        ("write:shop/", "shop", false),
+        ("write:shop/", "staff/", false),
+        ("read:shop/", "shop/orders/", false),
+    ] {
+        let client = connect(&engine, &ca.client("shop", Some(role))).exactly_once();
+        let [appending, mutating] = [(); 2].map(|()| client.begin());
+        appending.append(key, "");
+        mutating.mutate(key, Mutation::Append("x".into()));
+        for transaction in [appending, mutating] {
+            let result = format!("{:?}", transaction.commit_blocking());
+            assert!(result.contains(if is_allowed { "Ok" } else { "Denied" }), "{role} on {key}: {result}");
+        }
+    }
+    assert_eq!(engine.client().scan_blocking(ScanOptions::default()).unwrap().len(), 4);
 }

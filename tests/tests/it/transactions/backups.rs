@@ -26,6 +26,11 @@ fn account(at: usize) -> String {
 fn transfer_until(is_over: &AtomicBool, client: &Client, step: usize) {
     for at in (0..100_000).step_by(step).take_while(|_| !is_over.load(Relaxed)) {
         let mut batch = WriteBatch::new();
+        // A condition on the first key written makes every other transfer commit in one round.
+        if at % 2 == 0 {
+            let absent = format!("{}/absent", account(at % 200));
+            batch.if_absent(absent.clone()).delete(absent);
+        }
         client
             .write_across_blocking(batch.add(account(at % 200), -7).add(account((at + 11) % 200), 7))
             .unwrap()

@@ -1,13 +1,17 @@
 //! Tests atomic mutations and versionstamped keys, with embedded, remote and exactly-once clients.
 
-use super::cluster;
+use super::restores::{backup_of, restored};
+use super::{all_rows, cluster};
 use crate::api::clients;
-use crate::fixture::GUARD;
+use crate::data::watches::next;
+use crate::fixture::{GUARD, await_that};
+use floe::watch::{Change, Event};
 use floe::{
     Bytes, Client, CommandError, CommitOutcome, Mutation, ScanOptions, TransactError, Transaction, WriteBatch,
 };
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 const INCREMENT: Mutation = Mutation::AddI64 { offset: 1, amount: 1 };
 
@@ -94,8 +98,8 @@ fn a_mutation_whose_result_is_too_large_fails_the_whole_commit() {
 
 #[test]
 fn a_consumer_sees_all_appends_in_order_while_their_prefix_splits() {
-    const PRODUCERS: usize = 12;
-    const EACH: usize = 15;
+    const PRODUCERS: usize = 50;
+    const EACH: usize = 10;
     let cluster = cluster(3, "lsm");
     let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
     let attempts = AtomicUsize::new(0);
@@ -159,4 +163,54 @@ fn an_append_that_cannot_be_written_says_why() {
     client.admin().split_blocking(b"q\x80").unwrap();
     let rejected = run(&client, |tx| drop(tx.append("q", ""))).unwrap_err();
     assert!(rejected.to_string().contains("merge those shards"), "{rejected}");
+}
+
+fn append(client: &Client) -> Bytes {
+    client.transact_blocking(|tx| Ok::<_, TransactError>(tx.append("queue/", "job"))).unwrap().get().unwrap()
+}
+
+#[test]
+fn a_watch_sees_appended_keys_and_mutated_values_and_both_expire() {
+    let cluster = cluster(3, "lsm");
+    let client = cluster.connect().unwrap().with_timeout(GUARD).exactly_once();
+    client.put_blocking("quota", "t").unwrap();
+    let mut events = client.watch_prefix("q").changes_only().into_iter();
+    assert_eq!(next(&mut events), Event::CaughtUp);
+    let mut expect_put = |key, value| {
+        let Event::Changes { changes, .. } = next(&mut events) else { panic!("no change of {key:?}") };
+        assert_eq!(changes, [Change::Put { key, value }]);
+    };
+
+    let first = append(&client);
+    expect_put(first.clone(), "job".into());
+    let mut batch = WriteBatch::new();
+    batch.if_absent("a").delete("a").mutate("quota", INCREMENT);
+    client.write_across_blocking(&batch).unwrap().committed().unwrap();
+    expect_put("quota".into(), counter(1).unwrap());
+
+    client.admin().set_ttl_blocking("q".."r", Some(Duration::from_secs(1))).unwrap();
+    await_that("the rows expire", || all_rows(&client).is_empty());
+    assert!(append(&client) > first);
+}
+
+#[test]
+fn appends_stay_in_order_through_a_merge_a_split_and_a_restore() {
+    for store in ["lsm", "memory"] {
+        let source = cluster(1, store);
+        let client = source.client(1).with_timeout(GUARD);
+        // These give the queue's shard higher versions than the neighbor that absorbs it.
+        let mut keys = Vec::from_iter((0..40).map(|_| append(&client)));
+        client.admin().merge_blocking("n").unwrap();
+        keys.push(append(&client));
+        client.admin().split_blocking(&keys[40]).unwrap();
+        keys.push(append(&client));
+
+        let backup = backup_of(&client);
+        // A consumer of the old cluster may have its cursor at this key, which is not in the backup.
+        let lost = append(&client);
+        let target = restored(backup);
+        keys.push(append(&target.client(1).with_timeout(GUARD)));
+        assert!(keys[42] > lost);
+        assert_eq!(Vec::from_iter(all_rows(&target.client(1)).into_iter().map(|(key, _)| key)), keys);
+    }
 }

@@ -10,7 +10,7 @@ use floe_checker::random::Random;
 use std::path::Path;
 use tempfile::TempDir;
 
-fn backup_of(client: &Client) -> TempDir {
+pub(super) fn backup_of(client: &Client) -> TempDir {
     let dir = temp_dir();
     backup::create(client, &dir, &Options::default(), |_| {}).unwrap();
     dir
