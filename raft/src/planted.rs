@@ -507,7 +507,7 @@ bugs! {
     /// A repeated read is assumed to have been valid since the first one.
     RereadKeepsStart,
     /// An append ignores locks and leader-validated ranges on its prefix.
-    AppendPassesLocks [hunted: false],
+    AppendPassesLocks,
 }
 
 impl Bug {

@@ -107,9 +107,11 @@ impl Mutation {
 /// are above the one in the split key, so it still owns all new keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    pub(super) prefix: SmallBytes,
+    /// The start of the key.
+    pub prefix: SmallBytes,
     pub(super) end: SmallBytes,
-    pub(super) value: SmallBytes,
+    /// The value to store.
+    pub value: SmallBytes,
 }
 
 impl Append {

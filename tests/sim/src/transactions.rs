@@ -10,6 +10,7 @@
 //! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
 //! | `races.rs` | interleavings that each target one rule |
 //! | `staging.rs` | follows commits in one round, and disturbs some of them |
+//! | `queue.rs` | appends with versionstamped keys |
 //! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
 //! | `expiry.rs` | rows with a TTL |
 
@@ -18,6 +19,7 @@ mod consumers;
 mod expiry;
 mod keeping_up;
 mod port;
+mod queue;
 mod races;
 mod staging;
 mod workload;

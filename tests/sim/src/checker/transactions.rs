@@ -10,6 +10,8 @@
 //! - All reads of one call match the committed state at a single moment during the call, even if the call aborts
 //!   (opacity).
 //! - No write is applied twice, or after its caller was told that it is guaranteed not to be applied.
+//! - Each appended key is higher than all earlier ones, even across a recovery, and its caller is told that key. All
+//!   appends must have the same prefix.
 //!
 //! A recovery may undo any earlier write, or a part of it. When a majority is lost, each key is therefore set to a
 //! *blank*, which stands for one unknown older value or for no value. The first read that can only have seen the
@@ -44,8 +46,26 @@ struct Write {
     changes: Vec<Change>,
     /// The version at which each of its puts was applied.
     applied: BTreeMap<Bytes, Index>,
+    /// The keys of its appends, once they are known.
+    appended: Vec<Bytes>,
     is_committed: bool,
     is_refused: bool,
+}
+
+impl Write {
+    /// Replaces the appends with the puts that they become at this version, and returns their keys.
+    fn stamp_keys(&mut self, version: Index) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for change in &mut self.changes {
+            if let Change::Append(append) = change {
+                let key = append.key(version, keys.len() as u16);
+                keys.push(key.to_bytes());
+                *change = Change::Put(key, append.value.clone());
+            }
+        }
+        self.appended.extend_from_slice(&keys);
+        keys
+    }
 }
 
 /// Every state that was ever the committed one, and the writes that were begun.
@@ -54,13 +74,23 @@ pub struct CommittedState {
     writes: Vec<Write>,
     /// The number of writes that were begun before the latest loss.
     writes_in_doubt: usize,
+    /// The moment of the latest loss.
+    lost_at: usize,
+    last_appended: Bytes,
     /// The first violation.
     pub violation: Option<Violation>,
 }
 
 impl Default for CommittedState {
     fn default() -> Self {
-        Self { states: vec![Rows::new()], writes: Vec::new(), writes_in_doubt: 0, violation: None }
+        Self {
+            states: vec![Rows::new()],
+            writes: Vec::new(),
+            writes_in_doubt: 0,
+            lost_at: 0,
+            last_appended: Bytes::new(),
+            violation: None,
+        }
     }
 }
 
@@ -80,9 +110,11 @@ fn is_blank(value: &Bytes) -> bool {
 
 impl CommittedState {
     /// Records the loss of a majority. No call may be in flight, and `keys` must include every key that is ever
-    /// written.
+    /// written, other than by an append.
     pub fn on_loss(&mut self, keys: impl Iterator<Item = Bytes>) {
-        let blank = blank(self.states.len());
+        self.lost_at = self.states.len();
+        let blank = blank(self.lost_at);
+        let keys = keys.chain(self.writes.iter().flat_map(|write| write.appended.clone()));
         self.states.push(keys.map(|key| (key, blank.clone())).collect());
         self.writes_in_doubt = self.writes.len();
     }
@@ -142,13 +174,16 @@ impl CommittedState {
         self.states[self.moment()].get(key).filter(|value| !is_blank(value)).cloned()
     }
 
-    /// Registers a write that is about to be sent, and sets the values of its puts. Returns its number.
+    /// Registers a write that is about to be sent, and sets the values of its puts and appends. Returns its number.
     pub fn begin(&mut self, reads: Reads, changes: &mut [Change]) -> usize {
         let number = self.writes.len();
         for change in &mut *changes {
-            if let Change::Put(_, value) = change {
-                *value = format!("{MARK}{number}").as_str().into();
-            }
+            let value = match change {
+                Change::Put(_, value) => value,
+                Change::Append(append) => &mut append.value,
+                _ => continue,
+            };
+            *value = format!("{MARK}{number}").as_str().into();
         }
         self.writes.push(Write { reads, changes: changes.to_vec(), ..Write::default() });
         number
@@ -156,6 +191,10 @@ impl CommittedState {
 
     /// Records that a state machine has applied one put of this write.
     pub fn on_applied(&mut self, writer: usize, key: Bytes, index: Index) {
+        // The appends are in the primary's part, which is the first to be applied.
+        for appended in self.writes[writer].stamp_keys(index) {
+            self.on_appended(writer, appended);
+        }
         if writer < self.writes_in_doubt {
             return;
         }
@@ -165,6 +204,28 @@ impl CommittedState {
             self.violation.get_or_insert(Violation::new("applied twice", format!("{write:?} at {index}")));
         }
         self.on_committed(writer);
+    }
+
+    fn on_appended(&mut self, writer: usize, key: Bytes) {
+        if writer < self.writes_in_doubt {
+            // The entry is from before the loss, when its key was not known yet.
+            for state in &mut self.states[self.lost_at..] {
+                state.insert(key.clone(), blank(self.lost_at));
+            }
+        } else if key > self.last_appended {
+            self.last_appended = key;
+        } else {
+            let detail = format!("{key:?} was appended after {:?}", self.last_appended);
+            self.violation.get_or_insert(Violation::new("append order", detail));
+        }
+    }
+
+    /// Checks the keys that a successful commit has returned for its appends.
+    pub fn on_keys_returned(&mut self, writer: usize, keys: &[Bytes]) {
+        let write = &self.writes[writer];
+        if write.appended != keys {
+            self.violation.get_or_insert(Violation::new("appended key", format!("{keys:?} for {write:?}")));
+        }
     }
 
     /// Lets a write take effect, unless it already has.
@@ -199,7 +260,7 @@ impl CommittedState {
                     let after = Mutation::apply_all(&mutations, before);
                     state.extend(after.map(|value| (key.to_bytes(), value.to_bytes())));
                 }
-                Change::Append(_) => unreachable!("no append is simulated"),
+                Change::Append(_) => unreachable!("an append commits only when it is applied"),
             }
         }
         self.states.push(state);

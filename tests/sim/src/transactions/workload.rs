@@ -2,7 +2,7 @@
 //! `checker/transactions.rs`. Every eighth key is a counter.
 
 use super::port::SimPort;
-use super::{calls, races};
+use super::{calls, queue, races};
 use crate::checker::Violation;
 use crate::checker::transactions::{Reads, Rows};
 use crate::clock::{MS, SEC};
@@ -14,7 +14,7 @@ use floe_core::routing::port::Port;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
-use floe_core::transaction::{Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
+use floe_core::transaction::{AppendedKey, Caller, RECHECKED_ROWS_MAX, Transaction, commit_outcome};
 use floe_core::views::held_views::HELD_NS_MAX;
 use floe_shard::transaction::{Change, Check, Mutation, Part, SmallBytes, Span};
 use floe_shard::{Consistency, KeyRange, NodeId, Query, Refusal, Row, ShardId, ViewId};
@@ -29,6 +29,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
         26..36 => calls::any(port).await,
         36..42 => races::any(port).await,
         42..45 => port.overtake().await,
+        45..52 if !port.imitates_0_4() => queue::any(port).await,
         45..70 => port.write_across().await,
         70..74 => port.snapshot(KeyRange::all()).await,
         74..78 => port.snapshot(port.any_range(16)).await,
@@ -94,7 +95,8 @@ pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
 
 /// Keeps only the rows of the transaction clients, and drops the other clients' rows in between.
 fn own(rows: Vec<Row>) -> Rows {
-    rows.into_iter().filter(|row| row.key.ends_with(b"tx")).map(|row| (row.key, row.value.value)).collect()
+    let is_own = |row: &Row| row.key.ends_with(b"tx") || row.key.starts_with(queue::PREFIX);
+    rows.into_iter().filter(is_own).map(|row| (row.key, row.value.value)).collect()
 }
 
 pub(super) fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
@@ -112,6 +114,7 @@ pub(super) struct Attempt {
     transaction: Transaction,
     since: usize,
     reads: Arc<Mutex<Reads>>,
+    appended: Arc<Mutex<Vec<AppendedKey>>>,
 }
 
 impl Attempt {
@@ -120,7 +123,13 @@ impl Attempt {
     }
 
     pub(super) fn of(port: &Arc<SimPort>, transaction: Transaction) -> Self {
-        Self { port: port.clone(), transaction, since: port.moment(), reads: Arc::default() }
+        Self {
+            port: port.clone(),
+            transaction,
+            since: port.moment(),
+            reads: Arc::default(),
+            appended: Arc::default(),
+        }
     }
 
     /// Reads several keys at once. The requests are sent when the future is first polled.
@@ -180,7 +189,10 @@ impl Attempt {
                         self.transaction.mutate(key.to_bytes(), mutation);
                     }
                 }
-                Change::Append(_) => unreachable!("no append is simulated"),
+                Change::Append(append) => {
+                    let key = self.transaction.append(append.prefix.to_bytes(), append.value.to_bytes());
+                    self.appended.lock().expect("nobody panics with it").push(key);
+                }
             }
         }
         writer
@@ -195,7 +207,15 @@ impl Attempt {
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
             self.port.world.lock().checker.on_outcome(writer, outcome.is_ok());
         }
+        if outcome.is_ok() {
+            self.port.world.lock().checker.on_keys_returned(writer, &self.appended_keys());
+        }
         outcome
+    }
+
+    /// The keys of the appends, as the commit has returned them.
+    pub(super) fn appended_keys(&self) -> Vec<Bytes> {
+        self.appended.lock().expect("nobody panics with it").iter().filter_map(AppendedKey::get).collect()
     }
 }
 
