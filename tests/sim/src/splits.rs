@@ -174,7 +174,7 @@ impl Cluster {
     fn follow_cancels(&mut self) {
         for at in (0..self.shards.len()).filter(|_| self.plan.splits) {
             let next = self.shards[at].epoch.range + 1;
-            if self.safety.range_epochs(self.shards[at].shard).any(|(_, epoch)| epoch == next) {
+            if self.safety.has_range_epoch(self.shards[at].shard, next) {
                 Arc::make_mut(&mut self.shards)[at].epoch.range = next;
                 self.found.cancelled_splits += 1;
             }

@@ -8,6 +8,7 @@
 //! replicas that took a turn are checked, because nothing else changes a replica, and all of them are checked
 //! periodically.
 
+use crate::checker::moves::CoreReplicas;
 use crate::checker::votes::Ballot;
 use crate::checker::{Violation, recovery};
 use crate::cluster::{Cluster, Event, index};
@@ -180,7 +181,15 @@ impl Cluster {
             }
         }
 
-        if self.plan.meta == Meta::Elastic && !self.damaged.contains(&node) {
+        let seen = || CoreReplicas {
+            incarnation,
+            splits: self.found.splits,
+            replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
+        };
+        if self.plan.meta == Meta::Elastic
+            && !self.damaged.contains(&node)
+            && self.elastic.moves.is_news((id, core), seen())
+        {
             let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
             for shard in self.shard_ids().filter(is_own) {
                 self.elastic.moves.on_seen((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;

@@ -13,6 +13,17 @@ use floe_raft::{Raft, ReplicaId};
 use floe_shard::{Descriptor, Move, NodeId, ReplicaPlace, ReplicaRole, ShardId, Split};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The replicas of one core.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct CoreReplicas {
+    /// The incarnation of its node.
+    pub incarnation: u64,
+    /// The number of splits so far. The checkers ignore a child until they know that its split is committed.
+    pub splits: u64,
+    /// Each replica, with its shard.
+    pub replicas: Vec<(ShardId, ReplicaId)>,
+}
+
 /// The checker.
 #[derive(Debug, Default)]
 pub struct Moves {
@@ -30,6 +41,8 @@ pub struct Moves {
     orders: BTreeMap<(ShardId, u64), Move>,
     /// The replica that each process of a node was last seen with.
     living: BTreeMap<(NodeId, u64, ShardId), ReplicaId>,
+    /// For each core of a node, the arguments of the last call to [`Moves::is_news`].
+    last_seen: BTreeMap<(NodeId, u16), CoreReplicas>,
     /// Replicas that a process has destroyed.
     destroyed: BTreeSet<(ShardId, ReplicaId)>,
     /// Each descriptor that was applied, by shard and membership epoch.
@@ -108,6 +121,14 @@ impl Moves {
         self.places().find(is_left).map_or(Ok(()), |(shard, place)| {
             Err(Violation::new("no learner left", format!("no move looks after {place:?} of {shard}")))
         })
+    }
+
+    /// Whether a core's replicas have changed since the last call. If not, [`Moves::on_seen`] would learn nothing.
+    pub fn is_news(&mut self, core: (NodeId, u16), seen: CoreReplicas) -> bool {
+        let last = self.last_seen.entry(core).or_default();
+        let is_news = *last != seen;
+        *last = seen;
+        is_news
     }
 
     /// Records which replica of a shard a node has in this incarnation.

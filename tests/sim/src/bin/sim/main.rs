@@ -24,6 +24,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
+/// With the system allocator, a run spends a tenth of its time on allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Deterministic simulation of Floe clusters.
 #[derive(Parser, Clone, Debug)]
 #[command(version, args_conflicts_with_subcommands = true, after_help = HELP)]

@@ -59,6 +59,15 @@ impl RaftSafety {
         })
     }
 
+    /// Whether a descriptor with this range epoch is committed in a shard's log.
+    pub fn has_range_epoch(&self, shard: ShardId, epoch: u64) -> bool {
+        // This runs after every step, and usually no such descriptor has even been proposed.
+        self.shards
+            .get(&shard)
+            .is_some_and(|it| it.lineage.range_epochs.values().any(|noted| *noted == epoch))
+            && self.range_epochs(shard).any(|(_, committed)| committed == epoch)
+    }
+
     /// Records that the split committed at this index takes effect, and creates the child's history.
     pub fn bear(&mut self, index: Index, split: &Split) {
         let offset = self.version(split.shard, index) - index;
