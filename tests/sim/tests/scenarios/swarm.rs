@@ -63,7 +63,8 @@ fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
 #[test]
 fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
     let mut found = floe_sim::cluster::Found::default();
-    for seed in 1..4 {
+    // Seeds 1, 4 and 7 have watches and expiry.
+    for seed in [1, 2, 3, 4, 7] {
         let [first, second] = [(); 2].map(|()| {
             let mut plan = Plan::draw(seed);
             plan.make_transacting();
