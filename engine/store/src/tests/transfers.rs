@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use floe_shard::{Export, FilePlace};
+use floe_shard::{Compacting, Export, FilePlace};
 use tempfile::TempDir;
 
 use super::file_calls::{Call, watch};
@@ -166,9 +166,16 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
 #[test]
 fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
     let mut node = Node::leader();
-    // No range delete reaches this row, so the tree stays large enough to be sent as files.
-    put(&mut node.store, 201, "a", &"v".repeat(200_000));
+    // No range delete reaches this row, so enough of the SSTable stays in use for the tree to be sent as files. The
+    // value is random, because the share that is in use is estimated from compressed sizes.
+    let mut noise = Random::new(2);
+    let value = String::from_iter((0..200_000).map(|_| char::from(b' ' + noise.below(95) as u8)));
+    put(&mut node.store, 201, "a", &value);
     saved(node.store.flush(&head(201)).unwrap());
+    while node.store.compact(201) != Compacting::Done {
+        node.store.compact_now();
+    }
+
     let mut random = Asker(Random::new(1));
     for index in 202..3000 {
         apply(&mut node.store, index, &payload(&random.batch(index)));
