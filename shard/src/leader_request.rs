@@ -137,8 +137,10 @@ impl LeaderRequest {
 pub enum LeaderReply {
     /// The request succeeded, or the answer is yes.
     Done,
-    /// The optimistic lock or the pause no longer exists, or a transaction's reads are out of date.
-    Broken,
+    /// The optimistic lock or the pause no longer exists, or a transaction's reads are out of date. For a commit,
+    /// `read` is the position of such a read among its conditions. Release 0.4 has zeroed padding in place of this
+    /// field, which reads as `None`.
+    Broken { read: Option<u32> },
     /// The response to `Read`.
     Page(Page),
     /// The response to `Pause`, once the view has been taken.

@@ -147,9 +147,9 @@ impl TurnOutbox {
         self.reply(id, LeaderReply::Changes(ChangesReply { origin: self.origin, version, found }.into()));
     }
 
-    pub(crate) fn reply_conflict(&mut self, id: RequestId) {
+    pub(crate) fn reply_conflict(&mut self, id: RequestId, read: Option<usize>) {
         self.conflicts += 1;
-        self.reply(id, LeaderReply::Broken);
+        self.reply(id, LeaderReply::Broken { read: read.map(|at| at as u32) });
     }
 
     /// Reports something for the log output.

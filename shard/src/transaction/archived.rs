@@ -93,10 +93,12 @@ impl ArchivedPart {
         self.checks.iter().map(CheckRef::from)
     }
 
-    pub(super) fn validated_ranges(&self) -> impl Iterator<Item = &ArchivedLeaderValidatedRange> {
-        self.checks
-            .iter()
-            .filter_map(|it| if let ArchivedCheck::Vouched(it) = it { Some(&**it) } else { None })
+    /// The ranges that the leader validates, each with its position among the conditions.
+    pub(super) fn validated_ranges(&self) -> impl Iterator<Item = (usize, &ArchivedLeaderValidatedRange)> {
+        self.checks.iter().enumerate().filter_map(|(at, check)| match check {
+            ArchivedCheck::Vouched(range) => Some((at, &**range)),
+            _ => None,
+        })
     }
 
     /// The spans that the part writes, followed by those that it reads.

@@ -33,9 +33,13 @@ pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context
     Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes).ok()
 }
 
-/// Whether one of the conditions fails. Returns `false` if finding out would need too many rows or disk access.
-pub(super) fn fails_now<'a>(checks: impl Iterator<Item = &'a Check>, cx: &Context<'_>) -> bool {
-    matches!(Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[]), Ok(Err(_)))
+/// Returns the position of the first condition that fails. Returns `None` if all hold, or if finding out would need
+/// too many rows or disk access.
+pub(super) fn failing_now<'a>(checks: impl Iterator<Item = &'a Check>, cx: &Context<'_>) -> Option<usize> {
+    match Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[]) {
+        Ok(Err(at)) => Some(at as usize),
+        _ => None,
+    }
 }
 
 /// Evaluates in a background job, which may block on the disk.

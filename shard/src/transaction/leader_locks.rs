@@ -31,11 +31,11 @@
 use super::archived::Payload;
 use super::claims::{ClaimPosition, Claims, ENTRY_BYTES};
 use super::decisions::Decisions;
-use super::evaluate::fails_now;
+use super::evaluate::failing_now;
 use super::history::History;
 use super::inflight_writes::InflightWrites;
 use super::optimistic::OptimisticLocks;
-use super::part::{ArchivedLeaderValidatedRange, ArchivedPart};
+use super::part::{ArchivedLeaderValidatedRange, Check};
 use super::pauses::Pauses;
 use super::request::{Claim, Ticket, Token};
 use super::span::{Access, Span};
@@ -260,14 +260,11 @@ impl LeaderLocks {
 
         // If a read is already outdated, or an earlier call is going to overwrite it, the commit would fail after
         // the wait. Report the conflict now.
-        let mut reads = claim.reads.iter();
-        // A read may have come from a decided part, which the stored rows do not reflect yet.
-        let stored =
-            reads.clone().filter(|read| !self.decisions.covers(&cx.system.locks, read.span().borrowed()));
-        if reads.any(|read| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some())
-            || fails_now(stored, cx)
-        {
-            cx.outbox.reply_conflict(id);
+        let is_overtaken =
+            |read: &Check| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some();
+        let lost = claim.reads.iter().position(is_overtaken).or_else(|| self.outdated_read(&claim.reads, cx));
+        if lost.is_some() {
+            cx.outbox.reply_conflict(id, lost);
             return None;
         }
 
@@ -275,6 +272,15 @@ impl LeaderLocks {
             cx.outbox.reply(id, LeaderReply::Turn { highest_ticket: cx.outbox.contention.highest_ticket });
         }
         blocker
+    }
+
+    /// Returns the position of a read that the stored rows show to be outdated.
+    fn outdated_read(&self, reads: &[Check], cx: &Context<'_>) -> Option<usize> {
+        // A read may have come from a decided part, which the stored rows do not reflect yet.
+        let is_stored = |read: &Check| !self.decisions.covers(&cx.system.locks, read.span().borrowed());
+        let mut stored = reads.iter().enumerate().filter(|(_, read)| is_stored(read));
+        let failing = failing_now(stored.clone().map(|(_, read)| read), cx)?;
+        stored.nth(failing).map(|(at, _)| at)
     }
 
     /// The pause that blocks this access, if any. Pauses block only writes.
@@ -304,14 +310,10 @@ impl LeaderLocks {
         // A command already has a place if it came with a ticket, or if it has waited before.
         let place = self.claims.commands.remove(&id).unwrap_or(ClaimPosition::arriving(cx.now));
         // Replicas accept a leader-validated range without reading it, so this is its only check.
-        if !payload
-            .step()
-            .and_then(ArchivedTransactionStep::part)
-            .into_iter()
-            .flat_map(ArchivedPart::validated_ranges)
-            .all(|it| self.vouches(it, cx))
+        if let Some(part) = payload.step().and_then(ArchivedTransactionStep::part)
+            && let Some((at, _)) = part.validated_ranges().find(|(_, range)| !self.vouches(range, cx))
         {
-            cx.outbox.reply_conflict(id);
+            cx.outbox.reply_conflict(id, Some(at));
             return Ok(false);
         }
 

@@ -253,10 +253,11 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
     let since = locks.history.unchanged_since(&pages).unwrap_or(cx.now);
     let decided_at = |page: &Page| locks.decisions.committed_at(&cx.system.locks, page.covered.borrowed());
     let since = pages.iter().filter_map(decided_at).fold(since, u64::max);
+    let claimed = if reads.ticket.is_none() { pages.iter().position(is_claimed) } else { None };
     Pages {
         age_ns: cx.raft.surely_elapsed(cx.now.saturating_sub(since)),
         highest_ticket: cx.outbox.contention.highest_ticket,
-        are_claimed: reads.ticket.is_none() && pages.iter().any(is_claimed),
+        claimed: claimed.map(|at| u8::try_from(at).expect("a request has at most 256 spans")),
         pages,
     }
 }

@@ -204,7 +204,7 @@ impl Participant {
             // A different token means that the lock was broken, and that a later read has created a new one.
             LeaderRequest::Validate { reader, lock } => match optimistic.renew(cx.now, reader) {
                 Some(held) if held == lock => cx.outbox.reply(id, LeaderReply::Done),
-                _ => cx.outbox.reply_conflict(id),
+                _ => cx.outbox.reply_conflict(id, None),
             },
             LeaderRequest::Release { reader } => {
                 optimistic.release(reader);
@@ -222,7 +222,7 @@ impl Participant {
                 // Writers may have got through, so it is reported as broken.
                 match pauses.end(pause, cx.outbox) {
                     Some(resumed) if keeps_view => cx.outbox.events.push(Event::Resumed(id, resumed)),
-                    _ => cx.outbox.reply(id, LeaderReply::Broken),
+                    _ => cx.outbox.reply(id, LeaderReply::Broken { read: None }),
                 }
             }
             other => unreachable!("{other:?} concerns no lock of the leader"),
@@ -255,7 +255,7 @@ impl Participant {
             &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
                 if leader.optimistic.renew(cx.now, reader) != known =>
             {
-                cx.outbox.reply_conflict(id);
+                cx.outbox.reply_conflict(id, None);
                 None
             }
             &LeaderRequest::Read { reader, ref span, limit, reverse, .. } => {

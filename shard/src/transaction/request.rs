@@ -66,14 +66,15 @@ pub struct Pages {
     pub age_ns: Nanos,
     /// The highest ticket number that the leader's core has seen.
     pub highest_ticket: u64,
-    /// Set if the read has no ticket, and a call that has one intends to write these rows.
-    pub are_claimed: bool,
+    /// If the read has no ticket, the position of a page whose rows a call with a ticket intends to write. Release
+    /// 0.4 has a `bool` and zeroed padding here, which read as `None` or as the first page.
+    pub claimed: Option<u8>,
 }
 
 impl Pages {
     /// Wraps pages without an age or claim information.
     pub fn undated(pages: Vec<Page>) -> Self {
-        Self { pages, age_ns: 0, highest_ticket: 0, are_claimed: false }
+        Self { pages, age_ns: 0, highest_ticket: 0, claimed: None }
     }
 }
 

@@ -301,7 +301,7 @@ fn a_pause_holds_only_its_writers_and_breaks_by_itself() {
     leader.pass(SECOND);
     assert!(is_written(leader.answer(held)));
     leader.ask(LeaderRequest::Resume { pause: token, keeps_view: true });
-    assert_eq!(leader.replies, [LeaderReply::Broken]);
+    assert_eq!(leader.replies, [LeaderReply::Broken { read: None }]);
 }
 
 #[test]

@@ -466,9 +466,10 @@ impl Transaction {
             let mut reading = reading.lock();
             // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
             // and aborting its parts.
-            let is_overtaken = reading.claimed.is_some() || reading.read_validator.has_broken_lock();
-            if is_overtaken && self.shared.is_managed && !reading.queue_position.is_in_line() {
-                let conflict = Conflict::overtaken(reading.claimed.as_ref());
+            if self.shared.is_managed
+                && !reading.queue_position.is_in_line()
+                && let Some(conflict) = reading.expected_conflict()
+            {
                 return Err(reading.on_conflict(conflict));
             }
             // The reads come first, so that a row that was both read and required causes a retry if it has changed.
@@ -490,9 +491,9 @@ impl Transaction {
 
         let reads = &batch.checks[..batch.checks.len() - writes.required().len()];
         match reply {
-            Reply::Leader(lost) if *lost == LeaderReply::Broken => {
-                let only_read = if let [read] = reads { Some(read.span().cloned()) } else { None };
-                Err(reading.on_conflict(Conflict::overtaken(only_read.as_ref())))
+            Reply::Leader(lost) if let LeaderReply::Broken { read } = *lost => {
+                let span = read.and_then(|at| batch.checks.get(at as usize)).map(|it| it.span().cloned());
+                Err(reading.on_conflict(Conflict::overtaken(span.as_ref())))
             }
             Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
                 Some(read) => reading.on_conflict(Conflict::changed(&read.span().cloned())),

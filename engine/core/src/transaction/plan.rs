@@ -5,7 +5,7 @@
 
 use crate::op::{Outcome, Reply, Transact};
 use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Part, Span, TRANSACTION_BYTES_MAX};
-use floe_shard::{CommandError, Descriptor, KeyRange, Refusal, Route, ShardMap};
+use floe_shard::{CommandError, Descriptor, KeyRange, LeaderReply, Refusal, Route, ShardMap};
 use std::collections::BTreeMap;
 
 /// One shard's part of a batch.
@@ -21,13 +21,24 @@ pub(super) struct Share {
 pub(super) struct Numbers(Vec<u32>);
 
 impl Numbers {
-    /// Renumbers a failed condition in a shard's result, so that it refers to the client's batch.
+    /// Renumbers a failed condition or an outdated read in a shard's result, so that it refers to the client's batch.
     pub(super) fn translate(&self, result: Outcome) -> Outcome {
-        let Ok(Reply::ConditionFailed { condition: at }) = result else { return result };
-        self.0
-            .get(at as usize)
-            .map(|number| Reply::ConditionFailed { condition: *number })
-            .ok_or(Reply::MISFIT)
+        match result? {
+            Reply::ConditionFailed { condition } => {
+                Ok(Reply::ConditionFailed { condition: self.get(condition).ok_or(Reply::MISFIT)? })
+            }
+            Reply::Leader(reply) if let LeaderReply::Broken { read } = *reply => Ok(self.broken(read)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Returns the reply for the client if a shard has found that this read of its part is outdated.
+    pub(super) fn broken(&self, read: Option<u32>) -> Reply {
+        Reply::Leader(LeaderReply::Broken { read: read.and_then(|at| self.get(at)) }.into())
+    }
+
+    fn get(&self, at: u32) -> Option<u32> {
+        self.0.get(at as usize).copied()
     }
 }
 

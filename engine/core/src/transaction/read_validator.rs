@@ -149,10 +149,10 @@ impl ReadValidator {
         true
     }
 
-    /// Whether a lock is known to be gone. A leader keeps one lock per reader, so two different tokens from one shard
-    /// mean that the older lock was dropped.
-    pub(super) fn has_broken_lock(&self) -> bool {
-        self.locks.windows(2).any(|pair| pair[0].0.0 == pair[1].0.0)
+    /// Returns a lock that is known to be gone. A leader keeps one lock per reader, so two different tokens from one
+    /// shard mean that the older lock was dropped.
+    pub(super) fn broken_lock(&self) -> Option<LockId> {
+        self.locks.windows(2).find(|pair| pair[0].0.0 == pair[1].0.0).map(|pair| pair[0].0)
     }
 
     /// Whether the reads whose responses arrived before `tick` are consistent, and may be returned to the

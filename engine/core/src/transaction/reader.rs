@@ -74,7 +74,7 @@ pub(super) struct State {
     pub(super) read_validator: ReadValidator,
     pub(super) queue_position: QueuePosition,
     /// A read whose rows a queued call is about to write, so that a commit would most likely fail.
-    pub(super) claimed: Option<Span>,
+    claimed: Option<Span>,
     /// The first conflict that was found.
     pub(super) conflict: Option<Conflict>,
     /// The validation round in flight. There is at most one.
@@ -90,6 +90,16 @@ impl State {
     pub(super) fn on_conflict(&mut self, conflict: Conflict) -> TransactError {
         self.conflict.get_or_insert(conflict);
         TransactError::Conflict
+    }
+
+    /// Returns the conflict that a commit would most likely meet, if the responses so far point to one.
+    pub(super) fn expected_conflict(&self) -> Option<Conflict> {
+        if let Some(span) = &self.claimed {
+            return Some(Conflict::overtaken(Some(span)));
+        }
+        // The leader does not say which write has dropped a lock, so the key is known only if the lock had just one.
+        let reads = self.reads.under(&[self.read_validator.broken_lock()?]);
+        Some(Conflict::overtaken(if let [(span, _)] = &reads[..] { Some(span) } else { None }))
     }
 
     /// Adds a key to the pending batch. Returns the position of its value in the batch's result, and that result.
@@ -360,7 +370,7 @@ impl Reader {
         let mut state = self.state.lock();
         // Only a leader that supports claims responds with `Pages`.
         state.queue_position.has_line = matches!(reply, LeaderReply::Pages(_));
-        let Pages { pages, age_ns, highest_ticket, are_claimed } = match reply {
+        let Pages { pages, age_ns, highest_ticket, claimed } = match reply {
             LeaderReply::Pages(found) => found,
             LeaderReply::Page(page) => Pages::undated(vec![page]),
             _ => return None,
@@ -379,8 +389,8 @@ impl Reader {
         let age_ns =
             if mode == Mode::Reread && Bug::RereadKeepsStart.is_planted() { Nanos::MAX } else { age_ns };
         state.read_validator.add(lock, &first.covered, sent_at, age_ns, port.now());
-        if are_claimed {
-            state.claimed.get_or_insert_with(|| first.covered.clone());
+        if let Some(page) = claimed.and_then(|at| pages.get(usize::from(at))) {
+            state.claimed.get_or_insert_with(|| page.covered.clone());
         }
         for page in pages.iter().filter(|_| mode != Mode::Reread) {
             if let Err(conflict) = state.reads.add_page(page, lock)
@@ -444,7 +454,7 @@ impl Reader {
         for (id, reply) in Vec::from_iter(locks.into_iter().map(ask)) {
             match reply.await.of_leader() {
                 Ok(LeaderReply::Done) => {}
-                Ok(LeaderReply::Broken) => lost.push(id),
+                Ok(LeaderReply::Broken { .. }) => lost.push(id),
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
                 Err(failure) if failure.is_of_routing() => lost.push(id),
                 other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),

@@ -57,20 +57,23 @@ impl<'a> Turn<'a> {
                 route,
                 LeaderRequest::Claim(self.claim(ticket, share.part, at > 0 || locks_primary)).into(),
             );
-            asked.push((self.port.send(request.clone(), deadline), request));
+            asked.push((self.port.send(request.clone(), deadline), request, share.numbers));
             self.to_leave.extend((!self.is_of_transaction).then_some((route, ticket)));
         }
         // Handle the responses in the order of their arrival, because any of them may end the wait or need a
         // resend.
         let all = poll_fn(|context| {
             let mut at = 0;
-            while let Some((reply, request)) = asked.get_mut(at) {
+            while let Some((reply, request, numbers)) = asked.get_mut(at) {
                 match Pin::new(&mut *reply).poll(context).map(Reply::of_leader)? {
                     Poll::Pending => at += 1,
                     Poll::Ready(LeaderReply::AskAgain) => *reply = self.port.send(request.clone(), deadline),
                     Poll::Ready(LeaderReply::Turn { highest_ticket }) => {
                         self.port.hear_of_ticket(highest_ticket);
                         asked.swap_remove(at);
+                    }
+                    Poll::Ready(LeaderReply::Broken { read }) => {
+                        return Poll::Ready(Err(numbers.broken(read)));
                     }
                     Poll::Ready(other) => return Poll::Ready(Err(Reply::Leader(other.into()))),
                 }

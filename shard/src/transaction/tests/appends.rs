@@ -36,7 +36,10 @@ fn an_append_in_flight_invalidates_a_scan_of_its_prefix() {
     leader.submit(write(commit(appending("q"))));
     let scanned = Check::Vouched(LeaderValidatedRange { range, shard: SHARD.0, lock }.into());
     let command = commit(Part { checks: vec![scanned], ..putting("a", 1) });
-    assert_eq!(leader.send(LeaderRequest::Propose(ticket(1), command)), Some(LeaderReply::Broken));
+    assert_eq!(
+        leader.send(LeaderRequest::Propose(ticket(1), command)),
+        Some(LeaderReply::Broken { read: Some(0) })
+    );
 }
 
 #[test]

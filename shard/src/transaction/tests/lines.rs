@@ -38,7 +38,7 @@ fn a_queues_consumers_wait_for_lower_tickets_and_its_producers_go_on() {
     ["a", "b"].into_iter().for_each(|key| _ = leader.call(put(key, "")));
     assert!(leader.read(Some(5), all()).is_some() && leader.read(Some(7), all()).is_none());
     assert!(leader.read(Some(3), all()).is_some());
-    assert!(leader.read(None, all()).is_some_and(|it| it.are_claimed && it.highest_ticket == 7));
+    assert!(leader.read(None, all()).is_some_and(|it| it.claimed == Some(0) && it.highest_ticket == 7));
     assert!(is_written(leader.call(put("c", ""))));
     assert_eq!(leader.call(prepare(1, putting("a", 1))), LOCKED);
     leader.send(LeaderRequest::Leave(ticket(3)));
@@ -94,7 +94,7 @@ fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
         meets_put.then(|| leader.submit(put("b", "")));
         assert_eq!(
             leader.send(LeaderRequest::Propose(ticket(1), command)),
-            meets_put.then_some(LeaderReply::Broken)
+            meets_put.then_some(LeaderReply::Broken { read: Some(0) })
         );
         assert_eq!(leader.value("a").is_none(), meets_put);
     }
@@ -154,8 +154,57 @@ fn a_call_with_very_many_claims_blocks_only_the_keys_that_it_has_named() {
 fn an_optimistic_lock_outlasts_a_pause_of_its_transaction_but_not_its_death() {
     let mut leader = Leader::new();
     let lock = leader.read(None, all()).unwrap().pages[0].lock;
-    for (seconds, reply) in [(39, LeaderReply::Done), (39, LeaderReply::Done), (41, LeaderReply::Broken)] {
+    for (seconds, reply) in
+        [(39, LeaderReply::Done), (39, LeaderReply::Done), (41, LeaderReply::Broken { read: None })]
+    {
         leader.pass(seconds * SECOND);
         assert_eq!(leader.send(LeaderRequest::Validate { reader: 0, lock }), Some(reply));
+    }
+}
+
+#[test]
+fn a_claim_is_told_which_of_its_reads_is_outdated() {
+    let mut leader = Leader::new();
+    leader.call(put("c", ""));
+    let reads = Vec::from(["a", "b", "c", "d"].map(|key| Check::Absent(key.into())));
+    let claim = LeaderRequest::Claim(Claim { ticket: ticket(5), spans: Vec::new(), reads });
+    assert_eq!(leader.send(claim.clone()), Some(LeaderReply::Broken { read: Some(2) }));
+
+    leader.read(Some(3), Span::Key("b".into()));
+    assert_eq!(leader.send(claim), Some(LeaderReply::Broken { read: Some(1) }));
+}
+
+#[test]
+fn the_positions_in_replies_are_compatible_with_release_0_4() {
+    #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, PartialEq)]
+    enum OldReply {
+        Done,
+        Broken,
+        Page(Page),
+    }
+    #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, PartialEq)]
+    struct OldPages {
+        pages: Vec<Page>,
+        age_ns: u64,
+        highest_ticket: u64,
+        are_claimed: bool,
+    }
+    use rkyv::rancor::Error;
+
+    let old = rkyv::to_bytes::<Error>(&OldReply::Broken).unwrap();
+    assert_eq!(rkyv::from_bytes::<LeaderReply, Error>(&old).unwrap(), LeaderReply::Broken { read: None });
+    let new = rkyv::to_bytes::<Error>(&LeaderReply::Broken { read: Some(7) }).unwrap();
+    assert_eq!(rkyv::from_bytes::<OldReply, Error>(&new).unwrap(), OldReply::Broken);
+
+    for claimed in [None, Some(7)] {
+        let old =
+            OldPages { pages: Vec::new(), age_ns: 0, highest_ticket: 0, are_claimed: claimed.is_some() };
+        let new = Pages { claimed, ..Pages::undated(Vec::new()) };
+        assert_eq!(
+            rkyv::from_bytes::<OldPages, Error>(&rkyv::to_bytes::<Error>(&new).unwrap()).unwrap(),
+            old
+        );
+        let received = rkyv::from_bytes::<Pages, Error>(&rkyv::to_bytes::<Error>(&old).unwrap()).unwrap();
+        assert_eq!(received.claimed, claimed.map(|_| 0));
     }
 }

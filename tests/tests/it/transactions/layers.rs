@@ -140,6 +140,37 @@ fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
     assert_eq!(previous, Ok(Some(conflict)));
 }
 
+/// Nobody has written `i` yet, but a call that is ahead in the queue is about to.
+#[test]
+fn a_transaction_that_is_overtaken_names_the_contended_key() {
+    let cluster = cluster(1, "lsm");
+    let expected = "the read at key \"i\" was overtaken by another call";
+    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
+        let read_and_write = |tx: &Transaction| {
+            tx.get_many_blocking(["a", "h", "i", "j", "z"]).unwrap();
+            tx.put("a", "");
+        };
+        let ahead = client.begin();
+        ahead.get_for_update_blocking("i").unwrap();
+
+        // A single attempt finds out at its commit.
+        let tx = client.begin();
+        read_and_write(&tx);
+        assert_eq!(tx.clone().commit_blocking(), Err(TransactError::Conflict));
+        assert_eq!(conflict_of(&tx), expected);
+
+        // `transact` finds out from its reads.
+        ahead.get_for_update_blocking("i").unwrap();
+        let previous = client.transact_blocking(|tx| {
+            if tx.previous_conflict().is_none() {
+                read_and_write(&tx);
+            }
+            Ok::<_, TransactError>(tx.previous_conflict().map(ToString::to_string))
+        });
+        assert_eq!(previous, Ok(Some(expected.into())));
+    }
+}
+
 #[test]
 fn a_closure_can_ask_for_retries_until_the_timeout() {
     let cluster = cluster(1, "lsm");
