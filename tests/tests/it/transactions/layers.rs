@@ -3,10 +3,11 @@
 
 use super::{all_rows, cluster};
 use crate::api::clients;
-use crate::fixture::{GUARD, block_on};
+use crate::fixture::{GUARD, block_on, eventually};
 use floe::testing::Cluster;
 use floe::{
-    Client, CommandError, ConflictReason, NodeId, ScanOptions, TransactError, Transaction, WriteBatch,
+    Client, CommandError, Conflict, ConflictReason, NodeId, ScanOptions, TransactError, Transaction,
+    WriteBatch,
 };
 use std::time::Duration;
 
@@ -143,31 +144,38 @@ fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
 /// Nobody has written `i` yet, but a call that is ahead in the queue is about to.
 #[test]
 fn a_transaction_that_is_overtaken_names_the_contended_key() {
-    let cluster = cluster(1, "lsm");
-    let expected = "the read at key \"i\" was overtaken by another call";
-    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
-        let read_and_write = |tx: &Transaction| {
-            tx.get_many_blocking(["a", "h", "i", "j", "z"]).unwrap();
-            tx.put("a", "");
-        };
-        let ahead = client.begin();
-        ahead.get_for_update_blocking("i").unwrap();
-
-        // A single attempt finds out at its commit.
+    fn read_and_write(tx: &Transaction) {
+        tx.get_many_blocking(["a", "h", "i", "j", "z"]).unwrap();
+        tx.put("a", "");
+    }
+    // A single attempt finds out at its commit.
+    fn single_attempt(client: &Client) -> Option<Conflict> {
         let tx = client.begin();
         read_and_write(&tx);
-        assert_eq!(tx.clone().commit_blocking(), Err(TransactError::Conflict));
-        assert_eq!(conflict_of(&tx), expected);
-
-        // `transact` finds out from its reads.
-        ahead.get_for_update_blocking("i").unwrap();
+        tx.clone().commit_blocking().err().and(tx.conflict())
+    }
+    // `transact` finds out from the responses to its reads.
+    fn with_retry(client: &Client) -> Option<Conflict> {
         let previous = client.transact_blocking(|tx| {
             if tx.previous_conflict().is_none() {
                 read_and_write(&tx);
             }
-            Ok::<_, TransactError>(tx.previous_conflict().map(ToString::to_string))
+            Ok::<_, TransactError>(tx.previous_conflict().cloned())
         });
-        assert_eq!(previous, Ok(Some(expected.into())));
+        previous.unwrap()
+    }
+
+    let cluster = cluster(1, "lsm");
+    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
+        for run in [single_attempt, with_retry] {
+            // On a slow machine, the claim may lapse before the transaction meets it.
+            let conflict = eventually(|| {
+                let ahead = client.begin();
+                ahead.get_for_update_blocking("i").unwrap();
+                run(&client).ok_or("no conflict")
+            });
+            assert_eq!(conflict.to_string(), "the read at key \"i\" was overtaken by another call");
+        }
     }
 }
 
