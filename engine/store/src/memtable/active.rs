@@ -24,6 +24,9 @@ const UNSORTED_MAX: usize = if cfg!(test) { 5 } else { 512 };
 /// The same threshold for a shard that is rarely written. With thousands of such shards, long buffers would fill
 /// the write buffer.
 const UNSORTED_SLOW: usize = if cfg!(test) { 3 } else { 8 };
+/// Rows of this total size are inserted however few they are. The buffer also holds overwritten rows, which would make
+/// a shard that rewrites a few large values look expensive to save, so that it flushed too often and kept a long WAL.
+const UNSORTED_BYTES_MAX: u64 = 256 << 10;
 /// A shard counts as busy if it would fill the long buffer within this time.
 const FILLED_WITHIN_NS: Nanos = 1_000_000_000;
 /// From this many rows on, a small chunk and its index use less memory than the tree.
@@ -100,6 +103,8 @@ impl Active {
             if self.is_busy && budget.pressure() == Pressure::None {
                 self.unsorted.reserve_exact(UNSORTED_MAX);
             }
+        } else if rows > 0 && self.waiting_bytes >= UNSORTED_BYTES_MAX {
+            self.settled();
         }
         self.maybe_hash(HASHED_UP_TO);
     }

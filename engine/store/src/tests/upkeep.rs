@@ -86,3 +86,13 @@ fn memtables_are_freed_at_the_priority_of_the_writers_that_wait_for_them() {
     stores.free(ReportsPriority(sender));
     assert_eq!(priorities.recv(), priorities.recv());
 }
+
+#[test]
+fn overwritten_large_values_do_not_count_as_unflushed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
+    for index in 1..=10 {
+        put(&mut store, index, "k", &"v".repeat(300_000));
+        assert!(store.unflushed_bytes() < 400_000, "{} bytes after {index} puts", store.unflushed_bytes());
+    }
+}
