@@ -112,17 +112,22 @@ fn small_shards_keep_their_snapshots_in_the_wal_while_they_are_idle_and_when_the
 
 #[test]
 fn snapshots_that_would_fill_the_wal_go_into_files() {
-    let dir = temp_dir();
-    let config = small_wal(dir.path(), 64);
-    let keys = Vec::from_iter((0..64).map(|shard| 4 * shard + 1));
-    let engine = open_at_newest_version(&config);
-    overwrite(&engine, &keys, 60 << 10, 8);
-    engine.shutdown();
-    // A quarter of the WAL has room for about 16 of the 64 snapshots.
-    let in_wal = wal_snapshots(dir.path()).len();
-    let in_files = files_in(dir.path(), "dump");
-    assert!(in_wal > 0 && in_files >= 16, "{in_wal} snapshots in the WAL, {in_files} in files");
-    assert_rows(&Engine::open(config).unwrap(), &keys, 60 << 10, 8);
+    // A quarter of the WAL has room for about 16 of the 64 snapshots. Those that are saved together all see the same
+    // free space, so they can overshoot it, and then all go into files in the next lap. A run may end at that moment.
+    let has_both_kinds = || {
+        let dir = temp_dir();
+        let config = small_wal(dir.path(), 64);
+        let keys = Vec::from_iter((0..64).map(|shard| 4 * shard + 1));
+        let engine = open_at_newest_version(&config);
+        overwrite(&engine, &keys, 60 << 10, 8);
+        engine.shutdown();
+        let in_wal = wal_snapshots(dir.path()).len();
+        let in_files = files_in(dir.path(), "dump");
+        assert!(in_files >= 16, "{in_wal} snapshots in the WAL, {in_files} in files");
+        assert_rows(&Engine::open(config).unwrap(), &keys, 60 << 10, 8);
+        in_wal > 0
+    };
+    assert!((0..8).any(|_| has_both_kinds()), "no run left a snapshot in the WAL");
 }
 
 #[test]
