@@ -11,6 +11,7 @@
 //! | runs in | module | purpose |
 //! |---|---|---|
 //! | client | `interactive`, `scan`, `writes`, `write_set` | the `Transaction` API and its write buffer |
+//! | client | `commit` | turns the reads and writes into a batch, and its response into the outcome |
 //! | client | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
 //! | client | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
 //! | client | `appends` | versionstamped keys |
@@ -27,6 +28,7 @@
 mod appends;
 mod attempt;
 mod caller;
+mod commit;
 mod conflict;
 mod coordinator;
 mod interactive;

@@ -23,12 +23,12 @@ pub struct Conflict {
 pub enum ConflictReason {
     /// A key that the transaction read was written or deleted.
     KeyChanged,
-    /// A row in a range that the transaction scanned was inserted, changed or deleted. A commit also reports this if a
-    /// shard has split within the range.
+    /// A row in a range that the transaction scanned was inserted, changed or deleted. Inside `Client::transact`, a
+    /// commit also reports this if a shard has split within the range.
     RangeChanged,
     /// The transaction's reads could not be confirmed, usually because a call that is ahead in the queue has written
-    /// one of them or is about to. After a scan of more than 10,000 rows, any change of the rows or of their leader is
-    /// reported like this.
+    /// one of them or is about to. After a scan of more than 10,000 rows, `Client::transact` reports any change of the
+    /// rows or of their leader like this.
     Overtaken,
     /// The application called `Transaction::retry`.
     Requested,

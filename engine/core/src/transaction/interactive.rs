@@ -1,16 +1,13 @@
-//! [`Transaction`], the public handle of an interactive transaction, with its reads and its commit.
+//! [`Transaction`], the public handle of an interactive transaction, with its reads.
 //!
-//! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. It
-//! commits by sending the writes as one batch whose conditions are its reads. Its other methods are in `writes.rs`,
-//! `appends.rs`, `scan.rs` and `retry.rs`.
+//! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. Its other
+//! methods are in `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs` and `retry.rs`.
 
-use super::caller::{checked, commit_outcome};
 use super::conflict::Conflict;
 use super::queue_position::QueuePosition;
 use super::reader::{Mode, Reader};
 use super::views::Views;
 use crate::error::{ReadError, TransactError, WriteError};
-use crate::op::Reply;
 use crate::routing::port::Port;
 use crate::routing::task::block_on;
 use crate::scan_options::ScanOptions;
@@ -18,16 +15,11 @@ use crate::transaction::Caller;
 use crate::transaction::write_set::WriteSet;
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Access, LOCKED_PART_BYTES_MAX, Page, Part, Reads, SmallBytes, Span};
-use floe_shard::{
-    CommandError, KEY_BYTES_MAX, KeyRange, LeaderReply, Refusal, Row, UnknownReason, Versioned,
-};
+use floe_shard::transaction::{Access, Page, Reads, SmallBytes, Span};
+use floe_shard::{CommandError, KEY_BYTES_MAX, KeyRange, Row, Versioned};
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
-use std::ops::ControlFlow;
 use std::sync::Arc;
-
-const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
 
 /// A strictly serializable transaction on any keys, created by `Client::transact` or `Client::begin`.
 ///
@@ -52,7 +44,7 @@ pub(super) struct Shared {
     /// If set, the transaction reads this snapshot instead of asking the leaders, and cannot write.
     pub(super) snapshot: Option<Arc<Views>>,
     /// The transaction belongs to `Client::transact`, so the application must not commit it.
-    is_managed: bool,
+    pub(super) is_managed: bool,
     /// Why the previous attempt of `Client::transact` failed.
     pub(super) previous_conflict: Option<Conflict>,
     pub(super) state: Mutex<State>,
@@ -63,11 +55,11 @@ pub(super) struct State {
     pub(super) writes: WriteSet,
     /// The error that all further calls return. Unlike a rejected write, it cannot be rolled back.
     failure: Option<TransactError>,
-    has_ended: bool,
+    pub(super) has_ended: bool,
     /// The result of the commit, once that has started.
-    outcome: Option<Result<(), TransactError>>,
+    pub(super) outcome: Option<Result<(), TransactError>>,
     /// A write was attempted after the transaction ended, so a successful `outcome` does not cover all writes.
-    has_lost_write: bool,
+    pub(super) has_lost_write: bool,
 }
 
 impl State {
@@ -304,39 +296,6 @@ impl Transaction {
         self.wait(self.scan(options))
     }
 
-    /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
-    ///
-    /// A transaction without writes or required versions commits without a request. Afterwards its clones can no longer
-    /// read or write, and committing one of them returns the same outcome.
-    ///
-    /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
-    /// because the closure could still return an error, which promises that nothing was written.
-    ///
-    /// # Errors
-    /// See [`TransactError`]. Nothing was written unless the error is [`WriteError::OutcomeUnknown`].
-    pub async fn commit(self) -> Result<(), TransactError> {
-        self.check_may_commit()?;
-        self.end(true).await
-    }
-
-    /// Blocking version of [`Transaction::commit`].
-    ///
-    /// # Errors
-    /// The same as for [`Transaction::commit`].
-    pub fn commit_blocking(self) -> Result<(), TransactError> {
-        self.check_may_commit()?;
-        self.end_blocking(true)
-    }
-
-    fn check_may_commit(&self) -> Result<(), TransactError> {
-        const MANAGED: &str = "`transact` commits when its closure returns `Ok`: remove the call to `commit`, or \
-                               use `Client::begin`";
-        if !self.shared.is_managed || self.shared.state.lock().has_ended {
-            return Ok(());
-        }
-        Err(self.shared.state.lock().fail(WriteError::Refused(MANAGED.into()).into()))
-    }
-
     /// Locks the state, or returns the reason why the transaction cannot continue.
     pub(super) fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
         let state = self.shared.state.lock();
@@ -417,107 +376,6 @@ impl Transaction {
             Some(views) => Ok(views.page(self.port(), &span, how, deadline)?.await?),
             None => self.fail_on_conflict(self.shared.reader.page(span, how, self.mode, deadline).await),
         }
-    }
-
-    /// Commits or aborts. The claims are released unless the attempt is going to be retried.
-    pub(super) async fn end(&self, commits: bool) -> Result<(), TransactError> {
-        let outcome = match self.take_writes(commits) {
-            ControlFlow::Break(outcome) => outcome,
-            ControlFlow::Continue((batch, primary)) => {
-                let outcome = self.send_commit(batch, primary).await;
-                self.shared.state.lock().outcome.insert(outcome).clone()
-            }
-        };
-        if !self.shared.is_managed || outcome != Err(TransactError::Conflict) {
-            self.shared.reader.take_queue_position().leave(self.port());
-        }
-        outcome
-    }
-
-    /// Marks the transaction as ended, and returns its writes, its required versions and its primary key. Breaks with
-    /// the outcome instead if there is nothing to send.
-    fn take_writes(&self, commits: bool) -> ControlFlow<Result<(), TransactError>, (Part, SmallBytes)> {
-        let mut state = self.shared.state.lock();
-        // A repeated commit returns the first outcome, but must not report success for writes made after the end.
-        let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
-        if let Some(outcome) = known {
-            return ControlFlow::Break(outcome);
-        }
-        if let Err(failure) = state.check_goes_on() {
-            // The caller is told that nothing was written, so a clone must not be able to roll back and commit.
-            return ControlFlow::Break(Err(state.fail(failure)));
-        }
-
-        state.outcome = commits.then_some(Ok(()));
-        state.has_ended = true;
-        // A read-only transaction needs no commit, because each read was validated before it was returned.
-        let Some(primary) = state.writes.primary().filter(|_| commits) else {
-            return ControlFlow::Break(Ok(()));
-        };
-        // If the future is dropped during the commit, clones continue to see this unknown outcome.
-        state.outcome = Some(Err(UNANSWERED.into()));
-        let batch = Part { checks: state.writes.required().to_vec(), changes: state.writes.changes() };
-        ControlFlow::Continue((batch, primary))
-    }
-
-    async fn send_commit(&self, mut batch: Part, primary: SmallBytes) -> Result<(), TransactError> {
-        let Reader { caller, state: reading, .. } = &*self.shared.reader;
-        let (mut transact, line) = {
-            let mut reading = reading.lock();
-            // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
-            // and aborting its parts.
-            if self.shared.is_managed
-                && !reading.queue_position.is_in_line()
-                && let Some(conflict) = reading.expected_conflict()
-            {
-                return Err(reading.on_conflict(conflict));
-            }
-            // The reads come first, so that a row that was both read and required causes a retry if it has changed.
-            let mut checks = reading.reads.take_checks(caller.rechecked_rows_max);
-            checks.append(&mut batch.checks);
-            batch.checks = checks;
-            let line = reading.queue_position.line(&batch, self.port());
-            (checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line)
-        };
-
-        let reply = Reply::from(caller.commit(&mut transact, Some(line), self.deadline()).await);
-        let writes = &self.shared.state.lock().writes;
-        let mut reading = reading.lock();
-        let batch = &transact.batch;
-        reading.queue_position.on_commit(batch, reply.is_written(), &self.port().routing_table().map());
-        if let Some(version) = reply.version() {
-            writes.on_committed(version);
-        }
-
-        let reads = &batch.checks[..batch.checks.len() - writes.required().len()];
-        match reply {
-            Reply::Leader(lost) if let LeaderReply::Broken { read } = *lost => {
-                let span = read.and_then(|at| batch.checks.get(at as usize)).map(|it| it.span().cloned());
-                Err(reading.on_conflict(Conflict::overtaken(span.as_ref())))
-            }
-            Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
-                Some(read) => reading.on_conflict(Conflict::changed(&read.span().cloned())),
-                // This is not a conflict, because a retry would fail in the same way.
-                None => writes
-                    .failure_of(condition as usize - reads.len())
-                    .unwrap_or_else(|| reading.on_conflict(Conflict::overtaken(None))),
-            }),
-            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() => {
-                let rows = caller.rechecked_rows_max;
-                let limits =
-                    format!("may scan at most {rows} rows and have at most {LOCKED_PART_BYTES_MAX} bytes");
-                Err(TransactError::TooLarge(format!("a transaction that writes {limits}: {reason}")))
-            }
-            Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
-                Err(TransactError::TooLarge(reason))
-            }
-            reply => Ok(commit_outcome(reply)
-                .map(|_| reading.read_validator.forget_locks(|key| writes.hides(key)))?),
-        }
-    }
-
-    pub(super) fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
-        block_on(self.end(commits), self.deadline()).unwrap_or(Err(UNANSWERED.into()))
     }
 }
 

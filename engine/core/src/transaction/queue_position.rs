@@ -10,7 +10,7 @@ use crate::op::Line;
 use crate::routing::port::{MS, Port, UNAWAITED_NS};
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Access, Change, Part, SmallBytes, Span, Ticket};
-use floe_shard::{LeaderRequest, Route, ShardMap};
+use floe_shard::{Descriptor, LeaderRequest, Route, ShardMap};
 use std::collections::BTreeSet;
 
 /// How often an active call renews its claims in all shards.
@@ -81,18 +81,23 @@ impl QueuePosition {
         if has_succeeded && self.claimed.is_empty() {
             return;
         }
-        let written = batch.changes.iter().map(|change| match change {
-            // If the prefix has been split, only its last shard takes part in the commit.
-            Change::Append(append) => map.locate(&append.highest_key()),
-            _ => map.locate(change.span().start()),
-        });
-        let read = batch.checks.iter().map(|check| map.locate(check.span().start()));
-        for shard in written.chain(read).flatten() {
+        let mut update = |shard: &Descriptor| {
             match has_succeeded {
                 true => self.claimed.remove(&shard.route()),
                 false => shard.epoch.range > 0 && self.claimed.insert(shard.route()),
             };
+        };
+        for change in &batch.changes {
+            match change {
+                Change::DeleteRange(..) => {
+                    map.covering(&change.span().cloned().to_range()).for_each(&mut update)
+                }
+                // If the prefix has been split, only its last shard takes part in the commit.
+                Change::Append(append) => map.locate(&append.highest_key()).into_iter().for_each(&mut update),
+                _ => map.locate(change.span().start()).into_iter().for_each(&mut update),
+            }
         }
+        batch.checks.iter().filter_map(|check| map.locate(check.span().start())).for_each(update);
     }
 
     /// Prepares for the next attempt after a conflict. Returns whether the leaders support claims.
@@ -135,5 +140,14 @@ mod tests {
         let mut position = QueuePosition::default();
         position.on_commit(&batch, false, &RoutingTable::new(&shards).map());
         assert_eq!(position.claimed, [shards[1].route()].into());
+    }
+
+    #[test]
+    fn a_failed_range_delete_may_have_claims_in_all_its_shards() {
+        let shards = pre_split(&[NodeId(1)], 3, 1);
+        let batch = Part { checks: Vec::new(), changes: vec![Change::DeleteRange("".into(), "".into())] };
+        let mut position = QueuePosition::default();
+        position.on_commit(&batch, false, &RoutingTable::new(&shards).map());
+        assert_eq!(position.claimed, shards.iter().map(Descriptor::route).collect());
     }
 }

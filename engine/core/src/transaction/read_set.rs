@@ -7,8 +7,8 @@
 use super::conflict::Conflict;
 use super::read_validator::LockId;
 use floe_shard::transaction::{Check, LeaderValidatedRange, Page, SmallBytes, Span};
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A summary of the rows that were found in one span.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -85,6 +85,12 @@ impl ReadSet {
         }
     }
 
+    /// Returns the sorted locks on which the scanned ranges depend.
+    pub(super) fn locks_of_ranges(&self) -> Vec<LockId> {
+        let ranges = self.found.iter().filter(|(span, _)| matches!(span, Span::Range(..)));
+        Vec::from_iter(BTreeSet::from_iter(ranges.map(|(_, (_, lock))| *lock)))
+    }
+
     /// Returns the reads that depend on one of these locks, which must be sorted. Takes time linear in all reads.
     pub(super) fn under(&self, locks: &[LockId]) -> Vec<(Span, Summary)> {
         let reads = self.found.iter().filter(|(_, (_, lock))| locks.binary_search(lock).is_ok());
@@ -93,7 +99,7 @@ impl ReadSet {
 
     /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica
     /// reads the ranges again. Beyond that, the leaders validate them with their optimistic locks.
-    pub(super) fn take_checks(&mut self, rows_max: usize) -> Vec<Check> {
+    pub(super) fn checks(&self, rows_max: usize) -> Vec<Check> {
         let are_vouched = self.scanned_rows > rows_max;
         let check = |(span, (summary, (route, lock))): (Span, (Summary, LockId))| match (span, summary) {
             (Span::Key(key), Summary { value: Some(value), .. }) => Check::Equals(key, value),
@@ -106,7 +112,7 @@ impl ReadSet {
                 Check::Rows((start, end), rows, newest.unwrap_or(0))
             }
         };
-        std::mem::take(&mut self.found).into_iter().map(check).collect()
+        self.found.iter().map(|(span, read)| check((span.clone(), read.clone()))).collect()
     }
 }
 

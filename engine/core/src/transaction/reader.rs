@@ -437,12 +437,18 @@ impl Reader {
     }
 
     /// Runs one validation round, and repeats the reads whose locks are gone.
-    async fn validate(
+    async fn validate(&self, began: Nanos, locks: Vec<LockId>, deadline: Nanos) -> Result<(), TransactError> {
+        let lost = self.find_lost(locks, deadline).await?;
+        self.state.lock().read_validator.end_round(began, &lost);
+        if lost.is_empty() { Ok(()) } else { Box::pin(reread(self, lost, deadline)).await }
+    }
+
+    /// Asks the leaders about these sorted locks, and returns those that are gone.
+    pub(super) async fn find_lost(
         &self,
-        began: Nanos,
         mut locks: Vec<LockId>,
         deadline: Nanos,
-    ) -> Result<(), TransactError> {
+    ) -> Result<Vec<LockId>, TransactError> {
         let port = &*self.caller.port;
         let reader = self.id;
         let ask = |id @ (route, lock)| {
@@ -464,9 +470,7 @@ impl Reader {
                 return Err(TransactError::Conflict);
             }
         }
-
-        self.state.lock().read_validator.end_round(began, &lost);
-        if lost.is_empty() { Ok(()) } else { Box::pin(reread(self, lost, deadline)).await }
+        Ok(lost)
     }
 
     /// Renews the call's claims and this attempt's optimistic locks if they are due. Every read and write calls

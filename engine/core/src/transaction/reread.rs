@@ -86,6 +86,16 @@ pub(super) async fn reread(
     }
 }
 
+/// Repeats all scans whose lock is gone, and the other reads under those locks. Returns true if there were any, and
+/// their rows are unchanged.
+pub(super) async fn reread_scans(reader: &Reader, deadline: Nanos) -> bool {
+    let locks = reader.state.lock().reads.locks_of_ranges();
+    match reader.find_lost(locks, deadline).await {
+        Ok(lost) if !lost.is_empty() => reread(reader, lost, deadline).await.is_ok(),
+        _ => false,
+    }
+}
+
 /// Repeats reads that are all of keys or all of ranges. Each iteration fetches the next page of every one.
 async fn repeat(
     reader: &Reader,

@@ -72,6 +72,43 @@ fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() 
 }
 
 #[test]
+fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_changed() {
+    let cluster = cluster(3, "lsm");
+    // Every replica checks the smaller scan again, whereas only the leader validates the larger one.
+    for (client, count) in clients(&cluster).into_iter().zip([10_200, 10]) {
+        let client = client.with_timeout(GUARD);
+        let mut rows = WriteBatch::new();
+        rows.delete_range("g", "v");
+        (0..count).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l", "o", "u"][at % 4]), ""));
+        client.write_across_blocking(&rows).unwrap().committed().unwrap();
+
+        for change in CHANGES {
+            let version = client.put_blocking("a", "0").unwrap();
+            let [of_version, unharmed, of_range] = [(); 3].map(|()| client.begin());
+            for tx in [&of_version, &unharmed, &of_range] {
+                assert_eq!(tx.count_blocking("h".."v"), Ok(count as u64));
+                tx.add("a", 1);
+            }
+            of_version.if_version("a", version + 1);
+            unharmed.if_version("a", version);
+            // Preparing these writes drops the transaction's own locks in the shards that have not changed.
+            ["h0", "l1", "o2", "u3"].into_iter().for_each(|key| unharmed.put(key, change));
+            change_shard(&cluster, change);
+
+            assert_eq!(
+                of_version.commit_blocking(),
+                Err(TransactError::WrongVersion("a".into())),
+                "{change}"
+            );
+            assert_eq!(unharmed.commit_blocking(), Ok(()), "{change}, {count} rows");
+            assert_eq!(of_range.clone().commit_blocking(), Err(TransactError::Conflict), "{change}");
+            assert_eq!(of_range.conflict().unwrap().reason, ConflictReason::RangeChanged);
+            assert_eq!(client.get_blocking("a"), Ok(Some("1".into())));
+        }
+    }
+}
+
+#[test]
 fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);

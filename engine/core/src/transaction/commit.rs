@@ -1,0 +1,198 @@
+//! Ends a [`Transaction`]. Its commit is one batch of its writes, whose conditions are its reads.
+//!
+//! The condition of a scanned range can fail although nobody wrote: a split may cut the range, and a range that only
+//! its leader validates is lost with that leader's lock. The application may be unable to run the transaction again,
+//! so the commit then repeats those reads (`reread.rs`), and is sent again if their rows are unchanged.
+//!
+//! It repeats all scans that have lost their lock, not only the rejected one. The failed commit may have prepared its
+//! parts in other shards, which drops the transaction's own locks on the ranges that it writes into.
+
+use super::Transaction;
+use super::caller::{checked, commit_outcome};
+use super::conflict::Conflict;
+use super::reader::Reader;
+use super::reread::reread_scans;
+use crate::error::{TransactError, WriteError};
+use crate::op::{Line, Reply, Transact};
+use crate::routing::task::block_on;
+use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
+use floe_shard::{LeaderReply, Refusal, UnknownReason};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
+
+/// How often a commit is sent again. One repetition is enough unless the shards change again in the meantime.
+const REPEATS_MAX: u32 = 3;
+
+impl Transaction {
+    /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
+    ///
+    /// A transaction without writes or required versions commits without a request. Afterwards its clones can no longer
+    /// read or write, and committing one of them returns the same outcome.
+    ///
+    /// Use this only with `Client::begin`. Inside `Client::transact` it is rejected and fails the whole call,
+    /// because the closure could still return an error, which promises that nothing was written.
+    ///
+    /// # Errors
+    /// See [`TransactError`]. Nothing was written unless the error is [`WriteError::OutcomeUnknown`].
+    pub async fn commit(self) -> Result<(), TransactError> {
+        self.check_may_commit()?;
+        self.end(true).await
+    }
+
+    /// Blocking version of [`Transaction::commit`].
+    ///
+    /// # Errors
+    /// The same as for [`Transaction::commit`].
+    pub fn commit_blocking(self) -> Result<(), TransactError> {
+        self.check_may_commit()?;
+        self.end_blocking(true)
+    }
+
+    fn check_may_commit(&self) -> Result<(), TransactError> {
+        const MANAGED: &str = "`transact` commits when its closure returns `Ok`: remove the call to `commit`, or \
+                               use `Client::begin`";
+        if !self.shared.is_managed || self.shared.state.lock().has_ended {
+            return Ok(());
+        }
+        Err(self.shared.state.lock().fail(WriteError::Refused(MANAGED.into()).into()))
+    }
+
+    /// Commits or aborts. The claims are released unless the attempt is going to be retried.
+    pub(super) async fn end(&self, commits: bool) -> Result<(), TransactError> {
+        let outcome = match self.take_writes(commits) {
+            ControlFlow::Break(outcome) => outcome,
+            ControlFlow::Continue((batch, primary)) => {
+                let outcome = self.send_commit(batch, primary).await;
+                self.shared.state.lock().outcome.insert(outcome).clone()
+            }
+        };
+        if !self.shared.is_managed || outcome != Err(TransactError::Conflict) {
+            self.shared.reader.take_queue_position().leave(self.port());
+        }
+        outcome
+    }
+
+    /// Marks the transaction as ended, and returns its writes, its required versions and its primary key. Breaks with
+    /// the outcome instead if there is nothing to send.
+    fn take_writes(&self, commits: bool) -> ControlFlow<Result<(), TransactError>, (Part, SmallBytes)> {
+        let mut state = self.shared.state.lock();
+        // A repeated commit returns the first outcome, but must not report success for writes made after the end.
+        let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
+        if let Some(outcome) = known {
+            return ControlFlow::Break(outcome);
+        }
+        if let Err(failure) = state.check_goes_on() {
+            // The caller is told that nothing was written, so a clone must not be able to roll back and commit.
+            return ControlFlow::Break(Err(state.fail(failure)));
+        }
+
+        state.outcome = commits.then_some(Ok(()));
+        state.has_ended = true;
+        // A read-only transaction needs no commit, because each read was validated before it was returned.
+        let Some(primary) = state.writes.primary().filter(|_| commits) else {
+            return ControlFlow::Break(Ok(()));
+        };
+        // If the future is dropped during the commit, clones continue to see this unknown outcome.
+        state.outcome = Some(Err(UNANSWERED.into()));
+        let batch = Part { checks: state.writes.required().to_vec(), changes: state.writes.changes() };
+        ControlFlow::Continue((batch, primary))
+    }
+
+    /// Sends the commit, and sends it again if it has failed only because a scanned range has split or lost its lock.
+    async fn send_commit(&self, mut writes: Part, primary: SmallBytes) -> Result<(), TransactError> {
+        let reader = &*self.shared.reader;
+        let deadline = self.deadline();
+        // `transact` runs its closure again instead, and release 0.4 did not repeat reads.
+        let may_repeat = !self.shared.is_managed && !self.port().imitates_0_4();
+        let mut repeats_left = if may_repeat { REPEATS_MAX } else { 0 };
+        loop {
+            let required = writes.checks.len();
+            let (mut transact, line) = self.prepare(writes, primary.clone())?;
+            let reply = Reply::from(reader.caller.commit(&mut transact, Some(line), deadline).await);
+            let batch = &transact.batch;
+            let table = self.port().routing_table();
+            reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
+
+            let (reads, required) = batch.checks.split_at(batch.checks.len() - required);
+            let repeats = repeats_left > 0
+                && rejects_range(&reply, reads)
+                && Box::pin(reread_scans(reader, deadline)).await;
+            if !repeats {
+                return self.outcome_of(reply, batch, reads);
+            }
+            repeats_left -= 1;
+            writes = Part { checks: required.to_vec(), changes: batch.changes.clone() };
+        }
+    }
+
+    /// Adds the reads to the batch as conditions, and checks it against the limits.
+    fn prepare(&self, mut batch: Part, primary: SmallBytes) -> Result<(Arc<Transact>, Line), TransactError> {
+        let Reader { caller, state: reading, .. } = &*self.shared.reader;
+        let mut reading = reading.lock();
+        // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
+        // and aborting its parts.
+        if self.shared.is_managed
+            && !reading.queue_position.is_in_line()
+            && let Some(conflict) = reading.expected_conflict()
+        {
+            return Err(reading.on_conflict(conflict));
+        }
+        // The reads come first, so that a row that was both read and required causes a retry if it has changed.
+        let mut checks = reading.reads.checks(caller.rechecked_rows_max);
+        checks.append(&mut batch.checks);
+        batch.checks = checks;
+        let line = reading.queue_position.line(&batch, self.port());
+        Ok((checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line))
+    }
+
+    /// Converts the final response to the commit of `batch`, whose first conditions are `reads`.
+    fn outcome_of(&self, reply: Reply, batch: &Part, reads: &[Check]) -> Result<(), TransactError> {
+        let Reader { caller, state: reading, .. } = &*self.shared.reader;
+        let writes = &self.shared.state.lock().writes;
+        let mut reading = reading.lock();
+        if let Some(version) = reply.version() {
+            writes.on_committed(version);
+        }
+
+        match reply {
+            Reply::Leader(lost) if let LeaderReply::Broken { read } = *lost => {
+                let span = read.and_then(|at| batch.checks.get(at as usize)).map(|it| it.span().cloned());
+                Err(reading.on_conflict(Conflict::overtaken(span.as_ref())))
+            }
+            Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
+                Some(read) => reading.on_conflict(Conflict::changed(&read.span().cloned())),
+                // This is not a conflict, because a retry would fail in the same way.
+                None => writes
+                    .failure_of(condition as usize - reads.len())
+                    .unwrap_or_else(|| reading.on_conflict(Conflict::overtaken(None))),
+            }),
+            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() => {
+                let rows = caller.rechecked_rows_max;
+                let limits =
+                    format!("may scan at most {rows} rows and have at most {LOCKED_PART_BYTES_MAX} bytes");
+                Err(TransactError::TooLarge(format!("a transaction that writes {limits}: {reason}")))
+            }
+            Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
+                Err(TransactError::TooLarge(reason))
+            }
+            reply => Ok(commit_outcome(reply)
+                .map(|_| reading.read_validator.forget_locks(|key| writes.hides(key)))?),
+        }
+    }
+
+    pub(super) fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
+        block_on(self.end(commits), self.deadline()).unwrap_or(Err(UNANSWERED.into()))
+    }
+}
+
+/// Whether a commit was rejected because of a scanned range.
+fn rejects_range(reply: &Reply, reads: &[Check]) -> bool {
+    let at = match reply {
+        Reply::ConditionFailed { condition } => Some(*condition),
+        Reply::Leader(lost) if let LeaderReply::Broken { read } = **lost => read,
+        _ => None,
+    };
+    at.and_then(|at| reads.get(at as usize)).is_some_and(|read| matches!(read.span(), Span::Range(..)))
+}
