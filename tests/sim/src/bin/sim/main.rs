@@ -171,7 +171,9 @@ fn commit() -> Option<String> {
         output.ok().filter(|output| output.status.success())
     };
     let head = String::from_utf8(git(&["rev-parse", "--short=12", "HEAD"])?.stdout).ok()?;
-    let is_clean = git(&["diff", "--quiet", "HEAD"]).is_some();
+    // The nightly run updates its record while it runs seeds.
+    let is_clean =
+        git(&["diff", "--quiet", "HEAD", "--", ":/", ":(top,exclude).ci/nightly-passed"]).is_some();
     Some(format!("{}{}", head.trim(), if is_clean { "" } else { " with changes" }))
 }
 
