@@ -73,6 +73,11 @@ impl<E> Queue<E> {
         self.at(self.now.saturating_add(delay), event);
     }
 
+    /// Removes the events that match.
+    pub fn cancel(&mut self, matches: impl Fn(&E) -> bool) {
+        self.heap.retain(|Reverse(entry)| !matches(&entry.event));
+    }
+
     /// Removes the next event, and advances the time to it.
     pub fn pop(&mut self) -> Option<E> {
         let Reverse(Entry { at, event }) = self.heap.pop()?;

@@ -275,7 +275,7 @@ impl Cluster {
             Event::Timer(node, incarnation, core, at) => {
                 if let Some(process) = self.nodes[node].process_of(incarnation) {
                     let waiting = &mut process.cores[usize::from(core)];
-                    // Events cannot be cancelled, so ignore a timer that has since been set for another time.
+                    // Cancelling an event is slow, so ignore a timer that has since been set for another time.
                     if waiting.timer_at == at {
                         waiting.timer_at = Nanos::MAX;
                         self.wake(node, core);

@@ -539,8 +539,7 @@ impl Cluster {
         }
     }
 
-    /// Restores the plan's network profile. After healing there are no losses, even if a fault's end is due only
-    /// then.
+    /// Restores the plan's network profile. After healing there are no losses.
     fn restore_network(&mut self) {
         self.network.profile = self.plan.network.clone();
         if !self.faults_on {
@@ -560,6 +559,8 @@ impl Cluster {
         self.end_tuning();
         self.armed = None;
         self.plot = None;
+        // The scheduled end of a healed fault would cut short a later fault of the same kind, such as a trial's.
+        self.queue.cancel(|event| matches!(event, Event::Undo(_)));
 
         self.restore_network();
         self.network.slow_lines.clear();

@@ -1,7 +1,8 @@
 //! Tests of *trials*, which are faults in an idle cluster. A random seed runs only one trial, and only if it has a
 //! suitable shard. These tests make sure that every trial runs.
 
-use crate::scenarios::{heal_and_judge, load, on_plans};
+use crate::scenarios::{heal_and_judge, load, on_plans, on_seeds};
+use floe_sim::clock::{MS, SEC};
 use floe_sim::fault::Fault;
 use floe_sim::network::NetworkProfile;
 use floe_sim::plan::Plan;
@@ -37,4 +38,23 @@ fn a_leader_stays_deaf_although_a_fault_of_the_network_ends_after_healing() {
             cluster.finish()
         },
     );
+}
+
+/// If the end of an earlier fault freed the followers' disks, the leader would rightly step down.
+#[test]
+fn all_disks_stay_stalled_although_healed_faults_were_due_to_end() {
+    for still_stalled in 0..3 {
+        on_seeds(3, |cluster| {
+            load(cluster, 20)?;
+            let end = cluster.now() + 10 * SEC;
+            for node in (0..3).filter(|node| *node != still_stalled) {
+                cluster.stall_disk(node, 10 * SEC);
+            }
+            heal_and_judge(cluster)?;
+            cluster.demand_quiet()?;
+            cluster.run_for(end - 100 * MS - cluster.now())?;
+            assert!(cluster.run_trial(Trial::Stall)?);
+            cluster.finish()
+        });
+    }
 }
