@@ -168,7 +168,7 @@ impl Transaction {
                     .failure_of(condition as usize - reads.len())
                     .unwrap_or_else(|| reading.on_conflict(Conflict::overtaken(None))),
             }),
-            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() => {
+            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() && !batch.is_of_0_5() => {
                 let rows = caller.rechecked_rows_max;
                 let limits =
                     format!("may scan at most {rows} rows and have at most {LOCKED_PART_BYTES_MAX} bytes");

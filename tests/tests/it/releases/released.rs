@@ -20,7 +20,10 @@ use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, drain, floe, join, join_at, lacks_io_uring,
     start_cluster, temp_dir,
 };
-use floe::{Client, ClusterVersion, Config, Engine, Member, NodeId, ScanOptions, Store};
+use floe::{
+    Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
+    WriteError,
+};
 use floe_tests::ports::free_ports;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -185,6 +188,14 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
         tx.commit_blocking()
     };
     assert!(delete_many_ranges().unwrap_err().to_string().contains("floe upgrade finish"));
+    // This cluster version allows a large transaction, so the error must not blame its size.
+    for value_bytes in [1, 5 << 20] {
+        let tx = client.begin();
+        tx.put("absent/value", vec![0; value_bytes]);
+        tx.mutate("absent/maximum", Mutation::Max("1".into()));
+        let error = tx.commit_blocking().unwrap_err();
+        assert!(matches!(error, TransactError::Write(WriteError::Unavailable(_))), "{error:?}");
+    }
 
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
