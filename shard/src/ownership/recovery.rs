@@ -62,7 +62,8 @@ pub struct ReplicaReport {
     pub splits: Vec<PendingSplit>,
     /// If its newest membership is uncommitted, the index of that entry and the replicas that it removes.
     pub removal: Option<(Index, Vec<u64>)>,
-    /// For some of its prepared parts, one key of the part and the transaction's primary key.
+    /// For some of its prepared parts, one key of the part and the transaction's primary key. This includes the parts
+    /// in other shards that a staged primary waits for.
     pub parts: Vec<(Bytes, Bytes)>,
 }
 

@@ -36,7 +36,7 @@ use super::part::Change;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, span_of, visit_batch};
 use super::span_index::{AccessIndex, SpanIndex};
-use super::step::TransactionId;
+use super::step::{TransactionId, witness_of};
 use crate::archive::unpack_behind;
 use crate::descriptor::KeyRange;
 use crate::machine::{QueryResult, View};
@@ -317,9 +317,16 @@ impl LockTable {
         }
     }
 
-    /// One key and the primary key of each part.
+    /// One key and the primary key of each part. A staged primary also lists its transaction's parts in other shards,
+    /// because it aborts the transaction if one of them is lost.
     pub(crate) fn keys_of_parts(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.parts.values().map(|part| (part.key(), part.primary.to_bytes()))
+        self.parts.iter().flat_map(|(&id, part)| {
+            let hulls = self.staged_hulls(id).unwrap_or_default();
+            let others =
+                hulls.iter().map(|hull| witness_of(hull, &part.primary)).filter(|key| *key != part.primary);
+            let keys = std::iter::once(part.key()).chain(others.map(|key| key.to_bytes()));
+            keys.map(|key| (key, part.primary.to_bytes()))
+        })
     }
 
     /// Wraps a view so that reads fail wherever a write lock currently exists. Published views are read on other

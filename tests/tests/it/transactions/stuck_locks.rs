@@ -1,7 +1,8 @@
 //! Tests the locks of a commit that has lost one of its shards.
 
 use crate::fixture::{Processes, client_at, eventually, holds, run, temp_dir};
-use floe::{Consistency, ReadError, WriteBatch, WriteError};
+use floe::remote::Connector;
+use floe::{Consistency, ReadError, RecoveryOptions, WriteBatch, WriteError};
 use std::path::Path;
 use std::time::Duration;
 
@@ -74,10 +75,9 @@ fn a_staged_commit_that_times_out_unlocks_its_healthy_shards() {
     client.put_blocking("a", "unlocked").unwrap();
 }
 
-#[test]
-fn the_status_names_the_shard_that_a_dead_coordinators_staged_commit_waits_for() {
-    let dir = temp_dir();
-    let mut cluster = two_nodes(dir.path());
+/// Leaves a staged part on node 1 whose coordinator has died, while node 2 is paused.
+fn with_abandoned_commit(dir: &Path) -> Processes {
+    let mut cluster = two_nodes(dir);
     // Repeat this if the kill comes before the part is staged, or after the coordinator has aborted it.
     eventually(|| {
         cluster[2].signal("CONT");
@@ -93,10 +93,32 @@ fn the_status_names_the_shard_that_a_dead_coordinators_staged_commit_waits_for()
         assert_eq!(client.get_blocking("b"), Ok(None));
         holds(client.with_timeout(Duration::from_secs(3)).get_blocking("a"), Result::is_err).map(drop)
     });
+    cluster
+}
+
+#[test]
+fn the_status_names_the_shard_that_a_dead_coordinators_staged_commit_waits_for() {
+    let dir = temp_dir();
+    let cluster = with_abandoned_commit(dir.path());
     eventually(|| {
         let said = String::from_utf8(run(&cluster[1].address, &["status"]).stderr).unwrap();
         holds(said, |it| it.contains("key \"a\" in shard 1: locked") && it.contains("waits for shard 2"))
     });
     cluster[2].signal("CONT");
     assert_eq!(client_at(&cluster[1].address).get_blocking("a"), Ok(None));
+}
+
+#[test]
+fn a_recovery_reports_and_aborts_a_staged_commit_whose_other_part_is_lost() {
+    let dir = temp_dir();
+    let mut cluster = with_abandoned_commit(dir.path());
+    cluster[2].kill();
+    let survivors = [&cluster[1].address];
+    let mut options = RecoveryOptions::lost([2]);
+    let plan = Connector::default().plan_recovery(&survivors, &options).unwrap();
+    assert_eq!(plan.parts_in_doubt, [(vec![0xF0].into(), "a".into())]);
+
+    options.found_empty.push(plan.missing[0].start.to_vec());
+    Connector::default().recover(&survivors, &options, |_| {}).unwrap();
+    client_at(&cluster[1].address).put_blocking("a", "unlocked").unwrap();
 }

@@ -29,7 +29,8 @@ pub struct RecoveryPlan {
     pub missing: Vec<KeyRange>,
     /// The prepared parts of transactions whose outcome may have been lost, up to 64 per shard. Each is given as
     /// one of its keys and the transaction's primary key. Such a part is aborted unless a survivor has the commit,
-    /// so the transaction may end up partially applied.
+    /// so the transaction may end up partially applied. A commit in one round is also aborted if one of its parts
+    /// is lost.
     pub parts_in_doubt: Vec<(Bytes, Bytes)>,
     /// Whether an earlier run has already barred the lost nodes.
     pub is_begun: bool,
@@ -53,13 +54,14 @@ impl RecoveryPlan {
     pub(super) fn of(report: &RecoveryReport, surveys: &[Survey], is_begun: bool) -> Self {
         let is_lost = |shard: &Shard| !shard.has_majority || report.needs_release(shard);
         let lost = report.shards.iter().filter(|(_, it)| is_lost(it));
-        // A part is in doubt if its own shard is lost, or if the primary that decides its outcome is.
-        let in_doubt =
-            report.shards.values().flat_map(|shard| {
-                shard.best.parts.iter().filter(move |(_, primary)| {
-                    is_lost(shard) || report.owner_of(primary).is_none_or(is_lost)
-                })
-            });
+        // A part is in doubt if its own shard is lost, or if the primary that decides its outcome is. Its key is
+        // looked up too, because a staged primary also reports the parts of other shards.
+        let in_doubt = report.shards.values().flat_map(|shard| {
+            shard.best.parts.iter().filter(move |(key, primary)| {
+                is_lost(shard)
+                    || [key, primary].into_iter().any(|key| report.owner_of(key).is_none_or(is_lost))
+            })
+        });
         let salvaged = report
             .stale_copies
             .iter()

@@ -126,6 +126,15 @@ fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
 }
 
 #[test]
+fn the_plan_names_the_lost_parts_that_a_healthy_primary_waits_for() {
+    let parts = Vec::from(["b", "h", "x"].map(|key| (key.into(), "b".into())));
+    let healthy = ReplicaReport { parts: parts.clone(), ..led(1, ["", "g"], 1, Service::Serving) };
+    let surveys = [survey(vec![healthy, outvoted(led(2, ["g", "m"], 1, Service::Serving))])];
+    let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
+    assert_eq!(plan.parts_in_doubt, parts[1..]);
+}
+
+#[test]
 fn the_plan_names_the_parts_among_salvaged_rows() {
     let parts = Vec::from(["a", "h"].map(|key| (key.into(), "b".into())));
     let laggard = ReplicaReport {
