@@ -160,7 +160,7 @@ impl Raft {
         }
 
         self.timer.restart(self.now);
-        self.leader_heard_at = Some(self.now);
+        self.leader_heard_at = self.now;
         self.renew_promise();
         self.drop_older_tie();
 

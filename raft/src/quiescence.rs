@@ -128,7 +128,8 @@ impl Raft {
 
         self.timer.redraw(&self.config);
         self.timer.restart(heard_at);
-        self.leader_heard_at = Some(heard_at);
+        // `MAX` would mean that the leader was never heard.
+        self.leader_heard_at = heard_at.min(Nanos::MAX - 1);
         if let Role::Follower(follower) = &mut self.role
             && let Some(leader) = follower.leader
         {
@@ -162,7 +163,7 @@ impl Raft {
                 leader.check_quorum_at = leader.check_quorum_at.max(alive_at.saturating_add(timeout));
             }),
             Role::Follower(Follower { leader: Some(leader), .. })
-                if self.leader_heard_at.is_some_and(|at| at > earliest) =>
+                if self.leader_heard_at().is_some_and(|at| at > earliest) =>
             {
                 self.timer.restart(heard_at(*leader).max(self.timer.started_at()));
             }
@@ -178,7 +179,7 @@ impl Raft {
     /// When the leader was last heard. For the time that this replica was quiet, a message from the leader's core
     /// counts.
     pub fn leader_heard_at(&self) -> Option<Nanos> {
-        self.leader_heard_at
+        (self.leader_heard_at != Nanos::MAX).then_some(self.leader_heard_at)
     }
 
     /// Wakes the replica because a message from `from` has arrived. If that is its leader, the leader is awake

@@ -81,8 +81,9 @@ pub struct Raft {
     /// The latest time seen.
     pub(crate) now: Nanos,
     pub(crate) timer: ElectionTimer,
-    /// When the leader of this term was last heard. Leader stickiness is based on this.
-    pub(crate) leader_heard_at: Option<Nanos>,
+    /// When the leader of this term was last heard, or `MAX` if never. Leader stickiness is based on this. An `Option`
+    /// would make every replica 8 bytes larger.
+    pub(crate) leader_heard_at: Nanos,
     pub(crate) faults: Faults,
     /// Whether the replica is quiesced, with no timers and no messages to send: see `quiescence.rs`.
     pub(crate) quiet: bool,
@@ -176,7 +177,7 @@ impl Raft {
             held_by_all: 0,
             now,
             timer: ElectionTimer::new(now, seed, &config),
-            leader_heard_at: None,
+            leader_heard_at: Nanos::MAX,
             faults: Faults::default(),
             quiet: false,
             promise: Promise::default(),
@@ -436,7 +437,7 @@ impl Raft {
         if led || leader.is_some() {
             self.timer.restart(self.now);
         }
-        self.leader_heard_at = leader.map(|_| self.now);
+        self.leader_heard_at = leader.map_or(Nanos::MAX, |_| self.now);
         self.role = Role::Follower(Follower::new(leader));
     }
 
@@ -475,7 +476,7 @@ impl Raft {
         self.leave_role();
         self.term += 1;
         self.vote = Some(self.id);
-        self.leader_heard_at = None;
+        self.leader_heard_at = Nanos::MAX;
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
         self.role = Role::Candidate(Votes::default());

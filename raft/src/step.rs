@@ -147,6 +147,6 @@ impl Raft {
     /// timeout.
     fn hears_a_leader(&self) -> bool {
         let recently = |at: Nanos| self.now < at.saturating_add(self.config.election_timeout_min_ns);
-        self.is_leader() || self.quiet || self.is_bound() || self.leader_heard_at.is_some_and(recently)
+        self.is_leader() || self.quiet || self.is_bound() || self.leader_heard_at().is_some_and(recently)
     }
 }

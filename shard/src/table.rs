@@ -425,5 +425,13 @@ impl ReplicaTable {
         self.idle_sweep.run(self.now, &mut self.replicas);
         self.queue.shrink();
         self.timers.shrink();
+        self.slots.shrink();
+        trim_capacity(&mut self.replicas);
     }
+}
+
+/// Frees most of a vector's spare capacity. An eighth stays, so that further growth still takes amortized constant
+/// time.
+fn trim_capacity<T>(items: &mut Vec<T>) {
+    items.shrink_to(items.len() + items.len() / 8);
 }

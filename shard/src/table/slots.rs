@@ -50,6 +50,10 @@ impl Slots {
         self.ordered.remove(&shard);
     }
 
+    pub(super) fn shrink(&mut self) {
+        super::trim_capacity(&mut self.indexed);
+    }
+
     fn index(&mut self, shard: ShardId, slot: u32) {
         if shard.0 < INDEXED_MAX {
             let at = shard.0 as usize;

@@ -13,8 +13,8 @@ fn an_idle_replica_of_a_group_of_three_keeps_to_its_bytes() {
     check(3_334);
 }
 
+/// This many shards are just above a power of two, where vectors have the most spare capacity.
 #[test]
-#[ignore = "takes a minute in the dev profile"]
 fn so_does_each_of_a_hundred_thousand() {
     check(33_334);
 }
