@@ -82,6 +82,8 @@ pub enum Feature {
     CompactClientRows,
     /// Commits with mutations or appends.
     Mutations,
+    /// The request to record the directory id of a readmitted node.
+    Readmissions,
 }
 
 impl Feature {
@@ -114,7 +116,7 @@ impl Feature {
             | Self::ManualCompaction
             | Self::ContendedKeys
             | Self::NodeMetrics => 7,
-            Self::RecordedVersionFloors | Self::CompactClientRows | Self::Mutations => 8,
+            Self::RecordedVersionFloors | Self::CompactClientRows | Self::Mutations | Self::Readmissions => 8,
         })
     }
 }

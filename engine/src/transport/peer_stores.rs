@@ -33,7 +33,7 @@ use floe_core::seam::Failure;
 use floe_os::throttled;
 use floe_shard::NodeId;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -84,8 +84,8 @@ pub struct PeerStores {
     start: u32,
     /// The peers that reject this node, with their reasons.
     refusals: Mutex<BTreeMap<NodeId, String>>,
-    /// The peers that this process has been connected to.
-    met: Mutex<BTreeSet<NodeId>>,
+    /// The peers that this process has been connected to, each with its last hello.
+    met: Mutex<BTreeMap<NodeId, Hello>>,
     /// Provides the node's copy of the registry.
     cluster_state: Option<Arc<ClusterState>>,
 }
@@ -244,7 +244,7 @@ impl PeerStores {
     /// Fails if the record cannot be written, in which case the peer must not be connected.
     pub fn record(&self, peer: &Hello) -> Result<(), Objection> {
         self.refusals.lock().remove(&peer.node);
-        self.met.lock().insert(peer.node);
+        self.met.lock().insert(peer.node, *peer);
         if let Some(cluster_state) = &self.cluster_state {
             cluster_state.on_hello(peer.node, peer.release());
             cluster_state.on_start_of(peer.node, peer.boot_epoch);
@@ -272,7 +272,7 @@ impl PeerStores {
 
     /// Whether this process has been connected to a peer.
     pub fn has_met(&self, peer: NodeId) -> bool {
-        self.met.lock().contains(&peer)
+        self.met.lock().contains_key(&peer)
     }
 
     /// Records that a peer has rejected this node.
@@ -334,6 +334,15 @@ impl PeerStores {
         if next == *incarnations { Ok(()) } else { self.replace(&mut incarnations, next) }
     }
 
+    /// Undoes [`Self::forget`] for a peer that has not restarted since its last hello. Blocks on disk I/O.
+    pub(crate) fn record_again(&self, node: NodeId, store: u128, boot_epoch: u64) -> io::Result<()> {
+        let Some(last) = self.met.lock().get(&node).copied() else { return Ok(()) };
+        let mut incarnations = self.incarnations.lock();
+        let mut next = incarnations.clone();
+        next.record_again(&last, store, boot_epoch);
+        if next == *incarnations { Ok(()) } else { self.replace(&mut incarnations, next) }
+    }
+
     /// Called when the node has stopped. Threads that are still exchanging hellos can no longer change the file,
     /// because what they learned applies only to this process.
     pub fn close(&self) {
@@ -391,6 +400,21 @@ mod tests {
         assert_eq!(take(&stores, 2, 201), Some(RefusalCode::OtherStore));
         assert_eq!(take(&stores, 1, 101), None);
         assert_eq!(take(&stores, 1, 100), Some(RefusalCode::OtherStore), "that is the one before");
+    }
+
+    #[test]
+    fn a_forgotten_store_is_recorded_again_only_if_the_peer_still_runs_on_it() {
+        let boot_epoch = hello(1, 100).boot_epoch;
+        for (store, restarts, refusal) in
+            [(100, 0, Some(RefusalCode::OtherStore)), (100, 1, None), (101, 0, None)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let stores = PeerStores::open(dir.path()).unwrap();
+            assert_eq!(take(&stores, 1, 100), None);
+            stores.forget(NodeId(1)).unwrap();
+            stores.record_again(NodeId(1), store, boot_epoch + restarts).unwrap();
+            assert_eq!(take(&PeerStores::open(dir.path()).unwrap(), 1, 101), refusal);
+        }
     }
 
     #[test]

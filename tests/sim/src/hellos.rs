@@ -12,6 +12,7 @@ use crate::cluster::{Cluster, index};
 use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
 use floe_core::protocol::incarnations::{Objection, PeerIncarnations, judge_by_registry};
 use floe_shard::{CoreAddr, NodeId};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The files in a node's directory that concern its identity and its cluster. The simulator keeps them in memory.
@@ -19,6 +20,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default)]
 pub struct Papers {
     pub(crate) incarnations: PeerIncarnations,
+    /// Each peer's last hello to the current process.
+    met: BTreeMap<NodeId, Hello>,
     /// The contents of `cluster.floe`: the node's copy of the registry.
     pub(crate) copy: Option<Arc<floe_core::placement::Registry>>,
     /// The contents of `recovery.floe`: the stored recovery plan.
@@ -43,6 +46,7 @@ impl Papers {
     /// Records the start of a process, under a start number that is unique across all nodes.
     pub(crate) fn start(&mut self, node: NodeId, incarnation: u64) {
         self.boots += 1;
+        self.met.clear();
         self.incarnations.begin((node.0 << 20 | incarnation) as u32);
     }
 
@@ -61,6 +65,16 @@ impl Cluster {
     /// Returns the hello that one node sends to another.
     pub(crate) fn hello(&self, from: usize, to: usize) -> Hello {
         self.hello_to(from, self.nodes[to].id)
+    }
+
+    /// Has the running nodes record this node's directory id if they have forgotten it, as `floe admit` does.
+    pub(crate) fn record_directory(&mut self, node: usize) {
+        let Hello { node, store_uuid, boot_epoch, .. } = self.hello(node, node);
+        for other in self.nodes.iter_mut().filter(|other| other.is_started()) {
+            if let Some(last) = other.papers.met.get(&node) {
+                other.papers.incarnations.record_again(last, store_uuid, boot_epoch);
+            }
+        }
     }
 
     /// Like `hello`, but for a target that may not exist yet.
@@ -160,8 +174,10 @@ impl Cluster {
         }
 
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
-        self.nodes[ends[0]].papers.incarnations.record(&hellos[1]);
-        self.nodes[ends[1]].papers.incarnations.record(&hellos[0]);
+        for (end, hello) in [(ends[0], hellos[1]), (ends[1], hellos[0])] {
+            self.nodes[end].papers.incarnations.record(&hello);
+            self.nodes[end].papers.met.insert(hello.node, hello);
+        }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };
             cluster_state.on_hello(peer.node, self.release_of(index(peer.node)));

@@ -191,7 +191,10 @@ impl Cluster {
                 Some(stage)
             }
             Stage::Asked(_) => Some(Stage::Seat),
-            Stage::Seat => self.ask_for_seats(node, true).then_some(stage),
+            Stage::Seat => {
+                self.record_directory(node);
+                self.ask_for_seats(node, true).then_some(stage)
+            }
         };
         let Some(next) = next else {
             self.wipes.returning.remove(&node);

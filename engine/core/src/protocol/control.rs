@@ -69,6 +69,15 @@ pub enum ControlRequest {
     ContendedKeys,
     /// Asks for the node's counters and load.
     Figures,
+    /// Has the node record the directory id of a peer that is being readmitted, if it has forgotten that id.
+    RecordStore {
+        /// The peer's number.
+        node: u64,
+        /// The id of the directory that the peer is running on.
+        store: u128,
+        /// The peer's current boot epoch.
+        boot_epoch: u64,
+    },
 }
 
 impl ControlRequest {
@@ -82,6 +91,7 @@ impl ControlRequest {
             Self::Compact(_) => Feature::ManualCompaction,
             Self::ContendedKeys => Feature::ContendedKeys,
             Self::Figures => Feature::NodeMetrics,
+            Self::RecordStore { .. } => Feature::Readmissions,
             _ => return true,
         })
     }
@@ -123,6 +133,8 @@ pub enum ControlReply {
     ContendedKeys(Vec<ContendedKey>),
     /// The node's counters and the load of its cores.
     Figures(Box<figures::NodeFigures>),
+    /// The id is durable, or will be recorded when the peer connects.
+    RecordStore,
 }
 
 #[doc(hidden)]

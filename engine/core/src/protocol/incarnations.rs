@@ -177,6 +177,16 @@ impl PeerIncarnations {
         self.peers.remove(&node);
     }
 
+    /// Records a forgotten peer again, if its `last` hello came from the given directory and boot.
+    ///
+    /// A peer that was forgotten while it was connected sends no new hello. If it then got replicas and lost its
+    /// directory, it would be accepted without its votes.
+    pub fn record_again(&mut self, last: &Hello, store: u128, boot_epoch: u64) {
+        if (last.store_uuid, last.boot_epoch) == (store, boot_epoch) && !self.knows_store_of(last.node) {
+            self.record(last);
+        }
+    }
+
     /// Records that this node runs on an older copy of its directory.
     pub fn give_up(&mut self) {
         self.is_older_copy = true;

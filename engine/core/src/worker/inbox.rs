@@ -118,6 +118,7 @@ impl Inbox<'_> {
                     | ControlRequest::LockedKeys
                     | ControlRequest::ContendedKeys
                     | ControlRequest::Figures
+                    | ControlRequest::RecordStore { .. }
                     | ControlRequest::Absent
                     | ControlRequest::Check(..)
                     | ControlRequest::Compact(_)

@@ -7,7 +7,8 @@
 //! 1. Every shard removes the node from its membership, without the node's participation.
 //! 2. Every other node agrees to accept a new data directory for that id (`PeerStores::forget`). It does so only
 //!    after all of its own replicas have applied the removal.
-//! 3. The node rejoins each shard as a learner, catches up, and is promoted to voter.
+//! 3. Every other node records the directory that the node now has. The node then rejoins each shard as a learner,
+//!    catches up, and is promoted to voter.
 //!
 //! Both commands are reconciliation loops: they read the cluster's state, request the missing changes, and repeat.
 //! An interrupted command therefore continues when it is run again. While a command is waiting, it prints the
@@ -169,6 +170,7 @@ pub fn admit(args: &AdmitArgs) -> Result<(), Failure> {
     }
 
     task.tell_cluster(|client| client.readmit(NodeId(node)).wait())?;
+    task.record_directory()?;
     let changed = task.change_all(|task, shard, leader| {
         let replica = task.replica(node, shard).filter(|replica| replica.leader > 0);
         let is_fed = replica.is_some_and(|replica| replica.applied > 0);
@@ -384,6 +386,23 @@ impl<'a> Task<'a> {
     fn leader_of(&self, shard: ShardId) -> Option<&ReplicaStatus> {
         let replicas = self.nodes.iter().filter_map(|node| replica_of(node.status.as_ref().ok()?, shard));
         replicas.filter(|replica| replica.is_leader).max_by_key(|leader| leader.term)
+    }
+
+    /// Has the other nodes record the admitted node's directory id. Those that are down record it when they connect.
+    fn record_directory(&self) -> Result<(), String> {
+        let node = self.args.node;
+        let Some(admitted) = self.nodes.iter().find(|it| it.id == node) else { return Ok(()) };
+        let connector = self.args.cluster.connector()?;
+        for other in self.nodes.iter().filter(|it| it.id != node && it.status.is_ok()) {
+            if let Err(error) = connector.ask_to_record_store(&other.address, &admitted.address, ASK_LIMIT) {
+                eprintln!(
+                    "node {} may not have recorded the directory id of node {node} ({error}). Run this command again, \
+                     or restart node {node}",
+                    other.id
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Repeatedly asks node `id` to forget the evicted node's directory id. The node agrees once it has applied the

@@ -225,6 +225,28 @@ impl Connector {
         }
     }
 
+    /// Has the node at `endpoint` record the directory id of the node at `admitted`, in case it has forgotten that id
+    /// while the two were connected. A node of an older release does nothing.
+    #[doc(hidden)]
+    pub fn ask_to_record_store(
+        &self,
+        endpoint: &str,
+        admitted: &str,
+        limit: Duration,
+    ) -> Result<(), ClusterError> {
+        let hello = self.converse(admitted, limit).map_err(failure_at(admitted)).map_err(unanswered)?.hello;
+        let request = ControlRequest::RecordStore {
+            node: hello.node.0,
+            store: hello.store_uuid,
+            boot_epoch: hello.boot_epoch,
+        };
+        match self.ask_node(endpoint, request, limit).map_err(unanswered)? {
+            Ok(ControlReply::RecordStore) | Err(ControlError::Unsupported) => Ok(()),
+            Ok(_) => Err(misfit()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Like [`Admin::status`](crate::Admin::status), but through one particular node. The node waits at most a
     /// second for the meta shard to have a leader.
     ///

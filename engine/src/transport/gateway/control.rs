@@ -13,6 +13,7 @@ use floe_core::protocol::transaction::{ContendedKey, TransactionMessage};
 use floe_core::routing::slot::Slot;
 use floe_os::clock;
 use floe_raft::Nanos;
+use floe_shard::NodeId;
 use std::sync::Arc;
 
 impl Visit {
@@ -101,6 +102,14 @@ impl Visit {
                 let taken = gateway.checkers.run(move || done(serve().map_err(ControlError::refused)));
                 return taken.unwrap_or_else(|_| self.session.close());
             }
+            ControlRequest::RecordStore { node, store, boot_epoch } => {
+                let stores = Arc::clone(&gateway.stores);
+                let taken = gateway.clerks.run(move || {
+                    let recorded = stores.record_again(NodeId(node), store, boot_epoch);
+                    done(recorded.map(|()| ControlReply::RecordStore).map_err(ControlError::refused));
+                });
+                return taken.unwrap_or_else(|_| self.session.close());
+            }
             ControlRequest::Compact(order) => {
                 let reply = gateway.shared.cells.compactions.serve(clock::now(), gateway.shared.cores, order);
                 reply.map(ControlReply::Compact).map_err(ControlError::refused)
@@ -141,6 +150,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), PermitError> {
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
         ControlRequest::Check(..)
         | ControlRequest::Compact(_)
+        | ControlRequest::RecordStore { .. }
         | ControlRequest::Recover(_)
         | ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),

@@ -61,6 +61,17 @@ fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their
     assert_eq!(voters, [1, 5, 6]);
 }
 
+/// Without a new handshake, the peers would otherwise accept this node after it has lost its directory.
+#[test]
+fn peers_record_the_directory_of_a_node_that_is_readmitted_without_a_restart() {
+    let dir = temp_dir();
+    let cluster = Processes::start(dir.path(), 3, "shards = 1");
+    cluster.client().put_blocking("greeting", "hello").unwrap();
+    cluster.says(&["evict", "3"]);
+    cluster.says(&["admit", "3"]);
+    assert_eq!([1, 2].map(|peer| knows_directory(&cluster, peer, 3)), [true; 2]);
+}
+
 #[test]
 fn a_shard_that_all_its_founders_have_left_is_found_through_any_node() {
     let dir = temp_dir();

@@ -119,6 +119,7 @@ fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
     );
     denied(connector.ask_to_tune(at, &[("leases", "false")], GUARD), LACKS);
     denied(connector.ask_to_forget_store(at, NodeId(2), GUARD), LACKS);
+    denied(connector.ask_to_record_store(at, at, GUARD), LACKS);
     assert!(engine.settings().config.leases);
 
     let admin = ca.client("first-try", None);
