@@ -12,6 +12,9 @@
 //!
 //! Everything else must disappear within [`PATIENCE_NS`], by which time any work in progress has ended. A file may
 //! be left behind only after disk errors, and only until the next start, so such a node is restarted once more.
+//!
+//! A leader also keeps the snapshot of an interrupted transfer, so that the follower can resume. If some member never
+//! returns, the check therefore waits until such snapshots have expired.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
@@ -26,6 +29,8 @@ use std::collections::BTreeSet;
 
 /// How long orphaned files may exist.
 const PATIENCE_NS: Nanos = 10 * SEC;
+/// How long a leader keeps the snapshot of an interrupted transfer.
+const RESUMABLE_NS: Nanos = 600 * SEC;
 /// The time between two checks.
 const LOOK_EVERY_NS: Nanos = 50 * MS;
 
@@ -46,8 +51,22 @@ impl Cluster {
             }
         }
         self.wait_until_started()?;
-        let left = self.wait_for_no_leaks()?;
+        let mut left = self.wait_for_no_leaks()?;
+        if !left.is_empty() && self.has_absent_member() {
+            self.run_for(RESUMABLE_NS)?;
+            left = self.wait_for_no_leaks()?;
+        }
         if left.is_empty() { Ok(()) } else { Err(Violation::new("leak", left.join("\n"))) }
+    }
+
+    /// Whether some node or replica is gone for good.
+    fn has_absent_member(&self) -> bool {
+        self.nodes.iter().any(|node| node.is_condemned)
+            || self
+                .shards
+                .iter()
+                .filter_map(|it| self.newest_descriptor(it.shard))
+                .any(|it| self.counts_on_lost(it))
     }
 
     /// Waits for the orphaned files to disappear, and returns those that remain.

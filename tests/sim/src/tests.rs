@@ -234,9 +234,8 @@ fn a_node_shows_its_address_to_connected_peers_until_the_registry_has_it() -> Re
     Ok(())
 }
 
-/// Otherwise the export would pin the shard's SSTables, and delay its compactions, for ten minutes.
-#[test]
-fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violation> {
+/// Returns a cluster whose leader was sending a snapshot to a learner on node 4, when that node was isolated.
+fn with_interrupted_transfer() -> Result<Cluster, Violation> {
     let mut plan = Plan { shards: 1, machine: Machine::Shelf, ..Plan::quiet(1, 4) };
     plan.load.clients = 1;
     let mut cluster = Cluster::new(plan);
@@ -250,8 +249,7 @@ fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violatio
     assert!(cluster.run_until(60 * SEC, has_flushed)?);
     cluster.traffic = Traffic::None;
     cluster.run_for(SEC)?;
-    let seat = |to| vec![MemberChange { node: NodeId(4), to }];
-    cluster.ask_for_members(0, S1, seat(Seat::Learner), false);
+    cluster.ask_for_members(0, S1, vec![MemberChange { node: NodeId(4), to: Seat::Learner }], false);
     let is_sending = |cluster: &mut Cluster| {
         let mut peers = cluster.multis().filter_map(|(_, it)| it.raft(S1)).flat_map(|it| it.status().peers);
         peers.any(|it| it.state == FeedState::Snapshot)
@@ -259,7 +257,41 @@ fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violatio
     assert!(cluster.run_until(SEC, is_sending)?);
     cluster.isolate(3, false, false, 2 * SEC);
     cluster.run_for(SEC / 10)?;
-    cluster.ask_for_members(0, S1, seat(Seat::Vacant), false);
+    Ok(cluster)
+}
+
+/// Otherwise the export would pin the shard's SSTables, and delay its compactions, for ten minutes.
+#[test]
+fn an_export_goes_with_the_learner_that_it_was_kept_for() -> Result<(), Violation> {
+    let mut cluster = with_interrupted_transfer()?;
+    cluster.ask_for_members(0, S1, vec![MemberChange { node: NodeId(4), to: Seat::Vacant }], false);
     cluster.run_for(4 * SEC)?;
     cluster.demand_no_leaks()
+}
+
+#[test]
+fn an_export_expires_if_its_learner_never_returns() -> Result<(), Violation> {
+    let mut cluster = with_interrupted_transfer()?;
+    cluster.condemn(3, "its disk has failed".into());
+    cluster.demand_no_leaks()?;
+    assert!(cluster.now() > 600 * SEC, "the export was not kept");
+    Ok(())
+}
+
+#[test]
+fn a_node_that_was_readmitted_while_connected_is_rejected_with_another_directory() -> Result<(), Violation> {
+    let mut cluster = Cluster::new(Plan { shards: 1, ..Plan::quiet(1, 3) });
+    cluster.wait_until_started()?;
+    cluster.start_clients();
+    cluster.run_for(SEC)?;
+    // Without a meta shard, the operator only acts while faults are on.
+    cluster.faults_on = true;
+    cluster.bring_back(2);
+    cluster.demand_returns()?;
+    assert_eq!(cluster.descriptor(S1).replicas.len(), 3);
+
+    cluster.wipe(2, SEC / 100);
+    cluster.run_for(2 * SEC)?;
+    assert!(cluster.raft_on(2, S1).is_none());
+    Ok(())
 }
