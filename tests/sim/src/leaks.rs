@@ -59,7 +59,7 @@ impl Cluster {
         if left.is_empty() { Ok(()) } else { Err(Violation::new("leak", left.join("\n"))) }
     }
 
-    /// Whether some node or replica is gone for good.
+    /// Whether some node or replica is permanently lost.
     fn has_absent_member(&self) -> bool {
         self.nodes.iter().any(|node| node.is_condemned)
             || self

@@ -9,7 +9,9 @@ pub struct DiskCopy {
     durable_names: BTreeMap<DiskPath, Inode>,
     dirs: BTreeSet<DiskPath>,
     changes: BTreeMap<u64, DirChange>,
+    change_next: u64,
     files: BTreeMap<Inode, File>,
+    inode_next: Inode,
     damaged: BTreeSet<Inode>,
     machine_files: Files,
     serialized: BTreeMap<DiskPath, Bytes>,
@@ -35,7 +37,9 @@ impl Disk {
             durable_names: self.durable_names.clone(),
             dirs: self.dirs.clone(),
             changes: self.changes.clone(),
+            change_next: self.change_next,
             files: self.files.clone(),
+            inode_next: self.inode_next,
             damaged: self.damaged.clone(),
             machine_files: self.machine_files.copy(),
             serialized: self.serialized.clone(),
@@ -45,8 +49,18 @@ impl Disk {
     /// Replaces the disk's contents with a copy. No process may be running on it.
     pub fn put_back(&mut self, copy: DiskCopy) {
         assert!(self.in_flight.is_empty(), "a running process has its files open");
-        let DiskCopy { names, durable_names, dirs, changes, files, damaged, machine_files, serialized } =
-            copy;
+        let DiskCopy {
+            names,
+            durable_names,
+            dirs,
+            changes,
+            files,
+            damaged,
+            machine_files,
+            serialized,
+            change_next,
+            inode_next,
+        } = copy;
         self.names = names;
         self.durable_names = durable_names;
         self.dirs = dirs;
@@ -56,5 +70,9 @@ impl Disk {
         self.machine_files = machine_files;
         self.serialized = serialized;
         self.frames = FrameLog::default();
+
+        // The copy may come from an earlier disk of this node, whose numbers must not be assigned again.
+        self.change_next = self.change_next.max(change_next);
+        self.inode_next = self.inode_next.max(inode_next);
     }
 }

@@ -127,3 +127,21 @@ fn two_writes_in_flight_to_the_same_bytes_are_a_bug_of_the_caller() {
     bench.begin(write("a", 1, 2));
     bench.begin(write("a", 2, 1));
 }
+
+/// A node may get a copy back after it has lost its disk. Seed 1798876075443 with `--merges` found that new files
+/// then reused the inodes of the copy's files.
+#[test]
+fn new_files_leave_a_copy_from_another_disk_intact() {
+    let mut lost = Bench::new(1);
+    for call in [create("wal/a"), write("wal/a", 7, 4)] {
+        lost.call(call).unwrap();
+    }
+
+    let mut replacement = Bench::new(2);
+    replacement.disk.put_back(lost.disk.copy());
+    for call in [create("wal/b"), sync("wal")] {
+        replacement.call(call).unwrap();
+    }
+    replacement.disk.crash(Crash::Power);
+    assert_eq!(replacement.content("wal/a"), Some(Bytes::from(vec![7; 4 * BLOCK])));
+}
