@@ -24,7 +24,7 @@ use floe_raft::Index;
 use floe_shard::KeyRange;
 use floe_shard::command::number;
 use floe_shard::transaction::{Change, Mutation};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const MARK: &str = "written by ";
 /// The prefix of a blank. It is followed by the moment at which the blank was created.
@@ -74,6 +74,8 @@ pub struct CommittedState {
     writes: Vec<Write>,
     /// The number of writes that were begun before the latest loss.
     writes_in_doubt: usize,
+    /// The keys that were set to a blank because of that loss.
+    keys_in_doubt: BTreeSet<Bytes>,
     /// The moment of the latest loss.
     lost_at: usize,
     last_appended: Bytes,
@@ -87,6 +89,7 @@ impl Default for CommittedState {
             states: vec![Rows::new()],
             writes: Vec::new(),
             writes_in_doubt: 0,
+            keys_in_doubt: BTreeSet::new(),
             lost_at: 0,
             last_appended: Bytes::new(),
             violation: None,
@@ -114,8 +117,8 @@ impl CommittedState {
     pub fn on_loss(&mut self, keys: impl Iterator<Item = Bytes>) {
         self.lost_at = self.states.len();
         let blank = blank(self.lost_at);
-        let keys = keys.chain(self.writes.iter().flat_map(|write| write.appended.clone()));
-        self.states.push(keys.map(|key| (key, blank.clone())).collect());
+        self.keys_in_doubt.extend(keys.chain(self.writes.iter().flat_map(|write| write.appended.clone())));
+        self.states.push(self.keys_in_doubt.iter().map(|key| (key.clone(), blank.clone())).collect());
         self.writes_in_doubt = self.writes.len();
     }
 
@@ -191,12 +194,19 @@ impl CommittedState {
 
     /// Records that a state machine has applied one put of this write.
     pub fn on_applied(&mut self, writer: usize, key: Bytes, index: Index) {
+        if writer < self.writes_in_doubt {
+            // A recovery also applies uncommitted entries. An append among them gets its key only now, even if
+            // another attempt of the same write had committed on the lost replicas.
+            if self.keys_in_doubt.insert(key.clone()) {
+                for state in &mut self.states[self.lost_at..] {
+                    state.insert(key.clone(), blank(self.lost_at));
+                }
+            }
+            return;
+        }
         // The appends are in the primary's part, which is the first to be applied.
         for appended in self.writes[writer].stamp_keys(index) {
-            self.on_appended(writer, appended);
-        }
-        if writer < self.writes_in_doubt {
-            return;
+            self.on_appended(appended);
         }
         // Every replica reports each put, but always with the same version.
         let write = &mut self.writes[writer];
@@ -206,13 +216,8 @@ impl CommittedState {
         self.on_committed(writer);
     }
 
-    fn on_appended(&mut self, writer: usize, key: Bytes) {
-        if writer < self.writes_in_doubt {
-            // The entry is from before the loss, when its key was not known yet.
-            for state in &mut self.states[self.lost_at..] {
-                state.insert(key.clone(), blank(self.lost_at));
-            }
-        } else if key > self.last_appended {
+    fn on_appended(&mut self, key: Bytes) {
+        if key > self.last_appended {
             self.last_appended = key;
         } else {
             let detail = format!("{key:?} was appended after {:?}", self.last_appended);
@@ -299,6 +304,7 @@ impl CommittedState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use floe_shard::transaction::Append;
 
     /// Whether the checker accepts these reads. One write on two keys commits before a loss, and a second one is
     /// begun after it. Each read lists the writers that it finds. The second write commits just before the read
@@ -330,5 +336,29 @@ mod tests {
         assert!(!passes(&[[Some(0), None], [Some(0), Some(0)]], 9), "a lost row has come back");
         assert!(!passes(&[[Some(1), Some(1)]], 9), "it hasn't committed");
         assert!(!passes(&[[Some(1), Some(0)]], 0), "half of a later write");
+    }
+
+    /// A deposed leader has the first attempt of an append in its log, and a retry commits on the other replicas. If
+    /// those are lost, the recovery applies the first attempt instead. Merge seed 1798858844731 found this.
+    #[test]
+    fn a_recovery_may_replace_an_append_with_an_earlier_attempt() {
+        let append = Append::new("q".into(), "".into());
+        let key = |version| append.key(version, 0).to_bytes();
+        let accepts = |versions: &[Index]| {
+            let mut checker = CommittedState::default();
+            checker.begin(Reads::new(), &mut [Change::Append(append.clone().into())]);
+            checker.on_applied(0, key(9), 9);
+            checker.on_loss(std::iter::empty());
+            for &version in versions {
+                // Each new replica reports the entry again.
+                checker.on_applied(0, key(5), 5);
+                let rows = Rows::from([(key(version), format!("{MARK}0").into())]);
+                checker.on_read("snapshot", checker.moment(), &vec![(KeyRange::all(), rows)]);
+            }
+            checker.violation.is_none()
+        };
+        assert!(accepts(&[5, 5]));
+        assert!(!accepts(&[7]), "no attempt had this version");
+        assert!(!accepts(&[9, 5]), "the row has moved after it was read");
     }
 }
