@@ -37,6 +37,8 @@ pub struct GapCauses {
     pub has_recovery: bool,
     /// The highest version that was lost, by the start and the end of a range.
     losses: BTreeMap<(Bytes, Bytes), u64>,
+    /// The range of each shard at every version at which one of its replicas was observed.
+    past_ranges: BTreeMap<(ShardId, u64), KeyRange>,
     cores: BTreeMap<CoreAddr, Seen>,
 }
 
@@ -67,9 +69,10 @@ impl GapCauses {
                 continue;
             };
             let range = &descriptor.range;
+            self.past_ranges.entry((shard, version)).or_insert_with(|| range.clone());
             if has_new_snapshots && let Some(status) = multi.status(shard) {
                 // Convert the snapshot's log index into a version.
-                self.lose(range, version - status.applied.index + status.flushed.index);
+                self.on_snapshot(shard, range, version - status.applied.index + status.flushed.index);
             }
             if self.may_stop_recording && !multi.is_recording(shard) {
                 self.lose(range, version);
@@ -82,6 +85,15 @@ impl GapCauses {
             }
         }
         self.cores.insert(core, Seen { incarnation, installs, ranges });
+    }
+
+    /// Records that a replica, which now has this range, started from a snapshot at this version.
+    fn on_snapshot(&mut self, shard: ShardId, range: &KeyRange, version: u64) {
+        self.lose(range, version);
+        // The same step may have applied a split after the snapshot. The child then lacks the same changes.
+        if let Some((_, former)) = self.past_ranges.range((shard, 0)..=(shard, version)).next_back() {
+            self.lose(&former.clone(), version);
+        }
     }
 
     fn lose(&mut self, range: &KeyRange, version: u64) {
@@ -101,5 +113,27 @@ impl GapCauses {
             version < *lost && gap.overlaps(&Span::Range(start, end))
         };
         self.has_recovery || self.losses.iter().any(is_cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Combined seed 1798858843508 found this, with a repaired replica whose log already held the split.
+    #[test]
+    fn a_snapshot_explains_a_gap_in_a_child_that_was_split_off_after_it() {
+        let range =
+            |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
+        let shard = ShardId(1);
+        let mut causes = GapCauses::default();
+        for (version, end) in [(1, "z"), (10, "m"), (12, "f")] {
+            causes.past_ranges.insert((shard, version), range("a", end));
+        }
+        causes.on_snapshot(shard, &range("a", "f"), 11);
+
+        assert!(causes.explain(&range("f", "m"), 5));
+        assert!(!causes.explain(&range("f", "m"), 11), "the consumer already had the snapshot's changes");
+        assert!(!causes.explain(&range("m", "z"), 5), "this child was split off before the snapshot");
     }
 }
