@@ -403,8 +403,8 @@ impl Damage {
     /// The leader to ask for a snapshot. A former leader first applies the entries that its callers are waiting
     /// for, if it can.
     fn source_of_repair(&self, replica: &Replica) -> Option<(ReplicaId, CoreAddr)> {
-        let is_stuck = matches!(replica.work.fetching, Some(Fetching::Failed { .. }));
-        let owes_answers = replica.proposals.len() > 0 && self.severity != Severity::Lost && !is_stuck;
+        let is_stuck = self.severity == Severity::Lost || replica.has_failed_fetch();
+        let owes_answers = replica.proposals.len() > 0 && !is_stuck;
         let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;
         (replica.takes_part() && !owes_answers).then_some(leader).zip(replica.routes.to(leader))
     }
@@ -435,6 +435,11 @@ impl Replica {
             .damage
             .as_ref()
             .is_some_and(|damage| damage.severity == Severity::Lost || damage.awaits_snapshot)
+    }
+
+    /// Whether it has stopped applying because the rows that the next entry needs could not be read.
+    pub(crate) fn has_failed_fetch(&self) -> bool {
+        matches!(self.work.fetching, Some(Fetching::Failed { .. }))
     }
 
     /// Whether the message is an append with an uncommitted change that would make this replica the only voter.

@@ -33,10 +33,7 @@ struct Behind {
 
 impl Behind {
     fn is_stalled(&self, now: Nanos, replica: &Replica) -> bool {
-        let has_failed = || {
-            matches!(replica.work.fetching, Some(Fetching::Failed { .. }))
-                || replica.lifecycle == Lifecycle::Broken
-        };
+        let has_failed = || replica.has_failed_fetch() || replica.lifecycle == Lifecycle::Broken;
         self.is_benched
             || now.saturating_sub(self.since) >= STALLED_AFTER_NS
             || !self.is_booting && has_failed()

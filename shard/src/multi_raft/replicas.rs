@@ -256,9 +256,11 @@ impl MultiRaft {
         let Some(slot) = self.table.running(descriptor.shard) else { return };
         let replica = &self.table[slot];
         let is_newer = descriptor.epoch.membership > replica.descriptor.epoch.membership;
-        // A former leader first applies the committed entries that its callers are waiting for. It will be told
-        // about its removal again.
-        let owes_answers = replica.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
+        // A former leader first applies the committed entries that its callers are waiting for, and will be told
+        // about its removal again. If it cannot apply them, it must not wait: nobody repairs a removed replica.
+        let can_apply = !replica.awaits_repair() && !replica.has_failed_fetch();
+        let owes_answers =
+            can_apply && replica.proposals.len() > 0 && replica.applied.index < replica.raft.commit();
         if is_newer
             && descriptor.has_removed(replica.id)
             && !owes_answers

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::cluster::{Cluster, addr, get, value_of};
+use crate::cluster::{Cluster, addr, get, value_of, write};
 use crate::members::{has_replica, seat};
 use crate::{S1, fill, one_shard, others, small_logs};
 use floe_shard::*;
@@ -156,4 +156,28 @@ fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
     run(&mut cluster, 3000);
     assert!(!has_replica(&cluster, other));
     assert_eq!(value_of(&cluster.get(damaged, S1, b"key")), Some(&b"later"[..]));
+}
+
+/// Combined seed 1798858843806 found this. The replica stayed forever, and kept other shards with its keys off its
+/// node.
+#[test]
+fn a_damaged_former_leader_leaves_although_it_cannot_apply_its_proposals() {
+    for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
+        let damaged = cluster.await_leader(S1);
+        fill(&mut cluster, damaged, 5);
+        let pending = cluster.submit(damaged, write(S1, b"key", b"value"));
+        // The followers get the entry, so the next leader commits it.
+        cluster.turn();
+        cluster.nodes[damaged].multi.record_damage(S1, "its rows differ".into());
+        // `Cluster::run` delivers no repair messages, so the removal comes before the repair.
+        cluster.run(2000);
+        assert!(!cluster.nodes[damaged].answers.contains_key(&pending));
+
+        let leader = cluster.await_leader(S1);
+        let changes = vec![seat(damaged, Seat::Vacant)];
+        cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+        cluster.run_until("it has left", |cluster| !has_replica(cluster, damaged));
+        assert_eq!(cluster.nodes[damaged].answers[&pending], Answer::Unknown(UnknownReason::LeadershipLost));
+        assert_eq!(value_of(&cluster.get(leader, S1, b"key")), Some(&b"value"[..]));
+    }
 }
