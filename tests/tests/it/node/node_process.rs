@@ -3,7 +3,7 @@
 
 use crate::fixture::{GUARD, Node, Processes, await_that, client_at, floe, temp_dir};
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -27,9 +27,9 @@ fn ask(node: &Node, line: &str) -> String {
 fn block_segments(data: &Path) {
     let stream = data.join("wal").join("00000001");
     for id in 1..1000 {
-        let path = stream.join(format!("{id:016x}.seg"));
-        if !path.exists() {
-            fs::create_dir(path).unwrap();
+        // The running node prepares segments in the background, so it may take a name at any moment.
+        if let Err(error) = fs::create_dir(stream.join(format!("{id:016x}.seg"))) {
+            assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
         }
     }
 }
