@@ -14,6 +14,7 @@
 //! `transactions/keeping_up.rs` checks what the manual promises even with such a small budget.
 
 use bytes::Bytes;
+use floe_raft::ReplicaId;
 use floe_shard::changes::WatchLimits;
 use floe_shard::transaction::Span;
 use floe_shard::{CoreAddr, KeyRange, MultiRaft, ShardId};
@@ -24,6 +25,8 @@ struct Seen {
     incarnation: u64,
     installs: u64,
     ranges: BTreeMap<ShardId, KeyRange>,
+    /// The replica of each shard, and the number of its newest snapshot.
+    snapshots: BTreeMap<ShardId, (ReplicaId, u64)>,
 }
 
 /// The events that may explain a gap.
@@ -59,7 +62,8 @@ impl GapCauses {
         let installs = multi.stats().installs;
         let before = self.cores.remove(&core).filter(|seen| seen.incarnation == incarnation);
         let has_new_snapshots = before.as_ref().is_none_or(|seen| seen.installs != installs);
-        let mut ranges = before.map(|seen| seen.ranges).unwrap_or_default();
+        let (mut ranges, mut snapshots) =
+            before.map(|seen| (seen.ranges, seen.snapshots)).unwrap_or_default();
         let shards = match has_new_snapshots {
             true => multi.statuses().map(|status| status.shard).collect(),
             false => turned.to_vec(),
@@ -70,9 +74,14 @@ impl GapCauses {
             };
             let range = &descriptor.range;
             self.past_ranges.entry((shard, version)).or_insert_with(|| range.clone());
-            if has_new_snapshots && let Some(status) = multi.status(shard) {
-                // Convert the snapshot's log index into a version.
-                self.on_snapshot(shard, range, version - status.applied.index + status.flushed.index);
+            if let Some(status) = multi.status(shard) {
+                // Installs are counted per core, so attribute one only to the shards whose snapshot has changed.
+                let snapshot = (status.replica, status.generation);
+                let has_changed = snapshots.insert(shard, snapshot) != Some(snapshot);
+                if has_new_snapshots && has_changed {
+                    // Convert the snapshot's log index into a version.
+                    self.on_snapshot(shard, range, version - status.applied.index + status.flushed.index);
+                }
             }
             if self.may_stop_recording && !multi.is_recording(shard) {
                 self.lose(range, version);
@@ -84,7 +93,7 @@ impl GapCauses {
                 self.lose(&KeyRange { start: former.end, end: range.end.clone() }, version);
             }
         }
-        self.cores.insert(core, Seen { incarnation, installs, ranges });
+        self.cores.insert(core, Seen { incarnation, installs, ranges, snapshots });
     }
 
     /// Records that a replica, which now has this range, started from a snapshot at this version.
