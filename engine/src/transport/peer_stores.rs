@@ -233,9 +233,15 @@ impl PeerStores {
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.give_up(text);
         }
+        verdict?;
+
         let judge =
             |record: Option<&NodeRecord>| record.map_or(Ok(()), |record| judge_by_registry(record, peer));
-        verdict.and_then(|()| judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref()))
+        let verdict = judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref());
+        if let (Err((RefusalCode::OtherStore, _)), Some(cluster_state)) = (&verdict, &self.cluster_state) {
+            cluster_state.on_directory_mismatch(peer.node);
+        }
+        verdict
     }
 
     /// Records a peer that is about to be connected. Blocks on disk I/O if that changes the record.

@@ -124,6 +124,16 @@ impl Cluster {
         false
     }
 
+    /// Tells a node's cluster state that it has rejected a peer's directory, if only the registry objects to it.
+    fn report_directory_mismatch(&self, judge: usize, judged: usize) {
+        let (own, peer) = (self.hello(judge, judged), self.hello(judged, judge));
+        if self.nodes[judge].papers.incarnations.judge(&own, &peer).is_ok()
+            && let Some(cluster_state) = self.nodes[judge].cluster_state()
+        {
+            cluster_state.on_directory_mismatch(peer.node);
+        }
+    }
+
     fn try_later(&mut self, pair: [CoreAddr; 2]) {
         let now = self.now();
         self.network.connect_later(now, pair);
@@ -160,6 +170,9 @@ impl Cluster {
 
         for [judge, judged] in [ends, [ends[1], ends[0]]] {
             let Err((code, why)) = self.judge(judge, judged) else { continue };
+            if code == RefusalCode::OtherStore {
+                self.report_directory_mismatch(judge, judged);
+            }
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
             if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
                 self.try_later(pair);

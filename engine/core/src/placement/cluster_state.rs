@@ -82,6 +82,8 @@ pub struct LockedState {
     pub connected: BTreeSet<NodeId>,
     /// For each other member without such a connection, since when it has had none.
     pub absent: BTreeMap<NodeId, Nanos>,
+    /// The peers that were rejected since the last round of gossip, because the registry lists another directory id.
+    mismatched: BTreeSet<NodeId>,
     /// The release that each node ran when it last connected.
     releases: BTreeMap<NodeId, ClusterVersion>,
     /// No release before 0.4 has run on the node's directory.
@@ -216,6 +218,14 @@ impl ClusterState {
         let mut locked = self.locked();
         locked.starts.insert(node.0, boot_epoch);
         locked.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
+    }
+
+    /// Records that a peer was rejected only because the local copy of the registry lists another directory id for it.
+    ///
+    /// The copy may predate the peer's eviction. A newer one normally comes from the meta shard's leader, but the peer
+    /// may be that leader, or be needed to elect one. This node therefore gossips with it.
+    pub fn on_directory_mismatch(&self, node: NodeId) {
+        self.locked().mismatched.insert(node);
     }
 
     /// The cluster's random identity, which is the directory id of its first placement driver. A single founder
@@ -390,14 +400,15 @@ impl ClusterState {
         let setup = &self.setup;
         let connected = self.locked().connected.clone();
         let hearsay = std::mem::take(&mut self.locked().hearsay);
+        let mismatched = std::mem::take(&mut self.locked().mismatched);
         // After this node's address has changed, a peer may be using the new one for only some of its connections.
         // So gossip with connected peers too, until the registry has the new address.
         let NodeInfo { node: me, address, .. } = self.locked().node_info.clone();
         let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
-        // Nodes in the `members` setting already know each other's addresses.
+        // Nodes in the `members` setting already know each other's addresses, so they only gossip for the registry.
         let is_apart = |node| {
             (has_moved || !connected.contains(&node))
-                && !setup.listed.contains_key(&node)
+                && (!setup.listed.contains_key(&node) || mismatched.contains(&node))
                 && node.0 != setup.node_info.node
         };
 

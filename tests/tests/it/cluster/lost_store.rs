@@ -5,6 +5,7 @@
 use crate::fixture::{GUARD, Processes, await_rest, await_that, client_at, copy_dir, temp_dir};
 use floe::remote::ask_to_forget_store;
 use floe::{NodeId, ScanOptions};
+use floe_core::placement::Registry;
 use std::fs::{self};
 use std::time::Instant;
 
@@ -129,6 +130,36 @@ fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_b
     assert!(!cluster.says(&["status"]).contains("FAULTY"));
     cluster[1].kill();
     write_and_read(&cluster, 4);
+}
+
+/// A node that crashes during an eviction may not have saved the newer registry yet. It then rejects the readmitted
+/// node, without which it cannot reach the meta shard. Split seed 1798858846296 found this.
+#[test]
+fn a_node_whose_registry_predates_an_eviction_gets_a_newer_one_from_the_readmitted_node() {
+    let dir = temp_dir();
+    let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
+    write_and_read(&cluster, 0);
+    await_rest(&cluster.client(), 3);
+    let copy = cluster[1].data.join("cluster.floe");
+    // The file is saved with a delay, so wait until it binds node 3 to its first directory.
+    let lists_directory = |file: Vec<u8>| {
+        let (registry, _checksum) = file.split_last_chunk::<4>().unwrap();
+        Registry::decode(registry).unwrap().node(3).is_some_and(|record| record.node_info.store != 0)
+    };
+    await_that("node 1 saves node 3's directory id", || fs::read(&copy).is_ok_and(lists_directory));
+    let outdated = fs::read(&copy).unwrap();
+
+    cluster[3].wipe();
+    cluster.says(&["evict", "3"]);
+    cluster[3].start();
+    cluster.says(&["admit", "3"]);
+    await_rest(&cluster.client(), 3);
+
+    cluster[1].kill();
+    cluster[2].kill();
+    fs::write(&copy, outdated).unwrap();
+    cluster[1].start();
+    write_and_read(&cluster, 1);
 }
 
 #[test]
