@@ -12,7 +12,7 @@ use self::readers::Readers;
 use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
-use floe_core::op::{Op, OpClass};
+use floe_core::op::{Op, OpClass, Reply};
 use floe_core::placement::{ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
@@ -85,6 +85,16 @@ fn for_embedded(refusal: Refusal) -> Refusal {
     }
 }
 
+/// Posts a batch with mutations once the placement driver has confirmed the cluster version. This is needed only while
+/// the node's own copy of the registry does not show it, for example in a new cluster.
+async fn post_if_upgraded(service: Arc<Service>, mailbox: Arc<Mailbox>, post: Post) {
+    let slot = Arc::clone(&post.slot);
+    let checked = service.check_mutations(post.deadline).await;
+    if let Err(reply) = checked.and_then(|()| mailbox.post(post).map_err(Reply::Refused)) {
+        slot.answer(reply);
+    }
+}
+
 impl NodeHandle {
     /// Passes a short write to the core that owns its shard. `append` encodes its command in at most `bytes` bytes.
     pub(crate) fn write(
@@ -111,8 +121,9 @@ impl NodeHandle {
         let core = usize::from(request.shard().core(self.cores));
         let mailbox = &self.mailboxes[core];
 
+        let service = || self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped);
         if request.class() == OpClass::Coordination {
-            let service = self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped)?;
+            let service = service()?;
             if service.passes(&request) {
                 return mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot });
             }
@@ -122,6 +133,10 @@ impl NodeHandle {
         }
 
         let post = Post { request, deadline, park_until, slot };
+        if post.request.is_write_of_0_5() && !service()?.allows_mutations() {
+            spawn(post_if_upgraded(Arc::clone(service()?), Arc::clone(mailbox), post));
+            return Ok(());
+        }
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers[core].take(post, state, mailbox),
             None => mailbox.post(post),

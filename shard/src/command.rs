@@ -14,7 +14,8 @@
 //! can be keys and values.
 //!
 //! Version 2 adds a longer header for exactly-once writes (`head`), and additions to counters (`batch`). Versions 3
-//! to 5 carry the steps of a commit across shards (`transaction/step.rs`).
+//! to 5 carry the steps of a commit across shards (`transaction/step.rs`). A batch with mutations is encoded as such a
+//! step too (`transaction/mutating_batch.rs`).
 
 mod archive;
 mod batch;
@@ -33,6 +34,7 @@ pub use plain::{append_delete, append_put, as_plain};
 
 use crate::transaction::{
     Change, Check, MUTATED_BYTES_MAX, Mutation, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,
+    encode_mutating_batch,
 };
 use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
@@ -93,15 +95,12 @@ pub enum CommandError {
     /// A transaction, or a batch across shards, has this many range deletes, which is more than 4,096.
     #[error("a transaction with {0} range deletes is too large: at most {RANGE_DELETES_MAX} are allowed")]
     TooManyRangeDeletes(usize),
-    /// A range delete in a transaction, or in a batch across shards, has no end.
-    #[error("a range delete in a transaction needs an end")]
+    /// A range delete has no end, and is in a transaction, a batch across shards, or a batch with mutations.
+    #[error("a range delete in a transaction needs an end, and so does one in a batch with mutations")]
     EndlessRange,
     /// A mutation's operand, or the end of its integer, has this many bytes, which is more than 1 MiB.
     #[error("a mutation of {0} bytes is too large: at most {MUTATED_BYTES_MAX} are allowed")]
     MutationTooLarge(usize),
-    /// A batch with mutations was passed to a call that cannot apply them.
-    #[error("a batch with mutations must be written with `write_across`")]
-    MutationInPlainBatch,
 }
 
 /// A builder for an atomic batch of conditions and writes.
@@ -163,8 +162,8 @@ impl WriteBatch {
         self.put(key, &amount.to_le_bytes())
     }
 
-    /// Applies a [`Mutation`] to a key's value. Only `Client::write_across` accepts such a batch, and it needs
-    /// cluster version 0.5.
+    /// Applies a [`Mutation`] to a key's value. This needs cluster version 0.5. The batch then has the limits of a
+    /// batch across shards, even in one shard. For example, its range deletes need an end.
     ///
     /// If the result is too large, the batch changes nothing, and the mutation is reported as a failed condition.
     /// Mutations are numbered together with the additions.
@@ -227,6 +226,7 @@ impl WriteBatch {
     /// This takes constant time.
     ///
     /// An effect counts as its key and value plus 20 bytes, and a condition as its key and value plus 24 bytes.
+    /// The size is too low for a batch with mutations, which is counted like a transaction.
     pub fn size_bytes(&self) -> usize {
         FIXED_BYTES + self.item_bytes + batch::list_bytes(self.additions.len())
     }
@@ -298,12 +298,13 @@ impl OwnedCondition {
 }
 
 impl OwnedEffect {
-    fn borrow(&self) -> Result<Effect<'_>, CommandError> {
+    /// Returns `None` if a plain command cannot express the effect.
+    fn borrow(&self) -> Option<Effect<'_>> {
         match self {
-            Self::Put(key, value) => Ok(Effect::Put { key, value }),
-            Self::Delete(key) => Ok(Effect::Delete { key }),
-            Self::DeleteRange(start, end) => Ok(Effect::DeleteRange { start, end }),
-            Self::Mutate(..) => Err(CommandError::MutationInPlainBatch),
+            Self::Put(key, value) => Some(Effect::Put { key, value }),
+            Self::Delete(key) => Some(Effect::Delete { key }),
+            Self::DeleteRange(start, end) => Some(Effect::DeleteRange { start, end }),
+            Self::Mutate(..) => None,
         }
     }
 }
@@ -311,12 +312,13 @@ impl OwnedEffect {
 /// Encodes a batch as a command for the shard whose descriptor has this range epoch.
 ///
 /// # Errors
-/// The batch is empty, violates a limit, or has mutations.
+/// The batch is empty or violates a limit.
 pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandError> {
     let conditions: Vec<_> = batch.conditions.iter().map(OwnedCondition::borrow).collect();
     let mut effects = Vec::with_capacity(batch.effects.len());
     for effect in &batch.effects {
-        effects.push(effect.borrow()?);
+        let Some(effect) = effect.borrow() else { return encode_mutating_batch(batch.into(), range_epoch) };
+        effects.push(effect);
     }
     let command = Command { conditions: &conditions, effects: &effects };
     match batch.additions.len() {

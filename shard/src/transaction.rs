@@ -64,6 +64,7 @@ mod inflight_writes;
 mod leader_locks;
 mod lock_monitor;
 mod lock_table;
+mod mutating_batch;
 mod mutation;
 mod optimistic;
 mod page;
@@ -88,6 +89,8 @@ pub use history::ViewNote;
 pub(crate) use lock_monitor::LockMonitor;
 pub use lock_monitor::{LockStats, OverdueLock};
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
+pub use mutating_batch::decode_mutating_batch;
+pub(crate) use mutating_batch::encode_mutating_batch;
 pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
 pub(crate) use page::PageUnderWay;
 pub use part::{

@@ -147,6 +147,13 @@ impl Op {
         }
     }
 
+    /// Whether the op writes a step that needs cluster version 0.5. If it comes from a client, it is a batch with
+    /// mutations.
+    #[inline]
+    pub fn is_write_of_0_5(&self) -> bool {
+        matches!(self, Self::Write { command, .. } if CommandHead::version_of(command) >= STEP_VERSION_OF_0_5)
+    }
+
     /// Converts the result of a proposed step that may have appends, because control frames drop the version of
     /// [`Reply::Written`].
     #[inline]

@@ -77,6 +77,16 @@ impl CommandHead {
         self.join_under(self.word() | flags, archive)
     }
 
+    /// Returns a copy of `command` with this header. A step remains a step of the same version.
+    #[doc(hidden)]
+    pub fn replace_in(self, command: &[u8]) -> Option<Bytes> {
+        let (_, payload) = Self::split(command)?;
+        Some(match Self::version_of(command) {
+            version @ STEP_VERSION.. => self.join_step(version, payload),
+            _ => self.join(payload),
+        })
+    }
+
     fn join_under(self, word: u64, payload: &[u8]) -> Bytes {
         let mut command = Vec::with_capacity(8 + size_of::<Stamp>() + payload.len());
         command.extend(word.to_le_bytes());

@@ -548,10 +548,14 @@ impl Replica {
         let at = self.system.ownership.versioned(entry.mark);
         let version = at.index;
         let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
+        let is_step = entry.version >= STEP_VERSION;
+        let mut sums = Vec::new();
         let applied = if !is_routed_right {
             Applied::WrongEpoch
-        } else if entry.version >= STEP_VERSION {
-            let Some(applied) = self.apply_step(now, at, head.stamp, &Aligned::copy_of(payload), outbox)
+        } else if is_step {
+            let sums = head.wants_reply.then_some(&mut sums);
+            let Some(applied) =
+                self.apply_step(now, at, head.stamp, sums, &Aligned::copy_of(payload), outbox)
             else {
                 return Applied::Command(CommandResult::Malformed);
             };
@@ -575,7 +579,9 @@ impl Replica {
         // refusal must be read from the machine now, and every replica must record an exactly-once result.
         let answer = match applied {
             Applied::Command(CommandResult::Written) if head.wants_reply => {
-                Answer::Value(Some(Versioned { version, value: self.machine.reply() }))
+                // The machine sees a step's additions only as puts, so it does not know their sums.
+                let value = if is_step { sums.into() } else { self.machine.reply() };
+                Answer::Value(Some(Versioned { version, value }))
             }
             Applied::Command(CommandResult::Malformed) => match self.machine.refusal() {
                 Some(reason) => Answer::Refused(Refusal::BadCommand { reason }),

@@ -49,7 +49,7 @@ impl Replica {
             return Err(self.damage_refusal());
         }
         if is_step {
-            // Only nodes send transaction steps, and every replica validates them when it applies them.
+            // A step was built or checked by a node, and every replica validates it when it applies it.
             return self.check_takes_transactions();
         }
         self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {

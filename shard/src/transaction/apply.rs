@@ -18,7 +18,7 @@ use super::span::{Access, Span};
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use crate::archive::owned;
 use crate::changes::record_write;
-use crate::command::{COMMAND_HEAD_BYTES, Stamp};
+use crate::command::{COMMAND_HEAD_BYTES, Stamp, number};
 use crate::group::{Applied, Context};
 use crate::job::{JobResult, job};
 use crate::machine::CommandResult;
@@ -34,6 +34,8 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) at: Mark,
     /// The entry's exactly-once stamp.
     pub(super) stamp: Option<Stamp>,
+    /// Receives the result of each addition as a little-endian `i64`, if the caller wants a reply.
+    pub(super) sums: Option<&'a mut Vec<u8>>,
     pub(super) cx: &'a mut Context<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<Pending>,
@@ -273,9 +275,14 @@ impl Applier<'_, '_> {
             result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
         for change in &mut changes {
             if let Change::Add(key, _) | Change::Mutate(key, _) = change {
-                *change = match values.next().expect("each of them has a result") {
-                    Some(value) => Change::Put(key.clone(), value),
-                    None => Change::Delete(key.clone()),
+                let key = key.clone();
+                let value = values.next().expect("each of them has a result");
+                if let (Change::Add(..), Some(sums)) = (&change, &mut self.sums) {
+                    sums.extend(value.as_deref().and_then(number).expect("a sum is a number").to_le_bytes());
+                }
+                *change = match value {
+                    Some(value) => Change::Put(key, value),
+                    None => Change::Delete(key),
                 };
             }
         }

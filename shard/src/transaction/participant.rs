@@ -130,11 +130,12 @@ impl Participant {
         &mut self,
         at: Mark,
         stamp: Option<Stamp>,
+        sums: Option<&mut Vec<u8>>,
         step: &ArchivedTransactionStep,
         cx: &mut Context<'_>,
     ) -> (Option<Applied>, Option<String>) {
         let leader = self.leader.as_deref_mut();
-        let mut applier = Applier { at, stamp, cx, leader, pending: &mut self.pending, failure: None };
+        let mut applier = Applier { at, stamp, sums, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)
     }
 

@@ -46,17 +46,19 @@ impl Replica {
     }
 
     /// Applies the step at `at`, which has passed the checks of the range epoch and the session table. Returns
-    /// `None` if it is malformed or exceeds a limit.
+    /// `None` if it is malformed or exceeds a limit. `sums` receives the results of its additions.
     pub(crate) fn apply_step(
         &mut self,
         now: Nanos,
         at: Mark,
         stamp: Option<Stamp>,
+        sums: Option<&mut Vec<u8>>,
         payload: &Aligned,
         outbox: &mut TurnOutbox,
     ) -> Option<Applied> {
         let step = ArchivedTransactionStep::within(payload)?;
-        let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(at, stamp, step, cx));
+        let (applied, failure) =
+            self.with_participant(now, outbox, |it, cx| it.apply(at, stamp, sums, step, cx));
         if let Some(why) = failure {
             self.break_down(why);
         }

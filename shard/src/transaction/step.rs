@@ -1,5 +1,6 @@
-//! [`TransactionStep`] defines the log entries of the commit protocols. They are commands that only nodes may send. A
-//! step has command version 3, 4 if release 0.3 cannot apply it, or 5 if release 0.4 cannot either.
+//! [`TransactionStep`] defines the log entries of the commit protocols. They are commands that only nodes may send,
+//! with one exception (`mutating_batch.rs`). A step has command version 3, 4 if release 0.3 cannot apply it, or 5 if
+//! release 0.4 cannot either.
 //!
 //! ```text
 //! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `TransactionStep`
@@ -107,9 +108,13 @@ const _: () = assert!(size_of::<ArchivedTransactionStep>() == 80, "the archived 
 impl TransactionStep {
     /// Encodes the step as a command.
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
+        self.encode_under(CommandHead { range_epoch, wants_reply: false, stamp })
+    }
+
+    pub(super) fn encode_under(&self, head: CommandHead) -> Bytes {
         let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));
         let archive = rkyv::api::high::to_bytes_in::<_, Panic>(self, buffer).always_ok();
-        CommandHead { range_epoch, wants_reply: false, stamp }.join_step(self.version(), &archive)
+        head.join_step(self.version(), &archive)
     }
 
     fn version(&self) -> u8 {

@@ -133,6 +133,7 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, peer: ProtocolVersion) -> R
         Op::Transact(transact, _) if !peer.has(Feature::Mutations) && transact.batch.is_of_0_5() => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }
+        _ if !peer.has(Feature::Mutations) && op.is_write_of_0_5() => UnsupportedOp::UnfinishedUpgrade(node),
         _ if !peer.has(Feature::ExtendedCoordination) && op.for_0_3().is_none() => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }

@@ -22,6 +22,7 @@ use super::routing_table::{Position, RoutingTable};
 use crate::op::{Op, Reply};
 use bytes::Bytes;
 use floe_raft::{Nanos, Planted, is_planted};
+use floe_shard::transaction::decode_mutating_batch;
 use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
 
 /// The initial pause before a retry that has no better route than the last attempt. It doubles each time.
@@ -242,7 +243,10 @@ impl RoutedRequest {
     /// The range from the lowest to the highest key of a batch.
     fn span(&self) -> Option<KeyRange> {
         let Op::Write { command, .. } = &self.request else { return None };
-        with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok()
+        match decode_mutating_batch(command) {
+            Some(batch) => Some(batch.hull()?.to_range()),
+            None => with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok(),
+        }
     }
 
     fn is_better(&self, owner: &Descriptor) -> bool {
@@ -274,9 +278,9 @@ impl Once {
 
 fn change_head(request: &mut Op, change: impl FnOnce(&mut CommandHead)) {
     if let Op::Write { command, .. } = request
-        && let Some((mut head, payload)) = CommandHead::split(command)
+        && let Some((mut head, _)) = CommandHead::split(command)
     {
         change(&mut head);
-        *command = head.join(payload);
+        *command = head.replace_in(command).expect("the command has a header");
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Releases before 0.3 cannot apply a transaction's log entries. The node that receives a request therefore admits
 //! it only once a committed registry says that the cluster has enabled transactions. Shard leaders do not repeat
-//! this check, so an outdated copy of the registry can never prevent a lock from being released.
+//! this check, so an outdated copy of the registry can never prevent a lock from being released. The same goes for
+//! mutations, which need cluster version 0.5 even in a write to one shard.
 
 use super::Coordinator;
 use crate::metrics::CoreMetrics;
@@ -24,6 +25,7 @@ pub struct Service {
     cores: Arc<dyn Port>,
     cluster_state: Arc<ClusterState>,
     is_enabled: AtomicBool,
+    allows_mutations: AtomicBool,
 }
 
 impl Service {
@@ -34,7 +36,8 @@ impl Service {
         metrics: Arc<CoreMetrics>,
     ) -> Self {
         let coordinator = Coordinator::new(cores.clone(), start.store_uuid, start.boot_epoch, metrics);
-        Self { coordinator, cores, cluster_state, is_enabled: AtomicBool::new(false) }
+        let (is_enabled, allows_mutations) = Default::default();
+        Self { coordinator, cores, cluster_state, is_enabled, allows_mutations }
     }
 
     /// Whether the op needs neither the coordinator nor any check, and may be sent directly to its core.
@@ -75,12 +78,34 @@ impl Service {
         }
         if let Op::Transact(transact, _) = &op
             && transact.batch.is_of_0_5()
-            && !Box::pin(self.has(ClusterFeature::Mutations, deadline)).await
+            && !self.allows_mutations()
         {
+            Box::pin(self.check_mutations(deadline)).await?;
+        }
+        self.coordinator.serve(op, deadline).await
+    }
+
+    /// Whether the cluster is already known to support mutations. If not, [`Service::check_mutations`] finds out.
+    pub fn allows_mutations(&self) -> bool {
+        if self.allows_mutations.load(Relaxed) {
+            return true;
+        }
+        let is_allowed = self.cluster_state.cluster_version().has(ClusterFeature::Mutations);
+        self.allows_mutations.fetch_or(is_allowed, Relaxed);
+        is_allowed
+    }
+
+    /// Fails if the cluster does not support mutations and the other writes of version 0.5.
+    pub async fn check_mutations(&self, deadline: Nanos) -> Outcome<()> {
+        if !self.is_enabled.load(Relaxed) {
+            self.await_enabled(deadline).await?;
+        }
+        if !self.has(ClusterFeature::Mutations, deadline).await {
             let what = "mutations, appends, and more than 256 range deletes";
             return Err(disabled(format!("{what} need cluster version 0.5: run `floe upgrade finish`")));
         }
-        self.coordinator.serve(op, deadline).await
+        self.allows_mutations.store(true, Relaxed);
+        Ok(())
     }
 
     /// Whether the cluster is known to have a feature. The node's copy of the registry may be behind, so the placement

@@ -26,7 +26,7 @@ use floe_core::protocol::codec::PlainRequest;
 use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::command::{Batch, EffectView};
 use floe_shard::request::{Query, Refusal};
-use floe_shard::transaction::{Part, Span};
+use floe_shard::transaction::{Part, Span, decode_mutating_batch};
 use floe_shard::{CommandHead, KeyRange, LeaderRequest, NodeId, Route, ShardId, with_batch};
 
 /// The maximum number of bytes of a key that an error message quotes.
@@ -161,6 +161,10 @@ impl Permit {
     ) -> Result<(), Refusal> {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
+        }
+        if let Some(batch) = decode_mutating_batch(command) {
+            let mut spans = batch.spans().map(|(span, _)| span.cloned());
+            return spans.try_for_each(|span| self.check_span(Right::Write, &span)).map_err(denied);
         }
         let range_epoch = CommandHead::split(command).map_or(0, |(head, _)| head.range_epoch);
         let route = Route { shard, range_epoch };

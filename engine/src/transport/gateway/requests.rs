@@ -26,7 +26,8 @@ use floe_os::throttled;
 use floe_raft::Nanos;
 use floe_shard::peer::PeerMessage;
 use floe_shard::request::{Query, Refusal, Rest};
-use floe_shard::{LeaderRequest, Request, ShardId, ViewId};
+use floe_shard::transaction::{STEP_VERSION, decode_mutating_batch};
+use floe_shard::{CommandHead, LeaderRequest, Request, ShardId, ViewId};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -49,6 +50,13 @@ pub(super) struct Plain {
     pub(super) request: PlainRequest,
     /// The position of its key or command in the frame's body.
     pub(super) payload: Range<usize>,
+}
+
+/// Whether a get or a write may take the fast path. A step must not, because it needs the checks of [`Visit::take`]
+/// and of the cluster version.
+fn is_plain(request: PlainRequest, payload: &[u8]) -> bool {
+    let is_step = || CommandHead::version_of(payload) >= STEP_VERSION;
+    payload.len() <= SHARED_COMMAND_BYTES_MAX && (matches!(request, PlainRequest::Get { .. }) || !is_step())
 }
 
 impl Visit {
@@ -111,7 +119,7 @@ impl Visit {
         for message in messages {
             let (id, remaining_ns, request) = match message {
                 ClientMessage::Request { id, remaining_ns, request, payload }
-                    if payload.len() <= SHARED_COMMAND_BYTES_MAX =>
+                    if is_plain(request, &body[payload.clone()]) =>
                 {
                     let bytes = &body[payload.clone()];
                     let is_get = matches!(request, PlainRequest::Get { .. });
@@ -174,9 +182,6 @@ impl Visit {
 
     /// Rejects a plain request that the client is not allowed to make.
     fn check_plain(&mut self, request: PlainRequest, payload: &[u8]) -> Result<(), Refusal> {
-        if let PlainRequest::Write { .. } = request {
-            refuse_step(payload)?;
-        }
         if let Some(permit) = &self.permit {
             permit.check_plain(request, payload, &self.gateway)?;
         }
@@ -196,7 +201,7 @@ impl Visit {
         use LeaderRequest::{Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
         // Reject the requests that only nodes may send.
         match &request {
-            Op::Write { command, .. } => refuse_step(command)?,
+            Op::Write { command, .. } if decode_mutating_batch(command).is_none() => refuse_step(command)?,
             Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.wait_policy().is_some()) => {
             }
             Op::Holder(_, HolderRequest::Share(..)) => {

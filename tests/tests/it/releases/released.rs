@@ -22,7 +22,7 @@ use crate::fixture::{
 };
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
-    WriteError,
+    WriteBatch, WriteError,
 };
 use floe_tests::ports::free_ports;
 use std::collections::BTreeMap;
@@ -196,9 +196,14 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
         let error = tx.commit_blocking().unwrap_err();
         assert!(matches!(error, TransactError::Write(WriteError::Unavailable(_))), "{error:?}");
     }
+    let mutate = || {
+        client.write_blocking(WriteBatch::new().mutate("absent/key", Mutation::CompareAndDelete("".into())))
+    };
+    assert!(mutate().unwrap_err().to_string().contains("floe upgrade finish"));
 
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
+    mutate().unwrap().written().unwrap();
     delete_many_ranges().unwrap();
     assert_has_rows_and_pin(&client);
 }

@@ -5,7 +5,7 @@ use super::{Ca, connect};
 use crate::fixture::Tally;
 use floe::machine::Machines;
 use floe::watch::Event;
-use floe::{Engine, KeyRange, Mutation, ScanOptions, WriteError};
+use floe::{Engine, KeyRange, Mutation, ScanOptions, WriteBatch, WriteError};
 use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
 
@@ -66,10 +66,16 @@ fn mutations_and_appends_need_write_access_to_every_key_that_they_could_write() 
         let [appending, mutating] = [(); 2].map(|()| client.begin());
         appending.append(key, "");
         mutating.mutate(key, Mutation::Append("x".into()));
-        for transaction in [appending, mutating] {
-            let result = format!("{:?}", transaction.commit_blocking());
+        let write = client.write_blocking(WriteBatch::new().mutate(key, Mutation::Append("x".into())));
+        let commits = [appending, mutating].map(|transaction| format!("{:?}", transaction.commit_blocking()));
+        for result in commits.into_iter().chain([format!("{write:?}")]) {
             assert!(result.contains(if is_allowed { "Ok" } else { "Denied" }), "{role} on {key}: {result}");
         }
     }
+    // A condition reveals whether its key exists, so it needs access too.
+    let client = connect(&engine, &ca.client("shop", Some("write:shop/")));
+    let probe = client
+        .write_blocking(WriteBatch::new().if_absent("staff/").mutate("shop/a", Mutation::Max("x".into())));
+    assert!(matches!(probe, Err(WriteError::Denied(_))), "{probe:?}");
     assert_eq!(engine.client().scan_blocking(ScanOptions::default()).unwrap().len(), 4);
 }

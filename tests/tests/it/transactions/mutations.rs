@@ -4,13 +4,14 @@ use super::restores::{backup_of, restored};
 use super::{all_rows, cluster};
 use crate::api::clients;
 use crate::data::watches::next;
-use crate::fixture::{GUARD, await_that};
+use crate::fixture::{GUARD, Processes, await_that, eventually, temp_dir};
 use floe::watch::{Change, Event};
 use floe::{
-    Bytes, Client, CommandError, CommitOutcome, Mutation, ScanOptions, TransactError, Transaction, WriteBatch,
+    Bytes, Client, CommandError, CommitOutcome, Engine, Mutation, ScanOptions, TransactError, Transaction,
+    WriteBatch, WriteError, WriteOutcome,
 };
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 const INCREMENT: Mutation = Mutation::AddI64 { offset: 1, amount: 1 };
@@ -52,6 +53,116 @@ fn concurrent_mutations_all_count_and_never_conflict() {
 }
 
 #[test]
+fn a_write_with_mutations_returns_its_version_and_its_sums() {
+    for store in ["lsm", "memory"] {
+        let cluster = cluster(3, store);
+        let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
+        embedded.put_blocking("a", "t").unwrap();
+        // Short and long commands take different paths through the gateway.
+        let calls = [embedded.exactly_once(), remote.exactly_once(), embedded, remote]
+            .into_iter()
+            .flat_map(|client| [(client.clone(), 1), (client, 100_000)]);
+        for ((client, value_bytes), count) in calls.zip(1..) {
+            let mut batch = WriteBatch::new();
+            batch.add("b", 1).mutate("a", INCREMENT).put("c", vec![0; value_bytes]).add("d", -2);
+            let receipt = client.write_with_sums(&batch).wait().unwrap();
+            assert_eq!(receipt.sums, [count, -2 * count]);
+            let row = client.get_versioned_blocking("a").unwrap().unwrap();
+            assert_eq!(receipt.outcome, WriteOutcome::Written { version: row.version });
+            assert_eq!(Some(row.value), counter(count));
+
+            let failed = client.write_blocking(batch.if_version("a", row.version).if_absent("b"));
+            assert_eq!(failed, Ok(WriteOutcome::ConditionFailed { condition: 1 }));
+            let endless =
+                client.write_blocking(WriteBatch::new().mutate("z", INCREMENT).delete_range("y", ""));
+            assert_eq!(endless, Err(CommandError::EndlessRange.into()));
+        }
+    }
+}
+
+#[test]
+fn a_new_node_takes_a_mutation_as_its_first_call() {
+    let dir = temp_dir();
+    for start in 1..=2 {
+        let engine = Engine::builder(dir.path()).open().unwrap();
+        let client = engine.client().with_timeout(GUARD);
+        client.write_blocking(WriteBatch::new().mutate("a", Mutation::Append("x".into()))).unwrap();
+        assert_eq!(client.get_blocking("a"), Ok(Some("x".repeat(start).into())));
+    }
+}
+
+#[test]
+fn a_write_with_mutations_follows_a_split_and_a_merge() {
+    let cluster = cluster(1, "lsm");
+    let admin = cluster.client(1).with_timeout(GUARD).admin();
+    let connect = || {
+        let client = cluster.connect().unwrap().with_timeout(GUARD);
+        client.put_blocking("e", "t").unwrap();
+        client
+    };
+    let stale = [connect(), connect().exactly_once()];
+    let parted = connect();
+    let increment = |client: &Client| client.write_blocking(WriteBatch::new().mutate("e", INCREMENT));
+
+    admin.split_blocking("c").unwrap();
+    for client in &stale {
+        increment(client).unwrap().written().unwrap();
+    }
+    let both = parted.write_blocking(WriteBatch::new().put("a", "").mutate("e", INCREMENT));
+    assert_eq!(both, Err(WriteError::SpansShards { boundary: "c".into() }));
+    admin.merge_blocking("c").unwrap();
+    for client in &stale {
+        increment(client).unwrap().written().unwrap();
+    }
+    assert_eq!(all_rows(&parted), [("e".into(), counter(4).unwrap())]);
+}
+
+/// The writes share their keys with transactions, so they also have to wait for locks.
+#[test]
+fn exactly_once_writes_with_mutations_count_once_under_kills_and_splits() {
+    let dir = temp_dir();
+    let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
+    let client = cluster.client().with_timeout(GUARD).exactly_once();
+    client.write_blocking(WriteBatch::new().put("a", "t").put("z", "t")).unwrap();
+    let writes = AtomicUsize::new(0);
+    let commits = AtomicUsize::new(0);
+    let has_ended = AtomicBool::new(false);
+    let repeat = |count: &AtomicUsize, call: &dyn Fn()| {
+        while !has_ended.load(Relaxed) {
+            call();
+            count.fetch_add(1, Relaxed);
+        }
+    };
+    let write =
+        || _ = client.write_blocking(WriteBatch::new().mutate("z", INCREMENT)).unwrap().written().unwrap();
+    let commit =
+        || run(&client, |tx| ["a", "z"].into_iter().for_each(|key| tx.mutate(key, INCREMENT))).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| repeat(&writes, &write));
+        }
+        scope.spawn(|| repeat(&commits, &commit));
+        let faults = scope.spawn(|| {
+            for (node, boundary) in [(1, "m"), (2, "x"), (3, "y")] {
+                eventually(|| client.admin().split_blocking(boundary));
+                let before = writes.load(Relaxed);
+                await_that("writes continue", || writes.load(Relaxed) > before + 50);
+                cluster[node].kill();
+                cluster[node].start();
+            }
+        });
+        let result = faults.join();
+        has_ended.store(true, Relaxed);
+        result.unwrap();
+    });
+    let [writes, commits] = [writes, commits].map(|count| count.into_inner() as i64);
+    assert_eq!(
+        ["a", "z"].map(|key| client.get_blocking(key).unwrap()),
+        [counter(commits), counter(writes + commits)]
+    );
+}
+
+#[test]
 fn a_transaction_sees_its_own_mutations() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
@@ -90,8 +201,9 @@ fn a_mutation_whose_result_is_too_large_fails_the_whole_commit() {
     batch.if_absent("a").add("a", 1).mutate("z", grow());
     assert_eq!(client.write_across_blocking(&batch), Ok(CommitOutcome::ConditionFailed { condition: 2 }));
     assert_eq!(client.get_blocking("a"), Ok(None));
-    let plain = client.write_blocking(WriteBatch::new().mutate("a", grow()));
-    assert_eq!(plain, Err(CommandError::MutationInPlainBatch.into()));
+    let in_one_shard = client.write_blocking(WriteBatch::new().add("y", 1).mutate("z", grow()));
+    assert_eq!(in_one_shard, Ok(WriteOutcome::ConditionFailed { condition: 1 }));
+    assert_eq!(client.get_blocking("y"), Ok(None));
     let far = Mutation::AddI64 { offset: u32::MAX, amount: 1 };
     assert!(matches!(client.begin().try_mutate("a", far), Err(TransactError::TooLarge(_))));
 }
@@ -187,6 +299,8 @@ fn a_watch_sees_appended_keys_and_mutated_values_and_both_expire() {
     batch.if_absent("a").delete("a").mutate("quota", INCREMENT);
     client.write_across_blocking(&batch).unwrap().committed().unwrap();
     expect_put("quota".into(), counter(1).unwrap());
+    client.write_blocking(WriteBatch::new().mutate("quota", INCREMENT)).unwrap().written().unwrap();
+    expect_put("quota".into(), counter(2).unwrap());
 
     client.admin().set_ttl_blocking("q".."r", Some(Duration::from_secs(1))).unwrap();
     await_that("the rows expire", || all_rows(&client).is_empty());

@@ -6,7 +6,7 @@ use crate::fixture::{
     GUARD, Processes, await_cluster, await_rest, await_that, client_at, earlier_floe, eventually, floe,
     holds, said, temp_dir, wal_snapshots,
 };
-use floe::{Client, ClusterVersion, NodeState, WriteBatch};
+use floe::{Client, ClusterVersion, Mutation, NodeState, WriteBatch};
 use floe_core::placement::Registry;
 use std::path::Path;
 use std::process::Command;
@@ -116,6 +116,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
             assert!(await_rest(&client, 3).version <= version);
             if node == 2 {
                 check_upgrade_cannot_finish(&client, version);
+                check_mutations_are_rejected(&cluster.client());
                 check_watches_and_expiry(&cluster, version, &mut mirror);
             }
         }
@@ -138,6 +139,8 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
         await_stored_version(&cluster[node].data);
     }
     check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
+    client.write_blocking(&mutating_batch()).unwrap().written().unwrap();
+    assert_eq!(client.get_blocking("mutated"), Ok(Some("x".into())));
     await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
     let rejection = format!("runs release {version}: upgrade it");
@@ -167,6 +170,16 @@ fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
         Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
     }
     assert!(await_rest(client, 3).version <= version);
+}
+
+fn mutating_batch() -> WriteBatch {
+    WriteBatch::new().mutate("mutated", Mutation::Append("x".into())).clone()
+}
+
+/// An older replica would stop at a mutation's log entry, so none may be proposed before the upgrade is finished.
+fn check_mutations_are_rejected(client: &Client) {
+    let error = || client.write_blocking(&mutating_batch()).unwrap_err().to_string();
+    eventually(|| holds(error(), |it| it.contains("`floe upgrade finish`")));
 }
 
 /// Waits until a node has saved a copy of the registry that has the newest cluster version.
