@@ -4,6 +4,7 @@
 //! | text | cause | decoded by |
 //! |---|---|---|
 //! | `NODE_STOPPED` | the node has stopped | [`decode_refusal`] |
+//! | `NEEDS_VERSION_0_5` | a write needs a newer cluster version | [`decode_refusal`] |
 //! | `GIVEN_UP` | a recovery has declared the node lost | [`is_about_lost_node`] |
 //! | `UNSUPPORTED` | an older placement driver does not know the request | `v5::decode_reply` |
 
@@ -11,12 +12,18 @@ use crate::op::{NODE_STOPPED, Reply};
 use crate::placement::recovery::GIVEN_UP;
 use floe_shard::Refusal;
 
-/// Restores [`Refusal::Stopped`] in a reply that a client has received from a node.
+pub const NEEDS_VERSION_0_5: &str = "mutations, appends, and more than 256 range deletes need cluster version 0.5: \
+                                     run `floe upgrade finish`";
+
+/// Restores [`Refusal::Stopped`] and [`Refusal::Disabled`] in a reply that a client has received from a node.
 #[inline]
 pub fn decode_refusal(reply: Reply) -> Reply {
     match reply {
         Reply::Refused(Refusal::Unavailable { reason }) if reason == NODE_STOPPED => {
             Reply::Refused(Refusal::Stopped)
+        }
+        Reply::Refused(Refusal::Unavailable { reason }) if reason == NEEDS_VERSION_0_5 => {
+            Reply::Refused(Refusal::Disabled { reason })
         }
         other => other,
     }

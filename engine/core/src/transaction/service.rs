@@ -6,6 +6,7 @@
 //! mutations, which need cluster version 0.5 even in a write to one shard.
 
 use super::Coordinator;
+use crate::compat::texts::NEEDS_VERSION_0_5;
 use crate::metrics::CoreMetrics;
 use crate::op::{ControlError, Op, Outcome, Reply};
 use crate::placement::{Change, ClusterFeature, ClusterState, MetaReply, MetaRequest, Transactions};
@@ -97,12 +98,16 @@ impl Service {
 
     /// Fails if the cluster does not support mutations and the other writes of version 0.5.
     pub async fn check_mutations(&self, deadline: Nanos) -> Outcome<()> {
-        if !self.is_enabled.load(Relaxed) {
-            self.await_enabled(deadline).await?;
-        }
-        if !self.has(ClusterFeature::Mutations, deadline).await {
-            let what = "mutations, appends, and more than 256 range deletes";
-            return Err(disabled(format!("{what} need cluster version 0.5: run `floe upgrade finish`")));
+        // This waits for a new cluster to get its version. Finishing the upgrade also enables transactions, so the
+        // same error applies if they are disabled.
+        let is_enabled = self.is_enabled.load(Relaxed)
+            || match self.await_enabled(deadline).await {
+                Ok(()) => true,
+                Err(Reply::Refused(Refusal::Disabled { .. })) => false,
+                Err(failure) => return Err(failure),
+            };
+        if !is_enabled || !self.has(ClusterFeature::Mutations, deadline).await {
+            return Err(disabled(NEEDS_VERSION_0_5.into()));
         }
         self.allows_mutations.store(true, Relaxed);
         Ok(())

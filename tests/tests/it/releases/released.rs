@@ -17,8 +17,8 @@
 //! saved by a watch of `z/` before the last write to that range. `backup` is a backup of that cluster.
 
 use crate::fixture::{
-    GUARD, Process, address, await_cluster, await_rest, drain, floe, join, join_at, lacks_io_uring,
-    start_cluster, temp_dir,
+    GUARD, Process, address, await_cluster, await_rest, client_of, drain, floe, join, join_at,
+    lacks_io_uring, start_cluster, temp_dir,
 };
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
@@ -196,14 +196,19 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
         let error = tx.commit_blocking().unwrap_err();
         assert!(matches!(error, TransactError::Write(WriteError::Unavailable(_))), "{error:?}");
     }
-    let mutate = || {
+    let mutate = |client: &Client| {
         client.write_blocking(WriteBatch::new().mutate("absent/key", Mutation::CompareAndDelete("".into())))
     };
-    assert!(mutate().unwrap_err().to_string().contains("floe upgrade finish"));
+    assert!(mutate(&client).unwrap_err().to_string().contains("floe upgrade finish"));
+    // No other node would accept it, so a remote client must not keep trying until its deadline.
+    let remote = client_of(&first).with_timeout(GUARD);
+    let began = std::time::Instant::now();
+    assert!(mutate(&remote).unwrap_err().to_string().contains("floe upgrade finish"));
+    assert!(began.elapsed() < GUARD);
 
     client.admin().finish_upgrade().wait().unwrap();
     assert_eq!(client.cluster().wait().unwrap().version, ClusterVersion::NEWEST);
-    mutate().unwrap().written().unwrap();
+    mutate(&remote).unwrap().written().unwrap();
     delete_many_ranges().unwrap();
     assert_has_rows_and_pin(&client);
 }

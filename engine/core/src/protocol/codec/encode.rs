@@ -85,6 +85,7 @@ fn message_bytes(message: &PeerMessage) -> usize {
             Answer::Refused(
                 Refusal::BadCommand { reason }
                 | Refusal::Unavailable { reason }
+                | Refusal::Disabled { reason }
                 | Refusal::BadChange { reason }
                 | Refusal::Denied { reason },
             ) => payload(reason.len()),
@@ -488,7 +489,9 @@ impl Encoder {
             Refusal::BadCommand { reason } => self.with_text(reason, WireAnswer::BadCommand),
             Refusal::Overwritten => WireAnswer::Overwritten,
             Refusal::DeadlinePassed => WireAnswer::DeadlinePassed,
-            Refusal::Unavailable { reason } => self.with_text(reason, WireAnswer::Unavailable),
+            Refusal::Unavailable { reason } | Refusal::Disabled { reason } => {
+                self.with_text(reason, WireAnswer::Unavailable)
+            }
             Refusal::NotAMember { node } => WireAnswer::NotAMember { node: node.0 },
             Refusal::TooStale { age } => {
                 WireAnswer::TooStale { age_ns: age.map_or(u64::MAX, narrow_duration) }
