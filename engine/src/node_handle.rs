@@ -86,7 +86,8 @@ fn for_embedded(refusal: Refusal) -> Refusal {
 }
 
 /// Posts a batch with mutations once the placement driver has confirmed the cluster version. This is needed only while
-/// the node's own copy of the registry does not show it, for example in a new cluster.
+/// the node's own copy of the registry does not show it, for example in a new cluster. Later writes may
+/// overtake the batch in the meantime, as they may overtake one that is rerouted.
 async fn post_if_upgraded(service: Arc<Service>, mailbox: Arc<Mailbox>, post: Post) {
     let slot = Arc::clone(&post.slot);
     let checked = service.check_mutations(post.deadline).await;

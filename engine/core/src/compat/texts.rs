@@ -12,6 +12,7 @@ use crate::op::{NODE_STOPPED, Reply};
 use crate::placement::recovery::GIVEN_UP;
 use floe_shard::Refusal;
 
+/// The reason for rejecting a write that releases before 0.5 cannot apply.
 pub const NEEDS_VERSION_0_5: &str = "mutations, appends, and more than 256 range deletes need cluster version 0.5: \
                                      run `floe upgrade finish`";
 

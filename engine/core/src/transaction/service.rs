@@ -2,8 +2,8 @@
 //!
 //! Releases before 0.3 cannot apply a transaction's log entries. The node that receives a request therefore admits
 //! it only once a committed registry says that the cluster has enabled transactions. Shard leaders do not repeat
-//! this check, so an outdated copy of the registry can never prevent a lock from being released. The same goes for
-//! mutations, which need cluster version 0.5 even in a write to one shard.
+//! this check, so an outdated copy of the registry can never prevent a lock from being released. Mutations need
+//! cluster version 0.5, which the receiving node checks in the same way, even for a write to one shard.
 
 use super::Coordinator;
 use crate::compat::texts::NEEDS_VERSION_0_5;
