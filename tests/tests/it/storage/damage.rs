@@ -2,11 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
+mod writes;
+
 use crate::fixture::{ask_until, floe, wal_snapshots};
 use floe::testing::Cluster;
 use floe::{
     CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, ShardId, WriteBatch,
-    WriteError,
 };
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs;
@@ -458,43 +459,6 @@ fn a_merge_that_meets_a_bad_block_is_retried_on_a_healthy_replica() {
 
 /// The row in the block that [`flip`] corrupts.
 const CORRUPT_ROW: usize = IN_SECOND_PAGE / (VALUE.len() + 50);
-
-#[test]
-fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
-    let mut cluster = filled(1, &[]);
-    cluster.stop(1);
-    flip(&largest_table(&cluster, 1));
-    cluster.restart(1).unwrap();
-    let client = cluster.client(1);
-
-    // A write that waits for its rows to be read from disk is still applied before later writes.
-    let first = client.write(WriteBatch::new().if_equals(key(0), VALUE.to_vec()).put("b", "first"));
-    client.put_blocking("b", "second").unwrap();
-    first.wait().unwrap();
-
-    let error = client.write(WriteBatch::new().add(key(CORRUPT_ROW), 1)).wait().unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
-    client.put_blocking("c", "").unwrap();
-    cluster.restart(1).unwrap();
-    assert!(cluster.client(1).get_blocking(key(0)).unwrap().is_some());
-    assert_eq!(cluster.client(1).get_blocking("b").unwrap().unwrap(), "second");
-}
-
-#[test]
-fn a_transaction_whose_addition_meets_a_bad_block_does_not_stop_an_only_copy() {
-    let mut cluster = filled(1, &[]);
-    cluster.stop(1);
-    flip(&largest_table(&cluster, 1));
-    cluster.restart(1).unwrap();
-
-    let transaction = cluster.client(1).begin();
-    transaction.add(key(CORRUPT_ROW), 1);
-    let error = transaction.commit_blocking().unwrap_err();
-    assert!(error.to_string().contains("is damaged"), "{error:?}");
-    cluster.client(1).put_blocking("c", "").unwrap();
-    cluster.restart(1).unwrap();
-    assert!(cluster.client(1).get_blocking("c").unwrap().is_some());
-}
 
 /// Returns the exit status and the output of `floe salvage` for node 1.
 fn salvage(cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {

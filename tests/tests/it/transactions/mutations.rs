@@ -1,5 +1,7 @@
 //! Tests atomic mutations and versionstamped keys, with embedded, remote and exactly-once clients.
 
+mod rebuilt_replicas;
+
 use super::restores::{backup_of, restored};
 use super::{all_rows, cluster};
 use crate::api::clients;
