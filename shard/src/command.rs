@@ -34,7 +34,7 @@ pub use plain::{append_delete, append_put, as_plain};
 
 use crate::transaction::{
     Change, Check, MUTATED_BYTES_MAX, Mutation, Part, RANGE_DELETES_MAX, TRANSACTION_BYTES_MAX,
-    encode_mutating_batch,
+    encode_mutating_batch, mutating_batch_overhead,
 };
 use bytes::{Buf, Bytes};
 use rkyv::api::high::to_bytes_in;
@@ -121,8 +121,9 @@ pub struct WriteBatch {
     effects: Vec<OwnedEffect>,
     /// The indexes of the effects that are additions.
     additions: Vec<u32>,
-    /// The encoded size of all conditions and effects.
-    item_bytes: usize,
+    /// The total size of the keys, values and mutations.
+    data_bytes: usize,
+    has_mutations: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -168,6 +169,7 @@ impl WriteBatch {
     /// If the result is too large, the batch changes nothing, and the mutation is reported as a failed condition.
     /// Mutations are numbered together with the additions.
     pub fn mutate<K>(&mut self, key: impl Data<K>, mutation: Mutation) -> &mut Self {
+        self.has_mutations = true;
         self.push_effect(OwnedEffect::Mutate(key.into_bytes(), mutation))
     }
 
@@ -200,24 +202,20 @@ impl WriteBatch {
     }
 
     fn push_effect(&mut self, effect: OwnedEffect) -> &mut Self {
-        self.item_bytes += size_of::<EffectView>()
-            + match &effect {
-                OwnedEffect::Put(one, other) | OwnedEffect::DeleteRange(one, other) => {
-                    one.len() + other.len()
-                }
-                OwnedEffect::Delete(key) => key.len(),
-                OwnedEffect::Mutate(key, mutation) => key.len() + mutation.size(),
-            };
+        self.data_bytes += match &effect {
+            OwnedEffect::Put(one, other) | OwnedEffect::DeleteRange(one, other) => one.len() + other.len(),
+            OwnedEffect::Delete(key) => key.len(),
+            OwnedEffect::Mutate(key, mutation) => key.len() + mutation.size(),
+        };
         self.effects.push(effect);
         self
     }
 
     fn push_condition(&mut self, condition: OwnedCondition) -> &mut Self {
-        self.item_bytes += size_of::<ConditionView>()
-            + match &condition {
-                OwnedCondition::Equals(key, value) => key.len() + value.len(),
-                OwnedCondition::Absent(key) | OwnedCondition::Version(key, _) => key.len(),
-            };
+        self.data_bytes += match &condition {
+            OwnedCondition::Equals(key, value) => key.len() + value.len(),
+            OwnedCondition::Absent(key) | OwnedCondition::Version(key, _) => key.len(),
+        };
         self.conditions.push(condition);
         self
     }
@@ -226,9 +224,24 @@ impl WriteBatch {
     /// This takes constant time.
     ///
     /// An effect counts as its key and value plus 20 bytes, and a condition as its key and value plus 24 bytes.
-    /// The size is too low for a batch with mutations, which is counted like a transaction.
+    /// Once the batch has a mutation, each of them takes 32 bytes instead, as in a transaction. `Client::write_across`
+    /// counts 32 bytes even without mutations, so a batch for that call must leave 12 bytes of room for each, and 12
+    /// more for each addition.
     pub fn size_bytes(&self) -> usize {
-        FIXED_BYTES + self.item_bytes + batch::list_bytes(self.additions.len())
+        let conditions = self.conditions.len();
+        let effects = self.effects.len();
+        let additions = self.additions.len();
+        let overhead = match self.effects.first() {
+            Some(first) if self.has_mutations => {
+                mutating_batch_overhead(conditions + effects, additions, first.key())
+            }
+            _ => {
+                conditions * size_of::<ConditionView>()
+                    + effects * size_of::<EffectView>()
+                    + batch::list_bytes(additions)
+            }
+        };
+        FIXED_BYTES + self.data_bytes + overhead
     }
 
     /// Whether the batch has neither conditions nor effects.
@@ -248,13 +261,7 @@ impl WriteBatch {
             | OwnedCondition::Absent(key)
             | OwnedCondition::Version(key, _) => key,
         });
-        let effects = self.effects.iter().map(|effect| match effect {
-            OwnedEffect::Put(key, _)
-            | OwnedEffect::Delete(key)
-            | OwnedEffect::DeleteRange(key, _)
-            | OwnedEffect::Mutate(key, _) => key,
-        });
-        conditions.chain(effects)
+        conditions.chain(self.effects.iter().map(OwnedEffect::key))
     }
 
     /// The end keys of the batch's range deletes, except those that extend to the end of the shard.
@@ -298,6 +305,13 @@ impl OwnedCondition {
 }
 
 impl OwnedEffect {
+    /// The key, or the start of a range delete.
+    fn key(&self) -> &Bytes {
+        match self {
+            Self::Put(key, _) | Self::Delete(key) | Self::DeleteRange(key, _) | Self::Mutate(key, _) => key,
+        }
+    }
+
     /// Returns `None` if a plain command cannot express the effect.
     fn borrow(&self) -> Option<Effect<'_>> {
         match self {

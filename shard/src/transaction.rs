@@ -90,7 +90,7 @@ pub(crate) use lock_monitor::LockMonitor;
 pub use lock_monitor::{LockStats, OverdueLock};
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub use mutating_batch::decode_mutating_batch;
-pub(crate) use mutating_batch::encode_mutating_batch;
+pub(crate) use mutating_batch::{encode_mutating_batch, mutating_batch_overhead};
 pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
 pub(crate) use page::PageUnderWay;
 pub use part::{

@@ -5,10 +5,18 @@
 //! It is the only step that a client may send. With any other, a client could abort a part of someone else's
 //! transaction.
 
-use super::part::{Change, Check, Part};
-use super::step::{STEP_VERSION_OF_0_5, TransactionId, TransactionStep};
+use super::part::{Change, Check, ITEM_BYTES, Part, SUM_BYTES_MAX};
+use super::step::{ArchivedTransactionStep, STEP_VERSION_OF_0_5, TransactionId, TransactionStep};
 use crate::command::{BATCH_BYTES_MAX, CommandError, CommandHead};
 use bytes::Bytes;
+
+/// An upper bound on what a mutating batch needs besides its keys, values and operands. It covers both the size that
+/// [`Part::check`] counts and the encoded step, which repeats its primary key.
+pub(crate) fn mutating_batch_overhead(items: usize, additions: usize, primary: &[u8]) -> usize {
+    // An addition's amount is already counted as its value, but its sum may be longer.
+    let sums = additions * (SUM_BYTES_MAX - size_of::<i64>());
+    size_of::<ArchivedTransactionStep>() + primary.len() + items * ITEM_BYTES + sums
+}
 
 /// Encodes a batch that has mutations. If it also has additions, the response will contain their sums.
 pub(crate) fn encode_mutating_batch(part: Part, range_epoch: u64) -> Result<Bytes, CommandError> {
@@ -44,7 +52,7 @@ pub fn decode_mutating_batch(command: &[u8]) -> Option<Part> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{WriteBatch, encode};
+    use crate::command::{FIXED_BYTES, KEY_BYTES_MAX, WriteBatch, encode};
     use crate::transaction::{Append, Mutation, Span};
 
     fn batch() -> WriteBatch {
@@ -56,6 +64,36 @@ mod tests {
         let command = encode(&batch(), 7).unwrap();
         assert_eq!(CommandHead::split(&command).unwrap().0.range_epoch, 7);
         assert_eq!(decode_mutating_batch(&command), Some(Part::from(&batch())));
+    }
+
+    /// Applications fill a batch until `size_bytes` reaches the limit, and rely on it being accepted.
+    #[test]
+    fn size_bytes_covers_both_limits_of_a_batch_with_mutations() {
+        let items: [fn(&mut WriteBatch, String) -> &mut WriteBatch; 8] = [
+            |batch, key| batch.put(key, "value"),
+            |batch, key| batch.delete(key),
+            |batch, key| batch.delete_range(key, "z"),
+            |batch, key| batch.add(key, 1),
+            |batch, key| batch.mutate(key, Mutation::Append("odd".into())),
+            |batch, key| batch.if_absent(key),
+            |batch, key| batch.if_equals(key, "value"),
+            |batch, key| batch.if_version(key, 1),
+        ];
+        for (kind, push) in items.iter().enumerate() {
+            for (count, key_bytes) in (1..=16).map(|len| (1, len)).chain([(1, KEY_BYTES_MAX), (1000, 5)]) {
+                let mut batch = WriteBatch::new();
+                for _ in 0..count {
+                    push(&mut batch, "k".repeat(key_bytes));
+                }
+                batch.mutate("a", Mutation::Max("1".into()));
+                let needed = encode(&batch, 1).unwrap().len().max(FIXED_BYTES + Part::from(&batch).size());
+                let size = batch.size_bytes();
+                assert!(
+                    (needed..needed + key_bytes + 100).contains(&size),
+                    "{count} of kind {kind} with keys of {key_bytes} bytes need {needed} bytes, not {size}"
+                );
+            }
+        }
     }
 
     #[test]

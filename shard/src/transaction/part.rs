@@ -26,8 +26,10 @@ pub const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - FIXED_BYTES;
 pub const RANGE_DELETES_MAX: usize = 4096;
 /// Releases before 0.5 treat a step with more range deletes than this as malformed.
 const OLDER_RANGE_DELETES_MAX: usize = 256;
+/// What each condition and each write counts as, besides its keys and its value.
+pub(super) const ITEM_BYTES: usize = 32;
 /// The length of the longest `i64` in decimal.
-const SUM_BYTES_MAX: usize = 20;
+pub(super) const SUM_BYTES_MAX: usize = 20;
 
 /// A condition that must hold for a transaction to commit.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -145,7 +147,7 @@ impl Change {
                 Self::Put(_, value) => value.len(),
                 Self::Add(..) => SUM_BYTES_MAX,
                 Self::Mutate(_, mutations) => mutations.iter().map(Mutation::size).sum(),
-                Self::Append(append) => 32 + append.value.len(),
+                Self::Append(append) => ITEM_BYTES + append.value.len(),
                 Self::Delete(_) | Self::DeleteRange(..) => 0,
             }
     }

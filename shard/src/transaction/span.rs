@@ -1,6 +1,7 @@
 //! [`Span`] is the set of keys that a read, a write or a lock covers. This module also extracts the spans of plain
 //! commands and queries, so that they can be checked against locks.
 
+use super::part::ITEM_BYTES;
 use super::small_bytes::SmallBytes;
 use crate::command::{EffectView, as_plain, with_batch};
 use crate::descriptor::KeyRange;
@@ -73,7 +74,8 @@ impl<K: AsRef<[u8]>> Span<K> {
 
     /// The size that counts against memory limits. The archived form is smaller.
     pub fn size(&self) -> usize {
-        32 + self.start().len() + if let Self::Range(_, end) = self { end.as_ref().len() } else { 0 }
+        let end_bytes = if let Self::Range(_, end) = self { end.as_ref().len() } else { 0 };
+        ITEM_BYTES + self.start().len() + end_bytes
     }
 }
 

@@ -9,8 +9,8 @@ use crate::data::watches::next;
 use crate::fixture::{GUARD, Processes, await_that, eventually, temp_dir};
 use floe::watch::{Change, Event};
 use floe::{
-    Bytes, Client, CommandError, CommitOutcome, Engine, Mutation, ScanOptions, TransactError, Transaction,
-    WriteBatch, WriteError, WriteOutcome,
+    BATCH_BYTES_MAX, Bytes, Client, CommandError, CommitOutcome, Engine, Mutation, ScanOptions,
+    TransactError, Transaction, WriteBatch, WriteError, WriteOutcome,
 };
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -80,6 +80,24 @@ fn a_write_with_mutations_returns_its_version_and_its_sums() {
             assert_eq!(endless, Err(CommandError::EndlessRange.into()));
         }
     }
+}
+
+#[test]
+fn a_batch_with_mutations_can_be_filled_until_its_size_reaches_the_limit() {
+    let batch_with = |padding: usize| {
+        let mut batch = WriteBatch::new();
+        batch.mutate("a", INCREMENT).put("b", vec![0; 8 << 20]).put("c", vec![0; padding]);
+        for row in 0..1000 {
+            batch.put(format!("d{row}"), "");
+        }
+        batch
+    };
+    let full = batch_with(BATCH_BYTES_MAX - batch_with(0).size_bytes());
+    let cluster = cluster(1, "memory");
+    let client = cluster.connect().unwrap().with_timeout(GUARD).exactly_once();
+    client.put_blocking("a", "t").unwrap();
+    client.write_blocking(&full).unwrap().written().unwrap();
+    assert_eq!(client.get_blocking("a"), Ok(counter(1)));
 }
 
 #[test]
