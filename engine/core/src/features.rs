@@ -130,7 +130,7 @@ impl ProtocolVersion {
     /// The oldest version that this build speaks.
     pub const OLDEST: Self = Self(1);
     /// The newest version that this build speaks.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
 
     /// Whether a node or a client with this version understands the feature.
     #[inline]

@@ -11,6 +11,7 @@
 //! | 0.3 | `floe enable transactions`, a merge or a recovery | transactions, merges, expiring client sessions |
 //! | 0.4 | `floe upgrade finish` | the formats that `docs/src/formats.md` lists for 0.4 |
 //! | 0.5 | `floe upgrade finish` | the formats that it lists for 0.5 |
+//! | 0.6 | `floe upgrade finish` | the formats that it lists for 0.6 |
 //!
 //! To add a format, add a [`ClusterFeature`] and have the writer ask for it by name, as in
 //! `cluster_state.cluster_version().has(ClusterFeature::Expiry)`.
@@ -115,8 +116,10 @@ impl ClusterVersion {
     pub const V0_4: Self = Self(4);
     /// Release 0.5.
     pub const V0_5: Self = Self(5);
+    /// Release 0.6.
+    pub const V0_6: Self = Self(6);
     /// The newest version that this build knows.
-    pub const NEWEST: Self = Self::V0_5;
+    pub const NEWEST: Self = Self::V0_6;
 
     /// The release of a node or client that speaks this protocol version.
     pub(crate) fn of_protocol(protocol: ProtocolVersion) -> Self {
@@ -248,13 +251,14 @@ impl Registry {
     /// `finish_upgrade_alone`.
     pub(super) fn maybe_raise(&mut self, releases: &Releases, finishes_alone: bool) {
         // If a founder runs a release before 0.4, this is not a new cluster but one that is being upgraded. With
-        // founders of release 0.4 it still starts at version 0.4, as it would if one of them led the meta shard.
+        // founders of a later release it starts at the oldest one's version, as it would if that founder led the
+        // meta shard.
         self.is_new &= releases.surely_before(ClusterVersion::V0_4).is_none();
         if self.is_new
-            && releases.maybe_before(ClusterVersion::V0_4).is_none()
-            && releases.surely_before(ClusterVersion::NEWEST).is_some()
+            && let Some(&oldest) = releases.0.values().min()
+            && (ClusterVersion::V0_4..ClusterVersion::NEWEST).contains(&oldest)
         {
-            self.raise_to(ClusterVersion::V0_4);
+            self.raise_to(oldest);
         }
 
         // Errors are ignored, because both steps are tried again with the next report.
