@@ -15,9 +15,14 @@
 //! `891da4f.tar.gz` is from the fourth release. `cluster` has the same rows in compressed SSTables, a TTL, a watch, and
 //! transactions in its logs. It has recovered from the loss of a fourth node, and its nodes were killed. `cursor` was
 //! saved by a watch of `z/` before the last write to that range. `backup` is a backup of that cluster.
+//!
+//! `fa894f9a.tar.gz` is from the fifth release. `cluster` has the same rows, a long row, prefix filters, appends, and
+//! snapshots in its WALs. It was killed during transfers between accounts, so its lock tables have staged parts. Its log
+//! has a `CompareAndDelete` that did not match, and gave its row the version in `lease-version`. `backup` is a backup
+//! of that cluster from before the transfers.
 
 use crate::fixture::{
-    GUARD, Process, address, await_cluster, await_rest, client_of, drain, floe, join, join_at,
+    GUARD, Process, address, await_cluster, await_rest, await_that, client_of, drain, floe, join, join_at,
     lacks_io_uring, start_cluster, temp_dir,
 };
 use floe::{
@@ -221,6 +226,56 @@ fn a_backup_of_the_fourth_release_is_restored() {
     floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
     assert_has_rows_and_pin(&client);
     assert_eq!(client.admin().ttls_blocking().unwrap().len(), 1);
+}
+
+#[test]
+fn a_cluster_of_the_fifth_release_opens_with_its_staged_commits_and_keeps_its_rules_for_mutations() {
+    let temp = unpacked("fa894f9a.tar.gz");
+    let dir = temp.path().join("cluster");
+    let first = join_at(&dir, "1", &address());
+    let others = ["2", "3"].map(|name| join(&dir, name, &first));
+    let client = others[1].client().with_timeout(GUARD);
+    assert_eq!(await_rest(&client, 3).version, ClusterVersion::V0_5);
+    assert_has_rows_of_the_fifth_release(&client);
+
+    let lease_version = || client.get_versioned_blocking("A/lease").unwrap().unwrap().version;
+    let release = WriteBatch::new().mutate("A/lease", Mutation::CompareAndDelete("another".into())).clone();
+    let written = std::fs::read_to_string(temp.path().join("lease-version")).unwrap();
+    assert_eq!(lease_version().to_string(), written.trim());
+    assert_eq!(client.write_blocking(&release).unwrap().written().unwrap(), lease_version());
+
+    client.admin().finish_upgrade().wait().unwrap();
+    // The node learns of the new version within a second.
+    await_that("the lease keeps its version", || {
+        client.write_blocking(&release).unwrap().written().unwrap() > lease_version()
+    });
+    client.admin().compact_blocking(.., |_| {}).unwrap();
+    assert_has_rows_and_pin(&client);
+}
+
+#[test]
+fn a_backup_of_the_fifth_release_is_restored() {
+    let temp = unpacked("fa894f9a.tar.gz");
+    let cluster = start_cluster(1, |node| node);
+    let client = cluster.client(1).with_timeout(GUARD);
+    floe::backup::restore(&client, temp.path().join("backup"), &Default::default(), |_| {}).unwrap();
+    assert_has_rows_and_pin(&client);
+    assert_has_rows_of_the_fifth_release(&client);
+}
+
+fn assert_has_rows_of_the_fifth_release(client: &Client) {
+    let values = |prefix: &str| {
+        Vec::from_iter(client.scan_prefix(prefix).into_iter().map(|row| row.unwrap().value.value))
+    };
+    assert_eq!(client.get_blocking("A/long").unwrap().unwrap(), "long row. ".repeat(2000));
+    assert!((0..201).all(|name| values(&format!("m/name {name}/")).len() == if name < 200 { 2 } else { 0 }));
+    for account in 0..8 {
+        let balance =
+            |side| client.exactly_once().add_blocking(format!("{side}/account {account}"), 0).unwrap();
+        assert_eq!(balance("m") + balance("z"), 2000, "account {account}");
+    }
+    client.transact_blocking(|tx| Ok::<_, TransactError>(tx.append("jobs/", "job 3"))).unwrap();
+    assert_eq!(values("jobs/"), ["job 0", "job 1", "job 2", "job 3"]);
 }
 
 #[test]
