@@ -486,6 +486,8 @@ bugs! {
     RecordOmitsOwnSpan,
     /// An overdue primary also asks the split-off sides of the other parts, which keep no record.
     AsksEveryHalf,
+    /// A late `Forget` for a receipt is routed by its key, and removes the primary's record after a merge.
+    ForgetFollowsKey,
     /// `CheckStatus` matches only the transaction's id, and not the witness.
     StatusIgnoresKey,
     /// A `Stage` succeeds even after `CheckStatus` has overtaken it.
@@ -508,6 +510,12 @@ bugs! {
     RereadKeepsStart,
     /// An append ignores locks and leader-validated ranges on its prefix.
     AppendPassesLocks,
+
+    // --- the disk
+    /// A start treats a WAL stream that has lost its segments as a new one.
+    LostWalTakenForNew [hunted: false],
+    /// A driver's cache of open files follows a rename even if it fails.
+    FailedRenameFollowed [hunted: false],
 }
 
 impl Bug {

@@ -14,6 +14,7 @@ use crate::open_files;
 use crossbeam_queue::SegQueue;
 use floe_os::pool::Pool;
 use floe_os::sys;
+use floe_raft::if_planted;
 use floe_shard::Dump;
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
 use std::collections::BTreeMap;
@@ -32,29 +33,37 @@ const PIECE: usize = 1 << 20;
 /// writes it back.
 const CACHED_BYTES: i64 = 64 << 20;
 
-/// The delay before a WAL write is retried on a full disk.
-pub(super) const FULL_PAUSE: Duration = Duration::from_millis(100);
+/// The delay before a WAL write is retried after a transient error.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A completed rename, which a driver needs to know about because it caches open files by name.
-pub(super) struct NameChange {
-    from: DiskPath,
-    to: DiskPath,
+/// Whether a WAL write that has failed with this error may succeed later, and should be repeated after [`RETRY_PAUSE`].
+///
+/// A copy-on-write file system needs free space even for an overwrite. io_uring cancels a write if it cannot start a
+/// kernel thread for it, for example at the limit on processes.
+pub(super) fn is_transient(error: &io::Error) -> bool {
+    error_kind(error) == DiskErrorKind::Full
+        || matches!(error.raw_os_error(), Some(libc::ECANCELED | libc::EAGAIN))
 }
 
-impl NameChange {
-    /// Moves the cached file to its new name, and closes the file that previously had that name.
-    pub(super) fn apply<F>(self, open: &mut BTreeMap<DiskPath, F>) {
-        open.remove(&self.to);
-        if let Some(file) = open.remove(&self.from) {
-            open.insert(self.to, file);
+/// Closes the cached files whose names a call is about to change.
+///
+/// The cache must not follow a rename, because that may fail. A file that is removed has to be closed first, because
+/// closing it afterwards would block the core until its space is freed.
+pub(super) fn close_affected<F>(call: &DiskCall, open: &mut BTreeMap<DiskPath, F>) {
+    match call {
+        DiskCall::Remove { path } => drop(open.remove(path)),
+        DiskCall::Rename { from, to } => {
+            open.remove(to);
+            let _renamed = open.remove(from);
+            if_planted!(Bug::FailedRenameFollowed => open.extend(_renamed.map(|file| (to.clone(), file))));
         }
+        _ => {}
     }
 }
 
 /// A completed call.
 pub(super) struct Done {
     pub(super) op: OpId,
-    pub(super) change: Option<NameChange>,
     pub(super) result: DiskResult,
 }
 
@@ -141,11 +150,7 @@ impl Background {
         let shared = Arc::clone(&self.shared);
         self.pools[Kind::of(&call) as usize].run_anyway(move || {
             let _guard = AbortOnPanic;
-            let change = match &call {
-                DiskCall::Rename { from, to } => Some(NameChange { from: from.clone(), to: to.clone() }),
-                _ => None,
-            };
-            shared.done.push(Done { op, change, result: shared.disk.carry_out(call) });
+            shared.done.push(Done { op, result: shared.disk.carry_out(call) });
             shared.mailbox.wake();
         });
     }
@@ -251,7 +256,7 @@ impl Disk {
         loop {
             match attempt() {
                 Err(error) if error.kind == DiskErrorKind::Full && !self.is_over.load(Ordering::Relaxed) => {
-                    std::thread::sleep(FULL_PAUSE);
+                    std::thread::sleep(RETRY_PAUSE);
                 }
                 written => return written,
             }

@@ -10,7 +10,7 @@
 //! 5. Call [`CoreHost::carry_out`], which delivers responses, events and messages to other cores.
 //! 6. Unless [`CoreHost::must_go_on`] is true, call [`CoreHost::rest`] and sleep.
 
-use super::background::{Background, NameChange};
+use super::background::Background;
 use super::backlog::Backlog;
 use super::pacer::Pacer;
 use super::requests::{Group, Requests};
@@ -40,8 +40,6 @@ const STATUSES_MAX: usize = 512;
 /// The collected inputs that the driver itself has to handle.
 #[derive(Default)]
 pub(super) struct Collected {
-    /// Completed renames.
-    pub(super) names: Vec<NameChange>,
     /// New peer connections whose hellos have been exchanged.
     pub(super) accepted: Vec<PeerSocket>,
     /// A poller for remote clients. If the driver does not take it, it gets its own thread.
@@ -126,7 +124,6 @@ impl CoreHost {
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
         while let Some(done) = self.background.take_done() {
-            collected.names.extend(done.change);
             self.inputs.push(Input::Disk { op: done.op, result: done.result });
         }
 

@@ -53,6 +53,8 @@ pub(super) struct SegmentAllocator {
     /// The size of the frame that is waiting for the next segment, or 0.
     frame_waiting: u64,
     full: bool,
+    /// The last attempt was a rename that failed, so a file in the pool is no reason to retry early.
+    has_failed_rename: bool,
     /// Whether the log is at rest. Spare segments should then be small, and no file is kept for reuse.
     at_rest: bool,
     /// Whether the disk is nearly full. New files are then as small as possible.
@@ -110,6 +112,7 @@ impl SegmentAllocator {
             step_at: 0,
             frame_waiting: 0,
             full: false,
+            has_failed_rename: false,
             at_rest: false,
             saves_room: false,
             bytes_removing: 0,
@@ -179,7 +182,7 @@ impl SegmentAllocator {
         }
 
         if let AllocationStep::Waiting(file, at) = &self.step
-            && (now >= *at || self.spare_for(file).is_some())
+            && (now >= *at || !self.has_failed_rename && self.spare_for(file).is_some())
         {
             let file = file.clone();
             self.start(now, file, ops, calls);
@@ -212,7 +215,7 @@ impl SegmentAllocator {
             return Some(SegmentFile { bytes: self.config.segment_bytes_min, ..large });
         }
 
-        if self.ready.len() >= self.config.spares.max(1) as usize {
+        if self.has_all_spares() {
             return None;
         }
 
@@ -269,6 +272,7 @@ impl SegmentAllocator {
         let step = std::mem::replace(&mut self.step, AllocationStep::Idle);
         self.step_at = now;
         let full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
+        self.has_failed_rename = full && matches!(step, AllocationStep::Renaming(..));
         self.step = match step {
             AllocationStep::Creating(file) if full => {
                 self.full = true;
@@ -411,7 +415,12 @@ impl SegmentAllocator {
 
     /// Whether the disk is too full to prepare all spare segments.
     pub fn is_tight(&self) -> bool {
-        self.full && self.ready.len() < self.config.spares.max(1) as usize
+        self.full && !self.has_all_spares()
+    }
+
+    /// Whether all spare segments are ready.
+    pub fn has_all_spares(&self) -> bool {
+        self.ready.len() >= self.config.spares.max(1) as usize
     }
 
     /// Tells the allocator whether the disk is nearly full.
@@ -435,5 +444,31 @@ impl SegmentAllocator {
             AllocationStep::Waiting(_, at) => at,
             _ => Nanos::MAX,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rename_that_fails_is_retried_after_a_pause() {
+        let config = crate::tests::crash::config(1);
+        let spare =
+            SegmentFile { id: 1, path: segment_path(&config.dir, 1), bytes: config.segment_bytes_max };
+        let left = RecoveredSegments { unused: vec![spare], ..RecoveredSegments::default() };
+        let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &left);
+        let mut ops = Ops::default();
+        let mut calls = DiskCalls::default();
+        allocator.pump(0, &mut ops, &mut calls);
+        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+
+        let full = DiskError { kind: DiskErrorKind::Full, message: String::new() };
+        let position = Position { seq: 1, oldest: 0, in_use: 0 };
+        allocator.on_disk(0, Err(full), position, &mut ops, &mut calls).unwrap();
+        allocator.pump(RETRY_NS - 1, &mut ops, &mut calls);
+        assert!(calls.is_empty(), "{calls:?}");
+        allocator.pump(RETRY_NS, &mut ops, &mut calls);
+        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
     }
 }

@@ -3,7 +3,7 @@
 
 mod chain;
 mod corruption;
-mod crash;
+pub(crate) mod crash;
 mod disk;
 mod model;
 mod mutated;

@@ -615,6 +615,11 @@ impl Wal {
         self.allocator.is_tight()
     }
 
+    /// Whether this boot has begun its first segment, and has all spare segments besides.
+    pub fn has_all_spares(&self) -> bool {
+        self.current.is_some() && self.allocator.has_all_spares()
+    }
+
     /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
     pub fn save_room(&mut self, saves_room: bool) {
         self.allocator.save_room(saves_room);

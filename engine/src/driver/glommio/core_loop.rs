@@ -81,9 +81,6 @@ impl CoreLoop {
             self.links.on_ended(&mut self.host, ended.id, &ended.reason);
         }
         let collected = self.host.collect();
-        for change in collected.names {
-            self.files.on_name_change(change);
-        }
         let start = |opened| Connection::start(opened, Rc::clone(&self.inbox));
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
     }
@@ -159,9 +156,7 @@ fn start_call(files: &Rc<Files>, background: &Background, inbox: &Rc<Inbox>, op:
             .detach();
         }
         other => {
-            if let DiskCall::Remove { path } = &other {
-                files.close_one(path);
-            }
+            files.close_affected(&other);
             background.start_call(op, other);
         }
     }

@@ -1,13 +1,13 @@
 //! WAL writes on glommio, and the cache of open WAL files. Writes use O_DIRECT and O_DSYNC, and several can be in
 //! flight.
 
-use super::super::background::{FULL_PAUSE, NameChange, disk_error, make_dirs};
+use super::super::background::{RETRY_PAUSE, close_affected, disk_error, is_transient, make_dirs};
 use super::super::direct::{self, OPEN_MAX, PROBE_LEN, STUCK_MAX, Verdict};
 use crate::open_files;
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use ::glommio::timer::sleep;
-use floe_wal::disk::{BLOCK, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
+use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -69,15 +69,9 @@ impl Files {
         Ok(file)
     }
 
-    /// Closes a file that is about to be deleted. Closing it after the deletion would block this thread while its
-    /// space is freed.
-    pub(super) fn close_one(&self, path: &DiskPath) {
-        self.open.borrow_mut().remove(path);
-    }
-
-    /// Updates the cache after a rename.
-    pub(super) fn on_name_change(&self, change: NameChange) {
-        change.apply(&mut self.open.borrow_mut());
+    /// Closes the files whose names this call is about to change.
+    pub(super) fn close_affected(&self, call: &DiskCall) {
+        close_affected(call, &mut self.open.borrow_mut());
     }
 
     /// Closes all cached files.
@@ -128,13 +122,16 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
     let mut stuck = 0;
     loop {
         let wrote = file.write_rc_at(Rc::clone(&buffer), offset).await;
-        let wrote = match wrote.map_err(|error| ring_error(&what(), path, &error)) {
-            // A copy-on-write file system needs free space even for an overwrite.
-            Err(error) if error.kind == DiskErrorKind::Full => {
-                sleep(FULL_PAUSE).await;
+        let wrote = match wrote {
+            Err(error)
+                if error
+                    .raw_os_error()
+                    .is_some_and(|code| is_transient(&io::Error::from_raw_os_error(code))) =>
+            {
+                sleep(RETRY_PAUSE).await;
                 continue;
             }
-            wrote => wrote?,
+            wrote => wrote.map_err(|error| ring_error(&what(), path, &error))?,
         };
         if wrote == buffer.len() {
             return Ok(());

@@ -85,9 +85,6 @@ impl<P: Proactor> CoreLoop<P> {
 
     fn collect(&mut self) {
         let collected = self.host.collect();
-        for change in collected.names {
-            self.files.on_name_change(change);
-        }
         let start = |opened| Connection::start(opened, &mut self.proactor);
         self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
         if let Some(clients) = collected.clients {

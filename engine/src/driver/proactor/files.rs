@@ -1,19 +1,19 @@
 //! WAL writes on a proactor, and the cache of open WAL files. Writes use direct I/O and are durable when they
 //! complete, and several can be in flight.
 //!
-//! A copy-on-write file system needs free space even for an overwrite. A write that finds the disk full is retried
-//! until it succeeds, so to the worker it looks like a slow write.
+//! A write that meets a transient error, such as a full disk, is retried until it succeeds, so to the worker it looks
+//! like a slow write.
 
-use super::super::background::{Background, FULL_PAUSE, NameChange, disk_error, error_kind, make_dirs};
+use super::super::background::{
+    Background, RETRY_PAUSE, close_affected, disk_error, is_transient, make_dirs,
+};
 use super::super::direct::{self, OPEN_MAX, STUCK_MAX};
 use super::{Proactor, Work};
 use crate::open_files;
 use floe_os::clock;
 use floe_os::throttled;
 use floe_raft::Nanos;
-use floe_wal::disk::{
-    BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, Recipe,
-};
+use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskPath, DiskResult, OpId, Recipe};
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -57,11 +57,11 @@ pub(super) struct Files {
     open: BTreeMap<DiskPath, Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
-    /// Writes that found the disk full. They are retried at `again_at`.
+    /// Writes that met a transient error. They are retried at `again_at`.
     waiting: Vec<DiskWrite>,
     again_at: Nanos,
-    /// Whether a full disk has been logged since the last successful write.
-    said_full: bool,
+    /// Whether such an error has been logged since the last successful write.
+    has_logged: bool,
     /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
     direct: bool,
 }
@@ -94,9 +94,7 @@ impl Files {
             {
                 return Ok(());
             }
-            // Closing a removed file would block this thread until the file's space is freed.
-            DiskCall::Remove { path } => drop(self.open.remove(path)),
-            _ => {}
+            _ => close_affected(&call, &mut self.open),
         }
         background.start_call(op, call);
         Ok(())
@@ -136,15 +134,15 @@ impl Files {
         let wrote = match result {
             Ok(wrote) => wrote,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
-            Err(error) if error_kind(&error) == DiskErrorKind::Full => {
-                if !std::mem::replace(&mut self.said_full, true) {
+            Err(error) if is_transient(&error) => {
+                if !std::mem::replace(&mut self.has_logged, true) {
                     throttled!(
-                        ERROR, "the WAL's disk is full; writes are waiting for space",
+                        ERROR, "a WAL write has failed and will be retried; if the disk is full, free some space",
                         path = %write.path, %error
                     );
                 }
                 if self.waiting.is_empty() {
-                    self.again_at = clock::now() + FULL_PAUSE.as_nanos() as Nanos;
+                    self.again_at = clock::now() + RETRY_PAUSE.as_nanos() as Nanos;
                 }
                 self.waiting.push(write);
                 return None;
@@ -156,7 +154,7 @@ impl Files {
         write.done += blocks;
         if write.done == write.buffer.len() {
             self.writing -= 1;
-            self.said_full = false;
+            self.has_logged = false;
             if self.spare.len() < SPARE_MAX && write.buffer.capacity() <= SPARE_BYTES_MAX {
                 self.spare.push(write.buffer);
             }
@@ -172,7 +170,7 @@ impl Files {
         None
     }
 
-    /// Retries the writes that found the disk full, once their delay has passed.
+    /// Retries the writes that met a transient error, once their delay has passed.
     pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
         if !self.waiting.is_empty() && clock::now() >= self.again_at {
             for write in self.waiting.drain(..) {
@@ -208,13 +206,111 @@ impl Files {
         Ok(file)
     }
 
-    /// Updates the cache after a rename.
-    pub(super) fn on_name_change(&mut self, change: NameChange) {
-        change.apply(&mut self.open);
-    }
-
     /// Returns the number of writes in flight.
     pub(super) fn writing(&self) -> usize {
         self.writing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Completion;
+    use super::*;
+    use crate::mailbox::Mailbox;
+    use bytes::Bytes;
+    use floe_wal::disk::OpOwner;
+    use std::fs;
+    use std::os::unix::fs::FileExt;
+    use std::time::Duration;
+
+    const OP: OpId = OpId { owner: OpOwner::Wal, number: 1 };
+
+    /// A proactor that only collects the writes, so that the test can complete them.
+    #[derive(Default)]
+    struct Writes(Vec<DiskWrite>);
+
+    impl Proactor for Writes {
+        fn start(&mut self, work: Work) {
+            let Work::Write(write) = work else { panic!("only writes are started") };
+            self.0.push(write);
+        }
+        fn enter(&mut self, _: Option<Duration>) -> io::Result<()> {
+            Ok(())
+        }
+        fn take_completed(&mut self, _: &mut Vec<Completion>) {}
+        fn in_flight(&self) -> usize {
+            self.0.len()
+        }
+    }
+
+    struct Driver {
+        files: Files,
+        writes: Writes,
+        background: Background,
+        dir: tempfile::TempDir,
+    }
+
+    impl Driver {
+        /// The files are opened here, so that the tests do not depend on the file system supporting direct I/O.
+        fn with_files(names: &[&str]) -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let mut files = Files { root: dir.path().into(), direct: true, ..Files::default() };
+            for &name in names {
+                files.open.insert(name.into(), Arc::new(File::create(dir.path().join(name)).unwrap()));
+            }
+            let background = Background::new("test", dir.path(), &Arc::new(Mailbox::new(1)));
+            Self { files, writes: Writes::default(), background, dir }
+        }
+
+        fn start(&mut self, call: DiskCall) -> Result<(), DiskError> {
+            self.files.start_call(&mut self.writes, &self.background, OP, call)
+        }
+
+        fn start_write(&mut self, name: &str) -> Result<DiskWrite, DiskError> {
+            let data = Box::new(Bytes::from(vec![7; BLOCK]));
+            self.start(DiskCall::Write { path: name.into(), offset: 0, data })?;
+            Ok(self.writes.0.pop().unwrap())
+        }
+    }
+
+    #[test]
+    fn after_a_failed_rename_writes_go_to_the_file_that_has_the_name() {
+        let mut driver = Driver::with_files(&["old", "new"]);
+        // The rename fails because its source is no longer where the driver expects it.
+        fs::rename(driver.dir.path().join("old"), driver.dir.path().join("elsewhere")).unwrap();
+        driver.start(DiskCall::Rename { from: "old".into(), to: "new".into() }).unwrap();
+        let done = std::iter::repeat_with(|| driver.background.take_done()).flatten().next().unwrap();
+        assert!(done.result.is_err());
+
+        // Opening the file again fails on a file system without direct I/O, which misdirects nothing either.
+        if let Ok(write) = driver.start_write("new") {
+            write.file().write_all_at(write.rest().1, 0).unwrap();
+        }
+        assert!(
+            fs::read(driver.dir.path().join("elsewhere")).unwrap().is_empty(),
+            "the write was misdirected"
+        );
+    }
+
+    #[test]
+    #[cfg(feature = "planted")]
+    #[should_panic = "misdirected"]
+    fn planted_cache_follows_a_failed_rename() {
+        floe_raft::Bug::plant(Some(floe_raft::Bug::FailedRenameFollowed));
+        after_a_failed_rename_writes_go_to_the_file_that_has_the_name();
+    }
+
+    #[test]
+    fn a_write_that_the_kernel_has_cancelled_is_repeated() {
+        let mut driver = Driver::with_files(&["segment"]);
+        let mut write = driver.start_write("segment").unwrap();
+        let Driver { files, writes, .. } = &mut driver;
+        for code in [libc::ECANCELED, libc::EAGAIN, libc::ENOSPC] {
+            assert_eq!(files.on_written(writes, write, Err(io::Error::from_raw_os_error(code))), None);
+            std::thread::sleep(RETRY_PAUSE);
+            files.try_again(writes);
+            write = writes.0.pop().unwrap();
+        }
+        assert_eq!(files.on_written(writes, write, Ok(BLOCK)), Some((OP, Ok(DiskDone::Done))));
     }
 }

@@ -69,9 +69,6 @@ impl LogDisk {
             }
         }
         while let Some(done) = self.background.take_done() {
-            if let Some(change) = done.change {
-                self.files.on_name_change(change);
-            }
             results.push((done.op, done.result));
         }
         Ok(results)
