@@ -96,8 +96,9 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     for stream in record.sets.iter().flat_map(StreamSet::ids) {
         let wal_dir = format!("wal/{}", stream_name(stream)).into();
         let mut found = survey(&wal_dir, stream, record.store_uuid, &mut |call| read_only(dir, call))?;
-        if record.settled && found.segments.is_empty() && record.current().ids().any(|id| id == stream) {
-            let what = "the stream is missing: is the right disk mounted?".to_owned();
+        let frames = found.segments.iter().map(|segment| segment.frames).sum();
+        if found.end.is_some_and(|end| record.has_lost(stream, frames, end.segment > 0)) {
+            let what = "the stream is missing or has lost its log: is the right disk mounted?".to_owned();
             let offset = 0;
             let seq = 0;
             let shards = Vec::new();

@@ -283,6 +283,7 @@ fn a_boot_record() -> BootRecord {
         settled: true,
         knew_splits: true,
         knew_versions: true,
+        has_frames: true,
         founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },
         stage: Stage::Founded,
         sets,

@@ -24,6 +24,7 @@
 //! | 1, 2 | The [`Stage`]. Older builds bootstrap the cluster at their first start and write 0 here, so 0 is `Founded`. |
 //! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
 //! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
+//! | 5 | Each stream in which the node has settled has a frame. Releases before 0.6 clear this bit, because a core without shards or leases may write none. |
 
 use crate::key_text::escape;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -38,6 +39,7 @@ const FLAG_SETTLED: u32 = 1;
 const STAGE_SHIFT: u32 = 1;
 const FLAG_KNEW_SPLITS: u32 = 1 << 3;
 const FLAG_KNEW_VERSIONS: u32 = 1 << 4;
+const FLAG_HAS_FRAMES: u32 = 1 << 5;
 
 /// Why a file is not a valid boot record. The message is meant to follow the file's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -180,6 +182,8 @@ pub struct BootRecord {
     pub knew_splits: bool,
     /// Whether only releases with a cluster version (0.4 and later) have run on the directory.
     pub knew_versions: bool,
+    /// Whether each of the [settled streams](BootRecord::settled_streams) is known to have a frame.
+    pub has_frames: bool,
     /// The stream sets, oldest first. The last one is in use, and the others are waiting to be removed.
     pub sets: Vec<StreamSet>,
 }
@@ -195,6 +199,18 @@ impl BootRecord {
         &self.sets[..self.sets.len() - 1]
     }
 
+    /// The streams in which the node has last settled, and without which it must not start. Those of any later set may
+    /// not have been created yet.
+    pub fn settled_streams(&self) -> impl Iterator<Item = u32> + use<> {
+        self.settled.then_some(self.sets[0]).into_iter().flat_map(|set| set.ids())
+    }
+
+    /// Whether a stream has lost its log, given the number of its frames and whether a segment begins a log at all.
+    pub fn has_lost(&self, stream: u32, frames: u64, has_segment: bool) -> bool {
+        let is_empty = frames == 0 && (self.has_frames || !has_segment);
+        is_empty && self.settled_streams().any(|it| it == stream)
+    }
+
     /// Encodes the record as the contents of the file.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
@@ -202,7 +218,8 @@ impl BootRecord {
         out.put_u32_le(if self.founding.boundaries.is_empty() { VERSION } else { VERSION_WITH_BOUNDARIES });
         let flags = if self.settled { FLAG_SETTLED } else { 0 }
             | if self.knew_splits { FLAG_KNEW_SPLITS } else { 0 }
-            | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 };
+            | if self.knew_versions { FLAG_KNEW_VERSIONS } else { 0 }
+            | if self.has_frames { FLAG_HAS_FRAMES } else { 0 };
         out.put_u32_le(flags | (self.stage as u32) << STAGE_SHIFT);
         out.put_u128_le(self.cluster);
         out.put_u64_le(self.node.0);
@@ -291,6 +308,7 @@ impl BootRecord {
             settled,
             knew_splits,
             knew_versions,
+            has_frames: flags & FLAG_HAS_FRAMES != 0,
             sets,
         })
     }
@@ -321,6 +339,7 @@ pub(crate) mod tests {
             settled: true,
             knew_splits: true,
             knew_versions: true,
+            has_frames: true,
             sets: vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 4 }],
         }
     }

@@ -8,6 +8,7 @@ mod forgotten_files;
 pub mod full_disk;
 mod full_leader;
 mod log_space;
+mod lost_wal;
 mod other_store;
 mod stalled_journal;
 mod upkeep;

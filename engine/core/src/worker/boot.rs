@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each start increments the boot epoch. Afterwards `start.rs` reads the WAL streams, and `settle.rs` removes the
-//! streams of earlier core counts. Once a node has settled, a missing stream means a lost disk and never a new
-//! node, so the node refuses to start.
+//! streams of earlier core counts. Once a node has settled, a missing or empty stream means lost files and never a
+//! new node, so the node refuses to start.
 
 use crate::boot_record::{
     BootRecord, BootRecordError, Founding, Stage, StreamSet, cluster_text, stream_name,
@@ -71,6 +71,10 @@ pub enum BootError {
     WrongFounding { stored: Box<Founding>, configured: Box<Founding> },
     #[error("the WAL stream wal/{0} is missing: a disk is lost or not mounted. Mount it. {WITHOUT_IT}")]
     StreamMissing(String),
+    #[error(
+        "the WAL stream wal/{0} has lost its log: its segment files are missing or empty. Put them back. {WITHOUT_IT}"
+    )]
+    StreamEmpty(String),
 }
 
 impl From<BootError> for Failure {
@@ -116,7 +120,10 @@ impl Boot {
 
     /// Rewrites the record without the old stream sets, once every core has settled.
     pub fn settle(record: &BootRecord, calls: &mut DiskCalls) -> Self {
-        Self::rewrite(BootRecord { settled: true, sets: vec![record.current()], ..record.clone() }, calls)
+        Self::rewrite(
+            BootRecord { settled: true, has_frames: true, sets: vec![record.current()], ..record.clone() },
+            calls,
+        )
     }
 
     /// Replaces the boot record on disk with this one.
@@ -228,6 +235,7 @@ impl Boot {
             settled: false,
             knew_splits: true,
             knew_versions: true,
+            has_frames: false,
             sets,
         });
         self.save(calls);
@@ -264,15 +272,9 @@ impl Boot {
         Ok(())
     }
 
-    /// Checks that no required stream is missing. Only the set in which the node last settled is required, because
-    /// the streams of any later set may not have been created yet.
+    /// Checks that no required stream's directory is missing. `start.rs` checks what is in them.
     fn check_streams(record: &BootRecord, exists: impl Fn(&str) -> bool) -> Result<(), BootError> {
-        let needed = match record.old_sets() {
-            [] if record.settled => vec![record.current()],
-            old if record.settled => vec![old[0]],
-            _ => vec![],
-        };
-        for stream in needed.iter().flat_map(StreamSet::ids) {
+        for stream in record.settled_streams() {
             let name = stream_name(stream);
             if !exists(&name) {
                 return Err(BootError::StreamMissing(name));

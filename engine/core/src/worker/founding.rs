@@ -282,6 +282,7 @@ mod tests {
             settled: false,
             knew_splits: true,
             knew_versions: true,
+            has_frames: true,
             sets: vec![StreamSet { first: 1, cores: 1 }],
         };
         Founders::new(0, Arc::new(record))

@@ -48,9 +48,10 @@ impl DurablePromise {
         multi: &mut MultiRaft,
     ) -> Self {
         multi.owe_promises(found.promise_ns);
-        let own = found.own.as_ref().map_or(0, |own| own.promise_ns);
+        // A stream without frames gets the record even if there is no promise, so that its loss can be detected.
+        let own = found.own.as_ref().filter(|own| own.frames > 0).map(|own| own.promise_ns);
         let logged_ns = wanted_ns.max(found.promise_ns);
-        if own != logged_ns {
+        if own != Some(logged_ns) {
             wal.append(Record::Promise { largest_ns: logged_ns });
         }
         let until = Some(wal.barrier());

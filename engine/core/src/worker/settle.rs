@@ -46,7 +46,7 @@ impl Settling {
         if self.waiting_for > 0 {
             return;
         }
-        if self.record.settled && self.record.old_sets().is_empty() {
+        if self.record.settled && self.record.has_frames && self.record.old_sets().is_empty() {
             self.list(LOGS.to_owned(), calls);
         } else {
             self.boot = Some(Boot::settle(&self.record, calls));
@@ -124,6 +124,7 @@ mod tests {
             settled: true,
             knew_splits: true,
             knew_versions: true,
+            has_frames: true,
             sets: old.into_iter().chain([StreamSet { first: 3, cores: 1 }]).collect(),
         };
         let mut settling = Settling::new(Arc::new(record));

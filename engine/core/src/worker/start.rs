@@ -8,13 +8,18 @@
 //!
 //! Snapshot files that no history names are removed, before a new snapshot could get the same name. Nothing else is
 //! written here.
+//!
+//! Invariant: a WAL that has lost its segments never passes for a new one. The core would forget its votes and entries,
+//! and the node would delete all files that no history names. The boot record says which streams must have a log. If it
+//! is from before the node settled, snapshots and LSM trees still prove that there was one.
 
 use crate::boot_record::{BootRecord, StreamSet, stream_name};
 use crate::seam::Failure;
+use crate::worker::boot::BootError;
 use crate::worker::snapshots::{SNAPSHOT_DIR, snapshot_name, snapshot_path, snapshot_shard};
 use bytes::Bytes;
 use floe_os::throttled;
-use floe_raft::{Planted, if_planted, is_planted};
+use floe_raft::{Bug, Planted, if_planted, is_planted};
 use floe_shard::ShardId;
 use floe_shard::output::ShardState;
 use floe_wal::disk::{DirEntry, DiskCall, DiskCalls, DiskDone, DiskErrorKind, DiskResult, OpId, OpOwner};
@@ -58,6 +63,8 @@ pub struct FoundAtStart {
 enum Load {
     /// Lists the snapshots.
     List,
+    /// Lists the LSM trees, because the WAL is empty.
+    ListTrees,
     /// Reads the snapshot of the shard `found[at]`, which has `len` bytes.
     Dump { at: usize, len: usize, tries: u8 },
     /// Removes a snapshot that no history names.
@@ -70,6 +77,7 @@ pub struct Start {
     core: u16,
     cores: u16,
     own_stream: u32,
+    record: Option<Arc<BootRecord>>,
     running: BTreeMap<u32, Recovery>,
     recovered: BTreeMap<u32, Recovered>,
     found: Vec<FoundShard>,
@@ -90,7 +98,7 @@ impl Start {
                 (stream, Recovery::new(dir, stream, record.store_uuid, calls))
             })
             .collect();
-        Self { core, cores, own_stream, running, ..Self::default() }
+        Self { core, cores, own_stream, record: Some(record.clone()), running, ..Self::default() }
     }
 
     /// Handles the result of a disk operation. Returns what was found once everything has been read.
@@ -120,14 +128,33 @@ impl Start {
     ) -> Result<(), Failure> {
         let recovery = self.running.get_mut(&stream).expect("a completion names a running recovery");
         if let Some(recovered) = recovery.on_disk(number, result, calls).map_err(|error| explain(&error))? {
+            let is_lost = |record: &Arc<BootRecord>| {
+                record.has_lost(stream, recovered.frames, recovered.end.segment > 0)
+            };
+            if self.record.as_ref().is_some_and(is_lost) && !Bug::LostWalTakenForNew.is_planted() {
+                return Err(BootError::StreamEmpty(stream_name(stream)).into());
+            }
             self.running.remove(&stream);
             self.recovered.insert(stream, recovered);
             if self.running.is_empty() {
                 self.choose();
                 self.issue(Load::List, DiskCall::List { dir: SNAPSHOT_DIR.into() }, calls);
+                if self.is_blank() {
+                    self.issue(Load::ListTrees, DiskCall::List { dir: "store".into() }, calls);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Whether the node has restarted, and neither the boot record nor a frame shows that this core has had a WAL.
+    fn is_blank(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| !record.settled && record.boot_epoch > 1)
+            && self.recovered.values().all(|recovered| recovered.frames == 0)
+    }
+
+    fn is_own_snapshot(&self, entry: &DirEntry) -> bool {
+        snapshot_shard(&entry.name).is_some_and(|shard| shard.core(self.cores) == self.core)
     }
 
     /// Picks each shard's newest replica, and of that replica the history with the highest home epoch. It skips a
@@ -182,8 +209,18 @@ impl Start {
     fn on_snapshot(&mut self, number: u64, result: DiskResult, calls: &mut DiskCalls) -> Result<(), Failure> {
         let load = self.loads.remove(&number).expect("a completion names a call in flight");
         match (load, result) {
+            (Load::List, Ok(DiskDone::Listed(entries)))
+                if self.is_blank() && entries.iter().any(|entry| self.is_own_snapshot(entry)) =>
+            {
+                return Err(BootError::StreamEmpty(stream_name(self.own_stream)).into());
+            }
             (Load::List, Ok(DiskDone::Listed(entries))) => self.load_snapshots(&entries, calls),
-            (Load::List, Err(error)) => {
+            (Load::ListTrees, Ok(DiskDone::Listed(entries))) => {
+                if entries.iter().any(|entry| entry.is_dir) {
+                    return Err(BootError::StreamEmpty(stream_name(self.own_stream)).into());
+                }
+            }
+            (Load::List | Load::ListTrees, Err(error)) => {
                 return Err(Failure::Disk(format!("the snapshots can't be listed: {error}")));
             }
             (Load::Dump { at, .. }, Ok(DiskDone::Read(bytes))) => self.found[at].dump = Some(Ok(bytes)),
@@ -225,9 +262,7 @@ impl Start {
                     self.read(at, len, 1, calls);
                 }
                 None if is_planted(Planted::StrayDumpsKept) => {}
-                None if snapshot_shard(&entry.name)
-                    .is_some_and(|shard| shard.core(self.cores) == self.core) =>
-                {
+                None if self.is_own_snapshot(entry) => {
                     let path = format!("{SNAPSHOT_DIR}/{}", entry.name).into();
                     self.issue(Load::Stray, DiskCall::Remove { path }, calls);
                 }
@@ -319,6 +354,7 @@ mod tests {
             core: 0,
             cores: 1,
             own_stream: OWN,
+            record: None,
             running: BTreeMap::new(),
             recovered: streams.iter().cloned().collect(),
             found: Vec::new(),
@@ -341,6 +377,30 @@ mod tests {
         let error = floe_wal::disk::DiskError { kind: DiskErrorKind::Io, message: "out of memory".into() };
         let failure = start.on_snapshot(1, Err(error), &mut Vec::new()).unwrap_err();
         assert!(matches!(&failure, Failure::Disk(why) if why.contains("out of memory")), "{failure:?}");
+    }
+
+    #[test]
+    fn an_empty_stream_stops_the_start_of_a_node_that_has_settled() {
+        let list_nothing = |settled| {
+            let sets = vec![StreamSet { first: 1, cores: 1 }];
+            let record = BootRecord { settled, sets, ..crate::boot_record::tests::record() };
+            let mut calls = DiskCalls::default();
+            let mut start = Start::new(0, 1, &Arc::new(record), &mut calls);
+            while let Some((op, _)) = calls.pop() {
+                start.on_disk(op, Ok(DiskDone::Listed(Vec::new())), &mut calls)?;
+            }
+            Ok::<_, Failure>(())
+        };
+        assert_eq!(list_nothing(false), Ok(()));
+        assert_eq!(list_nothing(true), Err(BootError::StreamEmpty(stream_name(1)).into()));
+    }
+
+    #[test]
+    #[cfg(feature = "planted")]
+    #[should_panic = "has lost its log"]
+    fn planted_lost_wal_is_taken_for_a_new_one() {
+        Bug::plant(Some(Bug::LostWalTakenForNew));
+        an_empty_stream_stops_the_start_of_a_node_that_has_settled();
     }
 
     #[test]
@@ -389,6 +449,7 @@ mod tests {
             core,
             cores: 2,
             own_stream: OWN,
+            record: None,
             running: BTreeMap::new(),
             recovered: streams.clone(),
             found: Vec::new(),
