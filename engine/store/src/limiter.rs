@@ -7,9 +7,12 @@
 //! not sync each step, because that would also wait for the disk's cache and the file's metadata, which limits
 //! compaction to about 32 MB/s.
 //!
-//! There are two exceptions to the rate. Flushes ignore it while the write buffer is short of memory, because
-//! client writes would otherwise be rejected. A compaction gets a multiple of the rate that grows with its tree's
-//! debt, and ignores the rate once the debt is urgent.
+//! What is left at the end of a flush or a compaction counts as a step too, because most of them are smaller than one
+//! step if a node has many shards.
+//!
+//! There are three exceptions to the rate. Flushes ignore it while the write buffer is short of memory, because
+//! client writes would otherwise be rejected, and while the node shuts down, which has to wait for them. A compaction
+//! gets a multiple of the rate that grows with its tree's debt, and ignores the rate once the debt is urgent.
 //!
 //! A compaction needs space for its output before it can free its inputs. It checks the free space at each step,
 //! and aborts rather than use the space that flushes and the WAL need.
@@ -33,6 +36,19 @@ use std::{io, thread};
 /// The approximate space that a compaction needs at most: one slice of output, and the inputs that it has partly read.
 pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
 
+/// How often a sleeping writer checks whether it still has to wait.
+const SLEEP_MAX: Duration = Duration::from_millis(50);
+
+/// How far the node's shutdown has come.
+#[derive(Clone, Copy)]
+pub(super) enum Phase {
+    Running,
+    /// Compactions abort, and flushes ignore the rate.
+    Stopping,
+    /// Nobody needs the result of a flush any more, so flushes abort too.
+    Stopped,
+}
+
 /// A rate limit in bytes per second, without bursts: unused time is not saved up. It also holds the other node-wide
 /// settings and flags that SSTable writers need.
 pub(super) struct Limiter {
@@ -55,8 +71,8 @@ pub(super) struct Limiter {
     pub(super) allowed_formats: OnceLock<Box<dyn Fn() -> Formats + Send + Sync>>,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
-    /// Tells running compactions to abort.
-    pub(super) stops: AtomicBool,
+    /// The current [`Phase`].
+    phase: AtomicU8,
 }
 
 impl Limiter {
@@ -78,12 +94,15 @@ impl Limiter {
             formats: (Formats::V0_3 as u8).into(),
             allowed_formats: OnceLock::new(),
             is_idle: false.into(),
-            stops: false.into(),
+            phase: (Phase::Running as u8).into(),
         }
     }
 
     pub(super) fn tune(&self, bytes_per_second: u64, compaction: Compaction) {
-        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+            // The reservations were made at the old rate, which may have been far lower.
+            *self.paid_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        }
         self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
         self.table_bytes.store(compaction.table_bytes, Ordering::Relaxed);
@@ -94,12 +113,13 @@ impl Limiter {
     /// Returns the format for a new SSTable, which depends on the settings and on the cluster version.
     pub(super) fn table_format(&self) -> TableFormat {
         let is_upgraded = self.may_write(Formats::V0_4);
-        let is_newest = is_upgraded && self.may_write(Formats::V0_5);
+        let has_0_5 = is_upgraded && self.may_write(Formats::V0_5);
         TableFormat {
             compresses: is_upgraded && self.wants_compression.load(Ordering::Relaxed),
             layout: if is_upgraded { Layout::OneLine } else { Layout::Spread },
-            has_compact_index: is_newest,
-            key_version_bytes: if is_newest { self.key_version_bytes.load(Ordering::Relaxed) } else { 0 },
+            has_compact_index: has_0_5,
+            key_version_bytes: if has_0_5 { self.key_version_bytes.load(Ordering::Relaxed) } else { 0 },
+            has_prefix_markers: has_0_5 && self.may_write(Formats::V0_6),
         }
     }
 
@@ -178,17 +198,43 @@ impl Limiter {
         Err(io::Error::new(io::ErrorKind::StorageFull, "too little of the disk is free for a compaction"))
     }
 
+    pub(super) fn enter(&self, phase: Phase) {
+        self.phase.fetch_max(phase as u8, Ordering::Relaxed);
+    }
+
+    fn has_reached(&self, phase: Phase) -> bool {
+        self.phase.load(Ordering::Relaxed) >= phase as u8
+    }
+
     /// Reserves `bytes` of the rate, and sleeps until all earlier reservations have elapsed.
     pub(super) fn take(&self, bytes: u64) {
-        let price =
-            Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.load(Ordering::Relaxed) as f64);
+        self.take_unless(bytes, || false);
+    }
+
+    /// Like [`Limiter::take`], but neither reserves nor keeps sleeping once the writer `is_exempt`. The sleep also ends
+    /// when the rate changes or the node shuts down.
+    fn take_unless(&self, bytes: u64, is_exempt: impl Fn() -> bool) {
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
+        let must_wait = || {
+            !is_exempt()
+                && !self.has_reached(Phase::Stopping)
+                && self.bytes_per_second.load(Ordering::Relaxed) == rate
+        };
+        if !must_wait() {
+            return;
+        }
+        let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let due = {
             let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
             let due = (*paid_until).max(Instant::now());
             *paid_until = due + price;
             due
         };
-        thread::sleep(due.saturating_duration_since(Instant::now()));
+        while let Some(left) = due.checked_duration_since(Instant::now())
+            && must_wait()
+        {
+            thread::sleep(left.min(SLEEP_MAX));
+        }
     }
 }
 
@@ -231,24 +277,35 @@ impl<'a> Writing<'a> {
         }
 
         sys::write_back(table.as_fd(), 0)?;
-        let step = std::mem::take(&mut self.bytes);
-        match self.reason {
-            Reason::Flush if self.limiter.memory.pressure() != Pressure::None => {}
-            Reason::Flush => self.limiter.take(step),
-            _ if self.limiter.stops.load(Ordering::Relaxed) => {
-                return Err(io::Error::other("the node stops"));
+        let aborts_at = match self.reason {
+            Reason::Flush => Phase::Stopped,
+            Reason::Compaction(_) => Phase::Stopping,
+        };
+        if self.limiter.has_reached(aborts_at) {
+            return Err(io::Error::other("the node stops"));
+        }
+        if let Reason::Compaction(_) = self.reason {
+            self.merged += self.bytes;
+            self.limiter.merged.fetch_add(self.bytes, Ordering::Relaxed);
+            self.limiter.check_room(dir)?;
+        }
+        self.end_step();
+        Ok(())
+    }
+
+    /// Waits until the rate allows the bytes that were written since the last step.
+    pub(super) fn end_step(&mut self) {
+        let limiter = self.limiter;
+        match (std::mem::take(&mut self.bytes), self.reason) {
+            (0, _) => {}
+            (bytes, Reason::Flush) => {
+                limiter.take_unless(bytes, || limiter.memory.pressure() != Pressure::None)
             }
-            Reason::Compaction(debt) => {
-                self.merged += step;
-                self.limiter.merged.fetch_add(step, Ordering::Relaxed);
-                self.limiter.check_room(dir)?;
-                let debt = CompactionDebt(debt.load(Ordering::Relaxed));
-                if !debt.is_urgent() {
-                    self.limiter.take(step / (1 + u64::from(debt.0)));
-                }
+            (bytes, Reason::Compaction(debt)) => {
+                let debt = || CompactionDebt(debt.load(Ordering::Relaxed));
+                limiter.take_unless(bytes / (1 + u64::from(debt().0)), || debt().is_urgent());
             }
         }
-        Ok(())
     }
 }
 

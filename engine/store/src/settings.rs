@@ -67,4 +67,6 @@ pub enum Formats {
     V0_4,
     /// Adds compact indexes and prefix filters.
     V0_5,
+    /// Adds markers to prefix filters.
+    V0_6,
 }

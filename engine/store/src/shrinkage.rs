@@ -2,62 +2,78 @@
 //!
 //! A soft delete overwrites a large value with an empty one. A hundred of those take almost no memory, so nothing would
 //! make the shard flush, and the old values would keep their disk space. The core cannot tell which rows it has
-//! replaced without reading SSTables. If it is possible that they are large, it has a background thread sample them.
+//! replaced without reading SSTables. If it is possible that they are large, it has a background thread draw a sample of
+//! the tree's keys, and then looks for those in the memtable.
+//!
+//! The sample stays valid until a flush or a compaction changes the tree. So however many rows are written until then,
+//! they cause at most one sample, and each tree has at most one task in the background thread's queue.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
 
-use crate::memtable::{Active, Memtable};
+use parking_lot::Mutex;
+
+use crate::memtable::Active;
 use crate::stores::Home;
+use crate::tree::Tables;
 
-/// What is known about the rows that a shard's active memtable replaces.
+/// A tree's sample, for comparing with its shard's active memtable.
 #[derive(Default)]
-pub(crate) struct Shrinkage {
-    /// The number of rows that the memtable had at the last sample.
-    sampled_rows: AtomicU64,
-    is_large: AtomicBool,
+pub(crate) struct Shrinkage(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    is_sampling: bool,
+    /// The version of the tree that was sampled, and keys that each stand for an equal share of its bytes.
+    sample: Option<(Weak<Tables>, Vec<Vec<u8>>)>,
 }
 
 impl Shrinkage {
-    /// Forgets the last sample, because the memtable is being flushed.
+    /// Frees the sample, because a flush is about to change the tree.
     pub(crate) fn reset(&self) {
-        self.sampled_rows.store(0, Relaxed);
-        self.is_large.store(false, Relaxed);
+        self.0.lock().sample = None;
     }
 }
 
-/// Returns whether a sample has found that flushing `active` would free much space. Starts another sample if the rows
-/// that were added since the last one could change that. Never blocks.
+/// Returns whether a sample shows that flushing `active` would free much space. If that is possible but there is no
+/// sample, it requests one for a later call. Never waits for the disk.
 pub(crate) fn frees_much(home: &Arc<Home>, active: &mut Active) -> bool {
     let Some(tree) = home.tree() else { return false };
-    let Shrinkage { sampled_rows, is_large } = &tree.shrinkage;
-    let rows = active.row_count();
-    let bytes = active.row_bytes();
     let tables = tree.tables();
-    // Sample again only once the new rows alone could replace a sixteenth of the tree.
-    let new_rows = rows.saturating_sub(sampled_rows.load(Relaxed));
-    if !is_large.load(Relaxed)
-        && tables.may_shrink_much_by(rows, bytes)
-        && tables.may_shrink_much_by(4 * new_rows, 0)
+    let bytes = active.row_bytes();
+    if !tables.may_shrink_much_by(active.row_count(), bytes) {
+        return false;
+    }
+
+    let mut state = tree.shrinkage.0.lock();
+    if let Some((sampled, keys)) = &state.sample
+        && sampled.as_ptr() == Arc::as_ptr(&tables)
     {
-        sampled_rows.store(rows, Relaxed);
-        let memtable = active.settled().clone();
+        let memtable = active.settled();
+        let replaced = keys.iter().filter(|key| memtable.version(key).is_some()).count();
+        return tables.shrink_much_by(bytes, replaced, keys.len());
+    }
+    if !state.is_sampling {
+        #[cfg(test)]
+        SAMPLES_REQUESTED.set(SAMPLES_REQUESTED.get() + 1);
         let weak = Arc::downgrade(home);
-        home.run_later(move || {
+        state.is_sampling = home.run_later(move || {
             if let Some(home) = weak.upgrade() {
-                sample(&home, &memtable);
+                sample(&home);
             }
         });
     }
-    is_large.load(Relaxed)
+    false
 }
 
-fn sample(home: &Home, memtable: &Memtable) {
+fn sample(home: &Home) {
     let Some(tree) = home.tree() else { return };
-    match tree.tables().shrink_much_by(memtable.row_bytes(), |key| memtable.version(key).is_some()) {
-        Ok(is_large) => tree.shrinkage.is_large.store(is_large, Relaxed),
-        // The tree itself reports files that cannot be read.
-        Err(error) => tracing::debug!(%error, "cannot sample the rows that a memtable replaces"),
-    }
+    let tables = tree.tables();
+    // The tree itself reports files that cannot be read.
+    let keys =
+        tables.sample_keys().inspect_err(|error| tracing::debug!(%error, "cannot sample a tree's keys"));
+    let sample = keys.ok().map(|keys| (Arc::downgrade(&tables), keys));
+    *tree.shrinkage.0.lock() = State { is_sampling: false, sample };
 }
+
+#[cfg(test)]
+thread_local!(pub(crate) static SAMPLES_REQUESTED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) });

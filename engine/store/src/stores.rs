@@ -13,6 +13,7 @@ use super::compactors::Compactors;
 use super::download::{Download, Folders, UNUSED_MAX};
 use super::empty_ranges::TombstoneScanner;
 use super::error::StoreError;
+use super::limiter::Phase;
 use super::manifest::Manifest;
 use super::memtable::Budget;
 use super::removal;
@@ -380,12 +381,22 @@ impl BackgroundGuard {
         self.stores.maybe_remove_strays();
     }
 
+    /// Prepares for a shutdown: aborts compactions, and lets flushes run at full speed.
+    pub fn begin_stop(&self) {
+        self.stores.compactors.stop();
+        self.stores.shared.limiter.enter(Phase::Stopping);
+    }
+
+    /// Aborts the running flushes. Call this once no core will use their results.
+    pub fn abort_flushes(&self) {
+        self.stores.shared.limiter.enter(Phase::Stopped);
+    }
+
     /// Aborts running compactions and stops the threads. A view that outlives this call can no longer open or
     /// delete files.
     pub fn close(self) {
         let files = self.stores.shared.files.clone();
-        self.stores.compactors.stop();
-        self.stores.shared.limiter.stops.store(true, Ordering::Relaxed);
+        self.begin_stop();
         drop(self);
         files.close();
     }
@@ -437,9 +448,9 @@ impl Home {
         Self { number, tree, removed_by, exports: AtomicUsize::new(0), cleanup: cleanup.clone() }
     }
 
-    /// Runs a task that only saves time or space. It is dropped if no thread is available.
-    pub(super) fn run_later(&self, task: impl FnOnce() + Send + 'static) {
-        let _ = self.cleanup.run(task);
+    /// Runs a task that only saves time or space. Returns false if it was dropped because no thread is available.
+    pub(super) fn run_later(&self, task: impl FnOnce() + Send + 'static) -> bool {
+        self.cleanup.run(task).is_ok()
     }
 
     pub(super) fn number(&self) -> u64 {

@@ -37,7 +37,7 @@ mod workloads;
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();
-    stores.upgrade_when(|| Formats::V0_5);
+    stores.upgrade_when(|| Formats::V0_6);
     (stores, background)
 }
 

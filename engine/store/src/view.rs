@@ -275,6 +275,13 @@ impl View for LsmView {
         }
     }
 
+    fn version(&self, key: &[u8]) -> Result<Option<u64>, String> {
+        match (self.memtables().find_map(|memtable| memtable.version(key)), &self.tables) {
+            (None, Some(tables)) => Ok(tables.version(key, Reach::Disk)?),
+            (version, _) => Ok(version.flatten()),
+        }
+    }
+
     fn append_now(&self, key: &[u8], out: &mut Vec<u8>) -> Option<u64> {
         self.active.append_hashed(key, out)
     }

@@ -372,6 +372,12 @@ pub trait View: Send + Sync {
         false
     }
 
+    /// Like [`View::get`], but returns only the version, so that a long value does not have to be read.
+    #[doc(hidden)]
+    fn version(&self, key: &[u8]) -> Result<Option<u64>, String> {
+        Ok(self.get(key)?.map(|row| row.version))
+    }
+
     /// A shortcut for [`View::get_now`] that appends the value to `out` and returns its version. If it returns
     /// `None`, it has appended nothing, and says nothing about the key.
     #[doc(hidden)]

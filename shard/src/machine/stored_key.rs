@@ -22,13 +22,14 @@ pub struct StoredKey {
 }
 
 impl StoredKey {
-    /// Copies a key, which has at most 16 KiB.
+    /// Copies a key, or a bound of a scan, which may be longer than any key.
     pub fn new(key: &[u8]) -> Self {
         let (first, rest) = key.split_at(key.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
         head[..first.len()].copy_from_slice(first);
         let head = u128::from_be_bytes(head);
-        let len = u32::try_from(key.len()).expect("keys are 16 KiB at the most");
+        // Two keys that are this long differ in `rest` if they differ at all.
+        let len = u32::try_from(key.len()).unwrap_or(u32::MAX);
         let rest = (!rest.is_empty()).then(|| rest.into());
         Self { head: [(head >> 64) as u64, head as u64], rest, len }
     }

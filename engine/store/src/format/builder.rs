@@ -69,6 +69,8 @@ pub(crate) struct TableFormat {
     pub(crate) has_compact_index: bool,
     /// How many bytes at the end of a key are not part of its prefix, or 0 for a filter without prefixes.
     pub(crate) key_version_bytes: usize,
+    /// Whether a prefix filter may have a marker.
+    pub(crate) has_prefix_markers: bool,
 }
 
 #[derive(Default)]
@@ -220,8 +222,8 @@ impl Builder {
 
     fn end_filter(&mut self, last: &[u8]) {
         let Unfinished { hashes, prefixes, .. } = &mut self.open;
-        let prefix_lens = prefixes.finish(hashes);
-        self.filter.add(Kind::Filter, &self.format.layout.encode(hashes, &prefix_lens), last);
+        let rule = prefixes.finish(hashes, self.format.has_prefix_markers);
+        self.filter.add(Kind::Filter, &self.format.layout.encode(hashes, &rule), last);
         hashes.clear();
     }
 

@@ -1,21 +1,25 @@
 //! One partition of an SSTable's Bloom filter.
 //!
 //! ```text
-//! "LSM" 3 | layout u8 | n u8 | bits u64 | probes u64 | n x prefix length u16 | the bits, highest of a byte first
+//! "LSM" 3 | layout u8 | n u8 | bits u64 | probes u64 | n x prefix length u16
+//! if the layout has bit 7 set: marker byte u8 | its distance u8
+//! the bits, highest of a byte first
 //! ```
 //!
-//! Besides the keys, the filter contains their prefixes of each listed length, if the key is at least that long. The
-//! lengths are ascending, and there are none below cluster version 0.5.
+//! Besides the keys, the filter contains their prefixes of each listed length, if the key is at least that long and the
+//! prefix has the marker (`prefixes.rs`). The lengths are ascending. There are none below cluster version 0.5, and there
+//! is no marker below 0.6.
 
 use bytes::{Buf, BufMut};
 pub(crate) use xxhash_rust::xxh3::xxh3_64 as hash_of;
 
 use super::MAGIC;
-use super::prefixes::hash_of_prefix;
+use super::prefixes::{Marker, PrefixRule, hash_of_prefix};
 
 /// This gives a false positive rate of about 1 %.
 const BITS_PER_KEY: usize = 10;
 const PROBES: u64 = 6;
+const HAS_MARKER: u8 = 1 << 7;
 const LINE_BYTES: usize = 64;
 const LINE_BITS: u64 = 8 * LINE_BYTES as u64;
 /// The maximum number of keys per partition. Their bits take 4 KiB.
@@ -56,12 +60,15 @@ impl Layout {
         }
     }
 
-    pub(super) fn encode(self, hashes: &[u64], prefix_lens: &[u16]) -> Vec<u8> {
+    pub(super) fn encode(self, hashes: &[u64], prefixes: &PrefixRule) -> Vec<u8> {
         let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
-        let kind = [self as u8, prefix_lens.len() as u8];
+        let kind = [self as u8 | prefixes.marker.map_or(0, |_| HAS_MARKER), prefixes.lens.len() as u8];
         let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
-        for &len in prefix_lens {
+        for &len in &prefixes.lens {
             out.put_u16_le(len);
+        }
+        if let Some(Marker { byte, distance }) = prefixes.marker {
+            out.extend([byte, distance]);
         }
         let start = out.len();
         out.put_bytes(0, bits as usize / 8);
@@ -83,7 +90,7 @@ pub(crate) struct Filter {
     layout: Layout,
     bits: u64,
     probes: u64,
-    prefix_lens: Box<[u16]>,
+    prefixes: PrefixRule,
 }
 
 impl Filter {
@@ -93,8 +100,13 @@ impl Filter {
         let prefix_count = bytes.try_get_u8().ok()?;
         let bits = bytes.try_get_u64_le().ok()?;
         let probes = bytes.try_get_u64_le().ok()?;
-        let prefix_lens = (0..prefix_count).map(|_| bytes.try_get_u16_le().ok()).collect::<Option<_>>()?;
-        let layout = [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u8 == layout)?;
+        let lens = (0..prefix_count).map(|_| bytes.try_get_u16_le().ok()).collect::<Option<_>>()?;
+        let marker = match layout & HAS_MARKER {
+            0 => None,
+            _ => Some(Marker { byte: bytes.try_get_u8().ok()?, distance: bytes.try_get_u8().ok()? }),
+        };
+        let layout =
+            [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u8 == layout & !HAS_MARKER)?;
         let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
         lines
             .iter_mut()
@@ -105,7 +117,7 @@ impl Filter {
             layout,
             bits,
             probes,
-            prefix_lens,
+            prefixes: PrefixRule { lens, marker },
         })
     }
 
@@ -117,7 +129,7 @@ impl Filter {
     /// Whether a key that starts with `prefix` may be among this partition's keys.
     pub(crate) fn may_have_prefix(&self, prefix: &[u8]) -> bool {
         // Such a key also starts with every shorter part of `prefix`, and the longest part says the most.
-        let known = self.prefix_lens.iter().rev().find_map(|&len| prefix.get(..usize::from(len)));
+        let known = self.prefixes.select(prefix).next_back();
         known.is_none_or(|known| self.may_have(hash_of_prefix(known)))
     }
 

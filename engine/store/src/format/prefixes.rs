@@ -7,13 +7,24 @@
 //! find `user12#7`, whose prefix is `user12`. The setting therefore only suggests which *lengths* are worth storing.
 //! A filter partition lists a few of them, and contains every key's prefix of each of those lengths. A reader uses only
 //! that list, so no setting can hide a row.
+//!
+//! If the names have many lengths, storing every key's prefix of each would multiply the filter's size. But such names
+//! usually have a terminator, or a separator before a last field of fixed size. The partition then records that byte as
+//! its [`Marker`], lists all lengths, and stores only the prefixes that have the marker in the same place. For
+//! `customer/ann/order/7/` and its timestamp, those are the prefixes that end with `/`. A reader applies the same test
+//! to its own prefix, so a poorly chosen marker cannot hide a row either.
+
+use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Keys, shared_len};
 
-/// The most lengths that one partition stores prefixes of.
+/// The most lengths that a partition without a marker stores prefixes of. With a marker, it still stores no more than
+/// this many prefixes per key on average.
 const LENGTHS_MAX: usize = 4;
+/// A marker is looked for this far from the end of the names, which covers a last field of 16 bytes.
+const MARKER_DISTANCE_MAX: u8 = 16;
 /// A longer prefix is represented by this many of its bytes.
 const PREFIX_BYTES_MAX: usize = 256;
 
@@ -35,50 +46,110 @@ pub(crate) fn prefix_of(Keys { start, end }: &Keys) -> &[u8] {
     &start[..shared + 1 + highest_bytes]
 }
 
-/// Collects the keys of a filter partition until its prefix lengths can be chosen.
+/// A byte that the names have at a fixed distance from their ends.
+#[derive(Clone, Copy)]
+pub(super) struct Marker {
+    pub(super) byte: u8,
+    /// The number of bytes that follow it.
+    pub(super) distance: u8,
+}
+
+impl Marker {
+    fn is_in(self, prefix: &[u8]) -> bool {
+        prefix.iter().nth_back(self.distance.into()) == Some(&self.byte)
+    }
+}
+
+/// Says which prefixes of its keys a filter partition contains.
+#[derive(Default)]
+pub(super) struct PrefixRule {
+    /// In ascending order.
+    pub(super) lens: Box<[u16]>,
+    pub(super) marker: Option<Marker>,
+}
+
+impl PrefixRule {
+    /// Returns the prefixes of `key` that the rule selects, shortest first.
+    pub(super) fn select<'a>(&self, key: &'a [u8]) -> impl DoubleEndedIterator<Item = &'a [u8]> {
+        let prefixes = self.lens.iter().filter_map(|&len| key.get(..usize::from(len)));
+        prefixes.filter(|prefix| self.marker.is_none_or(|marker| marker.is_in(prefix)))
+    }
+}
+
+/// Collects the keys of a filter partition until its [`PrefixRule`] can be chosen.
 #[derive(Default)]
 pub(super) struct Prefixes {
-    /// The first [`PREFIX_BYTES_MAX`] of each key, and where each of them ends.
-    keys: Vec<u8>,
-    ends: Vec<usize>,
-    /// The length of each key without its version.
-    lens: Vec<u16>,
+    /// The first [`PREFIX_BYTES_MAX`] of each key.
+    bytes: Vec<u8>,
+    keys: Vec<Key>,
+}
+
+struct Key {
+    /// Its place in [`Prefixes::bytes`].
+    at: Range<usize>,
+    /// Its length without the version, or 0 if nothing is left of it.
+    name_len: u16,
 }
 
 impl Prefixes {
     pub(super) fn add(&mut self, key: &[u8], version_bytes: usize) {
-        self.keys.extend_from_slice(&key[..key.len().min(PREFIX_BYTES_MAX)]);
-        self.ends.push(self.keys.len());
-        if key.len() > version_bytes {
-            self.lens.push((key.len() - version_bytes).min(PREFIX_BYTES_MAX) as u16);
-        }
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(&key[..key.len().min(PREFIX_BYTES_MAX)]);
+        let name_len = key.len().saturating_sub(version_bytes).min(PREFIX_BYTES_MAX) as u16;
+        self.keys.push(Key { at: start..self.bytes.len(), name_len });
     }
 
-    /// Chooses the lengths and returns them. Adds the hashes of the prefixes to `hashes`, and forgets the keys.
-    pub(super) fn finish(&mut self, hashes: &mut Vec<u64>) -> Vec<u16> {
+    /// Chooses the rule and returns it. Adds the hashes of its prefixes to `hashes`, and forgets the keys.
+    pub(super) fn finish(&mut self, hashes: &mut Vec<u64>, may_use_marker: bool) -> PrefixRule {
+        let mut lens = Vec::from_iter(self.keys.iter().map(|key| key.name_len).filter(|len| *len > 0));
+        lens.sort_unstable();
         // The shortest length serves every scan, and the others spread evenly over the keys.
-        self.lens.sort_unstable();
-        let quantile = |part: usize| self.lens.get(part * self.lens.len() / LENGTHS_MAX).copied();
-        let mut lens = Vec::from_iter((0..LENGTHS_MAX).filter_map(quantile));
+        let quantile = |part: usize| lens.get(part * lens.len() / LENGTHS_MAX).copied();
+        let mut quantiles = Vec::from_iter((0..LENGTHS_MAX).filter_map(quantile));
+        quantiles.dedup();
         lens.dedup();
+        lens.truncate(u8::MAX.into());
 
-        for &len in &lens {
-            let mut start = 0;
-            let mut previous = None;
-            for &end in &self.ends {
-                if let Some(prefix) = self.keys[start..end].get(..usize::from(len))
-                    && previous.replace(prefix) != Some(prefix)
-                {
-                    hashes.push(hash_of_prefix(prefix));
-                }
-                start = end;
-            }
-        }
-
+        let marker = (may_use_marker && lens != quantiles).then(|| self.find_marker()).flatten();
+        let (rule, prefixes) = marker
+            .map(|marker| self.hash_prefixes(PrefixRule { lens: lens.into(), marker: Some(marker) }))
+            .filter(|(_, prefixes)| prefixes.len() <= LENGTHS_MAX * self.keys.len())
+            .unwrap_or_else(|| self.hash_prefixes(PrefixRule { lens: quantiles.into(), marker: None }));
+        hashes.extend(prefixes);
+        self.bytes.clear();
         self.keys.clear();
-        self.ends.clear();
-        self.lens.clear();
-        lens
+        rule
+    }
+
+    /// Returns a byte that at least seven of eight names have at the same distance from their ends.
+    fn find_marker(&self) -> Option<Marker> {
+        let marker_at = |distance: u8| {
+            let mut counts = [0; 256];
+            for key in &self.keys {
+                let name = &self.bytes[key.at.clone()][..key.name_len.into()];
+                if let Some(&byte) = name.iter().nth_back(distance.into()) {
+                    counts[usize::from(byte)] += 1;
+                }
+            }
+            let byte = (0..=u8::MAX).find(|&byte| 8 * counts[usize::from(byte)] >= 7 * self.keys.len())?;
+            Some(Marker { byte, distance })
+        };
+        // Encoded integers are full of the bytes 0 and 0xFF, so such a marker would select many useless prefixes.
+        (0..=MARKER_DISTANCE_MAX).filter_map(marker_at).min_by_key(|marker| matches!(marker.byte, 0 | 0xFF))
+    }
+
+    /// Returns the rule with the hashes of the distinct prefixes that it selects.
+    fn hash_prefixes(&self, rule: PrefixRule) -> (PrefixRule, Vec<u64>) {
+        let mut hashes = Vec::new();
+        let mut previous = &[][..];
+        for key in &self.keys {
+            let key = &self.bytes[key.at.clone()];
+            // The keys are sorted, so a prefix is new unless the previous key has it too.
+            let shared = shared_len(previous, key);
+            hashes.extend(rule.select(key).filter(|prefix| prefix.len() > shared).map(hash_of_prefix));
+            previous = key;
+        }
+        (rule, hashes)
     }
 }
 

@@ -13,6 +13,7 @@ use super::LsmStore;
 use crate::estimate::estimate;
 use crate::export::{InMemory, TreeExport};
 use crate::memtable::Entry;
+use crate::tree::Reach;
 use crate::view::LsmView;
 
 impl StoreInternals for LsmStore {
@@ -28,7 +29,9 @@ impl StoreInternals for LsmStore {
 
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
         let active = self.active.lock().settled().version(key);
-        active.or_else(|| Some(self.row_now(key)?.map(|row| row.version)))
+        let sealed = || self.sealed.iter().find_map(|it| it.memtable.version(key));
+        let stored = || self.published_tables().map_or(Some(None), |it| it.version(key, Reach::Memory).ok());
+        active.or_else(sealed).or_else(stored)
     }
 
     fn suits_wal_snapshots(&self) -> bool {

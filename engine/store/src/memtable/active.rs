@@ -325,7 +325,7 @@ mod tests {
         let mut active = Active::default();
         overwrite(&mut active, 1);
         let view = active.settled().clone();
-        assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None), false).count(), 30);
+        assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None), false, 0).count(), 30);
         overwrite(&mut active, 2);
         assert!(
             std::ptr::eq(active.settled().hashed().unwrap(), view.hashed().unwrap())

@@ -40,6 +40,7 @@ pub(super) fn row_words(key: &[u8], value: Option<&[u8]>) -> usize {
 /// Appends a row that [`fits`].
 #[inline]
 pub fn pack(out: &mut Vec<AtomicU64>, link: u32, key: &[u8], version: u64, value: Option<&[u8]>) {
+    debug_assert!(key.len() + value.map_or(0, <[u8]>::len) < usize::from(DELETED), "the row is too long");
     let value_len = value.map_or(DELETED, |value| value.len() as u16);
     let head = u64::from(link) | (key.len() as u64) << 32 | u64::from(value_len) << 48;
     out.extend([head, version].map(AtomicU64::new));

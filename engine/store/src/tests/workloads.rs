@@ -274,3 +274,130 @@ fn the_first_short_scan_does_not_sort_the_memtable() {
     assert!(found.iter().map(|row| &row.key).eq(&Vec::from_iter(names(2500..2502))));
     assert!(!shard.store.current_view().is_quick_to_scan());
 }
+
+#[test]
+fn a_scan_of_unsorted_rows_takes_bounds_of_any_length() {
+    for len in [1 << 16, (1 << 16) + 1, 1 << 17] {
+        let mut shard = Shard::new(Compaction::default());
+        shard.put(names((0..100).map(|row| row * 79 % 100)), 10);
+        let bound = format!("row/00000050{}", "x".repeat(len - 12));
+        let first = |query| rows(read(&shard.store, &query)).pop().map(|row| row.key);
+        assert_eq!(first(scan(&bound, "", 1, false)), Some("row/00000051".into()), "{len}");
+        assert_eq!(first(scan("", &bound, 1, true)), Some("row/00000050".into()), "{len}");
+    }
+}
+
+/// Without the sort, the scan would pass over all rows again behind each range.
+#[test]
+fn a_scan_sorts_the_memtable_once_if_it_has_to_skip_many_deleted_ranges() {
+    let mut shard = Shard::new(Compaction::default());
+    shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
+    let mut batch = WriteBatch::new();
+    for start in (0..200).step_by(20) {
+        batch.delete_range(format!("row/{start:08}"), format!("row/{:08}", start + 19));
+    }
+    shard.write(&batch);
+    let found = rows(read(&shard.store, &scan("", "", 10, false)));
+    assert!(found.iter().map(|row| &row.key).eq(&Vec::from_iter(names((19..200).step_by(20)))));
+    assert!(shard.store.current_view().is_quick_to_scan());
+}
+
+#[test]
+fn prefix_filters_work_for_names_of_many_lengths() {
+    // The first kind of name has a terminator, and the second ends with a number of fixed size.
+    let kinds: [fn(u64, u64) -> String; 2] = [
+        |customer, order| format!("{customer:04}{}/order/{order}/", "x".repeat(customer as usize % 20)),
+        |customer, order| format!("{customer:04}{}/{order:03}", "x".repeat(customer as usize % 20)),
+    ];
+    for name in kinds {
+        let mut shard = Shard::new(Compaction { key_version_bytes: 4, ..Compaction::default() });
+        let keys = Vec::from_iter((0..4000).map(|row| name(row / 4, row % 4 * 2) + &format!("{row:04}")));
+        shard.put(keys.clone(), 200);
+        shard.flush();
+        let count =
+            |prefix: &str| rows(read(&shard.store, &scan(prefix, &format!("{prefix}\x7F"), 0, false))).len();
+        let reads =
+            counted("syscr:", || (0..200).for_each(|at| assert_eq!(count(&name(at * 7 % 1000, 3)), 0)));
+        assert!(reads < 30, "{reads} reads for 200 scans");
+
+        // No prefix may be ruled out, whether or not it is a name.
+        for key in keys.iter().step_by(97) {
+            for len in 4..=key.len() {
+                let expected = keys.iter().filter(|other| other.starts_with(&key[..len])).count();
+                assert_eq!(count(&key[..len]), expected, "{}", &key[..len]);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_version_is_found_without_reading_a_long_value() {
+    let mut shard = Shard::new(Compaction::default());
+    shard.put(names(0..1), 10);
+    shard.put(names(1..3), 200_000);
+    shard.flush();
+    shard.write(WriteBatch::new().delete("row/00000002"));
+    let view = shard.store.current_view();
+    let read = counted("rchar:", || {
+        let versions = names(0..4).map(|key| view.version(key.as_bytes()).unwrap());
+        assert!(versions.eq([Some(1), Some(2), None, None]));
+    });
+    assert!(read < 20_000, "{read} bytes");
+}
+
+#[test]
+fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, _background) = stores(dir.path());
+    let mut store = LsmStore::new(shard(), &stores);
+    (1..).zip(names(0..5000)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(200)));
+    put(&mut store, 5001, "picture", &"v".repeat(200_000));
+    saved(store.flush(&head(5001)).unwrap());
+    store.flush_ended();
+
+    for (index, key) in (5002..).zip(names(5000..5030)) {
+        put(&mut store, index, &key, "new");
+        assert!(!store.is_mostly_deleted());
+        // Wait for the sample, so that the next call could request another.
+        let (done, wait) = std::sync::mpsc::channel();
+        assert!(stores.new_home().run_later(move || done.send(()).unwrap()));
+        wait.recv().unwrap();
+    }
+    assert_eq!(crate::shrinkage::SAMPLES_REQUESTED.get(), 1);
+}
+
+#[test]
+fn small_flushes_are_charged_against_the_rate_and_a_shutdown_ends_their_wait() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, background) = stores(dir.path());
+    stores.tune(
+        &LsmSettings { background_bytes_per_second: 1, ..LsmSettings::default() },
+        Compaction::default(),
+    );
+    let mut store = LsmStore::new(shard(), &stores);
+    put(&mut store, 1, "first", "value");
+    saved(store.flush(&head(1)).unwrap());
+    store.flush_ended();
+
+    // The first flush has used up the rate for minutes.
+    put(&mut store, 2, "second", "value");
+    let flush = store.flush(&head(2)).unwrap();
+    let flush = std::thread::spawn(move || saved(flush));
+    std::thread::sleep(Duration::from_millis(300));
+    assert!(!flush.is_finished(), "the flush has ignored the rate");
+    background.begin_stop();
+    flush.join().unwrap();
+    store.flush_ended();
+
+    // A flush that nobody waits for any more ends at its next step.
+    background.abort_flushes();
+    let mut random = Random::new(1);
+    put(
+        &mut store,
+        3,
+        "third",
+        &String::from_iter((0..4 << 20).map(|_| char::from(random.below(128) as u8))),
+    );
+    let aborted = store.flush(&head(3)).unwrap().write(&mut Vec::new()).unwrap_err();
+    assert!(aborted.to_string().contains("the node stops"), "{aborted}");
+}

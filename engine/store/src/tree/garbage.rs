@@ -204,17 +204,17 @@ impl Tables {
         freed >= (self.size.bytes / KEPT_PART).max(FREED_BYTES[0])
     }
 
-    /// Whether new rows of `bytes` replace a quarter of the tree, and are less than half as large as what they replace.
-    /// Blocks on disk I/O.
-    pub(crate) fn shrink_much_by(
-        &self,
-        bytes: u64,
-        has_new_row: impl Fn(&[u8]) -> bool,
-    ) -> Result<bool, StoreError> {
+    /// Draws keys that each stand for an equal share of the tree's bytes. Blocks on disk I/O.
+    pub(crate) fn sample_keys(&self) -> Result<Vec<Vec<u8>>, StoreError> {
         let rows = self.sample_rows(&(Vec::new()..END.to_vec()), SAMPLES / 2)?;
-        let count = rows.iter().filter(|row| has_new_row(&row.key)).count();
-        let replaced = self.size.bytes / rows.len().max(1) as u64 * count as u64;
-        Ok(replaced >= (self.size.bytes / KEPT_PART).max(2 * bytes))
+        Ok(rows.into_iter().map(|row| row.key).collect())
+    }
+
+    /// Whether new rows of `bytes` replace a quarter of the tree, and are less than half as large as what they replace,
+    /// if they have `hits` of the `sampled` keys.
+    pub(crate) fn shrink_much_by(&self, bytes: u64, hits: usize, sampled: usize) -> bool {
+        let replaced = self.size.bytes / sampled.max(1) as u64 * hits as u64;
+        replaced >= (self.size.bytes / KEPT_PART).max(2 * bytes)
     }
 
     /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes. Under

@@ -115,6 +115,11 @@ impl IndexEntry<'_> {
         self.partition.listing().place(self.at)
     }
 
+    /// Returns the version of the block's only row, if that is a long row.
+    pub(super) fn long_row_version(&self) -> Option<u64> {
+        self.partition.listing().long_row(self.at)
+    }
+
     /// Returns the key of the block's only row, if that is a long row.
     pub(super) fn long_row_key(&self) -> Option<&[u8]> {
         let listing = self.partition.listing();

@@ -6,6 +6,7 @@
 use super::cache::Use;
 use super::extent::Run;
 use super::files::Reach;
+use super::index::IndexEntry;
 use super::table::{Layout, Table};
 use super::{Tables, stored};
 use crate::error::StoreError;
@@ -40,6 +41,14 @@ impl Tables {
         find(around(&self.runs, &key), &key, reach, copy)?.flatten().transpose()
     }
 
+    /// Returns a key's version without reading a long value.
+    pub(crate) fn version(&self, key: &[u8], reach: Reach) -> Result<Option<u64>, StoreError> {
+        let key = stored(key);
+        let of_long_row = |entry: &IndexEntry| entry.long_row_version().map(Ok);
+        let of_row = |found: &[u8]| self.split_version(found).map(|(version, _)| version);
+        find_with(around(&self.runs, &key), &key, reach, of_long_row, of_row)?.flatten().transpose()
+    }
+
     /// Whether filters that are already in memory prove that the key is absent. Makes no system call. A regular get
     /// loads the filter partitions for its key.
     pub(crate) fn surely_lack(&self, key: &[u8]) -> bool {
@@ -68,6 +77,17 @@ pub(super) fn find<'a, T>(
     reach: Reach,
     see: impl FnOnce(&[u8]) -> T,
 ) -> Result<Option<Option<T>>, StoreError> {
+    find_with(tables, key, reach, |_| None, see)
+}
+
+/// Like [`find`], but does not read the key's block if `from_index` gets the result from its entry in the index.
+fn find_with<'a, T>(
+    tables: impl Iterator<Item = (&'a Table, Use)>,
+    key: &[u8],
+    reach: Reach,
+    from_index: impl Fn(&IndexEntry) -> Option<T>,
+    see: impl FnOnce(&[u8]) -> T,
+) -> Result<Option<Option<T>>, StoreError> {
     let hash = hash_of(key);
     for (table, used) in tables {
         // While gets keep finding their keys in the oldest run, its filters would only waste memory and reads.
@@ -80,6 +100,9 @@ pub(super) fn find<'a, T>(
         if entry.long_row_key().is_some_and(|only| only != key) {
             table.count(false, used);
             continue;
+        }
+        if let Some(found) = from_index(&entry) {
+            return Ok(Some(Some(found)));
         }
         let block = table.block(entry.place(), Kind::Rows, reach)?;
         let found = block.rows().get(key);

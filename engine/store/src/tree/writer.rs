@@ -140,6 +140,7 @@ impl<'a> Rows<'a> {
     /// Makes the SSTables and their directory entries durable, and returns the run.
     pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
+        self.writing.end_step();
         if !self.last_key.is_empty() {
             let dir = self.tree.folder.path.join(TABLES);
             File::open(&dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(&dir, &error))?;

@@ -108,6 +108,8 @@ pub(super) struct Layer<'a> {
     bounds: Range,
     how: Reading,
     rows: Rows<'a>,
+    /// How often the layer has been reopened behind a deleted range.
+    seeks: u32,
     /// The key of the next row.
     pub(super) key: Vec<u8>,
     /// Whether this layer is positioned at the scan's next key.
@@ -121,8 +123,8 @@ impl<'a> Layer<'a> {
         bounds: Range,
         how: Reading,
     ) -> Result<Self, StoreError> {
-        let rows = source.rows(&bounds, how)?;
-        let mut layer = Self { ranges, source, bounds, how, rows, key: Vec::new(), is_next: false };
+        let rows = source.rows(&bounds, how, 0)?;
+        let mut layer = Self { ranges, source, bounds, how, rows, seeks: 0, key: Vec::new(), is_next: false };
         layer.fetch();
         Ok(layer)
     }
@@ -207,19 +209,20 @@ impl<'a> Layer<'a> {
             (false, (_, Some(high))) => self.bounds.0 = high.clone(),
             (false, (_, None)) => self.source = Source::Nothing,
         }
-        self.rows = self.source.rows(&self.bounds, self.how)?;
+        self.seeks += 1;
+        self.rows = self.source.rows(&self.bounds, self.how, self.seeks)?;
         self.fetch();
         Ok(STEPS_BEFORE_JUMP)
     }
 }
 
 impl<'a> Source<'a> {
-    fn rows(self, bounds @ (low, high): &Range, how: Reading) -> Result<Rows<'a>, StoreError> {
+    fn rows(self, bounds @ (low, high): &Range, how: Reading, seeks: u32) -> Result<Rows<'a>, StoreError> {
         let reverse = how.reverse;
         Ok(match self {
             _ if high.as_ref().is_some_and(|high| high <= low) => Rows::None,
             Self::Nothing => Rows::None,
-            Self::Hashed(rows) => Rows::InMemory(None, rows.scan(bounds, reverse)),
+            Self::Hashed(rows) => Rows::InMemory(None, rows.scan(bounds, reverse, seeks)),
             Self::Memtable(rows) => {
                 let (low, high) = bounds.clone();
                 Rows::InMemory(

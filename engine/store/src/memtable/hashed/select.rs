@@ -3,10 +3,11 @@
 //! Sorting a large memtable takes most of a second, which a scan for a few rows should not wait for. Until the keys are
 //! sorted, a scan therefore *selects* its first rows in one sequential pass over the chunks, which is about fifty times
 //! as fast. A second scan has the keys sorted in the background. Only a scan that needs more rows than it has selected
-//! waits for that. None of this adds work to a write.
+//! waits for that, or one that would have to select again and again, behind each of many deleted ranges. None of this
+//! adds work to a write.
 
 use super::{CHUNK_WORDS, HashedRows, NO_ROW};
-use crate::memtable::packed::{Packed, pack};
+use crate::memtable::packed::{Packed, ROW_BYTES_MAX, pack};
 use crate::memtable::{Entry, Range, successor};
 use floe_shard::StoredKey;
 use std::cmp::Ordering;
@@ -15,26 +16,31 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The number of rows that one pass selects.
 const SELECTED_ROWS: usize = if cfg!(test) { 5 } else { 256 };
+/// One scan makes at most this many passes. The second lets a short scan skip a deleted range, such as a queue's head.
+const SELECTIONS_MAX: u32 = 2;
 /// A prime that is larger than any number of chunks, so that its multiples visit each chunk once.
 const CHUNK_STRIDE: usize = 1_000_003;
 
 type Rows<'a> = Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>;
 
-/// Packs a key without a value, so that rows can be compared with it.
-fn packed_key(key: &StoredKey) -> Vec<AtomicU64> {
+/// Packs a scan's bound, so that rows can be compared with it. A bound may have any length, but only its first bytes
+/// matter: no packed row has a key that is as long as they are.
+fn packed_bound(bound: &StoredKey) -> Vec<AtomicU64> {
+    let bound = bound.to_bytes();
     let mut words = Vec::new();
-    pack(&mut words, NO_ROW, &key.to_bytes(), 0, None);
+    pack(&mut words, NO_ROW, &bound[..bound.len().min(ROW_BYTES_MAX + 1)], 0, None);
     words
 }
 
 impl HashedRows {
     /// Iterates over the rows within a key range. The first scan signals the writer to stop adding rows to this layer.
-    pub(crate) fn scan<'a>(&'a self, range: &Range, reverse: bool) -> Rows<'a> {
+    /// `seeks` is the number of times that the same scan has called this before.
+    pub(crate) fn scan<'a>(&'a self, range: &Range, reverse: bool, seeks: u32) -> Rows<'a> {
         if self.order.get().is_none() {
             // This is only a performance hint for `takes_rows`, so it needs no ordering.
             self.shared.is_scanned.store(true, Relaxed);
         }
-        if self.is_quick_to_scan() {
+        if self.is_quick_to_scan() || seeks >= SELECTIONS_MAX {
             return self.scan_sorted(range, reverse);
         }
 
@@ -65,8 +71,8 @@ impl HashedRows {
 
     /// Returns the first [`SELECTED_ROWS`] of a scan, in its order. It takes O(rows).
     fn select(&self, (low, high): &Range, reverse: bool) -> Vec<Packed<'_>> {
-        let low = packed_key(low);
-        let high = high.as_ref().map(packed_key);
+        let low = packed_bound(low);
+        let high = high.as_ref().map(packed_bound);
         let in_scan_order = |one: &Packed, other: &Packed| {
             if reverse { other.compare_keys(*one) } else { one.compare_keys(*other) }
         };

@@ -68,7 +68,7 @@ fn run(seed: u64) {
     for index in FLUSHES + 1..FLUSHES + 13 {
         let when = format!("seed {seed}, round {index}");
         if index > FLUSHES + 2 * (seed % 3) {
-            flushed.stores.upgrade_when(|| Formats::V0_5);
+            flushed.stores.upgrade_when(|| Formats::V0_6);
         }
         let table_bytes = [16 << 10, 100 << 10, 64 << 20][random.index(3)];
         let settings =
