@@ -42,7 +42,8 @@ mod send_queue;
 mod zeros;
 
 use self::background::Background;
-pub(crate) use self::choice::choose;
+use self::choice::choose;
+pub(crate) use self::choice::with_chosen;
 pub use self::hosted::Hosted;
 pub use self::proactor::LogDisk;
 pub use crate::config::{Driver, DriverKind};

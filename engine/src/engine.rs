@@ -34,7 +34,7 @@ use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::fit;
 use crate::machine_kind::{self, Noted};
-use crate::mailbox::Control;
+use crate::mailbox::{Control, Mailbox};
 use crate::node_handle::NodeHandle;
 use crate::open_files;
 use crate::tls::{Keyring, TlsStatus};
@@ -61,6 +61,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 use std::{fmt, fs, io};
 
 /// A running node. Dropping it shuts it down cleanly.
@@ -83,7 +84,8 @@ pub struct Engine {
 /// The threads and resources that are released when the node stops.
 #[derive(Default)]
 struct Running {
-    threads: Vec<JoinHandle<()>>,
+    /// Each core that was started, with its mailbox.
+    threads: Vec<(Arc<Mailbox>, JoinHandle<()>)>,
     acceptor: Option<Acceptor>,
     peer_prober: Option<PeerProber>,
     registry_watcher: Option<RegistryWatcher>,
@@ -91,6 +93,7 @@ struct Running {
     /// Monitors free disk space.
     space_monitor: Option<space::SpaceMonitor>,
     /// Held until the cores have exited.
+    spare: Option<space::Spare>,
     lock: Option<DirLock>,
 }
 
@@ -153,7 +156,17 @@ impl Engine {
         Ok(PeerStores::recheck(dir.as_ref()).map_err(Failure::from)?)
     }
 
-    fn open_locked(mut settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
+    fn open_locked(settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
+        driver::with_chosen(settings.named_driver(), |driver| {
+            Self::open_on(driver, settings.clone(), machines.clone())
+        })
+    }
+
+    fn open_on(
+        driver: DriverKind,
+        mut settings: Settings,
+        machines: Option<MachineFactory>,
+    ) -> Result<Self, OpenError> {
         let begun = clock::now();
         fit::resolve_cores(&mut settings);
         fit::resolve_budgets(&mut settings);
@@ -161,11 +174,10 @@ impl Engine {
         settings.config.clients_max = open_files::clients_served(&settings.config);
 
         let config = &settings.config;
-        let driver = driver::choose(settings.named_driver())?;
         let keyring = settings.keyring()?;
         let lock = lock_dir(&config.dir)?;
         // Free the space that the previous start reserved, so that this start succeeds even on a full disk.
-        space::release_spare(&config.dir);
+        let spare = space::Spare::release(&config.dir);
         let listener = listen(config, keyring.as_deref())?;
         let (machines, background) = match machines {
             Some(machines) => (machines, None),
@@ -197,14 +209,16 @@ impl Engine {
             None => Box::new(Needs::default),
         };
         let space_monitor =
-            space::SpaceMonitor::start(&config.dir, &parts.disk, needs).map_err(OpenError::Spawn)?;
+            space::SpaceMonitor::start(&config.dir, &parts.disk, &spare, needs).map_err(OpenError::Spawn)?;
 
         let recovery_begun = clock::now();
         let (events, arrived) = channel();
-        let mut cores = (0..).zip(fit::pins(config).map_err(OpenError::Spawn)?);
+        let pins = fit::pins(config).map_err(OpenError::Spawn)?;
         let mut threads = Vec::new();
-        let spawned = cores.try_for_each(|(core, pin)| {
-            threads.push(spawn(driver, parts.core(config, core, pin, events.clone()))?);
+        // Core 0 comes last, because the others wait for it. If one can't be started, none has begun its recovery.
+        let spawned = (0..config.cores).rev().try_for_each(|core| {
+            let setup = parts.core(config, core, pins[usize::from(core)], events.clone());
+            threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
             Ok(())
         });
         // With only the cores holding senders, `await_start` sees a disconnect if they all exit.
@@ -214,7 +228,7 @@ impl Engine {
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
         let space_monitor = Some(space_monitor);
         let lock = Some(lock);
-        let running = Running { threads, space_monitor, lock, ..Running::default() };
+        let running = Running { threads, space_monitor, spare: Some(spare), lock, ..Running::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
             shared,
@@ -229,10 +243,11 @@ impl Engine {
         };
 
         // From here on, an error drops the engine, which stops the cores before it unlocks the directory.
-        let started = spawned.map_err(OpenError::Spawn).and_then(|()| engine.await_start(&arrived));
-        // Reserve space for the next start, even if this one has failed.
-        space::keep_spare(&config.dir);
-        engine.report = started?;
+        spawned.map_err(OpenError::Spawn)?;
+        engine.report = engine.await_start(&arrived)?;
+        if let Some(spare) = &engine.running.get_mut().spare {
+            spare.renew();
+        }
         let recovery_ms = ms_since(recovery_begun);
         // The snapshots were restored successfully, which shows that this kind of state machine wrote them.
         if noted == Noted::AfterStart {
@@ -247,6 +262,29 @@ impl Engine {
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
         engine.log_started(recovery_ms, ms_since(begun));
         Ok(engine)
+    }
+
+    /// Shuts the cores down, and waits for their threads.
+    fn stop_cores(&self, threads: Vec<(Arc<Mailbox>, JoinHandle<()>)>) {
+        if let Some(background) = &*self.background.lock() {
+            background.begin_stop();
+        }
+        for mailbox in &self.shared.mailboxes {
+            mailbox.control(Control::Shutdown);
+        }
+        // A core closes its mailbox when it has stopped. Its thread then still waits for any flush that the core has
+        // given up on, which could take long on a slow disk.
+        while threads.iter().any(|(mailbox, thread)| !mailbox.is_closed() && !thread.is_finished()) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        if let Some(background) = &*self.background.lock() {
+            background.abort_flushes();
+        }
+        for (_, thread) in threads {
+            if thread.join().is_err() {
+                tracing::error!("a core's thread panicked");
+            }
+        }
     }
 
     fn log_started(&self, recovery_ms: u64, duration_ms: u64) {
@@ -518,14 +556,7 @@ impl Engine {
         running.space_monitor = None;
         running.acceptor = None;
 
-        for mailbox in &self.shared.mailboxes {
-            mailbox.control(Control::Shutdown);
-        }
-        for thread in running.threads.drain(..) {
-            if thread.join().is_err() {
-                tracing::error!("a core's thread panicked");
-            }
-        }
+        self.stop_cores(std::mem::take(&mut running.threads));
         // Take both out of their mutexes before closing them, so that a concurrent status or metrics call does not
         // block on the shutdown.
         let gateway = self.gateway.lock().take();
@@ -542,6 +573,7 @@ impl Engine {
 
         // The registry watcher writes to the directory, so it must exit before the lock is released.
         running.registry_watcher = None;
+        running.spare = None;
         running.lock = None;
         log_throttle::flush();
         tracing::info!(node, duration_ms = ms_since(begun), "node stopped");

@@ -13,10 +13,13 @@
 //! One thread per node polls the disk and publishes the result to the cores in a [`DiskSpace`]. The simulator sets
 //! that directly.
 
+mod spare;
+
+pub use spare::Spare;
+
 use crate::sys;
 use crate::throttled;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -35,12 +38,6 @@ const PAUSE_SHORT: Duration = Duration::from_millis(200);
 const KEPT_PART: u64 = 32;
 /// The upper limit of that reserve.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
-
-/// A file that reserves space for the next startup, which removes it. It is smaller than any WAL segment, because a
-/// segment would otherwise take the space that it frees.
-const SPARE: &str = "spare.floe";
-const BLOCK: usize = 4096;
-const SPARE_BLOCKS: usize = 8;
 
 /// How full a node's disk is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,10 +167,12 @@ impl SpaceMonitor {
     pub fn start(
         dir: &Path,
         space: &Arc<DiskSpace>,
+        spare: &Spare,
         needs: impl Fn() -> Needs + Send + 'static,
     ) -> io::Result<Self> {
         let dir = dir.to_path_buf();
         let space = space.clone();
+        let retry_spare = spare.retrier();
         if Measured::of(&dir).is_ok_and(|measured| measured.total == 0) {
             tracing::warn!(
                 dir = %dir.display(),
@@ -185,6 +184,7 @@ impl SpaceMonitor {
         let (_until_dropped, dropped) = channel();
         let serve = move || {
             while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                retry_spare();
                 pause = look(&dir, &space, needs());
             }
         };
@@ -219,29 +219,6 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
         }
     }
     measured.pause(needs)
-}
-
-/// Frees the blocks that were reserved for this startup, which has to write a boot record before anything can free
-/// space.
-pub fn release_spare(dir: &Path) {
-    match fs::remove_file(dir.join(SPARE)).and_then(|()| File::open(dir)?.sync_all()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(dir = %dir.display(), %error, "can't remove spare.floe, which reserves space for a start on a full disk");
-        }
-        _ => {}
-    }
-}
-
-/// Reserves a few blocks for the next startup. On a full disk, it reserves as many as are left.
-pub fn keep_spare(dir: &Path) {
-    let kept = File::create(dir.join(SPARE)).and_then(|mut file| {
-        let is_full = (0..SPARE_BLOCKS).try_for_each(|_| file.write_all(&[0; BLOCK])).is_err();
-        file.sync_all().map(|()| is_full)
-    });
-    if !matches!(kept, Ok(false)) {
-        tracing::warn!(dir = %dir.display(), ?kept, "the disk is full: little space can be reserved for the next \
-                                                     start");
-    }
 }
 
 #[cfg(test)]

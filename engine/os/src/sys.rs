@@ -187,6 +187,13 @@ pub fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
+/// Returns the multiple that the offsets and lengths of direct I/O on this file must be, if the kernel reports it.
+pub fn direct_io_alignment(file: &std::fs::File) -> Option<u64> {
+    use rustix::fs::{AtFlags, StatxFlags, statx};
+    let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    (found.stx_mask & StatxFlags::DIOALIGN.bits() != 0).then_some(found.stx_dio_offset_align.into())
+}
+
 /// Makes a file `len` bytes long, and allocates disk space for them. New bytes read as zeros.
 pub fn reserve(file: &std::fs::File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, len)?)

@@ -6,20 +6,47 @@
 
 use super::probe::{self, Need, ProbeError};
 use crate::config::DriverKind;
+use crate::error::OpenError;
 use std::sync::Once;
+
+const ON_EPOLL: &str = "this node runs on epoll. The ring has lower latency for single writes, uses less CPU, and \
+                        needs no threads for the WAL. Set `driver = \"epoll\"` to silence this warning";
+
+/// Calls `open` with the driver for a node whose settings name this driver, or none.
+///
+/// The probe's ring is tiny, so the cores' rings may still exceed the limit on locked memory. A node that names no
+/// driver is then opened again on epoll.
+pub(crate) fn with_chosen<T>(
+    named: Option<DriverKind>,
+    open: impl Fn(DriverKind) -> Result<T, OpenError>,
+) -> Result<T, OpenError> {
+    let opened = open(choose(named)?);
+    if named.is_none()
+        && let Err(OpenError::Spawn(error)) = &opened
+        && let Some(refusal) = error.get_ref().and_then(|cause| cause.downcast_ref::<ProbeError>())
+    {
+        warn_once(&format!("{refusal}. So {ON_EPOLL}"));
+        return open(DriverKind::Epoll);
+    }
+    opened
+}
 
 /// Returns the driver for a node whose settings name this driver, or none. If the node does not get its preferred
 /// driver, a warning is logged once per process.
 ///
 /// # Errors
 /// Fails if the named driver needs io_uring and that is unavailable.
-pub(crate) fn choose(named: Option<DriverKind>) -> Result<DriverKind, ProbeError> {
-    static SAID: Once = Once::new();
+pub(super) fn choose(named: Option<DriverKind>) -> Result<DriverKind, ProbeError> {
     let (driver, remark) = decide(named, cfg!(feature = "glommio"), probe::check)?;
     if let Some(remark) = remark {
-        SAID.call_once(|| tracing::warn!("{remark}"));
+        warn_once(&remark);
     }
     Ok(driver)
+}
+
+fn warn_once(remark: &str) {
+    static SAID: Once = Once::new();
+    SAID.call_once(|| tracing::warn!("{remark}"));
 }
 
 fn decide(
@@ -29,12 +56,10 @@ fn decide(
 ) -> Result<(DriverKind, Option<String>), ProbeError> {
     const NO_GLOMMIO: &str =
         "this node runs on the ring, because Floe was built without glommio: enable its feature `glommio`";
-    const GAIN: &str = "this node runs on epoll. The ring has lower latency for single writes, uses less CPU, and \
-                        needs no threads for the WAL. Set `driver = \"epoll\"` to silence this warning";
     match named {
         None => Ok(match check(probe::FOR_RING) {
             Ok(()) => (DriverKind::Ring, None),
-            Err(refusal) => (DriverKind::Epoll, Some(format!("{refusal}. So {GAIN}"))),
+            Err(refusal) => (DriverKind::Epoll, Some(format!("{refusal}. So {ON_EPOLL}"))),
         }),
         Some(DriverKind::Epoll) => Ok((DriverKind::Epoll, None)),
         Some(DriverKind::Glommio) if has_glommio => {
@@ -63,6 +88,20 @@ mod tests {
             [const { Err(ProbeError::Forbidden) }; 2]
         );
         assert_eq!(decide(None, true, |_| Ok(())), Ok((Ring, None)));
+    }
+
+    #[test]
+    fn a_node_falls_back_if_only_some_of_its_rings_fit() {
+        if probe::tests::is_skipped() {
+            return;
+        }
+        let open = |driver| match driver {
+            Epoll => Ok(driver),
+            _ => Err(OpenError::Spawn(probe::ring_error(&std::io::Error::from_raw_os_error(libc::ENOMEM)))),
+        };
+        assert_eq!(with_chosen(None, open).unwrap(), Epoll);
+        let error = with_chosen(Some(Ring), open).unwrap_err().to_string();
+        assert!(error.contains("RLIMIT_MEMLOCK"), "{error}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! supports it.
 
 use super::background::{disk_error, remove};
-use floe_os::throttled;
+use floe_os::{sys, throttled};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
 use rkyv::util::AlignedVec;
 use std::fs::{File, OpenOptions};
@@ -52,6 +52,9 @@ pub(super) fn probe(path: &Path) -> Result<Verdict, DiskError> {
             if error.kind != DiskErrorKind::Full {
                 return Err(error);
             }
+            if is_refused_without_writing(path) {
+                return Ok(Verdict::Refused);
+            }
             throttled!(WARN, "the disk is full: assuming that it supports direct I/O", error = error.message);
             Verdict::TakenForGranted
         }
@@ -67,9 +70,18 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 fn write(path: &Path) -> io::Result<()> {
     crate::files::write(path, &[0; PROBE_LEN])?;
     let file = open(path)?;
-    let mut block = AlignedVec::<BLOCK>::with_capacity(PROBE_LEN);
-    block.resize(PROBE_LEN, 0);
-    file.write_all_at(&block, 0)
+    // A WAL write may be one block at an odd block's offset, which a disk with larger sectors rejects.
+    let mut block = AlignedVec::<BLOCK>::with_capacity(BLOCK);
+    block.resize(BLOCK, 0);
+    file.write_all_at(&block, BLOCK as u64)
+}
+
+/// Whether the file system says that direct writes of one block cannot work. This needs no free space.
+fn is_refused_without_writing(path: &Path) -> bool {
+    match open(path) {
+        Ok(file) => sys::direct_io_alignment(&file).is_some_and(|bytes| bytes > BLOCK as u64),
+        Err(error) => is_refusal(&error),
+    }
 }
 
 /// Opens an existing file for direct writes that are durable when they return. O_DSYNC is much faster than a
@@ -83,9 +95,42 @@ pub(super) fn conclude(root: &Path, path: &Path, is_direct: bool) -> Result<(), 
     remove(path)?;
     if !is_direct {
         throttled!(
-            WARN, "the file system doesn't support O_DIRECT: writes are buffered and synced, which is slower",
+            WARN, "the file system doesn't support O_DIRECT with 4 KiB blocks: writes are buffered and synced, which is slower",
             directory = %root.display()
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+    use std::process::Command;
+
+    /// A block device stands in for a file on it, because few file systems support such sectors.
+    #[test]
+    fn direct_writes_are_not_used_on_sectors_that_are_larger_than_a_block() {
+        for (sector_bytes, expected) in [("4096", Verdict::Works), ("8192", Verdict::Refused)] {
+            let image = tempfile::NamedTempFile::new().unwrap();
+            image.as_file().set_len(1 << 20).unwrap();
+            let attach = ["--find", "--show", "--sector-size", sector_bytes];
+            let attached = Command::new("losetup").args(attach).arg(image.path()).output();
+            let Some(attached) = attached.ok().filter(|it| it.status.success()) else {
+                let is_required =
+                    std::env::var("CI").is_ok_and(|ci| ci == "true") && expected == Verdict::Works;
+                assert!(!is_required, "can't set up a loop device, which CI must be able to");
+                _ = writeln!(
+                    io::stderr(),
+                    "skipped: sectors of {sector_bytes} bytes need root, and above 4096 Linux 6.15"
+                );
+                return;
+            };
+            let device = String::from_utf8(attached.stdout).unwrap();
+            let device = Path::new(device.trim());
+            let found = (probe(device), is_refused_without_writing(device));
+            Command::new("losetup").arg("--detach").arg(device).status().unwrap();
+            assert_eq!(found, (Ok(expected), expected == Verdict::Refused), "{sector_bytes}");
+        }
+    }
 }

@@ -55,6 +55,11 @@ pub fn check(needs: &[Need]) -> Result<(), ProbeError> {
     }
 }
 
+/// Explains why a core's ring cannot be set up. The result wraps a [`ProbeError`].
+pub(super) fn ring_error(error: &io::Error) -> io::Error {
+    io::Error::other(explain(error, disabled()))
+}
+
 /// Returns the value of the `kernel.io_uring_disabled` sysctl, or `None` if the kernel does not have it.
 fn disabled() -> Option<u8> {
     std::fs::read_to_string(DISABLED).ok()?.trim().parse().ok()

@@ -25,9 +25,7 @@ const POLL_FIRST: u16 = 1;
 
 /// Starts a core; see [`super::spawn`].
 pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
-    proactor::spawn(setup, || {
-        Uring::new().map_err(|error| io::Error::other(format!("setting up a ring: {error}")))
-    })
+    proactor::spawn(setup, || Uring::new().map_err(|error| super::probe::ring_error(&error)))
 }
 
 /// A slot for an operation in flight.

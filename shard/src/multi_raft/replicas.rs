@@ -99,8 +99,6 @@ impl MultiRaft {
     pub fn restore_results(&mut self, shard: ShardId, results: Results) {
         let slot = self.table.slot(shard).expect("the replica was just restored");
         self.table[slot].set_system(results.0, false);
-        // The state is intact, so the replica can take a new snapshot whenever it needs one.
-        self.table[slot].drop_wal_snapshot();
     }
 
     /// Creates the replica that a leader has ordered ([`crate::Output::creates`]). The replica is empty, and starts

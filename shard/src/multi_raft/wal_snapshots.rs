@@ -14,6 +14,16 @@ impl MultiRaft {
         self.snapshots.schedule.wal_snapshot_bytes_max = bytes_max;
     }
 
+    /// Frees the copies of the snapshots that were read from the WAL at startup. A replica whose state is lost keeps its
+    /// copy, because it cannot take a new snapshot.
+    pub fn drop_wal_snapshots(&mut self) {
+        let holders = self.table.range(..).filter(|(_, it)| it.work.wal_snapshot.is_some() && !it.is_lost());
+        for slot in Vec::from_iter(holders.map(|(slot, _)| slot)) {
+            self.table[slot].drop_wal_snapshot();
+            self.table[slot].work.give_back();
+        }
+    }
+
     /// Whether this snapshot may end up in the WAL, and should therefore be serialized in memory first.
     pub fn is_wal_candidate(&self, save: &DumpSave) -> bool {
         let slot = self.table.slot_of(save.shard, save.replica);

@@ -15,8 +15,12 @@
 //!
 //! A `Reset` supersedes all earlier records of its replica, so it must contain the snapshot again. Keeping the
 //! snapshots of all replicas in memory for that would be too expensive. A replica therefore drops its copy, and takes
-//! a new checkpoint when it next pins the WAL. It has a copy *at hand* only during startup, when it may move to
-//! another core's WAL, and afterwards if its state turned out to be lost, because it then cannot take a checkpoint.
+//! a new checkpoint when it next pins the WAL. It has a copy *at hand* only in these cases:
+//!
+//! - During startup, when it may move to another core's WAL.
+//! - After a start, until the disk is known to have room. Each start uses up a spare segment, so on a full disk it must
+//!   free an old one, and a new checkpoint might need a file.
+//! - If its state turned out to be lost, because it then cannot take a checkpoint.
 //!
 //! [`MultiRaft::keep_in_wal`]: crate::MultiRaft::keep_in_wal
 

@@ -103,11 +103,14 @@ pub(crate) struct Backpressure {
     useful_bytes_max: u64,
     /// The limit that is in effect, given all of these and the disk's free space.
     pub(super) lap_bytes: u64,
+    /// Whether the disk has had room at some time since the start.
+    has_had_room: bool,
 }
 
 impl Backpressure {
     pub(crate) fn new(now: Nanos, log_bytes_max: u64) -> Self {
         Self {
+            has_had_room: false,
             flush_at: now,
             round_at: now,
             round: None,
@@ -141,6 +144,12 @@ impl Backpressure {
                 shard = shard.0,
                 bytes
             );
+        }
+
+        // Until then, the replicas keep their snapshots from the WAL, so that they can free segments without a file.
+        if !self.has_had_room && !is_short && wal.has_all_spares() {
+            self.has_had_room = true;
+            multi.drop_wal_snapshots();
         }
 
         self.sweep(now, config, wal, multi);

@@ -1,6 +1,9 @@
 //! Tests disks that are full or read-only, using small file systems that are filled deliberately.
 
-use crate::fixture::{GUARD, Process, await_rest, client_at, drivers, floe, http, on_driver, temp_dir};
+use crate::fixture::{
+    GUARD, Process, await_rest, client_at, drivers, eventually, floe, holds, http, on_driver, temp_dir,
+    wal_snapshots,
+};
 use crate::node::engine::small;
 use floe::{BusyReason, Config, Engine, Member, NodeId, WriteBatch, WriteError};
 use floe_checker::random::Random;
@@ -154,6 +157,43 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
         engine.client().put_blocking("k", "v").unwrap();
         engine.shutdown();
     }
+}
+
+/// Each start uses up a spare segment, so it has to free an old one. The split puts the shards' snapshots into the WAL,
+/// and the later rows would need a file to be saved.
+#[test]
+fn a_node_with_snapshots_in_its_wal_starts_on_a_full_disk_any_number_of_times() {
+    let Some(mount) = Mount::new(32 << 20) else { return };
+    let data = Path::new(mount.path()).join("data");
+    let open = || Engine::builder(&data).set("cores", "1").open().unwrap();
+    let engine = open();
+    let client = engine.client().with_timeout(GUARD);
+    client.split_blocking("b").unwrap();
+    eventually(|| holds(wal_snapshots(&data), |shards| !shards.is_empty()));
+    for row in 0..100 {
+        client.put_blocking(format!("b{row}"), vec![7; 1000]).unwrap();
+    }
+    engine.shutdown();
+
+    mount.fill();
+    for start in 1..=6 {
+        let engine = open();
+        assert!(engine.client().with_timeout(GUARD / 3).get_blocking("b0").is_ok(), "start {start}");
+        // The old segments are freed once the shards have been copied into the new one.
+        thread::sleep(Duration::from_millis(500));
+        engine.shutdown();
+    }
+}
+
+#[test]
+fn a_start_that_fails_keeps_the_reserve_for_the_next_one() {
+    let dir = temp_dir();
+    let reserve = || fs::metadata(dir.path().join("spare.floe")).map_or(0, |file| file.len());
+    Engine::builder(dir.path()).open().unwrap().shutdown();
+    let before = reserve();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    Engine::builder(dir.path()).listen(taken.local_addr().unwrap().to_string()).open().unwrap_err();
+    assert!(before > 0 && reserve() == before, "{} of {before} bytes are reserved", reserve());
 }
 
 #[test]

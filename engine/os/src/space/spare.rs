@@ -1,0 +1,104 @@
+//! [`Spare`] manages `spare.floe`, which reserves a few blocks for the next start.
+//!
+//! A start has to write a boot record before anything can free space, so it removes the file first, and writes it again
+//! afterwards. On a full disk, something else may be holding the blocks just then, such as a core that is trying to
+//! create a WAL segment. The file is therefore completed later if necessary, and at the latest when the node stops.
+
+use parking_lot::Mutex;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const NAME: &str = "spare.floe";
+const BLOCK: usize = 4096;
+/// The reserve is smaller than any WAL segment, because a segment would otherwise take the space that it frees.
+const BYTES: u64 = 8 * BLOCK as u64;
+
+/// The reserve of a data directory. Dropping this renews it, so a start that fails does not lose it either.
+pub struct Spare(Arc<Shared>);
+
+struct Shared {
+    path: PathBuf,
+    /// Whether the last attempt to renew the reserve has failed, and should be repeated.
+    is_short: Mutex<bool>,
+}
+
+impl Spare {
+    /// Frees the blocks that the previous start has reserved. The directory must stay locked until the result is
+    /// dropped.
+    pub fn release(dir: &Path) -> Self {
+        let path = dir.join(NAME);
+        if let Err(error) = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all())
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(dir = %dir.display(), %error, "can't remove spare.floe, which reserves space for a start on a full disk");
+        }
+        Self(Arc::new(Shared { path, is_short: Mutex::new(false) }))
+    }
+
+    /// Reserves the blocks again, or as many of them as are free.
+    pub fn renew(&self) {
+        let mut is_short = self.0.is_short.lock();
+        if let Err(error) = fill(&self.0.path) {
+            *is_short = true;
+            tracing::warn!(path = %self.0.path.display(), %error, "can't reserve space for the next start yet; will retry");
+        }
+    }
+
+    /// Returns a function that repeats a failed [`Spare::renew`]. It does nothing once `self` has been dropped.
+    pub(super) fn retrier(&self) -> impl Fn() + use<> {
+        let shared = Arc::clone(&self.0);
+        move || {
+            let mut is_short = shared.is_short.lock();
+            *is_short = *is_short && fill(&shared.path).is_err();
+        }
+    }
+}
+
+impl Drop for Spare {
+    fn drop(&mut self) {
+        let mut is_short = self.0.is_short.lock();
+        *is_short = false;
+        if let Err(error) = fill(&self.0.path) {
+            tracing::warn!(path = %self.0.path.display(), %error, "can't reserve space for the next start");
+        }
+    }
+}
+
+/// Extends the file to its full size. The blocks that it already has are kept, even if that fails.
+fn fill(path: &Path) -> io::Result<()> {
+    let mut file = File::options().create(true).append(true).open(path)?;
+    let missing = BYTES.saturating_sub(file.metadata()?.len()).div_ceil(BLOCK as u64);
+    if missing == 0 {
+        return Ok(());
+    }
+    let written = (0..missing).try_for_each(|_| file.write_all(&[0; BLOCK]));
+    file.sync_all().and(written)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserve_that_could_not_be_renewed_is_completed_later() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("node");
+        let len = || fs::metadata(dir.join(NAME)).map_or(0, |file| file.len());
+        // The renewal fails because the directory does not exist yet.
+        let spare = Spare::release(&dir);
+        let retry = spare.retrier();
+        spare.renew();
+        fs::create_dir(&dir).unwrap();
+        retry();
+        assert_eq!(len(), BYTES);
+
+        drop(spare);
+        let next_start = Spare::release(&dir);
+        retry();
+        assert_eq!(len(), 0, "a start needs the blocks until it has written its boot record");
+        drop(next_start);
+        assert_eq!(len(), BYTES, "a start that fails renews the reserve too");
+    }
+}
