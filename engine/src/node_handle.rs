@@ -88,9 +88,10 @@ fn for_embedded(refusal: Refusal) -> Refusal {
 /// Posts a batch with mutations once the placement driver has confirmed the cluster version. This is needed only while
 /// the node's own copy of the registry does not show it, for example in a new cluster. Later writes may
 /// overtake the batch in the meantime, as they may overtake one that is rerouted.
-async fn post_if_upgraded(service: Arc<Service>, mailbox: Arc<Mailbox>, post: Post) {
+async fn post_if_upgraded(service: Arc<Service>, mailbox: Arc<Mailbox>, mut post: Post) {
     let slot = Arc::clone(&post.slot);
     let checked = service.check_mutations(post.deadline).await;
+    service.upgrade_batch(&mut post.request);
     if let Err(reply) = checked.and_then(|()| mailbox.post(post).map_err(Reply::Refused)) {
         slot.answer(reply);
     }
@@ -133,10 +134,14 @@ impl NodeHandle {
             return Ok(());
         }
 
-        let post = Post { request, deadline, park_until, slot };
-        if post.request.is_write_of_0_5() && !service()?.allows_mutations() {
-            spawn(post_if_upgraded(Arc::clone(service()?), Arc::clone(mailbox), post));
-            return Ok(());
+        let mut post = Post { request, deadline, park_until, slot };
+        if post.request.is_write_of_0_5() {
+            let service = service()?;
+            if !service.allows_mutations() {
+                spawn(post_if_upgraded(Arc::clone(service), Arc::clone(mailbox), post));
+                return Ok(());
+            }
+            service.upgrade_batch(&mut post.request);
         }
         match self.cells.state_for(&post.request, clock::now) {
             Some(state) => self.readers[core].take(post, state, mailbox),

@@ -30,6 +30,7 @@ mod request;
 mod tests;
 
 pub(crate) use buffer::Buffer;
+pub(crate) use net_effect::separate_range_deletes;
 pub use parked::PARKED_NS_MAX;
 pub(crate) use parked::ParkedPolls;
 pub(crate) use recorders::Recorders;

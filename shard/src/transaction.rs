@@ -81,6 +81,7 @@ mod step;
 mod tests;
 mod waiting;
 
+pub(crate) use apply::StepEntry;
 pub use archived::with_keys_read;
 pub(crate) use contention::Contention;
 pub(crate) use decisions::DeferringShards;
@@ -104,4 +105,8 @@ pub use request::{
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
 pub(crate) use span_index::SpanIndex;
-pub use step::{Cleanup, STEP_VERSION, STEP_VERSION_OF_0_5, TransactionId, TransactionStep, witness_of};
+pub(crate) use step::STEP_VERSION_OF_0_6;
+pub use step::{
+    Cleanup, STEP_VERSION, STEP_VERSION_OF_0_5, TransactionId, TransactionStep, with_precise_mutations,
+    witness_of,
+};

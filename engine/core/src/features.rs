@@ -84,6 +84,10 @@ pub enum Feature {
     Mutations,
     /// The request to record the directory id of a readmitted node.
     Readmissions,
+
+    // Release 0.6.0, protocol 9.
+    /// A commit with appends names their routing key as its primary key.
+    AppendRouting,
 }
 
 impl Feature {
@@ -117,6 +121,7 @@ impl Feature {
             | Self::ContendedKeys
             | Self::NodeMetrics => 7,
             Self::RecordedVersionFloors | Self::CompactClientRows | Self::Mutations | Self::Readmissions => 8,
+            Self::AppendRouting => 9,
         })
     }
 }

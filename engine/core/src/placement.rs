@@ -104,4 +104,5 @@ pub(crate) use placement_driver::PlacementDriver;
 pub use range_pin::RangePin;
 pub use registry::{Balance, MemberState, NodeRecord, Policy, Registry, Transactions};
 pub use status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, Order, StuckOrder};
+pub(crate) use version::KnownVersion;
 pub use version::{ClusterFeature, ClusterVersion, VersionError};

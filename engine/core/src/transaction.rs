@@ -10,7 +10,7 @@
 //!
 //! | runs in | module | purpose |
 //! |---|---|---|
-//! | client | `interactive`, `scan`, `writes`, `write_set` | the `Transaction` API and its write buffer |
+//! | client | `interactive`, `scan`, `writes`, `write_set`, `deleted_ranges` | the `Transaction` API and its write buffer |
 //! | client | `commit` | turns the reads and writes into a batch, and its response into the outcome |
 //! | client | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
 //! | client | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
@@ -20,7 +20,7 @@
 //! | client | `caller`, `views` | sends a commit; holds and renews a snapshot |
 //! | node | `service` | admits requests once the cluster has enabled transactions |
 //! | node | `coordinator`, `plan` | retries a commit, and divides its batch by shard |
-//! | node | `attempt` | the commit protocols, in one round and in two |
+//! | node | `attempt`, `staging` | the commit protocols, in one round and in two; the choice between them |
 //! | node | `turn`, `resolver` | queues a rejected commit; resolves prepared parts |
 //! | node | `silent_shards` | remembers which shard a stuck recovery waits for |
 //! | node | `snapshot`, `sharing` | takes a snapshot by pausing writers, once for all waiting callers |
@@ -31,6 +31,7 @@ mod caller;
 mod commit;
 mod conflict;
 mod coordinator;
+mod deleted_ranges;
 mod interactive;
 mod plan;
 mod queue_position;
@@ -45,6 +46,7 @@ mod service;
 mod sharing;
 mod silent_shards;
 mod snapshot;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod turn;

@@ -128,6 +128,7 @@ impl Parts {
         let cluster_state = self.entry.cluster_state.clone();
         let Some(stores) = background.stores().upgrade() else { return };
         stores.upgrade_when(move || match cluster_state.cluster_version() {
+            version if version.has(ClusterFeature::PrefixMarkers) => Formats::V0_6,
             version if version.has(ClusterFeature::CompactIndexes) => Formats::V0_5,
             version if version.has(ClusterFeature::NewStoreFormats) => Formats::V0_4,
             _ => Formats::V0_3,

@@ -143,7 +143,7 @@ fn every_reason_to_refuse_is_named() {
         other => panic!("{other:?} to {hello:?}"),
     };
     assert_eq!(refused(Hello { cluster: 1, ..good }), RefusalCode::WrongCluster);
-    assert_eq!(refused(Hello { protocol_min: 9, protocol_max: 9, ..good }), RefusalCode::Version);
+    assert_eq!(refused(Hello { protocol_min: 99, protocol_max: 99, ..good }), RefusalCode::Version);
     assert_eq!(refused(Hello { node: NodeId(3), ..good }), RefusalCode::UnknownNode);
     assert_eq!(refused(Hello { node: NodeId(9), ..good }), RefusalCode::OwnNode);
     assert_eq!(refused(Hello { node: NodeId(10), ..good }), RefusalCode::WrongDirection);

@@ -50,14 +50,17 @@ impl<'a> DisjointRanges<'a> {
     }
 }
 
-/// Changes with the same result as the record's: first the union of its range deletes, then the puts and deletes that
-/// no later range delete has undone, in their order. O(n log n).
-pub(super) fn net_effect(record: Record<'_>) -> impl Iterator<Item = Written<'_>> {
+/// Returns the union of the range deletes among these changes, and the puts and deletes that no later range delete has
+/// undone, in their order. Applying the former and then the latter has the same result as the changes. O(n log n).
+pub(crate) fn separate_range_deletes<'a, T>(
+    changes: impl DoubleEndedIterator<Item = T>,
+    span_of: impl Fn(&T) -> Span<&'a [u8]>,
+) -> (impl Iterator<Item = Span<&'a [u8]>>, impl Iterator<Item = T>) {
     let mut deleted = DisjointRanges::default();
     let mut surviving = Vec::new();
     // Going backwards, `deleted` always holds the range deletes that come after the change.
-    for change in Vec::from_iter(record).into_iter().rev() {
-        match change.span() {
+    for change in changes.rev() {
+        match span_of(&change) {
             Span::Range(start, []) => deleted.insert(start, End::Unbounded),
             Span::Range(start, end) => deleted.insert(start, End::Before(end)),
             Span::Key(key) if deleted.contains(key) => {}
@@ -65,8 +68,15 @@ pub(super) fn net_effect(record: Record<'_>) -> impl Iterator<Item = Written<'_>
         }
     }
     let ranges = deleted.0.into_iter().map(|(start, end)| match end {
-        End::Before(end) => Written::Delete(Span::Range(start, end)),
-        End::Unbounded => Written::Delete(Span::Range(start, &[])),
+        End::Before(end) => Span::Range(start, end),
+        End::Unbounded => Span::Range(start, &[][..]),
     });
-    ranges.chain(surviving.into_iter().rev())
+    (ranges, surviving.into_iter().rev())
+}
+
+/// Changes with the same result as the record's, whose range deletes are disjoint.
+pub(super) fn net_effect(record: Record<'_>) -> impl Iterator<Item = Written<'_>> {
+    let (deleted, others) =
+        separate_range_deletes(Vec::from_iter(record).into_iter(), |change| change.span());
+    deleted.map(Written::Delete).chain(others)
 }

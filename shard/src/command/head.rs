@@ -6,14 +6,15 @@
 //! ```
 //!
 //! The flags determine the entry's version. A transaction step has version 3, and any other command with one of the
-//! flags has version 2. All others have version 1, which every release can apply. In a step, bits 59 and 60 are not
-//! part of the range epoch. Bit 60 marks the step as version 4, and both together as version 5.
+//! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
+//! part of the range epoch. Bit 60 marks the step as version 4, bits 59 and 60 as version 5, and all three as version 6.
 
 use bytes::Bytes;
 
 use crate::cursor::Cursor;
-use crate::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5};
+use crate::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5, STEP_VERSION_OF_0_6};
 
+const IS_STEP_OF_0_6: u64 = 1 << 58;
 const IS_STEP_OF_0_5: u64 = 1 << 59;
 const IS_NEWER_STEP: u64 = 1 << 60;
 const IS_STEP: u64 = 1 << 61;
@@ -44,14 +45,14 @@ pub struct CommandHead {
 
 impl CommandHead {
     /// The newest command version that this release can apply.
-    pub const VERSION_MAX: u8 = STEP_VERSION_OF_0_5;
+    pub const VERSION_MAX: u8 = STEP_VERSION_OF_0_6;
 
     /// Splits a command into its header and its payload. Returns `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
-        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_STEP_OF_0_5 };
+        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_STEP_OF_0_6 };
         let range_epoch = word & (lowest_flag - 1);
         let wants_reply = word & WANTS_REPLY != 0;
         let mut head = Self { range_epoch, wants_reply, stamp: None };
@@ -72,6 +73,7 @@ impl CommandHead {
         let flags = match version {
             STEP_VERSION => IS_STEP,
             STEP_VERSION_OF_0_5 => IS_STEP | IS_NEWER_STEP | IS_STEP_OF_0_5,
+            STEP_VERSION_OF_0_6 => IS_STEP | IS_NEWER_STEP | IS_STEP_OF_0_5 | IS_STEP_OF_0_6,
             _ => IS_STEP | IS_NEWER_STEP,
         };
         self.join_under(self.word() | flags, archive)
@@ -109,7 +111,8 @@ impl CommandHead {
             word if word & IS_STEP == 0 => 2,
             word if word & IS_NEWER_STEP == 0 => STEP_VERSION,
             word if word & IS_STEP_OF_0_5 == 0 => STEP_VERSION + 1,
-            _ => STEP_VERSION_OF_0_5,
+            word if word & IS_STEP_OF_0_6 == 0 => STEP_VERSION_OF_0_5,
+            _ => STEP_VERSION_OF_0_6,
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::session_table::Expiry;
 use crate::sink::Sink;
 use crate::snapshot::{Incoming, SaveState};
 use crate::split::SPLIT_VERSION;
-use crate::transaction::STEP_VERSION;
+use crate::transaction::{STEP_VERSION, StepEntry};
 use bytes::Bytes;
 use floe_raft::{
     Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, if_planted,
@@ -554,9 +554,8 @@ impl Replica {
             Applied::WrongEpoch
         } else if is_step {
             let sums = head.wants_reply.then_some(&mut sums);
-            let Some(applied) =
-                self.apply_step(now, at, head.stamp, sums, &Aligned::copy_of(payload), outbox)
-            else {
+            let step = StepEntry { at, command_version: entry.version, stamp: head.stamp };
+            let Some(applied) = self.apply_step(now, step, sums, &Aligned::copy_of(payload), outbox) else {
                 return Applied::Command(CommandResult::Malformed);
             };
             applied

@@ -6,19 +6,24 @@
 //!
 //! If the conditions need rows from disk, a background job evaluates them and the entry is applied again when the
 //! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
+//!
+//! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
+//! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
-use super::evaluate::{Evaluation, evaluate, evaluate_now};
+use super::archived::Payload;
+use super::evaluate::{Computed, Evaluation, NoOps, combine_mutations, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
 use super::lock_monitor::TIMEOUT_MIN_NS;
 use super::lock_table::{Prepared, Record, Staged, Status};
 use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::{Recovery, RecoveryKind};
 use super::small_bytes::SmallBytes;
-use super::span::{Access, Span};
-use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
+use super::span::Span;
+use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION_OF_0_6, TransactionId};
 use crate::archive::owned;
-use crate::changes::record_write;
+use crate::changes::{record_write, separate_range_deletes};
 use crate::command::{COMMAND_HEAD_BYTES, Stamp, number};
+use crate::descriptor::KeyRange;
 use crate::group::{Applied, Context};
 use crate::job::{JobResult, job};
 use crate::machine::CommandResult;
@@ -29,11 +34,27 @@ use floe_raft::{Bug, Index, Mark, if_planted};
 /// The result of the background job that evaluates the entry at this index.
 pub(super) struct Pending(Index, JobResult<Evaluation>);
 
+/// What a step's log entry says besides the step itself.
+#[derive(Clone, Copy)]
+pub(crate) struct StepEntry {
+    /// The entry's term, and the version of its writes.
+    pub(crate) at: Mark,
+    pub(crate) command_version: u8,
+    /// The exactly-once stamp.
+    pub(crate) stamp: Option<Stamp>,
+}
+
+/// The writes of a part whose conditions hold.
+struct Evaluated {
+    /// Each addition and mutation is replaced by its result.
+    changes: Vec<Change>,
+    /// The keys of the mutations that change nothing.
+    unchanged: Vec<SmallBytes>,
+}
+
 /// Applies the step of one log entry.
 pub(super) struct Applier<'a, 'b> {
-    pub(super) at: Mark,
-    /// The entry's exactly-once stamp.
-    pub(super) stamp: Option<Stamp>,
+    pub(super) entry: StepEntry,
     /// Receives the result of each addition as a little-endian `i64`, if the caller wants a reply.
     pub(super) sums: Option<&'a mut Vec<u8>>,
     pub(super) cx: &'a mut Context<'b>,
@@ -68,8 +89,7 @@ impl Applier<'_, '_> {
 
         // The leader proposes a single-shard commit again once the lock is gone. Any other step is rejected,
         // because its transaction may hold locks and must not wait.
-        let is_locked = |(span, access)| self.cx.system.locks.holder(span, access).is_some();
-        if step.part().is_some_and(|part| part.spans().any(is_locked)) {
+        if self.is_locked(step) {
             return Some(if step.may_wait() {
                 Applied::Locked
             } else {
@@ -79,8 +99,8 @@ impl Applier<'_, '_> {
 
         let done = match step {
             ArchivedTransactionStep::Prepare { id, primary, time_to_live_ms, part } => {
-                self.evaluate(part, changes).and_then(|changes| {
-                    let reads = read_locks(part);
+                self.evaluate(part, changes).and_then(|Evaluated { changes, unchanged }| {
+                    let reads = read_locks(part, unchanged);
                     let time_to_live_ms = time_to_live_ms.into();
                     self.prepare(
                         owned(id),
@@ -100,8 +120,8 @@ impl Applier<'_, '_> {
                 let others =
                     if witness[..] == primary[..] { owned(hulls) } else { vec![Span::Key(owned(primary))] };
                 let record = Record { key: owned(witness), others };
-                self.evaluate(part, changes).and_then(|changes| {
-                    let reads = read_locks(part);
+                self.evaluate(part, changes).and_then(|Evaluated { changes, unchanged }| {
+                    let reads = read_locks(part, unchanged);
                     let time_to_live_ms = time_to_live_ms.into();
                     let part = Prepared { primary: owned(primary), time_to_live_ms, reads, changes };
                     self.stage(owned(id), part, record)
@@ -109,6 +129,15 @@ impl Applier<'_, '_> {
             }
         };
         Some(done.err().unwrap_or(Applied::Command(CommandResult::Written)))
+    }
+
+    fn is_locked(&self, step: &ArchivedTransactionStep) -> bool {
+        let StepEntry { at, command_version, .. } = self.entry;
+        let mut is_locked = false;
+        Payload::Step { step, command_version }.visit(at.index, |span, access| {
+            is_locked = is_locked || self.cx.system.locks.holder(span, access).is_some();
+        });
+        is_locked
     }
 
     fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
@@ -128,13 +157,14 @@ impl Applier<'_, '_> {
         }
         self.check_room(part.size() + record.size())?;
         self.prepare(id, part)?;
-        let stamp = self.stamp.map(|Stamp { handle, number, lowest_open }| (handle, number, lowest_open));
+        let stamp =
+            self.entry.stamp.map(|Stamp { handle, number, lowest_open }| (handle, number, lowest_open));
         self.cx.system.locks.add_staged(id, Staged { record, stamp });
         if Bug::StampNotedAtStage.is_planted() {
             return Ok(());
         }
         // A finished answer bypasses the session table, which must not report a write before it has committed.
-        Err(Applied::Answered(Box::new(Answer::Written { version: self.at.index })))
+        Err(Applied::Answered(Box::new(Answer::Written { version: self.entry.at.index })))
     }
 
     /// Applies the primary's part, which commits the whole transaction.
@@ -155,8 +185,9 @@ impl Applier<'_, '_> {
         // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
             let Record { key, others: spans } = record.clone();
+            let route = self.cx.descriptor.route();
             let recovery =
-                Recovery { id, key, spans, kind: RecoveryKind::Record, timeout_ns: TIMEOUT_MIN_NS };
+                Recovery { id, route, key, spans, kind: RecoveryKind::Record, timeout_ns: TIMEOUT_MIN_NS };
             self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
@@ -205,7 +236,7 @@ impl Applier<'_, '_> {
             for id in ids.iter() {
                 leader.on_resolved(*id, commits);
             }
-            leader.history.on_resolved(self.at.index);
+            leader.history.on_resolved(self.entry.at.index);
         }
     }
 
@@ -217,7 +248,7 @@ impl Applier<'_, '_> {
     ) {
         // The result is stored even if the session table is full, because the write can no longer be rejected.
         if let Some((handle, number, lowest_open)) = stamp {
-            let written = Answer::Written { version: self.at.index };
+            let written = Answer::Written { version: self.entry.at.index };
             let index = self.cx.applied.index + 1;
             self.cx.system.sessions.record(index, Stamp { handle, number, lowest_open }, &written);
         }
@@ -232,7 +263,7 @@ impl Applier<'_, '_> {
     }
 
     fn write_part(&mut self, part: &ArchivedPart, changes: Vec<Change>) -> Result<(), Applied> {
-        let mut changes = self.evaluate(part, changes)?;
+        let mut changes = self.evaluate(part, changes)?.changes;
         self.stamp_keys(&mut changes)?;
         self.break_optimistic_locks(&changes);
         self.write_changes(changes);
@@ -244,10 +275,9 @@ impl Applier<'_, '_> {
         let mut position = 0;
         for change in changes {
             let Change::Append(append) = change else { continue };
-            let key = append.key(self.at.index, position);
+            let key = append.key(self.entry.at.index, position);
             if !self.cx.descriptor.range.contains(&key) {
-                let reason =
-                    "a shard boundary lies above the next key of the append's prefix: merge those shards";
+                let reason = "a shard boundary lies just above the next key of the append's prefix: merge those shards";
                 return Err(refused(Refusal::BadCommand { reason: reason.into() }));
             }
             *change = Change::Put(key, append.value.clone());
@@ -256,59 +286,59 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Checks the part's conditions. If they hold, returns its writes with each addition and mutation replaced by its
-    /// result.
-    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Vec<Change>, Applied> {
+    /// Checks the part's conditions, and computes its additions and mutations.
+    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Evaluated, Applied> {
+        let mut no_ops = NoOps::Write;
+        if self.entry.command_version >= STEP_VERSION_OF_0_6 {
+            combine_mutations(&mut changes);
+            no_ops = NoOps::Skip;
+        }
+
         // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
         // if that is not possible.
         let of_job =
-            self.pending.take().filter(|it| it.0 == self.at.index).and_then(|it| it.1.get().cloned());
-        let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, self.cx)) else {
+            self.pending.take().filter(|it| it.0 == self.entry.at.index).and_then(|it| it.1.get().cloned());
+        let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, no_ops, self.cx)) else {
             let part = Part { checks: owned(&part.checks), changes };
             let state = self.cx.view();
-            let (job, result) = job(move || evaluate(&part, &state));
-            *self.pending = Some(Pending(self.at.index, result));
+            let (job, result) = job(move || evaluate(&part, no_ops, &state));
+            *self.pending = Some(Pending(self.entry.at.index, result));
             return Err(Applied::Awaits(job));
         };
 
-        let mut values =
+        let mut results =
             result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
-        for change in &mut changes {
-            if let Change::Add(key, _) | Change::Mutate(key, _) = change {
-                let key = key.clone();
-                let value = values.next().expect("each of them has a result");
-                if let (Change::Add(..), Some(sums)) = (&change, &mut self.sums) {
-                    sums.extend(value.as_deref().and_then(number).expect("a sum is a number").to_le_bytes());
-                }
-                *change = match value {
-                    Some(value) => Change::Put(key, value),
-                    None => Change::Delete(key),
-                };
+        let mut unchanged = Vec::new();
+        changes.retain_mut(|change| {
+            let (Change::Add(key, _) | Change::Mutate(key, _)) = change else { return true };
+            let key = key.clone();
+            let Computed::Write(value) = results.next().expect("each of them has a result") else {
+                unchanged.push(key);
+                return false;
+            };
+            if let (Change::Add(..), Some(sums)) = (&change, &mut self.sums) {
+                sums.extend(value.as_deref().and_then(number).expect("a sum is a number").to_le_bytes());
             }
-        }
-        Ok(changes)
+            *change = match value {
+                Some(value) => Change::Put(key, value),
+                None => Change::Delete(key),
+            };
+            true
+        });
+        Ok(Evaluated { changes, unchanged })
     }
 
     /// Applies puts and deletes to the state machine, as a plain command without conditions.
-    fn write_changes(&mut self, mut changes: Vec<Change>) {
+    fn write_changes(&mut self, changes: Vec<Change>) {
         if let Some(leader) = &mut self.leader
             && changes.iter().any(|it| !matches!(it, Change::Put(..)))
         {
-            leader.history.last_delete = self.at.index;
+            leader.history.last_delete = self.entry.at.index;
         }
 
-        // A split leaves a prepared range delete whole, so clip it to this shard now.
-        let at = self.at;
+        let at = self.entry.at;
         let range = &self.cx.descriptor.range;
-        for change in &mut changes {
-            if let Change::DeleteRange(start, end) = change
-                && let Some(own) = Span::Range(start.clone(), end.clone()).clip(range)
-            {
-                *start = own.start.into();
-                *end = own.end.into();
-            }
-        }
-
+        let changes = clipped(changes, range);
         if changes.is_empty() {
             return;
         }
@@ -334,9 +364,27 @@ impl Applier<'_, '_> {
     }
 }
 
-/// The spans that need a read lock. A key that one of the part's first writes locks anyway is left out.
-fn read_locks(part: &ArchivedPart) -> Vec<Span> {
-    let is_written = |span| part.spans().take(8).any(|it| it == (span, Access::Write));
+/// Clips the range deletes to the shard, because a split leaves a prepared one whole.
+///
+/// Clipping replaces a bound with the split key, which may be thousands of times as long. Overlapping ranges are
+/// therefore merged first, so that each of the shard's bounds is used at most once.
+fn clipped(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
+    let is_outside =
+        |change: &Change| matches!(change, Change::DeleteRange(..)) && !change.span().lies_in(range);
+    if !changes.iter().any(is_outside) {
+        return changes;
+    }
+    let (deleted, others) = separate_range_deletes(changes.iter(), |change| change.span().slices());
+    let deleted = deleted.filter_map(|span| span.copied().clip(range));
+    let deleted = deleted.map(|own| Change::DeleteRange(own.start.into(), own.end.into()));
+    deleted.chain(others.cloned()).collect()
+}
+
+/// The spans that need a read lock: those of the conditions, and the keys whose mutations have changed nothing. A
+/// condition's key is left out if one of the part's first writes locks it anyway.
+fn read_locks(part: &ArchivedPart, unchanged: Vec<SmallBytes>) -> Vec<Span> {
+    let is_written = |span| part.written_spans().take(8).any(|it| it == span);
     let spans = part.checks().map(|check| check.span()).filter(|_| !Bug::ReadsNotLocked.is_planted());
-    spans.filter(|span| !is_written(*span)).map(|span| span.copied()).collect()
+    let checked = spans.filter(|span| !is_written(*span)).map(|span| span.copied());
+    checked.chain(unchanged.into_iter().map(Span::Key)).collect()
 }

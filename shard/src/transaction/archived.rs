@@ -1,9 +1,12 @@
 //! Zero-copy access to a step in its rkyv archive. The leader finds a command's keys there, and each replica
 //! evaluates the conditions there. Only the writes are deserialized, when the step is applied.
 
+use super::mutation::appended_key;
 use super::part::{ArchivedChange, ArchivedCheck, ArchivedLeaderValidatedRange, ArchivedPart, Check};
 use super::span::{Access, Span, visit_batch};
-use super::step::{ArchivedCleanup, ArchivedTransactionId, ArchivedTransactionStep, STEP_VERSION};
+use super::step::{
+    ArchivedCleanup, ArchivedTransactionId, ArchivedTransactionStep, STEP_VERSION, STEP_VERSION_OF_0_6,
+};
 use crate::archive::Aligned;
 use crate::command::{CommandHead, with_batch};
 use crate::descriptor::KeyRange;
@@ -101,13 +104,27 @@ impl ArchivedPart {
         })
     }
 
-    /// The spans that the part writes, followed by those that it reads.
-    pub(super) fn spans(&self) -> impl Iterator<Item = (Span<&[u8]>, Access)> {
-        let writes =
-            self.changes.iter().filter(|it| !(it.is_append() && Bug::AppendPassesLocks.is_planted()));
-        writes
-            .map(|change| (change.span(), Access::Write))
-            .chain(self.checks().map(|it| (it.span(), Access::Read)))
+    /// The spans that the part writes.
+    pub(super) fn written_spans(&self) -> impl Iterator<Item = Span<&[u8]>> {
+        self.changes.iter().map(ArchivedChange::span)
+    }
+
+    /// Visits the spans that the part writes, and then those that it reads. An append writes its whole prefix, or only
+    /// the keys from `version_min` on.
+    pub(super) fn visit(&self, version_min: Option<u64>, mut see: impl FnMut(Span<&[u8]>, Access)) {
+        for change in self.changes.iter() {
+            match (change, version_min) {
+                (ArchivedChange::Append(_), _) if Bug::AppendPassesLocks.is_planted() => {}
+                (ArchivedChange::Append(append), Some(version)) => {
+                    let start = appended_key(&append.prefix, version, 0);
+                    see(Span::Range(&start, &append.end), Access::Write);
+                }
+                _ => see(change.span(), Access::Write),
+            }
+        }
+        for check in self.checks() {
+            see(check.span(), Access::Read);
+        }
     }
 }
 
@@ -155,7 +172,7 @@ impl ArchivedTransactionStep {
 /// The payload of a command, which is either a transaction step or a plain command.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
-    Step(&'a ArchivedTransactionStep),
+    Step { step: &'a ArchivedTransactionStep, command_version: u8 },
     Plain(&'a [u8]),
 }
 
@@ -164,26 +181,27 @@ impl<'a> Payload<'a> {
     /// no keys.
     pub(super) fn of(command: &'a [u8], room: &'a mut Option<Aligned>) -> Self {
         let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
-        if CommandHead::version_of(command) < STEP_VERSION {
+        let command_version = CommandHead::version_of(command);
+        if command_version < STEP_VERSION {
             return Self::Plain(payload);
         }
         ArchivedTransactionStep::within(room.insert(Aligned::copy_of(payload)))
-            .map_or(Self::Plain(&[]), Self::Step)
+            .map_or(Self::Plain(&[]), |step| Self::Step { step, command_version })
     }
 
     pub(super) fn step(self) -> Option<&'a ArchivedTransactionStep> {
-        if let Self::Step(step) = self { Some(step) } else { None }
+        if let Self::Step { step, .. } = self { Some(step) } else { None }
     }
 
-    /// Visits the spans that the command reads and writes.
-    pub(super) fn visit(self, mut see: impl FnMut(Span<&[u8]>, Access)) {
+    /// Visits the spans that the command reads and writes, given that it is applied at `version_min` or later.
+    pub(super) fn visit(self, version_min: u64, see: impl FnMut(Span<&[u8]>, Access)) {
         match self {
             Self::Plain(payload) => visit_batch(payload, see),
-            Self::Step(step) => step
-                .part()
-                .into_iter()
-                .flat_map(ArchivedPart::spans)
-                .for_each(|(span, access)| see(span, access)),
+            Self::Step { step, command_version } => {
+                if let Some(part) = step.part() {
+                    part.visit((command_version >= STEP_VERSION_OF_0_6).then_some(version_min), see);
+                }
+            }
         }
     }
 }

@@ -19,36 +19,77 @@ use std::collections::BTreeMap;
 /// The maximum number of rows that a core reads itself for one entry or request. Larger reads go to a background
 /// job.
 pub(super) const QUICK_ROWS_MAX: u32 = 256;
-/// An even size requests no resume markers, so a page contains only real rows, however many deleted ones lie
-/// between them.
 const PAGE_BYTES: u32 = 1 << 20;
 
 /// A key's value, or `None` if it is missing.
 type Value = Option<SmallBytes>;
 /// The result of each addition and mutation, or the index of the condition that fails.
-pub(super) type Evaluation = Result<Vec<Value>, u32>;
+pub(super) type Evaluation = Result<Vec<Computed>, u32>;
+
+/// The result of an addition or a mutation.
+#[derive(Clone)]
+pub(super) enum Computed {
+    /// The key gets this value, or is deleted.
+    Write(Value),
+    /// The row is not written.
+    Unchanged,
+}
+
+/// What to do with a mutation that changes nothing. The command version decides, so that all replicas agree.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NoOps {
+    Write,
+    Skip,
+}
+
+/// Moves each mutation into the previous one of the same key, unless another write of that key lies between them. The
+/// value is then computed and counted only once. The later change stays behind without mutations, so that failures
+/// keep their numbers.
+pub(super) fn combine_mutations(changes: &mut [Change]) {
+    let mut first_of = BTreeMap::<SmallBytes, usize>::new();
+    for at in 0..changes.len() {
+        let (earlier, rest) = changes.split_at_mut(at);
+        match &mut rest[0] {
+            Change::Mutate(key, mutations) => {
+                let first = *first_of.entry(key.clone()).or_insert(at);
+                if let Some(Change::Mutate(_, combined)) = earlier.get_mut(first) {
+                    combined.append(mutations);
+                }
+            }
+            Change::Put(key, _) | Change::Delete(key) | Change::Add(key, _) => _ = first_of.remove(key),
+            Change::DeleteRange(start, end) => {
+                first_of.extract_if(start.clone()..end.clone(), |_, _| true).for_each(drop)
+            }
+            Change::Append(_) => {}
+        }
+    }
+}
 
 /// Evaluates on the core. Returns `None` if that would need too many rows or disk access.
-pub(super) fn evaluate_now(part: &ArchivedPart, changes: &[Change], cx: &Context<'_>) -> Option<Evaluation> {
-    Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes).ok()
+pub(super) fn evaluate_now(
+    part: &ArchivedPart,
+    changes: &[Change],
+    no_ops: NoOps,
+    cx: &Context<'_>,
+) -> Option<Evaluation> {
+    Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes, no_ops).ok()
 }
 
 /// Returns the position of the first condition that fails. Returns `None` if all hold, or if finding out would need
 /// too many rows or disk access.
 pub(super) fn failing_now<'a>(checks: impl Iterator<Item = &'a Check>, cx: &Context<'_>) -> Option<usize> {
-    match Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[]) {
+    match Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[], NoOps::Skip) {
         Ok(Err(at)) => Some(at as usize),
         _ => None,
     }
 }
 
 /// Evaluates in a background job, which may block on the disk.
-pub(super) fn evaluate(part: &Part, state: &StateView) -> Result<Evaluation, String> {
-    Evaluator::InJob(state).evaluate(part.checks.iter().map(CheckRef::from), &part.changes).map_err(|error| {
-        match error {
-            ReadError::Io(why) => why,
-            ReadError::WouldBlock => unreachable!("a job may block"),
-        }
+pub(super) fn evaluate(part: &Part, no_ops: NoOps, state: &StateView) -> Result<Evaluation, String> {
+    let checks = part.checks.iter().map(CheckRef::from);
+    Evaluator::InJob(state).evaluate(checks, &part.changes, no_ops).map_err(|error| match error {
+        ReadError::Io(why) => why,
+        ReadError::WouldBlock => unreachable!("a job may block"),
     })
 }
 
@@ -68,6 +109,7 @@ impl Evaluator<'_, '_> {
         &mut self,
         checks: impl Iterator<Item = CheckRef<'a>>,
         changes: &[Change],
+        no_ops: NoOps,
     ) -> Result<Evaluation, ReadError> {
         let mut conditions = 0;
         for check in checks {
@@ -78,14 +120,14 @@ impl Evaluator<'_, '_> {
         }
 
         // A failed addition or mutation is reported like a condition, numbered after the real ones.
-        Ok(self.compute(changes)?.map_err(|position| conditions + position))
+        Ok(self.compute(changes, no_ops)?.map_err(|position| conditions + position))
     }
 
     /// Computes the results of the additions and mutations. Each sees the changes before it. An addition fails if its
     /// key holds no number or the sum overflows, and a mutation if its result is too large.
     ///
     /// Stored values may be large, so only one of them is held at a time.
-    fn compute(&mut self, changes: &[Change]) -> Result<Evaluation, ReadError> {
+    fn compute(&mut self, changes: &[Change], no_ops: NoOps) -> Result<Evaluation, ReadError> {
         let mut results = Vec::new();
         // For each key that is read, the value that the changes so far have given it, if any.
         let mut written = BTreeMap::<&SmallBytes, Option<Value>>::new();
@@ -112,13 +154,23 @@ impl Evaluator<'_, '_> {
                         *it = Some(None);
                     }
                 }
+                Change::Mutate(_, mutations) if no_ops == NoOps::Skip && mutations.is_empty() => {
+                    results.push(Computed::Unchanged)
+                }
                 Change::Add(key, _) | Change::Mutate(key, _) => {
                     let stored = self.get(key)?.map(|row| row.value.into());
                     let before = written[key].clone().unwrap_or(stored);
+                    if no_ops == NoOps::Skip
+                        && let Change::Mutate(_, mutations) = change
+                        && !mutations.iter().any(|mutation| mutation.changes(before.as_deref()))
+                    {
+                        results.push(Computed::Unchanged);
+                        continue;
+                    }
                     let Some(after) = result_of(change, before, &mut room) else {
                         return Ok(Err(results.len() as u32));
                     };
-                    results.push(after.clone());
+                    results.push(Computed::Write(after.clone()));
                     written.insert(key, Some(after));
                 }
                 Change::Append(_) => {}
@@ -157,14 +209,16 @@ impl Evaluator<'_, '_> {
     fn version(&mut self, key: &[u8]) -> Result<Option<u64>, ReadError> {
         match self.spend(1)? {
             Self::OnCore(cx, _) => cx.machine.internals().version_now(key).ok_or(ReadError::WouldBlock),
-            Self::InJob(_) => Ok(self.get(key)?.map(|row| row.version)),
+            Self::InJob(state) => state.view.version(key).map_err(ReadError::Io),
         }
     }
 
+    /// Reads a page of keys and versions. Its last row may be a resume marker.
     fn scan(&mut self, start: &SmallBytes, end: &SmallBytes, limit: u32) -> Result<QueryResult, ReadError> {
         let start = start.to_bytes();
         let end = end.to_bytes();
-        let query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
+        let mut query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
+        query.set_keys_only();
         match self.spend(limit)? {
             Self::OnCore(cx, _) => {
                 cx.view().view.read_now(&query, &cx.descriptor.range).ok_or(ReadError::WouldBlock)
@@ -185,10 +239,12 @@ impl Evaluator<'_, '_> {
             let QueryResult::Rows(rows, has_more) = self.scan(&start, &end, count.saturating_add(1))? else {
                 return Ok(false);
             };
-            if rows.len() > count as usize || rows.iter().any(|row| row.value.version > version_max) {
-                return Ok(false);
+            for row in rows.iter().filter(|row| !row.is_place()) {
+                if count == 0 || row.value.version > version_max {
+                    return Ok(false);
+                }
+                count -= 1;
             }
-            count -= rows.len() as u32;
             match rows.last().filter(|_| has_more) {
                 Some(last) => start = SmallBytes::from(&last.key).successor(),
                 None => return Ok(count == 0 || Bug::RangeNotCounted.is_planted()),

@@ -28,7 +28,8 @@ impl InflightWrites {
             let entry = cx.raft.entry(at).expect("an entry stays in memory until it is applied");
             self.indexed_to = at;
             if entry.kind == EntryKind::Command {
-                Payload::of(&entry.data, &mut None).visit(|span, access| {
+                let version = cx.system.ownership.versioned(entry.mark).index;
+                Payload::of(&entry.data, &mut None).visit(version, |span, access| {
                     if access == Access::Write {
                         let span = span.copied();
                         self.index.insert(span.clone(), at);

@@ -334,7 +334,7 @@ impl LeaderLocks {
                 // claim must not, because that would block the very call that it waits for.
                 let mut reserved = Vec::new();
                 if !matches!(blocker, Blocker::Claim(_)) {
-                    payload.visit(|span, access| reserved.push((span.copied(), access)));
+                    payload.visit(next_version(cx), |span, access| reserved.push((span.copied(), access)));
                 }
                 // Copy the command, because it may share a large buffer that would otherwise stay allocated.
                 self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
@@ -370,7 +370,7 @@ impl LeaderLocks {
         let locks = command.step().is_some_and(|step| step.locks_for().is_some());
         let mut ahead = None;
         let mut other = None;
-        command.visit(|span, access| {
+        command.visit(next_version(cx), |span, access| {
             ahead = ahead.max(self.claims.ahead_of(place, span, access));
             other = other
                 .or_else(|| {
@@ -457,4 +457,9 @@ impl LeaderLocks {
         }
         self.optimistic.shrink_to(bytes_max - self.charged_claim_bytes());
     }
+}
+
+/// The lowest version at which a command that is proposed now can be applied.
+fn next_version(cx: &Context<'_>) -> u64 {
+    cx.system.ownership.versioned(cx.applied).index + 1
 }

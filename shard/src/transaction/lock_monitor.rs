@@ -235,7 +235,9 @@ impl Watched {
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
             if leads && now >= age.due_at {
                 let timeout_ns = (now - age.since).clamp(TIMEOUT_MIN_NS, TIMEOUT_MAX_NS);
-                let recovery = Recovery { id, key: key.clone(), spans: spans.to_vec(), kind, timeout_ns };
+                let route = cx.descriptor.route();
+                let recovery =
+                    Recovery { id, route, key: key.clone(), spans: spans.to_vec(), kind, timeout_ns };
                 cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + timeout_ns;
             }

@@ -30,6 +30,7 @@
 //! - A watermark is never lowered or removed. Otherwise a `Commit` that `CheckStatus` has overtaken would succeed.
 //! - A record is removed only by `Forget`, after all parts that it names are resolved. Otherwise a shard that was
 //!   unavailable would find no record, and abort its part of a committed transaction.
+//! - Within one range epoch, a transaction has at most one witness in a shard, so an id identifies its record.
 //! - Parts and records together take at most [`BYTES_MAX`].
 
 use super::part::Change;

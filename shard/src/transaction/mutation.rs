@@ -13,12 +13,17 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const MUTATED_BYTES_MAX: usize = 1 << 20;
 /// The highest suffix of an appended key, which consists of a 64-bit version and a 16-bit position.
 const HIGHEST_SUFFIX: [u8; 10] = [u8::MAX; 10];
+/// An append goes to the shard that would own its key at this version. Real versions stay below 2^53.
+const ROUTING_VERSION: u64 = (1 << 56) - 1;
 
 /// An atomic change to a value, which the key's shard computes. The caller does not read the key, so mutations never
 /// conflict with each other.
 ///
 /// The values that one commit's mutations produce in one shard may total 1 MiB. Otherwise the commit fails, and writes
 /// nothing.
+///
+/// From cluster version 0.6 on, a mutation that changes nothing does not write the row. The row keeps its version and
+/// its time of expiry, and watches see no event.
 ///
 /// ```
 /// use floe_shard::{Mutation, WriteBatch};
@@ -53,6 +58,20 @@ impl Mutation {
         let before = before.map(|value| value.to_vec());
         let after = mutations.iter().fold(before, |value, mutation| mutation.apply(value));
         after.map(|value| value[..].into())
+    }
+
+    /// Whether the mutation would change this value.
+    pub(super) fn changes(&self, value: Option<&[u8]>) -> bool {
+        let Some(value) = value else { return !matches!(self, Self::CompareAndDelete(_)) };
+        match self {
+            Self::AddI64 { offset, amount } => {
+                *amount != 0 || value.len() < *offset as usize + size_of::<i64>()
+            }
+            Self::Min(bytes) => bytes[..] < *value,
+            Self::Max(bytes) => bytes[..] > *value,
+            Self::Append(bytes) => !bytes.is_empty(),
+            Self::CompareAndDelete(bytes) => bytes[..] == *value,
+        }
     }
 
     fn apply(&self, before: Option<Vec<u8>>) -> Option<Vec<u8>> {
@@ -103,8 +122,13 @@ impl Mutation {
 /// entry's appends. Both numbers are big-endian, so the keys sort in the order of their commits.
 ///
 /// The key is not known in advance, so locks and leader-validated ranges treat an append as a write to all keys from
-/// `prefix` to `end`. It goes to the shard of the highest of them. If the prefix has been split, that shard's versions
-/// are above the one in the split key, so it still owns all new keys.
+/// the shard's current version to `end`. The rows that were appended earlier are below that, so their readers do not
+/// conflict with it.
+///
+/// A boundary may lie within the prefix, and all appends must still go to one shard: that of the *routing key*. That key
+/// is above every real version, so after a split of the appended rows it is in the right child, whose versions are above
+/// the one in the split key. Its first byte after the prefix is still zero, so it stays below a boundary such as
+/// `log/m`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Append {
     /// The start of the key.
@@ -120,14 +144,19 @@ impl Append {
         Self { end: highest_key(&prefix).successor(), prefix, value }
     }
 
-    /// The highest key that it could write.
+    /// The key whose shard receives the append.
+    pub fn routing_key(&self) -> SmallBytes {
+        self.key(ROUTING_VERSION, u16::MAX)
+    }
+
+    /// The highest key with its prefix and length. Release 0.5 uses this as the routing key.
     pub fn highest_key(&self) -> SmallBytes {
         highest_key(&self.prefix)
     }
 
     /// The key that it writes in the commit with this version.
     pub fn key(&self, version: u64, position: u16) -> SmallBytes {
-        Bytes::from([&self.prefix[..], &version.to_be_bytes(), &position.to_be_bytes()].concat()).into()
+        Bytes::from(appended_key(&self.prefix, version, position)).into()
     }
 
     pub(super) fn check(&self) -> Result<(), CommandError> {
@@ -140,6 +169,10 @@ impl Append {
             _ => Ok(()),
         }
     }
+}
+
+pub(super) fn appended_key(prefix: &[u8], version: u64, position: u16) -> Vec<u8> {
+    [prefix, &version.to_be_bytes(), &position.to_be_bytes()].concat()
 }
 
 fn highest_key(prefix: &[u8]) -> SmallBytes {
@@ -163,12 +196,17 @@ mod tests {
             (add(1, 0x41), None, Some(r"\x00A\x00\x00\x00\x00\x00\x00\x00")),
             (add(1, 1), Some("tA"), Some(r"tB\x00\x00\x00\x00\x00\x00\x00")),
             (add(1, -1), Some("tBCDEFGHIrest"), Some("tACDEFGHIrest")),
+            (add(0, 0), Some("ABCDEFGH"), Some("ABCDEFGH")),
+            (add(0, 0), Some("ABCDEFG"), Some(r"ABCDEFG\x00")),
             (add(0, i64::MIN), Some("ABCDEFGH"), Some(r"ABCDEFG\xc8")),
             (Mutation::Min(bytes(b"b")), None, Some("b")),
             (Mutation::Min(bytes(b"b")), Some(""), Some("")),
             (Mutation::Min(bytes(b"b")), Some("ba"), Some("b")),
             (Mutation::Max(bytes(b"b")), None, Some("b")),
             (Mutation::Max(bytes(b"b")), Some("ba"), Some("ba")),
+            (Mutation::Max(bytes(b"b")), Some("b"), Some("b")),
+            (Mutation::Append(bytes(b"")), None, Some("")),
+            (Mutation::Append(bytes(b"")), Some("a"), Some("a")),
             (Mutation::Append(bytes(b"b")), None, Some("b")),
             (Mutation::Append(bytes(b"b")), Some("a"), Some("ab")),
             (Mutation::CompareAndDelete(bytes(b"")), None, None),
@@ -177,6 +215,11 @@ mod tests {
         ];
         for (mutation, before, expected) in cases {
             assert_eq!(after(mutation.clone(), before).as_deref(), expected, "{mutation:?} of {before:?}");
+            assert_eq!(
+                mutation.changes(before.map(str::as_bytes)),
+                before != expected,
+                "{mutation:?} of {before:?}"
+            );
         }
     }
 }

@@ -203,8 +203,12 @@ impl Part {
     /// Whether the part uses features that release 0.4 cannot apply.
     pub fn is_of_0_5(&self) -> bool {
         let range_deletes = self.changes.iter().filter(|it| matches!(it, Change::DeleteRange(..))).count();
-        range_deletes > OLDER_RANGE_DELETES_MAX
-            || self.changes.iter().any(|it| matches!(it, Change::Mutate(..) | Change::Append(_)))
+        range_deletes > OLDER_RANGE_DELETES_MAX || self.has_mutations_or_appends()
+    }
+
+    /// Whether the part has writes whose rules depend on the command version.
+    pub fn has_mutations_or_appends(&self) -> bool {
+        self.changes.iter().any(|it| matches!(it, Change::Mutate(..) | Change::Append(_)))
     }
 
     /// Whether the part writes a versionstamped key.

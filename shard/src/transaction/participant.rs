@@ -13,7 +13,7 @@
 //! rejected and rerouted by their senders. Losing this state can cause conflicts and retries, but never a wrong
 //! commit.
 
-use super::apply::{Applier, Pending};
+use super::apply::{Applier, Pending, StepEntry};
 use super::claims::ClaimPosition;
 use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
@@ -24,12 +24,11 @@ use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use super::waiting::{Blocked, Blocker};
 use crate::changes::WaitPolicy;
-use crate::command::Stamp;
 use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
-use floe_raft::{Bug, Mark, Nanos, Term};
+use floe_raft::{Bug, Nanos, Term};
 use std::sync::Weak;
 
 /// The part of a replica's transaction state that is not replicated.
@@ -128,14 +127,13 @@ impl Participant {
     /// Applies a step. The second result is a fatal error, after which the replica must stop.
     pub(super) fn apply(
         &mut self,
-        at: Mark,
-        stamp: Option<Stamp>,
+        entry: StepEntry,
         sums: Option<&mut Vec<u8>>,
         step: &ArchivedTransactionStep,
         cx: &mut Context<'_>,
     ) -> (Option<Applied>, Option<String>) {
         let leader = self.leader.as_deref_mut();
-        let mut applier = Applier { at, stamp, sums, cx, leader, pending: &mut self.pending, failure: None };
+        let mut applier = Applier { entry, sums, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)
     }
 

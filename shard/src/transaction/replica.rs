@@ -5,15 +5,16 @@
 //! has confirmed the term. Otherwise a deposed leader could validate keys that its successor has overwritten.
 
 use super::Participant;
+use super::apply::StepEntry;
 use super::history::ViewNote;
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionStep};
 use super::waiting::Blocked;
 use crate::archive::Aligned;
-use crate::command::{CommandHead, Stamp};
+use crate::command::CommandHead;
 use crate::group::{Applied, Context, Replica};
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
-use floe_raft::{EntryKind, Mark, Nanos};
+use floe_raft::{EntryKind, Nanos};
 
 impl Replica {
     /// Whether the replica has locks, commit records, pauses or blocked requests. If not, plain requests skip all
@@ -45,20 +46,18 @@ impl Replica {
         result
     }
 
-    /// Applies the step at `at`, which has passed the checks of the range epoch and the session table. Returns
+    /// Applies a step that has passed the checks of the range epoch and the session table. Returns
     /// `None` if it is malformed or exceeds a limit. `sums` receives the results of its additions.
     pub(crate) fn apply_step(
         &mut self,
         now: Nanos,
-        at: Mark,
-        stamp: Option<Stamp>,
+        entry: StepEntry,
         sums: Option<&mut Vec<u8>>,
         payload: &Aligned,
         outbox: &mut TurnOutbox,
     ) -> Option<Applied> {
         let step = ArchivedTransactionStep::within(payload)?;
-        let (applied, failure) =
-            self.with_participant(now, outbox, |it, cx| it.apply(at, stamp, sums, step, cx));
+        let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(entry, sums, step, cx));
         if let Some(why) = failure {
             self.break_down(why);
         }

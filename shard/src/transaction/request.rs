@@ -8,6 +8,7 @@ use super::part::Check;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span};
 use super::step::TransactionId;
+use crate::ids::Route;
 use crate::machine::{DumpHead, StateMachine, StateView};
 use floe_raft::{Index, Nanos, Term};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -135,6 +136,8 @@ pub struct Checkpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub id: TransactionId,
+    /// The shard that has the part or record, at its current range epoch.
+    pub route: Route,
     /// The key of the commit record, or the primary key of the part.
     pub key: SmallBytes,
     /// The spans of the parts to resolve.

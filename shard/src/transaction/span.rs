@@ -79,7 +79,14 @@ impl<K: AsRef<[u8]>> Span<K> {
     }
 }
 
-impl Span<&SmallBytes> {
+impl<'a> Span<&'a SmallBytes> {
+    pub(super) fn slices(self) -> Span<&'a [u8]> {
+        match self {
+            Self::Key(key) => Span::Key(key),
+            Self::Range(start, end) => Span::Range(start, end),
+        }
+    }
+
     /// Converts to an owned span that shares the buffers of its keys.
     pub fn cloned(self) -> Span {
         match self {

@@ -5,6 +5,14 @@
 //! ```text
 //! head, with bit 61 set and an optional stamp (`command/head.rs`) | rkyv archive of `TransactionStep`
 //! ```
+//!
+//! Version 6 has the same layout as version 5, but replicas apply its mutations and appends by more precise rules:
+//!
+//! | | version 5 | version 6 |
+//! |---|---|---|
+//! | a mutation that changes nothing | writes the row again | writes nothing |
+//! | several mutations of one key | each result counts against the limit | only the last one counts |
+//! | an append conflicts with locks | on its whole prefix | from its own version on |
 
 // The rkyv derive generates types for the fields of variants, but does not copy their documentation.
 #![allow(missing_docs)]
@@ -23,6 +31,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const STEP_VERSION: u8 = 3;
 /// The command version of the steps that need cluster version 0.5.
 pub const STEP_VERSION_OF_0_5: u8 = 5;
+/// The command version of the steps with mutations or appends from cluster version 0.6 on.
+pub(crate) const STEP_VERSION_OF_0_6: u8 = 6;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +68,15 @@ pub enum TransactionStep {
     },
 }
 
+/// Returns a copy of an encoded step with command version 6. The cluster must have reached version 0.6.
+pub fn with_precise_mutations(step: &Bytes) -> Bytes {
+    match CommandHead::split(step) {
+        Some((head, archive)) => head.join_step(STEP_VERSION_OF_0_6, archive),
+        // The shard rejects it as malformed.
+        None => step.clone(),
+    }
+}
+
 /// Returns the witness key of the staged part with this hull.
 pub fn witness_of(hull: &Span, primary: &SmallBytes) -> SmallBytes {
     if hull.overlaps(&Span::Key(primary)) { primary.clone() } else { hull.start().into() }
@@ -72,7 +91,8 @@ pub enum Cleanup {
     /// reports a failed condition if there is a staged part. Otherwise it prevents the transaction from committing,
     /// and is rejected as `Aborted`.
     CheckStatus { id: TransactionId, key: SmallBytes },
-    /// Removes commit records whose parts have all been resolved.
+    /// Removes commit records whose parts have all been resolved. It must be sent with the range epoch at which the
+    /// records were seen, because after a merge the same id may name the record of a former neighbor.
     Forget(Vec<TransactionId>),
     /// Resolves several parts whose transactions have committed.
     CommitAll(Vec<TransactionId>),
@@ -131,7 +151,8 @@ impl TransactionStep {
         unpack_behind(b"", payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
     }
 
-    pub(crate) fn part(&self) -> Option<&Part> {
+    /// The conditions and writes, unless the step is a cleanup.
+    pub fn part(&self) -> Option<&Part> {
         match self {
             Self::Prepare { part, .. } | Self::Commit { part, .. } | Self::Stage { part, .. } => Some(part),
             Self::Cleanup(_) => None,

@@ -6,7 +6,9 @@ mod backups;
 mod decisions;
 mod lines;
 mod merges;
+mod mutations;
 mod queues;
+mod splits;
 mod staging;
 
 use super::*;

@@ -35,6 +35,7 @@ use crate::plan::Plan;
 use bytes::Bytes;
 use floe_core::merge;
 use floe_core::op::Reply;
+use floe_core::placement::ClusterVersion;
 use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
@@ -119,13 +120,15 @@ impl Cluster {
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
             let upgraded = coordinator.clone();
             let is_mixed = world.lock().is_mixed;
-            // In mixed runs, some nodes never learn that commits may be staged.
-            let may_stage = cluster.plan.takes_shortcuts && !(is_mixed && node % 2 == 1);
+            // In mixed runs, some nodes never learn of the newer cluster versions.
+            let version = match node % 4 {
+                _ if !cluster.plan.takes_shortcuts => ClusterVersion::V0_4,
+                1 | 3 if is_mixed => ClusterVersion::V0_4,
+                2 if is_mixed => ClusterVersion::V0_5,
+                _ => ClusterVersion::NEWEST,
+            };
             world.after(if is_mixed { cluster.random.below(4 * SEC) } else { 0 }, move |_| {
-                upgraded.on_upgraded();
-                if may_stage {
-                    upgraded.allow_staging();
-                }
+                upgraded.on_cluster_version(version)
             });
             cluster.transactions.coordinators.insert(node, (incarnation, coordinator, port));
         });
@@ -331,6 +334,9 @@ impl Cluster {
         self.demand_no_locks()?;
         if self.plan.takes_shortcuts && !self.disaster.has_begun {
             for plot in staging::Plot::SCRIPTED {
+                if plot == staging::Plot::LateForget && !self.plan.merges {
+                    continue;
+                }
                 self.operate(|port| plot.run(port), |_| {});
                 self.demand_no_locks()?;
             }

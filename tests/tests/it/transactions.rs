@@ -2,6 +2,7 @@
 
 mod backups;
 mod contention;
+mod costs;
 mod endings;
 mod kills;
 mod layers;

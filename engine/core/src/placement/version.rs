@@ -25,6 +25,8 @@ use floe_shard::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Something that a cluster may use only once every node understands it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +69,10 @@ pub enum ClusterFeature {
     Mutations,
     /// Commits in one round.
     StagedCommits,
+    /// Steps of command version 6, which has more precise rules for mutations and appends.
+    PreciseMutations,
+    /// Prefix filters with a marker, for names of many lengths.
+    PrefixMarkers,
 }
 
 impl ClusterFeature {
@@ -91,6 +97,7 @@ impl ClusterFeature {
             | Self::CompactIndexes
             | Self::Mutations
             | Self::StagedCommits => ClusterVersion::V0_5,
+            Self::PreciseMutations | Self::PrefixMarkers => ClusterVersion::V0_6,
         }
     }
 }
@@ -139,6 +146,26 @@ impl fmt::Display for ClusterVersion {
             Self::UNKNOWN => f.pad("0.3 or earlier"),
             Self(minor) => f.pad(&format!("0.{minor}")),
         }
+    }
+}
+
+/// The highest cluster version that a component has learned of. Reading it takes no lock.
+#[derive(Default)]
+pub(crate) struct KnownVersion(AtomicU8);
+
+impl KnownVersion {
+    pub(crate) fn raise_to(&self, version: ClusterVersion) {
+        if self.0.load(Relaxed) < version.0 {
+            self.0.fetch_max(version.0, Relaxed);
+        }
+    }
+
+    pub(crate) fn get(&self) -> ClusterVersion {
+        ClusterVersion(self.0.load(Relaxed))
+    }
+
+    pub(crate) fn has(&self, feature: ClusterFeature) -> bool {
+        self.get().has(feature)
     }
 }
 

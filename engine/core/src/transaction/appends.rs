@@ -29,7 +29,8 @@ impl Transaction {
     /// missed none before it. Appends do not conflict with each other.
     ///
     /// A transaction may append several values, but only to one prefix. They are written after its other writes, and it
-    /// cannot read them. Appends need cluster version 0.5.
+    /// cannot read them. Every shard other than the prefix's may then receive at most 4 MiB. Appends need cluster
+    /// version 0.5.
     pub fn append<P, V>(&self, prefix: impl Data<P>, value: impl Data<V>) -> AppendedKey {
         let key = AppendedKey(Arc::default());
         let append = Append::new(prefix.into_bytes().into(), value.into_bytes().into());
@@ -55,7 +56,7 @@ impl Appends {
     pub(super) fn push(&mut self, append: Append, key: AppendedKey) -> Result<usize, TransactError> {
         let change = Change::Append(append.clone().into());
         change.check().map_err(TransactError::of_limit)?;
-        if self.primary().is_some_and(|primary| primary != append.highest_key()) {
+        if self.primary().is_some_and(|primary| primary != append.routing_key()) {
             return Err(WriteError::Refused("a transaction can append to only one prefix".into()).into());
         }
         self.0.push((append, key));
@@ -64,7 +65,7 @@ impl Appends {
 
     /// The key whose shard has to decide the commit, because the new keys contain the version of that decision.
     pub(super) fn primary(&self) -> Option<SmallBytes> {
-        self.0.first().map(|(append, _)| append.highest_key())
+        self.0.first().map(|(append, _)| append.routing_key())
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = Change> {

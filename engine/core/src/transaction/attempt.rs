@@ -28,12 +28,16 @@
 
 use super::plan::{Plan, Share};
 use super::resolver::Resolver;
+use super::staging::StagingPolicy;
 use crate::op::{Op, Outcome, Reply, Transact};
+use crate::placement::ClusterFeature;
 use crate::routing::port::{Backoff, MS, Port};
 use crate::routing::slot::Wait;
 use bytes::Bytes;
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Span, Ticket, TransactionId, TransactionStep, witness_of};
+use floe_shard::transaction::{
+    Part, Span, Ticket, TransactionId, TransactionStep, with_precise_mutations, witness_of,
+};
 use floe_shard::{CommandHead, LeaderRequest, Refusal, Route, Stamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +50,7 @@ pub(super) const BUSY_TRIES: u32 = 10;
 pub(super) struct Attempt<'a> {
     pub(super) port: &'a dyn Port,
     pub(super) resolver: &'a Arc<Resolver>,
+    pub(super) staging: &'a StagingPolicy,
     pub(super) transact: &'a Transact,
     pub(super) id: TransactionId,
     pub(super) ticket: Option<Ticket>,
@@ -68,8 +73,9 @@ impl Attempt<'_> {
                 Some(plain) => plain,
                 None => {
                     let primary = self.transact.primary.clone();
-                    TransactionStep::Commit { id: self.id, primary, others: prepared.clone(), part }
-                        .encode(route.range_epoch, stamp)
+                    let step =
+                        TransactionStep::Commit { id: self.id, primary, others: prepared.clone(), part };
+                    self.encode(&step, route, stamp)
                 }
             };
             let tries = if prepared.is_empty() { 1 } else { BUSY_TRIES };
@@ -99,7 +105,7 @@ impl Attempt<'_> {
                 time_to_live_ms,
                 part,
             };
-            let command = step.encode(route.range_epoch, None);
+            let command = self.encode(&step, route, None);
             (self.write(route, command.clone(), deadline), route, command, hull, numbers)
         }));
 
@@ -114,6 +120,7 @@ impl Attempt<'_> {
                 reply = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, deadline)).await;
             }
             let result = numbers.translate(reply.outcome_of_step(false));
+            self.staging.on_result(self.port.now(), route.shard, &result);
             // A `Prepare` whose outcome is unknown may have taken its locks.
             prepared.extend(hull.filter(|_| matches!(result, Ok(Reply::Done) | Err(Reply::Unknown(_)))));
             // `Commit` will not be sent after any failure, so even a doubt means that the attempt has failed.
@@ -141,15 +148,17 @@ impl Attempt<'_> {
                     _ => (Vec::new(), None, self.part_deadline()),
                 };
                 let step = TransactionStep::Stage { time_to_live_ms, primary, id, witness, hulls, part };
-                (self.write(route, step.encode(route.range_epoch, stamp), deadline), numbers)
+                (self.write(route, self.encode(&step, route, stamp), deadline), route, numbers)
             }));
 
         let mut staged = Vec::new();
         let mut verdict = Ok(Reply::Done);
         // The first response with an unknown outcome, and whether it is the primary's.
         let mut doubt = None;
-        for (at, ((reply, numbers), hull)) in sent.into_iter().zip(hulls).enumerate() {
-            match numbers.translate(reply.await.outcome_of_step(false)) {
+        for (at, ((reply, route, numbers), hull)) in sent.into_iter().zip(hulls).enumerate() {
+            let result = numbers.translate(reply.await.outcome_of_step(false));
+            self.staging.on_result(self.port.now(), route.shard, &result);
+            match result {
                 Ok(Reply::Done) => staged.push(hull),
                 Err(unknown @ Reply::Unknown(_)) => {
                     staged.push(hull);
@@ -189,6 +198,11 @@ impl Attempt<'_> {
     /// Combines one shard's result with those before it. A failure must mean that the attempt cannot commit.
     fn add_result(&self, verdict: &mut Outcome, result: Outcome) {
         *verdict = match result {
+            // Report the first failure in the order of the batch, as one shard would. A failed read or condition may be
+            // the reason why a mutation in another shard has failed.
+            Ok(Reply::ConditionFailed { condition }) if matches!(verdict, Ok(Reply::ConditionFailed { condition: other }) if condition < *other) => {
+                result
+            }
             // A failed condition or a conflict is final, so it takes precedence over errors that allow a retry.
             _ if matches!(verdict, Ok(Reply::ConditionFailed { .. } | Reply::Leader(_))) => return,
             Ok(Reply::Done) => return,
@@ -200,6 +214,13 @@ impl Attempt<'_> {
             }
             result => result,
         };
+    }
+
+    fn encode(&self, step: &TransactionStep, route: Route, stamp: Option<Stamp>) -> Bytes {
+        let command = step.encode(route.range_epoch, stamp);
+        let is_precise = step.part().is_some_and(Part::has_mutations_or_appends)
+            && self.resolver.cluster_version.has(ClusterFeature::PreciseMutations);
+        if is_precise { with_precise_mutations(&command) } else { command }
     }
 
     fn time_to_live_ns(&self) -> Nanos {

@@ -6,6 +6,15 @@
 //!
 //! It repeats all scans that have lost their lock, not only the rejected one. The failed commit may have prepared its
 //! parts in other shards, which drops the transaction's own locks on the ranges that it writes into.
+//!
+//! A failed mutation, addition or required version is final, unlike a conflict. But the shard that reports it has
+//! checked only its own reads, and an outdated read elsewhere may be the real cause. For example, a transaction reads
+//! that a chunk has room, another one fills it, and the first one's append makes the value too large. So the failure is
+//! confirmed first:
+//!
+//! 1. All reads are validated again. If one has changed, the result is a conflict.
+//! 2. The rows behind the failure join the read set, and the commit is sent again. If it fails in the same way, it does
+//!    so on rows that were valid together with all other reads.
 
 use super::Transaction;
 use super::caller::{checked, commit_outcome};
@@ -15,6 +24,7 @@ use super::reread::reread_scans;
 use crate::error::{TransactError, WriteError};
 use crate::op::{Line, Reply, Transact};
 use crate::routing::task::block_on;
+use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{LeaderReply, Refusal, UnknownReason};
 use std::ops::ControlFlow;
@@ -100,13 +110,15 @@ impl Transaction {
         ControlFlow::Continue((batch, primary))
     }
 
-    /// Sends the commit, and sends it again if it has failed only because a scanned range has split or lost its lock.
+    /// Sends the commit. It is sent again to confirm a failure, or if a scanned range has split or lost its lock.
     async fn send_commit(&self, mut writes: Part, primary: SmallBytes) -> Result<(), TransactError> {
         let reader = &*self.shared.reader;
         let deadline = self.deadline();
         // `transact` runs its closure again instead, and release 0.4 did not repeat reads.
         let may_repeat = !self.shared.is_managed && !self.port().imitates_0_4();
         let mut repeats_left = if may_repeat { REPEATS_MAX } else { 0 };
+        // The number of the last failure that was validated. It also stands for those before it, which ends the loop.
+        let mut confirmed = None;
         loop {
             let required = writes.checks.len();
             let (mut transact, line) = self.prepare(writes, primary.clone())?;
@@ -116,15 +128,34 @@ impl Transaction {
             reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
 
             let (reads, required) = batch.checks.split_at(batch.checks.len() - required);
-            let repeats = repeats_left > 0
-                && rejects_range(&reply, reads)
-                && Box::pin(reread_scans(reader, deadline)).await;
+            let failure = match reply {
+                Reply::ConditionFailed { condition } => (condition as usize).checked_sub(reads.len()),
+                _ => None,
+            };
+            let repeats = if let Some(number) = failure {
+                let needs_confirming =
+                    !reads.is_empty() && confirmed < failure && !self.port().imitates_0_4();
+                confirmed = confirmed.max(failure);
+                needs_confirming && Box::pin(self.revalidate_for(number, deadline)).await?
+            } else if repeats_left > 0 && rejects_range(&reply, reads) {
+                repeats_left -= 1;
+                Box::pin(reread_scans(reader, deadline)).await
+            } else {
+                false
+            };
             if !repeats {
                 return self.outcome_of(reply, batch, reads);
             }
-            repeats_left -= 1;
             writes = Part { checks: required.to_vec(), changes: batch.changes.clone() };
         }
+    }
+
+    /// Validates the reads together with the rows behind a failure. Returns whether there are such rows, in which case
+    /// the commit must be sent again.
+    async fn revalidate_for(&self, failure: usize, deadline: Nanos) -> Result<bool, TransactError> {
+        let keys = self.shared.state.lock().writes.causes_of(failure, &self.port().routing_table().map());
+        let has_keys = !keys.is_empty();
+        self.shared.reader.revalidate_with(keys, deadline).await.map(|()| has_keys)
     }
 
     /// Adds the reads to the batch as conditions, and checks it against the limits.

@@ -3,9 +3,7 @@
 //! crash.
 //!
 //! For each attempt, `Plan` divides the batch into one part per shard, and `Attempt` runs one of two protocols under a
-//! new transaction id. A commit in one round locks the primary's keys too. That matters little if the primary key was
-//! read, because such commits conflict anyway, but it would serialize blind additions to a hot counter. Those keep two
-//! rounds.
+//! new transaction id. `StagingPolicy` chooses between them.
 //!
 //! Invariant: a commit starts to abort all its parts before it queues for a key, so it never waits while keeping locks.
 
@@ -14,16 +12,18 @@ use super::plan::Plan;
 use super::resolver::Resolver;
 use super::sharing::Sharing;
 use super::snapshot;
+use super::staging::{StagingPolicy, suits_staging};
 use super::turn::Turn;
 use crate::metrics::CoreMetrics;
 use crate::op::{Line, Op, Outcome, Reply, Transact};
-use crate::routing::port::{Backoff, MS, Port};
+use crate::placement::{ClusterFeature, ClusterVersion};
+use crate::routing::port::{Backoff, Port};
 use floe_raft::{Bug, Nanos};
-use floe_shard::transaction::{Change, Check, LOCKED_PART_BYTES_MAX, Span, Ticket, TransactionId};
+use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
 use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 /// The memory budget for all batches and snapshot requests that a node has in flight.
 const BYTES_MAX: usize = 64 << 20;
@@ -33,11 +33,6 @@ const REQUEST_BYTES: usize = 1024;
 /// `TIME_TO_LIVE_MS_MAX`.
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
-/// With more commits in flight, those without a ticket take two rounds. The rounds are then shared by many commits,
-/// and what counts is that two-phase commit needs fewer log entries.
-const STAGED_COMMITS_MAX: usize = 64;
-/// They continue to do so for this long, because commits arrive in bursts whose first ones would find the node idle.
-const BUSY_NS: Nanos = 200 * MS;
 /// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
 const TURNS_MAX: u32 = 4;
 
@@ -52,10 +47,7 @@ pub struct Coordinator {
     bytes: AtomicUsize,
     /// The number of commits in flight.
     commits: AtomicUsize,
-    /// Until this time, commits without a ticket take two rounds.
-    busy_until: AtomicU64,
-    /// The cluster has reached version 0.5, so `Stage` may be used.
-    may_stage: AtomicBool,
+    staging: StagingPolicy,
     pub resolver: Arc<Resolver>,
     sharing: Arc<Sharing>,
     /// The first core's metrics, which count for the whole node.
@@ -78,7 +70,7 @@ impl Coordinator {
         boot_epoch: u64,
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
-        let (attempts, bytes, commits, busy_until, may_stage) = Default::default();
+        let (attempts, bytes, commits, staging) = Default::default();
         let resolver = Resolver::new(port.clone());
         let sharing = Sharing::new(port.clone());
         Arc::new(Self {
@@ -88,30 +80,25 @@ impl Coordinator {
             attempts,
             bytes,
             commits,
-            busy_until,
-            may_stage,
+            staging,
             resolver,
             sharing,
             metrics,
         })
     }
 
-    /// Records that the cluster has reached version 0.4. Until then the coordinator behaves as in release 0.3.
-    pub fn on_upgraded(&self) {
-        self.resolver.is_upgraded.store(true, Relaxed);
+    /// Records that the cluster has reached this version. Until the first call, the coordinator behaves as in release
+    /// 0.3.
+    pub fn on_cluster_version(&self, version: ClusterVersion) {
+        self.resolver.cluster_version.raise_to(version);
     }
 
-    pub fn is_upgraded(&self) -> bool {
-        self.resolver.is_upgraded.load(Relaxed)
+    pub(super) fn cluster_version(&self) -> ClusterVersion {
+        self.resolver.cluster_version.get()
     }
 
-    /// Records that the cluster allows commits in one round.
-    pub fn allow_staging(&self) {
-        self.may_stage.store(true, Relaxed);
-    }
-
-    pub fn may_stage(&self) -> bool {
-        self.may_stage.load(Relaxed)
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.cluster_version().has(ClusterFeature::ExtendedTransactions)
     }
 
     /// Serves a commit or a snapshot, and forwards any other transaction request to its shard or node.
@@ -179,12 +166,21 @@ impl Coordinator {
         let mut backoff = Backoff::default();
         let mut time_to_live_ms = TIME_TO_LIVE_MS;
         let mut refusals = 0;
-        let mut may_stage = self.may_stage() && suits_staging(transact);
-        let mut turn = Turn::new(&*self.port, line.is_some());
+        let mut may_stage =
+            self.cluster_version().has(ClusterFeature::StagedCommits) && suits_staging(transact);
+        let mut turn = Turn::new(&*self.port, line.is_some(), self.cluster_version());
         loop {
-            let is_staged = may_stage && (ticket.is_some() || !self.is_busy());
-            let mut result =
-                self.attempt(transact, Terms { ticket, time_to_live_ms, is_staged }, deadline).await;
+            let plan = self.plan(transact);
+            let now = self.port.now();
+            let is_staged = may_stage
+                && (ticket.is_some() || !self.staging.is_busy(now, self.commits.load(Relaxed)))
+                && plan.as_ref().is_ok_and(|plan| self.staging.may_lock_primary(now, plan));
+            let mut result = match plan {
+                Ok(plan) => {
+                    self.attempt(transact, plan, Terms { ticket, time_to_live_ms, is_staged }, deadline).await
+                }
+                Err(reply) => reply.outcome(),
+            };
             let mut has_turn = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
@@ -192,7 +188,12 @@ impl Coordinator {
                 let ticket = *ticket
                     .get_or_insert_with(|| line.map_or_else(|| self.port.draw_ticket(), |it| it.ticket));
                 refusals += 1;
-                match Box::pin(turn.wait(transact, ticket, may_stage, deadline)).await {
+                let queued = async {
+                    let plan = self.plan(transact)?;
+                    let locks_primary = may_stage && self.stages_retry(&plan, is_staged);
+                    turn.wait(plan, ticket, locks_primary, deadline).await
+                };
+                match Box::pin(queued).await {
                     Ok(()) => has_turn = refusals <= TURNS_MAX,
                     Err(reply) => result = reply.outcome(),
                 }
@@ -219,22 +220,25 @@ impl Coordinator {
         }
     }
 
-    /// Whether the node has recently had too many commits in flight to gain from staging them.
-    fn is_busy(&self) -> bool {
-        let now = self.port.now();
-        if self.commits.load(Relaxed) > STAGED_COMMITS_MAX {
-            self.busy_until.store(now + BUSY_NS, Relaxed);
+    fn plan(&self, transact: &Transact) -> Outcome<Plan> {
+        Plan::new(transact, &self.port.routing_table().map())
+    }
+
+    /// Called when an attempt has met a lock. Returns whether the next one is going to lock the primary's part.
+    fn stages_retry(&self, plan: &Plan, was_staged: bool) -> bool {
+        if plan.others.is_empty() {
+            return false;
         }
-        now < self.busy_until.load(Relaxed)
+        let now = self.port.now();
+        if was_staged {
+            self.staging.on_locked(now, plan);
+        }
+        self.staging.may_lock_primary(now, plan)
     }
 
     /// Runs one attempt under a new transaction id.
-    async fn attempt(&self, transact: &Transact, terms: Terms, deadline: Nanos) -> Outcome {
+    async fn attempt(&self, transact: &Transact, mut plan: Plan, terms: Terms, deadline: Nanos) -> Outcome {
         let Terms { ticket, time_to_live_ms, is_staged } = terms;
-        let mut plan = match Plan::new(transact, &self.port.routing_table().map()) {
-            Ok(plan) => plan,
-            Err(reply) => return reply.outcome(),
-        };
         if ticket.is_some() && Bug::ClaimTrusted.is_planted() {
             plan.primary.1.part.checks.clear();
         }
@@ -244,6 +248,7 @@ impl Coordinator {
         let attempt = Attempt {
             port: &*self.port,
             resolver: &self.resolver,
+            staging: &self.staging,
             transact,
             id: TransactionId { coordinator: self.directory_id, serial },
             ticket,
@@ -257,15 +262,6 @@ impl Coordinator {
             attempt.commit_in_two_rounds(plan).await
         }
     }
-}
-
-/// Whether a batch may commit in one round. An append needs the single entry at which a transaction commits.
-fn suits_staging(Transact { batch, primary, .. }: &Transact) -> bool {
-    let key = Span::Key(primary);
-    batch.checks.iter().any(|check| check.span().overlaps(&key))
-        && batch.changes.iter().any(|change| change.span().overlaps(&key))
-        && !batch.has_appends()
-        && batch.size() <= LOCKED_PART_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -97,8 +97,9 @@ impl Plan {
         for change in &batch.changes {
             let span = match change.span() {
                 _ if let Change::Append(append) = change => {
-                    if append.highest_key() != *primary {
-                        return Err(Reply::bad("an append's highest key must be the primary key".into()));
+                    // A client of release 0.5 names the highest key, and sends its probes there.
+                    if append.routing_key() != *primary && append.highest_key() != *primary {
+                        return Err(Reply::bad("an append's routing key must be the primary key".into()));
                     }
                     add(owner(primary), change.clone())?;
                     continue;
@@ -118,9 +119,12 @@ impl Plan {
         let largest =
             plan.others.values().filter(|_| bytes > LOCKED_PART_BYTES_MAX).map(|it| it.part.size()).max();
         match largest.filter(|bytes| *bytes > LOCKED_PART_BYTES_MAX) {
-            Some(bytes) => Err(Reply::bad(format!(
-                "{bytes} bytes in one shard; only one shard may receive more than {LOCKED_PART_BYTES_MAX} bytes"
-            ))),
+            Some(bytes) => {
+                let exempt = if batch.has_appends() { "the shard of the appends" } else { "one shard" };
+                Err(Reply::bad(format!(
+                    "{bytes} bytes in one shard; only {exempt} may receive more than {LOCKED_PART_BYTES_MAX} bytes"
+                )))
+            }
             None => Ok(plan),
         }
     }

@@ -92,8 +92,8 @@ impl QueuePosition {
                 Change::DeleteRange(..) => {
                     map.covering(&change.span().cloned().to_range()).for_each(&mut update)
                 }
-                // If the prefix has been split, only its last shard takes part in the commit.
-                Change::Append(append) => map.locate(&append.highest_key()).into_iter().for_each(&mut update),
+                // If the prefix has been split, only one of its shards takes part in the commit.
+                Change::Append(append) => map.locate(&append.routing_key()).into_iter().for_each(&mut update),
                 _ => map.locate(change.span().start()).into_iter().for_each(&mut update),
             }
         }

@@ -40,6 +40,8 @@ pub(super) struct ReadSet {
     /// One entry per key and per page. A single entry for a whole scan would be unsafe, because a high version in
     /// one page could hide a later change in another.
     found: BTreeMap<Span, (Summary, LockId)>,
+    /// An index of `found` by lock. Most transactions never lose a lock, so it is built when it is first needed.
+    by_lock: Option<BTreeMap<LockId, BTreeSet<Span>>>,
     scanned_rows: usize,
     bytes: usize,
     /// Whether a row without a version has been read.
@@ -73,13 +75,19 @@ impl ReadSet {
                 self.bytes += summary.size(span);
                 self.has_values |= summary.value.is_some();
                 entry.insert((summary, lock));
+                if let Some(by_lock) = &mut self.by_lock {
+                    by_lock.entry(lock).or_default().insert(span.clone());
+                }
             }
         }
         Ok(())
     }
 
     pub(super) fn remove(&mut self, span: &Span) {
-        if let Some((summary, _)) = self.found.remove(span) {
+        if let Some((summary, lock)) = self.found.remove(span) {
+            if let Some(spans) = self.by_lock.as_mut().and_then(|by_lock| by_lock.get_mut(&lock)) {
+                spans.remove(span);
+            }
             self.scanned_rows -= scanned_rows(span, &summary);
             self.bytes -= summary.size(span);
         }
@@ -91,10 +99,18 @@ impl ReadSet {
         Vec::from_iter(BTreeSet::from_iter(ranges.map(|(_, (_, lock))| *lock)))
     }
 
-    /// Returns the reads that depend on one of these locks, which must be sorted. Takes time linear in all reads.
-    pub(super) fn under(&self, locks: &[LockId]) -> Vec<(Span, Summary)> {
-        let reads = self.found.iter().filter(|(_, (_, lock))| locks.binary_search(lock).is_ok());
-        reads.map(|(span, (summary, _))| (span.clone(), summary.clone())).collect()
+    /// Returns the reads that depend on one of these locks, in key order.
+    pub(super) fn under(&mut self, locks: &[LockId]) -> Vec<(Span, Summary)> {
+        let by_lock = self.by_lock.get_or_insert_with(|| {
+            let mut by_lock = BTreeMap::<_, BTreeSet<_>>::new();
+            for (span, (_, lock)) in &self.found {
+                by_lock.entry(*lock).or_default().insert(span.clone());
+            }
+            by_lock
+        });
+        let mut spans = Vec::from_iter(locks.iter().filter_map(|lock| by_lock.get(lock)).flatten());
+        spans.sort_unstable();
+        spans.into_iter().map(|span| (span.clone(), self.found[span].0.clone())).collect()
     }
 
     /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica

@@ -149,6 +149,14 @@ impl ReadValidator {
         true
     }
 
+    /// Requires all reads so far to be still valid now, as if a row had just been read that was written this moment.
+    pub(super) fn require_valid_at(&mut self, now: Nanos) {
+        self.true_from = self.tick(now);
+        for (_, lock) in &mut self.locks {
+            lock.needed_until = self.true_from;
+        }
+    }
+
     /// Returns a lock that is known to be gone. A leader keeps one lock per reader, so two different tokens from one
     /// shard mean that the older lock was dropped.
     pub(super) fn broken_lock(&self) -> Option<LockId> {

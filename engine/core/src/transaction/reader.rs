@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Returns the conflict that a commit would most likely meet, if the responses so far point to one.
-    pub(super) fn expected_conflict(&self) -> Option<Conflict> {
+    pub(super) fn expected_conflict(&mut self) -> Option<Conflict> {
         if let Some(span) = &self.claimed {
             return Some(Conflict::overtaken(Some(span)));
         }
@@ -400,6 +400,19 @@ impl Reader {
             }
         }
         Some(pages)
+    }
+
+    /// Checks that all reads so far are still valid, and adds the versions of these keys to the read set.
+    pub(super) async fn revalidate_with(
+        self: &Arc<Self>,
+        keys: Vec<SmallBytes>,
+        deadline: Nanos,
+    ) -> Result<(), TransactError> {
+        self.state.lock().read_validator.require_valid_at(self.caller.port.now());
+        let wanted = keys.into_iter().map(Span::Key).zip(0..).collect();
+        let how = Reads { is_keys_only: true, ..Reads::default() };
+        self.fetch(wanted, &how, Mode::Checked, deadline, |_, _, _| {}).await?;
+        self.settle(Mode::Checked, deadline).await
     }
 
     /// Waits until all reads so far are known to be consistent. Unless locks are lost, that takes at most two rounds:

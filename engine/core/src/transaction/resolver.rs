@@ -9,22 +9,24 @@
 //!
 //! - A commit record is removed only after shards that cover all its spans have resolved their parts. A part that
 //!   outlived the record would be aborted.
+//! - `Forget` goes to the shard and the range epoch at which the record was seen, and is never rerouted. It names only
+//!   the transaction, and a receipt may be removed much earlier than the primary's record. If the receipt's shard has
+//!   since merged into the primary's, a `Forget` that followed the key would remove the wrong record.
 //! - `Resolve` is sent only once the outcome is settled. What the witnesses say about a staged transaction does not
 //!   settle it, because its coordinator may be aborting it at the same time. Only the first `Decide` does.
 
 use super::silent_shards::SilentShards;
 use crate::op::{Outcome, Reply};
+use crate::placement::{ClusterFeature, KnownVersion};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Bug, Nanos, if_planted};
 use floe_shard::transaction::{Cleanup, Recovery, RecoveryKind, SmallBytes, Span, TransactionId, witness_of};
 use floe_shard::{LeaderRequest, Refusal, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// How long finished records are collected, so that each shard needs only one `Forget` for them.
 const FORGET_AFTER_NS: Nanos = 100 * MS;
@@ -43,10 +45,9 @@ enum Status {
 /// Resolves decided transactions on behalf of one node.
 pub struct Resolver {
     port: Arc<dyn Port>,
-    /// The cluster has reached version 0.4, so `CommitAll` may be used.
-    pub(super) is_upgraded: AtomicBool,
-    /// The key and the id of each commit record that is ready to be removed.
-    finished: Mutex<Vec<(SmallBytes, TransactionId)>>,
+    pub(super) cluster_version: KnownVersion,
+    /// The commit records that are ready to be removed.
+    finished: Mutex<Vec<(Route, TransactionId)>>,
     pub(super) silent_shards: SilentShards,
 }
 
@@ -58,7 +59,7 @@ impl Resolver {
     pub(super) fn new(port: Arc<dyn Port>) -> Arc<Self> {
         Arc::new(Self {
             port,
-            is_upgraded: AtomicBool::new(false),
+            cluster_version: KnownVersion::default(),
             finished: Mutex::default(),
             silent_shards: SilentShards::default(),
         })
@@ -86,13 +87,15 @@ impl Resolver {
     pub(super) fn commit(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, hulls: Vec<Span>) {
         let this = Arc::clone(self);
         let deadline = self.port.now() + UNAWAITED_NS;
-        let records = Vec::from_iter(hulls.iter().map(|hull| (witness_of(hull, &primary), id)));
+        let records =
+            Vec::from_iter(hulls.iter().map(|hull| (self.route_of(&witness_of(hull, &primary)), id)));
         if Bug::ReceiptForgottenEarly.is_planted() {
             let this = Arc::clone(self);
             let receipts = records[1..].to_vec();
             spawn(async move { this.forget(receipts).await });
         }
         spawn(async move {
+            // Once all parts are resolved, no record of the transaction is needed, so the routes may be out of date.
             if this.resolve(parts_of(id, hulls).collect(), true, deadline).await.is_empty() {
                 this.forget(records).await;
             }
@@ -106,10 +109,10 @@ impl Resolver {
         let mut records = Vec::new();
         let mut parts = Vec::new();
         let mut deadline = 0;
-        for Recovery { id, key, spans, kind, timeout_ns } in recoveries {
+        for Recovery { id, route, key, spans, kind, timeout_ns } in recoveries {
             match kind {
                 RecoveryKind::Record => {
-                    records.push((key, id));
+                    records.push((route, id, key));
                     parts.extend(parts_of(id, spans));
                     deadline = deadline.max(now + timeout_ns);
                 }
@@ -123,8 +126,14 @@ impl Resolver {
         let this = Arc::clone(self);
         spawn(async move {
             let unresolved = this.resolve(parts, true, deadline).await;
-            records.retain(|(_, id)| !unresolved.contains(id) || Bug::RecordForgottenEarly.is_planted());
-            this.forget(records).await;
+            let mut finished = Vec::new();
+            for (mut route, id, key) in records {
+                if_planted!(Bug::ForgetFollowsKey => route = this.route_of(&key));
+                if !unresolved.contains(&id) || Bug::RecordForgottenEarly.is_planted() {
+                    finished.push((route, id));
+                }
+            }
+            this.forget(finished).await;
         });
     }
 
@@ -179,8 +188,7 @@ impl Resolver {
         // One missing part is enough to abort, but a commit needs a response from every witness.
         let commits = !statuses.contains(&Some(Status::Aborted));
         if commits && let Some(at) = statuses.iter().position(Option::is_none) {
-            let map = self.port.routing_table().map();
-            let shard_of = |key| map.locate(key).expect("the map covers every key").shard;
+            let shard_of = |key| self.route_of(key).shard;
             self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[at]));
             return;
         }
@@ -233,7 +241,8 @@ impl Resolver {
     ) -> BTreeSet<TransactionId> {
         let mut backoff = Backoff::default();
         let mut unresolved = BTreeSet::new();
-        let together = if commits && self.is_upgraded.load(Relaxed) { Cleanup::PARTS_MAX } else { 1 };
+        let may_combine = commits && self.cluster_version.has(ClusterFeature::ExtendedTransactions);
+        let together = if may_combine { Cleanup::PARTS_MAX } else { 1 };
         loop {
             // Route again in each iteration, because a shard may have split since the part was prepared.
             let routed = self.route(std::mem::take(&mut parts));
@@ -281,9 +290,14 @@ impl Resolver {
         routed
     }
 
+    fn route_of(&self, key: &SmallBytes) -> Route {
+        self.port.routing_table().map().locate(key).expect("the map covers every key").route()
+    }
+
     /// Has commit records removed in batches. The call that finds the list empty waits for more records, and then
-    /// sends the requests for all of them.
-    async fn forget(&self, records: Vec<(SmallBytes, TransactionId)>) {
+    /// sends the requests for all of them. If a shard has split or merged in the meantime, it rejects the request, and
+    /// its leader asks for another recovery.
+    async fn forget(&self, records: Vec<(Route, TransactionId)>) {
         {
             let mut finished = self.finished.lock();
             let are_first = finished.is_empty() && !records.is_empty();
@@ -294,12 +308,10 @@ impl Resolver {
         }
         self.port.sleep(FORGET_AFTER_NS).await;
         let finished = std::mem::take(&mut *self.finished.lock());
-        let map = self.port.routing_table().map();
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         let deadline = self.port.now() + UNAWAITED_NS;
-        for (key, id) in finished {
-            let shard = map.locate(&key).expect("the map covers every key");
-            by_shard.entry(shard.route()).or_default().push(id);
+        for (route, id) in finished {
+            by_shard.entry(route).or_default().push(id);
         }
         for (route, ids) in by_shard {
             self.port.ask_leader(route, LeaderRequest::Cleanup(Cleanup::Forget(ids)), deadline);

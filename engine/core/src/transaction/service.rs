@@ -3,19 +3,22 @@
 //! Releases before 0.3 cannot apply a transaction's log entries. The node that receives a request therefore admits
 //! it only once a committed registry says that the cluster has enabled transactions. Shard leaders do not repeat
 //! this check, so an outdated copy of the registry can never prevent a lock from being released. Mutations need
-//! cluster version 0.5, which the receiving node checks in the same way, even for a write to one shard.
+//! cluster version 0.5, which the receiving node checks in the same way, even for a write to one shard. It also chooses
+//! their command version, so clients of every release get the newest rules that all replicas know.
 
 use super::Coordinator;
 use crate::compat::texts::NEEDS_VERSION_0_5;
 use crate::metrics::CoreMetrics;
 use crate::op::{ControlError, Op, Outcome, Reply};
-use crate::placement::{Change, ClusterFeature, ClusterState, MetaReply, MetaRequest, Transactions};
+use crate::placement::{
+    Change, ClusterFeature, ClusterState, ClusterVersion, MetaReply, MetaRequest, Transactions,
+};
 use crate::protocol::transaction::LockedKey;
 use crate::routing::port::{Backoff, Port};
 use crate::seam::StartReport;
 use floe_raft::Nanos;
 use floe_shard::Refusal;
-use floe_shard::transaction::Recovery;
+use floe_shard::transaction::{Recovery, with_precise_mutations};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +29,6 @@ pub struct Service {
     cores: Arc<dyn Port>,
     cluster_state: Arc<ClusterState>,
     is_enabled: AtomicBool,
-    allows_mutations: AtomicBool,
 }
 
 impl Service {
@@ -37,8 +39,7 @@ impl Service {
         metrics: Arc<CoreMetrics>,
     ) -> Self {
         let coordinator = Coordinator::new(cores.clone(), start.store_uuid, start.boot_epoch, metrics);
-        let (is_enabled, allows_mutations) = Default::default();
-        Self { coordinator, cores, cluster_state, is_enabled, allows_mutations }
+        Self { coordinator, cores, cluster_state, is_enabled: AtomicBool::new(false) }
     }
 
     /// Whether the op needs neither the coordinator nor any check, and may be sent directly to its core.
@@ -47,15 +48,8 @@ impl Service {
     }
 
     fn look_for_upgrade(&self) {
-        if !self.coordinator.is_upgraded()
-            && self.cluster_state.cluster_version().has(ClusterFeature::ExtendedTransactions)
-        {
-            self.coordinator.on_upgraded();
-        }
-        if !self.coordinator.may_stage()
-            && self.cluster_state.cluster_version().has(ClusterFeature::StagedCommits)
-        {
-            self.coordinator.allow_staging();
+        if self.coordinator.cluster_version() < ClusterVersion::NEWEST {
+            self.coordinator.on_cluster_version(self.cluster_state.cluster_version());
         }
     }
 
@@ -88,12 +82,17 @@ impl Service {
 
     /// Whether the cluster is already known to support mutations. If not, [`Service::check_mutations`] finds out.
     pub fn allows_mutations(&self) -> bool {
-        if self.allows_mutations.load(Relaxed) {
-            return true;
+        self.look_for_upgrade();
+        self.coordinator.cluster_version().has(ClusterFeature::Mutations)
+    }
+
+    /// Gives a client's batch with mutations the newest command version that the cluster supports.
+    pub fn upgrade_batch(&self, op: &mut Op) {
+        if let Op::Write { command, .. } = op
+            && self.coordinator.cluster_version().has(ClusterFeature::PreciseMutations)
+        {
+            *command = with_precise_mutations(command);
         }
-        let is_allowed = self.cluster_state.cluster_version().has(ClusterFeature::Mutations);
-        self.allows_mutations.fetch_or(is_allowed, Relaxed);
-        is_allowed
     }
 
     /// Fails if the cluster does not support mutations and the other writes of version 0.5.
@@ -106,21 +105,23 @@ impl Service {
                 Err(Reply::Refused(Refusal::Disabled { .. })) => false,
                 Err(failure) => return Err(failure),
             };
-        if !is_enabled || !self.has(ClusterFeature::Mutations, deadline).await {
+        if !is_enabled || !self.learn_of(ClusterFeature::Mutations, deadline).await {
             return Err(disabled(NEEDS_VERSION_0_5.into()));
         }
-        self.allows_mutations.store(true, Relaxed);
         Ok(())
     }
 
-    /// Whether the cluster is known to have a feature. The node's copy of the registry may be behind, so the placement
+    /// Returns whether the cluster has a feature. The node's copy of the registry may be behind, so the placement
     /// driver is asked before the answer is no.
-    async fn has(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
-        if self.cluster_state.cluster_version().has(feature) {
-            return true;
+    async fn learn_of(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
+        self.look_for_upgrade();
+        if !self.coordinator.cluster_version().has(feature) {
+            let reply = self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta();
+            if let Ok(MetaReply::Status(status)) = reply {
+                self.coordinator.on_cluster_version(status.version);
+            }
         }
-        let reply = self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta();
-        matches!(reply, Ok(MetaReply::Status(status)) if status.version.has(feature))
+        self.coordinator.cluster_version().has(feature)
     }
 
     /// Waits until transactions are enabled, and asks the placement driver to enable them if necessary. The node's
@@ -147,9 +148,8 @@ impl Service {
         // If the local registry is still behind, ask for the cluster version too. Otherwise the first requests
         // would be restricted to the features of release 0.3.
         self.look_for_upgrade();
-        if state() != Some(Transactions::On) && self.has(ClusterFeature::ExtendedTransactions, deadline).await
-        {
-            self.coordinator.on_upgraded();
+        if state() != Some(Transactions::On) {
+            self.learn_of(ClusterFeature::ExtendedTransactions, deadline).await;
         }
         self.is_enabled.store(true, Relaxed);
         Ok(())

@@ -1,8 +1,10 @@
 //! Tests of the requests that a transaction sends to shard leaders, using a manual clock.
 
+use super::plan::Plan;
 use super::turn::Turn;
 use super::{Caller, RECHECKED_ROWS_MAX};
 use crate::op::{Op, Reply, Transact};
+use crate::placement::ClusterVersion;
 use crate::routing::port::{MS, Port};
 use crate::routing::routing_table::{Position, RoutingTable};
 use crate::routing::slot::{Slot, Wait};
@@ -114,8 +116,9 @@ fn a_large_commit_that_waits_claims_only_its_own_keys() {
         batch.put(format!("a/{at}"), "").put(format!("c/{at}"), "");
     }
     let transact = Transact { batch: (&batch).into(), primary: "a/0".into(), stamp: None };
-    let mut turn = Turn::new(&*port, false);
-    finish(turn.wait(&transact, Ticket { number: 1, call: 1 }, false, Nanos::MAX)).unwrap();
+    let mut turn = Turn::new(&*port, false, ClusterVersion::NEWEST);
+    let plan = Plan::new(&transact, &port.table.map()).unwrap();
+    finish(turn.wait(plan, Ticket { number: 1, call: 1 }, false, Nanos::MAX)).unwrap();
     let (.., LeaderRequest::Claim(claim)) = port.asked.lock().remove(0) else { panic!("it is no claim") };
     let is_claimed = |key: &str| claim.spans.iter().any(|(span, _)| span.overlaps(&Span::Key(key)));
     assert_eq!(["a/0", "b/0", "c/4999"].map(is_claimed), [true, false, true]);

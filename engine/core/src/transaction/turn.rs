@@ -5,10 +5,11 @@
 //! ticket.
 
 use super::plan::Plan;
-use crate::op::{Op, Outcome, Reply, Transact};
+use crate::op::{Op, Outcome, Reply};
+use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{Port, UNAWAITED_NS};
 use floe_raft::Nanos;
-use floe_shard::transaction::{Access, Claim, Part, Ticket};
+use floe_shard::transaction::{Access, Change, Claim, Part, Ticket};
 use floe_shard::{LeaderReply, LeaderRequest, Route};
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -27,13 +28,16 @@ pub(super) struct Turn<'a> {
     /// The commit belongs to an interactive transaction. Its conditions are reads, and the client keeps the claims
     /// for its next attempt.
     is_of_transaction: bool,
+    /// An append does not conflict with the rows before it, so it must not claim them.
+    has_precise_appends: bool,
     /// The claims to release if the commit fails.
     to_leave: BTreeSet<(Route, Ticket)>,
 }
 
 impl<'a> Turn<'a> {
-    pub(super) fn new(port: &'a dyn Port, is_of_transaction: bool) -> Self {
-        Self { port, is_of_transaction, to_leave: BTreeSet::new() }
+    pub(super) fn new(port: &'a dyn Port, is_of_transaction: bool, version: ClusterVersion) -> Self {
+        let has_precise_appends = version.has(ClusterFeature::PreciseMutations);
+        Self { port, is_of_transaction, has_precise_appends, to_leave: BTreeSet::new() }
     }
 
     /// Waits until nothing blocks the commit in any of its shards. If it is going to be staged, it needs the keys
@@ -44,13 +48,11 @@ impl<'a> Turn<'a> {
     /// waiting is pointless.
     pub(super) async fn wait(
         &mut self,
-        transact: &Transact,
+        Plan { primary, others }: Plan,
         ticket: Ticket,
-        is_staged: bool,
+        locks_primary: bool,
         deadline: Nanos,
     ) -> Outcome<()> {
-        let Plan { primary, others } = Plan::new(transact, &self.port.routing_table().map())?;
-        let locks_primary = is_staged && !others.is_empty();
         let mut asked = Vec::new();
         for (at, (route, share)) in std::iter::once(primary).chain(others).enumerate() {
             let request = Op::Leader(
@@ -83,7 +85,14 @@ impl<'a> Turn<'a> {
         all.await
     }
 
-    fn claim(&self, ticket: Ticket, part: Part, is_locked: bool) -> Claim {
+    fn claim(&self, ticket: Ticket, mut part: Part, is_locked: bool) -> Claim {
+        // A read that reaches the end of the appended rows also covers the routing key, so that key stands for all
+        // that the append could write.
+        for change in part.changes.iter_mut().filter(|_| self.has_precise_appends) {
+            if let Change::Append(append) = change {
+                *change = Change::Put(append.routing_key(), append.value.clone());
+            }
+        }
         // Write claims do not conflict with each other, but write locks do. Keys that will be locked are therefore
         // claimed for reading too, which makes the claim exclusive.
         let locked = part.changes.iter().filter(|_| is_locked).map(|it| (it.span(), Access::Read));

@@ -5,6 +5,7 @@
 //! hide a row, because its result depends on the stored value.
 
 use super::appends::{AppendedKey, Appends};
+use super::deleted_ranges::DeletedRanges;
 use crate::error::{TransactError, WriteError};
 use crate::key_text::escape;
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use floe_shard::transaction::{
     Append, Change, Check, MUTATED_BYTES_MAX, Mutation, RANGE_DELETES_MAX, Reads, SmallBytes, Span,
     TRANSACTION_BYTES_MAX,
 };
-use floe_shard::{ADDITIONS_MAX, CommandError, KeyRange, Row, Versioned};
+use floe_shard::{ADDITIONS_MAX, CommandError, KeyRange, Row, ShardMap, Versioned};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -51,7 +52,7 @@ type Stored = (SmallBytes, u64, SmallBytes);
 /// everything that was done to it after the last range delete that covered it.
 #[derive(Default)]
 pub(super) struct WriteSet {
-    deleted: Vec<KeyRange>,
+    deleted: DeletedRanges,
     by_key: BTreeMap<SmallBytes, Change>,
     appends: Appends,
     /// Whether a mutation has ever been buffered.
@@ -93,6 +94,11 @@ impl WriteSet {
     pub(super) fn primary(&self) -> Option<SmallBytes> {
         let required = || self.required.first().map(|check| check.span().start().into());
         self.appends.primary().or_else(|| self.primary.clone()).or_else(required)
+    }
+
+    /// The routing key of the appends, if there are any.
+    pub(super) fn append_key(&self) -> Option<SmallBytes> {
+        self.appends.primary()
     }
 
     pub(super) fn has_mutations(&self) -> bool {
@@ -193,7 +199,7 @@ impl WriteSet {
 
     fn delete_range(&mut self, change: &Change) -> Result<(), TransactError> {
         let range = change.span().cloned().to_range();
-        let is_new = !self.deleted.iter().any(|earlier| earlier.covers(&range));
+        let is_new = !self.deleted.covers(&range);
         if is_new && self.deleted.len() == RANGE_DELETES_MAX {
             return Err(TransactError::of_limit(CommandError::TooManyRangeDeletes(RANGE_DELETES_MAX + 1)));
         }
@@ -285,7 +291,7 @@ impl WriteSet {
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         match self.by_key.get(key) {
             Some(change) => !change.reads_row(),
-            None => self.deleted.iter().any(|range| range.contains(key)),
+            None => self.deleted.contains(key),
         }
     }
 
@@ -321,7 +327,8 @@ impl WriteSet {
     ) -> (KeyRange, bool) {
         self.maybe_record_emptied();
         let emptied = self.emptied.iter().filter(|_| is_checked);
-        let deleted = self.deleted.iter().chain(emptied).filter_map(|it| Span::from(it.clone()).clip(range));
+        let emptied = emptied.filter_map(|it| Span::from(it.clone()).clip(range));
+        let deleted = self.deleted.first_in(range, reverse).into_iter().chain(emptied);
         let nearest = if reverse {
             deleted.max_by_key(|it| (it.end.is_empty(), it.end.clone()))
         } else {
@@ -397,6 +404,22 @@ impl WriteSet {
         } else {
             too_large(key)
         })
+    }
+
+    /// Returns the keys whose stored values have led to this failure, which is numbered as for
+    /// [`WriteSet::failure_of`]. A required version needs none, because a row never gets a former version back.
+    pub(super) fn causes_of(&self, number: usize, map: &ShardMap) -> Vec<SmallBytes> {
+        let computed = self.by_key.iter().filter(|(_, it)| it.reads_row());
+        match number.checked_sub(self.required.len()).and_then(|nth| computed.clone().nth(nth)) {
+            None => Vec::new(),
+            Some((key, Change::Add(..))) => vec![key.clone()],
+            // The limit applies to all mutated values of the shard.
+            Some((failed, _)) => {
+                let shard = map.locate(failed).expect("the map covers every key");
+                let mutated = computed.filter(|(_, it)| matches!(it, Change::Mutate(..))).map(|(key, _)| key);
+                mutated.filter(|key| *key <= failed && shard.range.contains(key)).cloned().collect()
+            }
+        }
     }
 }
 

@@ -25,6 +25,9 @@ pub struct TransactionUsage {
     pub bytes: LimitUsage,
     /// The part of those bytes that goes to the shard with the second largest share. Only the largest share may exceed
     /// this limit. As long as no two shards can exceed it, this is just an upper bound: half of all bytes.
+    ///
+    /// If the transaction appends, only the shard of its appends may exceed the limit. This is then the largest share of
+    /// any other shard, and the upper bound is all bytes.
     pub locked_part_bytes: LimitUsage,
     /// The number of deleted ranges. Below cluster version 0.5, a commit accepts only 256.
     pub range_deletes: LimitUsage,
@@ -53,8 +56,8 @@ impl Transaction {
     /// Sets the value of a key when the transaction commits.
     ///
     /// The shard of the first key written decides the commit. If the transaction has read that key, a commit across
-    /// shards takes one round of consensus. Otherwise it takes two, but does not lock that shard's keys, which suits a
-    /// contended counter.
+    /// shards normally takes one round of consensus. Otherwise it takes two, but does not lock that shard's keys, which
+    /// suits a contended counter.
     pub fn put<K, V>(&self, key: impl Data<K>, value: impl Data<V>) {
         self.write(Change::Put(key.into_bytes().into(), value.into_bytes().into()));
     }
@@ -178,12 +181,15 @@ impl Transaction {
         written + self.shared.reader.state.lock().reads.bytes()
     }
 
-    /// Reports how close the transaction is to each of its limits. Beyond 8 MiB, this takes time linear in the number
-    /// of reads and writes.
+    /// Reports how close the transaction is to each of its limits. Beyond 8 MiB, or 4 MiB with appends, this takes
+    /// time linear in the number of reads and writes.
     pub fn usage(&self) -> TransactionUsage {
         let bytes = self.size_bytes();
-        let locked_bytes =
-            if bytes / 2 > LOCKED_PART_BYTES_MAX { self.second_largest_part_bytes() } else { bytes / 2 };
+        let append_key = self.shared.state.lock().writes.append_key();
+        let mut locked_bytes = if append_key.is_some() { bytes } else { bytes / 2 };
+        if locked_bytes > LOCKED_PART_BYTES_MAX {
+            locked_bytes = self.largest_locked_part_bytes(append_key);
+        }
         let writes = &self.shared.state.lock().writes;
         TransactionUsage {
             bytes: LimitUsage { used: bytes, limit: PART_BYTES_MAX },
@@ -193,13 +199,15 @@ impl Transaction {
         }
     }
 
-    fn second_largest_part_bytes(&self) -> usize {
+    /// The size of the largest part outside the primary. The primary is the shard of the appends if there are any, and
+    /// otherwise the one with the largest part.
+    fn largest_locked_part_bytes(&self, append_key: Option<SmallBytes>) -> usize {
         let map = self.port().routing_table().map();
         let mut parts = BTreeMap::new();
         let mut add =
             |key: &[u8], bytes| *parts.entry(map.locate(key).map(|it| it.shard)).or_insert(0) += bytes;
         let writes = &self.shared.state.lock().writes;
-        for change in writes.changes() {
+        for change in writes.changes().iter().filter(|change| !matches!(change, Change::Append(_))) {
             add(change.span().start(), change.size());
         }
         for check in writes.required() {
@@ -208,9 +216,12 @@ impl Transaction {
         for span in self.shared.reader.state.lock().reads.spans() {
             add(span.start(), span.size());
         }
-        let mut sizes = Vec::from_iter(parts.into_values());
-        sizes.sort_unstable();
-        sizes.into_iter().nth_back(1).unwrap_or(0)
+        let primary = match append_key {
+            Some(key) => map.locate(&key).map(|it| it.shard),
+            None => parts.iter().max_by_key(|(_, bytes)| **bytes).and_then(|(shard, _)| *shard),
+        };
+        parts.remove(&primary);
+        parts.into_values().max().unwrap_or(0)
     }
 
     fn write(&self, change: Change) {

@@ -216,6 +216,12 @@ impl RequestTable {
                         out.push(Message::of_op(id, origin, remaining_ns, op));
                     }
                 }
+                Call::Op(op, _)
+                    if !link.protocol.has(Feature::AppendRouting)
+                        && let Some(op) = &op.for_0_5() =>
+                {
+                    out.push(Message::of_op(id, origin, remaining_ns, op));
+                }
                 Call::Op(op, _) => match Message::of_op(id, origin, remaining_ns, op) {
                     Message::Control(message) if !link.protocol.has(Feature::ControlFrames) => {
                         out.messages.extend(v5::encode(message, origin))

@@ -42,6 +42,53 @@ fn an_append_in_flight_invalidates_a_scan_of_its_prefix() {
     );
 }
 
+/// Appends two rows, and returns the range from the start of the prefix to just behind them.
+fn filled_queue(leader: &mut Leader) -> (SmallBytes, SmallBytes) {
+    let Some(Answer::Written { version }) = leader.call(write(commit(appending("q")))) else {
+        panic!("the append was not written")
+    };
+    ("q".into(), Append::new("q".into(), "".into()).key(version, 1).successor())
+}
+
+fn precise_append() -> Request {
+    write(with_precise_mutations(&commit(appending("q"))))
+}
+
+#[test]
+fn from_version_6_on_an_append_passes_the_locks_on_earlier_rows() {
+    let mut leader = Leader::new();
+    let (start, end) = filled_queue(&mut leader);
+    let trim = Part { checks: Vec::new(), changes: vec![Change::DeleteRange(start, end.clone())] };
+    assert!(is_written(leader.call(prepare(1, trim))));
+    assert!(is_written(leader.call(precise_append())));
+    assert_eq!(
+        leader.call(write(commit(appending("q")))),
+        None,
+        "replicas of release 0.5 would find it locked"
+    );
+
+    // A scan that has reached the end of the rows still holds the append back.
+    let mut leader = Leader::new();
+    let tail = Check::Rows((filled_queue(&mut leader).1, "r".into()), 0, 0);
+    leader.submit(prepare(1, Part { checks: vec![tail], changes: Vec::new() }));
+    assert_eq!(leader.call(precise_append()), None, "it meets the lock when it is applied");
+    assert_eq!(leader.call(precise_append()), None, "it meets the lock before it is proposed");
+}
+
+#[test]
+fn from_version_6_on_an_append_neither_waits_for_a_consumer_nor_invalidates_its_scan() {
+    let mut leader = Leader::new();
+    filled_queue(&mut leader);
+    let head = leader.read(Some(1), Span::Range("q".into(), "r".into())).unwrap().pages.remove(0);
+    assert!(is_written(leader.call(precise_append())));
+
+    leader.submit(precise_append());
+    let Span::Range(start, end) = head.covered else { panic!("a scan covers a range") };
+    let scanned = LeaderValidatedRange { range: (start, end), shard: SHARD.0, lock: head.lock };
+    let consume = commit(Part { checks: vec![Check::Vouched(scanned.into())], ..putting("a", 1) });
+    assert!(is_written(leader.ask(LeaderRequest::Propose(ticket(1), consume))));
+}
+
 #[test]
 fn only_a_commit_may_append() {
     let answer = Leader::new().call(prepare(1, appending("q")));

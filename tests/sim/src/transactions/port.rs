@@ -25,7 +25,7 @@ use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Recovery, RecoveryKind, STEP_VERSION, Ticket, TransactionStep};
-use floe_shard::{CommandHead, Refusal, UnknownReason};
+use floe_shard::{CommandHead, Refusal, Route, UnknownReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -175,8 +175,16 @@ fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, requ
         && cluster.random.percent(3)
     {
         id.serial.1 -= 1;
-        let late =
-            Recovery { id, key: primary, spans: Vec::new(), kind: RecoveryKind::Part, timeout_ns: SEC };
+        // Only the recovery of a record uses the route.
+        let route = Route { shard: request.shard(), range_epoch: 0 };
+        let late = Recovery {
+            id,
+            route,
+            key: primary,
+            spans: Vec::new(),
+            kind: RecoveryKind::Part,
+            timeout_ns: SEC,
+        };
         world.after(HELD_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
         return true;
     }
@@ -343,8 +351,12 @@ impl SimPort {
         let world = self.world.clone();
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
-        self.travel(deadline, false, fate, move |cluster, node, timeout_ns, slot: Arc<Slot>| {
+        self.travel(deadline, false, fate, move |cluster, node, timeout_ns, mut slot: Arc<Slot>| {
             let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
+            if let Fate::AnsweredLate(ns) = fate {
+                let world = world.clone();
+                slot = Slot::calling(Box::new(move |reply| world.after(ns, move |_| slot.answer(reply))));
+            }
             let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
                 let number = cluster.transactions.next_number();
                 cluster.transactions.awaited.insert(number, slot);

@@ -35,6 +35,8 @@ pub(super) enum Fate {
     Unanswered(Nanos),
     /// The same, and it never arrives.
     Lost(Nanos),
+    /// It arrives, but its sender acts on the response this much later.
+    AnsweredLate(Nanos),
 }
 
 /// How one commit is disturbed. A part becomes overdue after a second.
@@ -51,11 +53,20 @@ pub(super) enum Plot {
     SplitParts,
     /// A part is never staged, and its shard merges into the primary's.
     MergedPart,
+    /// A part stays unresolved, while another one's shard merges into the primary's. A recovery of that one's receipt
+    /// ends only after the merge.
+    LateForget,
 }
 
 impl Plot {
-    pub(super) const SCRIPTED: [Self; 5] =
-        [Self::LatePrimary, Self::SilentPart, Self::LateResolve, Self::SplitParts, Self::MergedPart];
+    pub(super) const SCRIPTED: [Self; 6] = [
+        Self::LatePrimary,
+        Self::SilentPart,
+        Self::LateResolve,
+        Self::SplitParts,
+        Self::LateForget,
+        Self::MergedPart,
+    ];
 
     /// Commits a transaction under this plot, and later checks that all of it or nothing was written.
     pub(super) async fn run(self, port: Arc<SimPort>) {
@@ -68,7 +79,7 @@ impl Plot {
             let parts = keys.chunk_by(|one, next| shard_of(one) == shard_of(next));
             let primary = parts.max_by_key(|part| part.len()).expect("there are keys")[0].clone();
             keys.sort_by_key(|key| *key != primary);
-        } else if self == Self::MergedPart {
+        } else if matches!(self, Self::MergedPart | Self::LateForget) {
             let map = port.routing_table().map();
             let are_neighbors = |pair: &&[SmallBytes]| {
                 map.locate(&pair[0]).zip(map.locate(&pair[1])).is_some_and(|(left, right)| {
@@ -76,16 +87,28 @@ impl Plot {
                 })
             };
             let Some(pair) = keys.windows(2).find(are_neighbors) else { return };
-            keys = pair.to_vec();
+            let shard_of = |key: &SmallBytes| map.locate(key).map(|it| it.shard);
+            let third = keys.iter().find(|key| pair.iter().all(|other| shard_of(other) != shard_of(key)));
+            keys = match third {
+                _ if self == Self::MergedPart => pair.to_vec(),
+                Some(third) => [pair, std::slice::from_ref(third)].concat(),
+                None => return,
+            };
         }
 
         let attempt = Attempt::of(&port, Caller { timeout_ns: 10 * SEC, ..port.caller() }.begin());
         if attempt.get_many(&keys[..1]).await.is_ok() {
             port.world.lock().stagings.next_plot = Some(self);
+            port.world.lock().stagings.merging_key = keys.get(1).cloned();
             drop(attempt.commit(keys.into_iter().map(|key| Change::Put(key, "".into())).collect()).await);
             port.world.lock().stagings.next_plot = None;
         }
-        port.sleep(if self == Self::SplitParts { 9 * SEC } else { 4 * SEC }).await;
+        let seconds = match self {
+            Self::SplitParts => 9,
+            Self::LateForget => 13,
+            _ => 4,
+        };
+        port.sleep(seconds * SEC).await;
         drop(Attempt::begin(&port).read(KeyRange::all().into(), 0, false).await);
     }
 }
@@ -97,6 +120,8 @@ struct Commit {
     began_at: Nanos,
     primary: SmallBytes,
     primary_shard: ShardId,
+    /// The shard whose part [`Plot::LateForget`] keeps unresolved.
+    unresolved_shard: Option<ShardId>,
 }
 
 /// All attempts that have sent a `Stage`.
@@ -104,6 +129,8 @@ struct Commit {
 pub(super) struct Stagings {
     commits: BTreeMap<TransactionId, Commit>,
     next_plot: Option<Plot>,
+    /// The key of the part whose shard [`Plot::LateForget`] merges away.
+    merging_key: Option<SmallBytes>,
 }
 
 impl Shared {
@@ -128,7 +155,14 @@ impl Shared {
         let commit = self.stagings.commits.entry(id).or_insert_with(|| {
             let is_disturbed = self.faults_on && self.random.below(100) < DISTURBED_PERCENT;
             let plot = self.stagings.next_plot.take().or(is_disturbed.then_some(Plot::Random));
-            Commit { writer: None, plot, began_at: self.now, primary, primary_shard: shard }
+            Commit {
+                writer: None,
+                plot,
+                began_at: self.now,
+                primary,
+                primary_shard: shard,
+                unresolved_shard: None,
+            }
         });
         let writer_in =
             |change: &Change| if let Change::Put(_, value) = change { writer_of(value) } else { None };
@@ -151,6 +185,15 @@ impl Shared {
             (Some(Plot::MergedPart), false) => {
                 self.jobs.push((0, Box::new(move |cluster| cluster.merge_away(shard))));
                 Fate::Lost(1_900 * MS)
+            }
+            (Some(Plot::LateForget), false) => {
+                if part.first_key() == self.stagings.merging_key.as_ref() {
+                    // By then the second recovery has removed the receipt, so the shard can freeze.
+                    self.jobs.push((2_600 * MS, Box::new(move |cluster| cluster.merge_away(shard))));
+                } else {
+                    commit.unresolved_shard = Some(shard);
+                }
+                Fate::Normal
             }
             _ => Fate::Normal,
         }
@@ -188,6 +231,16 @@ impl Shared {
                     Fate::Late(3 * SEC)
                 }
                 Some(Plot::SplitParts) if age_ns < 900 * MS => Fate::Late(6 * SEC),
+                Some(Plot::LateForget)
+                    if commits && commit.unresolved_shard == Some(shard) && age_ns < 10 * SEC =>
+                {
+                    Fate::Late(10 * SEC - age_ns)
+                }
+                Some(Plot::LateForget)
+                    if shard == commit.primary_shard && (500 * MS..1_900 * MS).contains(&age_ns) =>
+                {
+                    Fate::AnsweredLate(6 * SEC)
+                }
                 _ => fate,
             };
         }

@@ -1,7 +1,10 @@
-//! Checks that however a transaction ends, its error reports `is_surely_not_done` only if nothing was written.
+//! Tests how a transaction ends. Its error reports `is_surely_not_done` only if nothing was written, and is final only
+//! if a retry would fail in the same way.
 
-use crate::fixture::start_cluster;
-use floe::TransactError;
+use super::cluster;
+use crate::api::clients;
+use crate::fixture::{GUARD, start_cluster};
+use floe::{Mutation, TransactError, Transaction};
 
 #[test]
 fn the_closure_of_transact_cant_commit() {
@@ -34,4 +37,57 @@ fn a_second_commit_repeats_the_outcome_of_the_first() {
     winner.add("balance", 1);
     assert!(winner.commit_blocking().is_err(), "that addition came too late");
     assert_eq!(client.get_blocking("balance").unwrap().unwrap(), "40");
+}
+
+/// The row `head` names the row to write, which is in another shard. Another writer makes that row unusable, and points
+/// `head` to a new one.
+#[test]
+fn a_failure_that_an_outdated_read_has_caused_is_a_conflict() {
+    type Write = fn(&Transaction, &[u8]);
+    let writes: [Write; 3] = [
+        |tx, key| tx.mutate(key.to_vec(), Mutation::Append("x".into())),
+        |tx, key| tx.add(key.to_vec(), 1),
+        |tx, key| {
+            if key == b"z/full" {
+                tx.if_version(key, 1);
+            }
+        },
+    ];
+    let cluster = cluster(1, "lsm");
+    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
+        client.put_blocking("z/full", vec![b'x'; 1 << 20]).unwrap();
+        // The first write decides the primary, and with it the protocol.
+        for (write, first_key) in
+            writes.iter().flat_map(|write| ["head", "header", "a", "zz"].map(|key| (write, key)))
+        {
+            let attempt = |tx: &Transaction, is_overtaken: bool| {
+                let head = tx.get_blocking("head")?.unwrap();
+                if is_overtaken {
+                    client.put_blocking("head", "z/new").unwrap();
+                }
+                tx.put(first_key, head.clone());
+                write(tx, &head);
+                Ok::<_, TransactError>(())
+            };
+            client.delete_blocking("z/new").unwrap();
+            client.put_blocking("head", "z/full").unwrap();
+            let error = client.transact_blocking(|tx| attempt(&tx, false)).unwrap_err();
+            assert!(
+                matches!(
+                    error,
+                    TransactError::TooLarge(_)
+                        | TransactError::NotACounter(_)
+                        | TransactError::WrongVersion(_)
+                ),
+                "with valid reads, the failure is final: {error:?}"
+            );
+            let retried = client.transact_blocking(|tx| attempt(&tx, tx.previous_conflict().is_none()));
+            assert_eq!(retried, Ok(()), "after {error:?}, with {first_key} first");
+
+            client.put_blocking("head", "z/full").unwrap();
+            let tx = client.begin();
+            attempt(&tx, true).unwrap();
+            assert_eq!(tx.commit_blocking(), Err(TransactError::Conflict));
+        }
+    }
 }

@@ -292,9 +292,92 @@ fn an_append_that_cannot_be_written_says_why() {
     tx.commit_blocking().unwrap();
     assert!(first.get().is_some() && first.get() < second.get() && undone.get().is_none());
 
-    client.admin().split_blocking(b"q\x80").unwrap();
+    // This boundary lies among the versions that the shard has yet to reach.
+    client.admin().split_blocking(b"q\0\0\x01").unwrap();
     let rejected = run(&client, |tx| drop(tx.append("q", ""))).unwrap_err();
     assert!(rejected.to_string().contains("merge those shards"), "{rejected}");
+}
+
+/// With a thousand evenly divided shards, every prefix of one byte has such boundaries.
+#[test]
+fn appends_continue_in_order_if_a_boundary_lies_within_their_prefix() {
+    let cluster = cluster(1, "lsm");
+    let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
+    let mut keys = vec![append(&embedded)];
+    for boundary in [b"queue/m", b"queue/\x01"] {
+        embedded.admin().split_blocking(boundary).unwrap();
+        keys.extend([&embedded, &remote, &remote.exactly_once()].map(append));
+    }
+    assert!(embedded.scan_prefix("queue/").keys_only().into_iter().map(Result::unwrap).eq(keys));
+}
+
+#[test]
+fn usage_shows_that_only_the_shard_of_the_appends_may_receive_more_than_four_mebibytes() {
+    let cluster = cluster(1, "lsm");
+    for (key, fits) in [("a", false), ("p", true)] {
+        let tx = cluster.client(1).with_timeout(GUARD).begin();
+        tx.append("q", "");
+        tx.put(key, vec![7; 5 << 20]);
+        assert_eq!(tx.usage().locked_part_bytes.remaining() > 0, fits, "{key}");
+        match tx.commit_blocking() {
+            Ok(()) => assert!(fits),
+            Err(error) => assert!(!fits && error.to_string().contains("shard of the appends"), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_mutation_that_changes_nothing_does_not_write_its_row() {
+    let cluster = cluster(1, "lsm");
+    let no_ops = [
+        Mutation::CompareAndDelete("another owner".into()),
+        Mutation::Max("a".into()),
+        Mutation::Min("z".into()),
+        Mutation::Append("".into()),
+        Mutation::AddI64 { offset: 0, amount: 0 },
+    ];
+    for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
+        // The value is too large for a mutation to produce, which does not matter if it is not written.
+        let version = client.put_blocking("lease", vec![b'o'; 2 << 20]).unwrap();
+        for no_op in &no_ops {
+            client
+                .write_blocking(WriteBatch::new().mutate("lease", no_op.clone()))
+                .unwrap()
+                .written()
+                .unwrap();
+            run(&client, |tx| {
+                tx.put("a", "");
+                tx.mutate("lease", no_op.clone());
+            })
+            .unwrap();
+            assert_eq!(
+                client.get_versioned_blocking("lease").unwrap().unwrap().version,
+                version,
+                "{no_op:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_batch_counts_a_value_once_however_often_it_mutates_it() {
+    let cluster = cluster(1, "lsm");
+    let client = cluster.client(1).with_timeout(GUARD);
+    let mut batch = WriteBatch::new();
+    for counter in 0..500 {
+        for key in ["a", "b"] {
+            batch.mutate(key, Mutation::AddI64 { offset: 8 * counter, amount: 1 });
+        }
+    }
+    // Mutations must not be combined across another write of their key.
+    let append = |text: &'static str| Mutation::Append(text.into());
+    batch.mutate("c", append("1")).put("c", "2").mutate("c", append("3"));
+    batch.mutate("d", append("1")).delete_range("d", "e").mutate("d", append("2"));
+    batch.mutate("e", append("1")).add("e", 1).mutate("e", append("3"));
+    client.write_blocking(&batch).unwrap().written().unwrap();
+    let histogram = Bytes::from(1_i64.to_le_bytes().repeat(500));
+    let expected = [histogram.clone(), histogram, "23".into(), "2".into(), "23".into()].map(Some);
+    assert_eq!(client.get_many_blocking(["a", "b", "c", "d", "e"]).unwrap(), expected);
 }
 
 fn append(client: &Client) -> Bytes {
