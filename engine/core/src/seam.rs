@@ -205,6 +205,8 @@ pub enum BackgroundTask {
     SaveCheckpoint(u128, u64, Box<Checkpoint>),
     /// Removes the files of the checkpoint with this number.
     RemoveCheckpoint(u64),
+    /// Saves the current time as that of the checkpoints' last use.
+    SaveCheckpointUse,
 }
 
 /// A request that is returned together with its refusal, so that the caller does not need to keep a copy for

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use floe_core::bounds::successor;
 use floe_core::error::read_failure;
 use floe_core::op::{Op, Reply};
+use floe_core::routing::slot::Slot;
 use floe_core::routing::task::yield_now;
 use floe_core::transaction::Views;
 use floe_core::views::{PAGE_BYTES_MAX, held_views};
@@ -19,7 +20,7 @@ use floe_os::clock;
 use floe_raft::Nanos;
 use floe_shard::descriptor::{Descriptor, KeyRange};
 use floe_shard::request::{Query, Refusal, Rest, Row, UnknownReason};
-use floe_shard::{ShardId, ViewId};
+use floe_shard::{Route, ShardId, ViewId};
 use std::fmt;
 use std::sync::Arc;
 
@@ -178,15 +179,19 @@ impl Pages {
             None => self.next_shard(),
         };
         let request = self.request(&descriptor);
+        let route = descriptor.route();
         self.current = Some(descriptor);
-        if let Some(answer) = self.read_here(&request, waiting) {
+        let mut pending = PendingPage { pages: self, route, answer: None, slot: None };
+        if let Some(answer) = self.client.read_page_here(&request, waiting) {
+            pending.answer = Some(answer);
             if let Waiting::Async = waiting {
                 // Otherwise a scan that is served entirely on this thread would never yield to its executor.
                 yield_now().await;
             }
-            return Ok(answer);
+            return Ok(pending.answer.take().expect("it was just stored"));
         }
         let wait = self.client.start_read(request, deadline).map_err(ReadError::from_refusal)?;
+        pending.slot = Some(wait.slot.clone());
         Call::new(Ok(wait), Ok).outcome(waiting).await
     }
 
@@ -201,15 +206,6 @@ impl Pages {
             view: self.view,
         };
         self.client.read(descriptor.shard, descriptor.epoch.range, query, self.is_keys_only)
-    }
-
-    /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
-    fn read_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
-        let Backend::Node(shared) = &self.client.backend else { return None };
-        match waiting {
-            Waiting::Async => shared.cells.page_now(request, clock::now),
-            Waiting::Blocking => shared.cells.read(request, clock::now),
-        }
     }
 
     fn next_shard(&self) -> Descriptor {
@@ -276,10 +272,57 @@ impl Drop for Pages {
     /// Releases the view of a scan that was not read to its end.
     fn drop(&mut self) {
         let (Some(view), Some(descriptor), None) = (self.view, &self.current, &self.snapshot) else { return };
-        let request = held_views::release(descriptor.shard, descriptor.epoch.range, view);
-        if self.read_here(&request, Waiting::Async).is_none() {
+        self.client.release_view(descriptor.route(), view);
+    }
+}
+
+/// A page that has been requested, but not yet passed to [`Pages`]. If the call is cancelled during a shard's first
+/// page, only the response knows which view the node holds, so this releases it.
+struct PendingPage<'a> {
+    pages: &'a Pages,
+    route: Route,
+    /// The response, if the page was read on this thread.
+    answer: Option<Reply>,
+    /// Where the response arrives otherwise.
+    slot: Option<Arc<Slot>>,
+}
+
+impl Drop for PendingPage<'_> {
+    fn drop(&mut self) {
+        let is_pending = self.answer.is_some() || self.slot.as_ref().is_some_and(|slot| !slot.is_taken());
+        if !is_pending || self.pages.view.is_some() {
+            return;
+        }
+        let client = self.pages.client.clone();
+        let route = self.route;
+        let release = move |answer| {
+            if let Reply::Rows { rest: Rest::Held(view), .. } = answer {
+                client.release_view(route, view);
+            }
+        };
+        match (self.answer.take(), &self.slot) {
+            (Some(answer), _) => release(answer),
+            (None, Some(slot)) => slot.redirect(release),
+            (None, None) => {}
+        }
+    }
+}
+
+impl Client {
+    /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
+    fn read_page_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
+        let Backend::Node(shared) = &self.backend else { return None };
+        match waiting {
+            Waiting::Async => shared.cells.page_now(request, clock::now),
+            Waiting::Blocking => shared.cells.read(request, clock::now),
+        }
+    }
+
+    fn release_view(&self, route: Route, view: ViewId) {
+        let request = held_views::release(route.shard, route.range_epoch, view);
+        if self.read_page_here(&request, Waiting::Async).is_none() {
             // Nobody waits for the response. If the request cannot be sent, the view expires.
-            let _ = self.client.post(request);
+            let _ = self.post(request);
         }
     }
 }

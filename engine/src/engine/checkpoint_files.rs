@@ -22,11 +22,12 @@ use floe_shard::transaction::Checkpoint;
 use floe_shard::{BadPayload, DumpError, DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
 
 const DIR: &str = "checkpoints";
 /// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
@@ -71,13 +72,25 @@ impl CheckpointFiles {
             saved: Mutex::default(),
             threads,
         });
+        // Read this first, because removing a file changes it. A time in the future counts as now.
+        let used_at = fs::metadata(&files.dir).and_then(|dir| dir.modified());
+        let unused = used_at.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
         for path in fs::read_dir(&files.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
             if let Err(why) = files.open_one(&path, machines) {
                 throttled!(WARN, "dropping a backup's checkpoint", path = %path.display(), reason = %why);
                 files.unlink(&path);
             }
         }
+        cells.views.checkpoints.on_reopened(unused.as_nanos().try_into().unwrap_or(u64::MAX));
         files
+    }
+
+    /// Saves the time of the last use as the directory's modification time. If that fails or is lost, the checkpoints
+    /// only look older after a restart, until their backup uses them again.
+    pub(super) fn save_use(&self) {
+        let dir = self.dir.clone();
+        let _ =
+            self.threads.run(move || _ = File::open(dir).and_then(|dir| dir.set_modified(SystemTime::now())));
     }
 
     fn open_one(&self, path: &Path, machines: &MachineFactory) -> Result<(), CheckpointError> {

@@ -106,6 +106,7 @@ impl Parts {
                 files.save(backup, number, checkpoint)
             }
             BackgroundTask::RemoveCheckpoint(number) => files.remove(number),
+            BackgroundTask::SaveCheckpointUse => files.save_use(),
         });
         for mailbox in self.mailboxes.iter() {
             mailbox.control(Control::RunTasks(runner.clone()));

@@ -186,7 +186,9 @@ impl Cluster {
                 world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(again, late)));
                 spawn(merge::absorb(port, frozen));
             }
-            BackgroundTask::SaveCheckpoint(..) | BackgroundTask::RemoveCheckpoint(_) => {
+            BackgroundTask::SaveCheckpoint(..)
+            | BackgroundTask::RemoveCheckpoint(_)
+            | BackgroundTask::SaveCheckpointUse => {
                 unreachable!("no backup is simulated")
             }
         }

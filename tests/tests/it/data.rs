@@ -1,5 +1,6 @@
 //! Tests reads, writes, watches, expiry and custom state machines.
 
+mod cancelled_calls;
 mod cold_reads;
 mod conditions;
 mod counting;

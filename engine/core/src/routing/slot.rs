@@ -62,6 +62,24 @@ impl Slot {
         }
     }
 
+    /// Whether the response has been delivered.
+    pub fn is_taken(&self) -> bool {
+        matches!(*self.state.lock(), SlotState::Taken)
+    }
+
+    /// Passes the response to `call` instead of a waiter, now or when it arrives. Does nothing if it was already taken.
+    pub fn redirect(&self, call: impl FnOnce(Reply) + Send + 'static) {
+        let mut state = self.state.lock();
+        match std::mem::replace(&mut *state, SlotState::Taken) {
+            SlotState::Answered(answer) => {
+                drop(state);
+                call(answer);
+            }
+            SlotState::Empty | SlotState::Waiting(_) => *state = SlotState::Calls(Box::new(call)),
+            other @ (SlotState::Calls(_) | SlotState::Taken) => *state = other,
+        }
+    }
+
     /// Blocks this thread until the response arrives, or until [`floe_os::clock::now`] reaches `until`. In the
     /// latter case the outcome of the request is unknown.
     pub fn wait(&self, until: Nanos) -> Reply {

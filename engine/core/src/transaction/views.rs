@@ -10,7 +10,7 @@ use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
 use crate::routing::port::Port;
-use crate::routing::task::spawn;
+use crate::routing::task::{Promise, spawn};
 use crate::views::PAGE_BYTES_MAX;
 use crate::views::held_views::HELD_NS_MAX;
 use floe_raft::Nanos;
@@ -19,6 +19,7 @@ use floe_shard::{
     Consistency, Descriptor, Epoch, KeyRange, NodeId, Query, QueryResult, Rest, ShardId, UnknownReason,
     ViewId,
 };
+use parking_lot::Mutex;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
@@ -40,6 +41,14 @@ pub struct Views {
 impl Caller {
     /// Takes a snapshot.
     pub async fn snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
+        // A task receives the response, so that the views are released even if this future has been dropped by then.
+        let taken = Arc::new(Promise::default());
+        let result = Arc::clone(&taken);
+        spawn(async move { result.keep(Mutex::new(Some(self.take_snapshot(ranges).await))) });
+        taken.wait().await.lock().take().expect("only this future takes the result")
+    }
+
+    async fn take_snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
         let ranges = normalized(ranges).map_err(|error| ReadError::Refused(error.to_string()))?;
         let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
         let (id, held) = match self.ask(&request, self.deadline()).await {

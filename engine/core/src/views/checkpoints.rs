@@ -2,7 +2,8 @@
 //! and splits. `engine/checkpoint_files.rs` makes them durable.
 //!
 //! A node holds the checkpoints of only one backup. A running backup requests the list every few seconds, so one
-//! that has not done so for a while is assumed to have ended, and the next backup may replace it.
+//! that has not done so for a while is assumed to have ended, and the next backup may replace it. The time
+//! of the last use is saved with the files, so a restart does not make such a backup look alive again.
 
 use super::MaintenanceError;
 use crate::protocol::transaction::HeldCheckpoints;
@@ -18,6 +19,9 @@ const RUNNING_NS: Nanos = MINUTE;
 /// Checkpoints that have been unused for this long are dropped.
 const UNUSED_NS_MAX: Nanos = 60 * MINUTE;
 
+/// The time of the last use is saved at most this often.
+const SAVE_USE_NS: Nanos = 1_000_000_000;
+
 /// A node's checkpoints.
 #[derive(Default)]
 pub struct Checkpoints(Mutex<List>);
@@ -25,7 +29,13 @@ pub struct Checkpoints(Mutex<List>);
 #[derive(Default)]
 struct List {
     backup: u128,
+    /// The time of the last use, or of the node's start.
     used_at: Nanos,
+    /// How long the checkpoints had already been unused at `used_at`. The clock's times from before a start are lost.
+    unused_before_ns: Nanos,
+    /// The last value of `used_at` that was saved, and when it may be saved again.
+    saved_use: Nanos,
+    save_at: Nanos,
     /// The checkpoints by view number. `None` means that one is not durable yet.
     states: BTreeMap<u64, Option<StateView>>,
     /// The checkpoints whose files have yet to be removed.
@@ -33,6 +43,15 @@ struct List {
 }
 
 impl List {
+    fn on_used(&mut self, now: Nanos) {
+        self.used_at = now;
+        self.unused_before_ns = 0;
+    }
+
+    fn unused_ns(&self, now: Nanos) -> Nanos {
+        now.saturating_sub(self.used_at).saturating_add(self.unused_before_ns)
+    }
+
     fn drop_all(&mut self) {
         self.dropped.extend(std::mem::take(&mut self.states));
     }
@@ -46,15 +65,33 @@ impl Checkpoints {
     pub fn begin(&self, now: Nanos, backup: u128, number: u64) -> Result<(), MaintenanceError> {
         let mut list = self.0.lock();
         if list.backup != backup && !list.states.is_empty() {
-            if now < list.used_at + RUNNING_NS {
+            if list.unused_ns(now) < RUNNING_NS {
                 return Err(MaintenanceError::BackupRunning);
             }
             list.drop_all();
         }
         list.backup = backup;
-        list.used_at = now;
+        list.on_used(now);
         list.states.insert(number, None);
         Ok(())
+    }
+
+    /// Records that the checkpoints have been reopened after a restart, and for how long they have been unused.
+    pub fn on_reopened(&self, unused_ns: Nanos) {
+        let mut list = self.0.lock();
+        list.unused_before_ns = unused_ns;
+        list.saved_use = list.used_at;
+    }
+
+    /// Returns whether there is a recent use, whose time should be saved now.
+    pub(crate) fn take_unsaved_use(&self, now: Nanos) -> bool {
+        let mut list = self.0.lock();
+        let is_due = !list.states.is_empty() && list.saved_use != list.used_at && now >= list.save_at;
+        if is_due {
+            list.saved_use = list.used_at;
+            list.save_at = now + SAVE_USE_NS;
+        }
+        is_due
     }
 
     /// Whether a checkpoint is still wanted.
@@ -69,7 +106,7 @@ impl Checkpoints {
 
     pub(crate) fn get(&self, now: Nanos, number: u64) -> Option<StateView> {
         let mut list = self.0.lock();
-        list.states.get(&number)?.clone().inspect(|_| list.used_at = now)
+        list.states.get(&number)?.clone().inspect(|_| list.on_used(now))
     }
 
     /// Lists the backup's checkpoints, each with whether it is durable. This counts as a use.
@@ -78,7 +115,7 @@ impl Checkpoints {
         if list.backup != backup {
             return Vec::new();
         }
-        list.used_at = now;
+        list.on_used(now);
         list.states.iter().map(|(number, state)| (*number, state.is_some())).collect()
     }
 
@@ -87,8 +124,8 @@ impl Checkpoints {
         let list = self.0.lock();
         (!list.states.is_empty()).then(|| HeldCheckpoints {
             count: list.states.len() as u64,
-            unused_for: Duration::from_nanos(now.saturating_sub(list.used_at)),
-            dropped_in: Duration::from_nanos((list.used_at + UNUSED_NS_MAX).saturating_sub(now)),
+            unused_for: Duration::from_nanos(list.unused_ns(now)),
+            dropped_in: Duration::from_nanos(UNUSED_NS_MAX.saturating_sub(list.unused_ns(now))),
         })
     }
 
@@ -108,7 +145,7 @@ impl Checkpoints {
     /// too long, or if the disk is nearly full.
     pub(crate) fn take_dropped(&self, now: Nanos, is_disk_short: bool) -> Vec<(u64, Option<StateView>)> {
         let mut list = self.0.lock();
-        if !list.states.is_empty() && (is_disk_short || now >= list.used_at + UNUSED_NS_MAX) {
+        if !list.states.is_empty() && (is_disk_short || list.unused_ns(now) >= UNUSED_NS_MAX) {
             let why =
                 if is_disk_short { "the disk is nearly full" } else { "they have not been read for an hour" };
             tracing::warn!("dropping a backup's checkpoints: {why}");

@@ -73,6 +73,10 @@ pub(super) fn tick_transactions(router: &Router, cx: &mut Context) {
         cx.effects.tasks.push(BackgroundTask::RemoveCheckpoint(number));
     }
 
+    if config.cells.views.checkpoints.take_unsaved_use(cx.now) {
+        cx.effects.tasks.push(BackgroundTask::SaveCheckpointUse);
+    }
+
     let metrics = &config.metrics;
     let stats = multi.lock_stats();
     let map = config.cells.routing_table.map();

@@ -11,7 +11,7 @@ use floe_checker::random::Random;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
 /// Returns a backup that was interrupted after copying two of four shards. One row each in the first and the last shard
@@ -157,6 +157,23 @@ fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
     assert!(status("status --json").contains("\"unused_ms\""));
     backup::create(&cluster.client(1), &dir, &Options::default(), |_| {}).unwrap();
     assert!(!status("status").contains("checkpoints"));
+}
+
+#[test]
+fn a_restart_keeps_the_time_for_which_a_backup_has_been_stopped() {
+    let mut cluster = cluster(1, "lsm");
+    let _stopped = broken_backup(&cluster);
+    let another =
+        |cluster: &Cluster| backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {});
+    cluster.restart(1).unwrap();
+    assert!(another(&cluster).unwrap_err().to_string().contains("another backup"));
+
+    // Pretend that the checkpoints were last used two minutes ago.
+    cluster.stop(1);
+    let checkpoints = fs::File::open(cluster.dir(1).join("checkpoints")).unwrap();
+    checkpoints.set_modified(SystemTime::now() - Duration::from_secs(120)).unwrap();
+    cluster.restart(1).unwrap();
+    another(&cluster).unwrap();
 }
 
 #[test]
