@@ -45,7 +45,7 @@ fn run(example: &str) -> String {
 #[test]
 fn examples_do_what_they_say_and_are_shown_as_they_are() {
     // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`, and
-    // 891da4f only added `cache`.
+    // 891da4f only added `cache`. fa894f9a changed none of them.
     for release in ["9cf9372", "b15f867"] {
         assert_eq!(run(&format!("released_embed_{release}")), "ice/berg towers\nice/floe drifts\n");
         assert_eq!(run(&format!("released_cluster_{release}")), "read on node 3: Some(\"world\")\n");

@@ -1,4 +1,4 @@
-//! Checks that until an upgrade is finished, nodes can be rolled back to their previous release, 0.3.0 or 0.4.0.
+//! Checks that until an upgrade is finished, nodes can be rolled back to their previous release, from 0.3.0 on.
 
 use super::grown;
 use crate::data::watches::Mirror;
@@ -17,11 +17,31 @@ mod last_release {
     use super::*;
 
     fn former() -> Command {
+        earlier_floe("FLOE_0_5")
+    }
+
+    #[test]
+    #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace last_release -- --ignored"]
+    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+        upgrade_roll_back_and_finish(former, ClusterVersion::V0_5);
+    }
+
+    #[test]
+    #[ignore = "needs release 0.5.0, as above"]
+    fn tables_move_from_the_former_release_to_this_one_and_back() {
+        move_tables_both_ways(former);
+    }
+}
+
+mod release_0_4 {
+    use super::*;
+
+    fn former() -> Command {
         earlier_floe("FLOE_0_4")
     }
 
     #[test]
-    #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace last_release -- --ignored"]
+    #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace release_0_4 -- --ignored"]
     fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
         upgrade_roll_back_and_finish(former, ClusterVersion::V0_4);
     }
@@ -116,11 +136,13 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
             assert!(await_rest(&client, 3).version <= version);
             if node == 2 {
                 check_upgrade_cannot_finish(&client, version);
-                check_mutations_are_rejected(&cluster.client());
+                check_mutations(&cluster, version);
                 check_watches_and_expiry(&cluster, version, &mut mirror);
             }
         }
-        assert!(wal_snapshots(&cluster[1].data).is_empty(), "earlier releases reject snapshots in the WAL");
+        if version < ClusterVersion::V0_5 {
+            assert!(wal_snapshots(&cluster[1].data).is_empty(), "that release rejects snapshots in the WAL");
+        }
         // The next round's release has to read the state that these splits and merges leave behind.
         client.admin().split_all_blocking(&["a000050", "z000050"]).unwrap();
         client.admin().merge_blocking("z000050").unwrap();
@@ -132,15 +154,14 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     let says =
         |part: &str| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
     says(&format!("cluster version: {version}\n"));
-    says("nodes on release 0.5: 1, 2, 3\nall nodes run release 0.5: `floe upgrade finish`");
+    says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
     check_watches_and_expiry(&cluster, version, &mut mirror);
-    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.5\n");
+    assert_eq!(said(&addresses[1], "upgrade finish"), "the cluster's version is 0.6\n");
     for node in 1..=3 {
         await_stored_version(&cluster[node].data);
     }
     check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
-    client.write_blocking(&mutating_batch()).unwrap().written().unwrap();
-    assert_eq!(client.get_blocking("mutated"), Ok(Some("x".into())));
+    check_mutations(&cluster, ClusterVersion::NEWEST);
     await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
     let joined = cluster.add_joining(options).command(former()).output().unwrap();
     let rejection = format!("runs release {version}: upgrade it");
@@ -162,24 +183,38 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     eventually(|| holds(older_client(), |it| it.status.success()));
 }
 
-/// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4, which
-/// reports success because the cluster already has the newest version that it knows.
+/// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4 or
+/// later, which reports success because the cluster already has the newest version that it knows.
 fn check_upgrade_cannot_finish(client: &Client, version: ClusterVersion) {
     match client.with_timeout(GUARD / 6).admin().finish_upgrade().wait() {
-        Ok(()) => assert_eq!(version, ClusterVersion::V0_4),
+        Ok(()) => assert!(version >= ClusterVersion::V0_4),
         Err(rejection) => assert!(rejection.to_string().contains(" release"), "{rejection}"),
     }
     assert!(await_rest(client, 3).version <= version);
 }
 
-fn mutating_batch() -> WriteBatch {
-    WriteBatch::new().mutate("mutated", Mutation::Append("x".into())).clone()
-}
+/// An older replica would stop at a log entry that it does not know, or apply it differently. So mutations are rejected
+/// below cluster version 0.5, and keep the rules of that release until the upgrade is finished.
+fn check_mutations(cluster: &Processes, version: ClusterVersion) {
+    let no_op = WriteBatch::new().mutate("mutated", Mutation::Max("a".into())).clone();
+    if version < ClusterVersion::V0_5 {
+        let client = cluster.client();
+        let error = || client.write_blocking(&no_op).unwrap_err().to_string();
+        eventually(|| holds(error(), |it| it.contains("`floe upgrade finish`")));
+        return;
+    }
+    for address in cluster.addresses() {
+        let client = client_at(&address).exactly_once();
+        let before = client.put_blocking("mutated", "b").unwrap();
+        client.write_blocking(&no_op).unwrap().written().unwrap();
+        let after = client.get_versioned_blocking("mutated").unwrap().unwrap().version;
+        assert_eq!(after == before, version >= ClusterVersion::V0_6);
 
-/// An older replica would stop at a mutation's log entry, so none may be proposed before the upgrade is finished.
-fn check_mutations_are_rejected(client: &Client) {
-    let error = || client.write_blocking(&mutating_batch()).unwrap_err().to_string();
-    eventually(|| holds(error(), |it| it.contains("`floe upgrade finish`")));
+        // The nodes of the two releases expect different primary keys for an append.
+        let append = |tx: floe::Transaction| Ok::<_, floe::TransactError>(tx.append("queue/", "job"));
+        let key = client.transact_blocking(append).unwrap().get().unwrap();
+        assert_eq!(client.get_blocking(key), Ok(Some("job".into())));
+    }
 }
 
 /// Waits until a node has saved a copy of the registry that has the newest cluster version.
