@@ -53,8 +53,9 @@ pub(super) struct SegmentAllocator {
     /// The size of the frame that is waiting for the next segment, or 0.
     frame_waiting: u64,
     full: bool,
-    /// The last attempt was a rename that failed, so a file in the pool is no reason to retry early.
-    has_failed_rename: bool,
+    /// The number of consecutive renames that have failed. The first is retried at once, because writes are rejected in
+    /// the meantime. After that, a file in the pool is no reason to retry early.
+    failed_renames: u32,
     /// Whether the log is at rest. Spare segments should then be small, and no file is kept for reuse.
     at_rest: bool,
     /// Whether the disk is nearly full. New files are then as small as possible.
@@ -112,7 +113,7 @@ impl SegmentAllocator {
             step_at: 0,
             frame_waiting: 0,
             full: false,
-            has_failed_rename: false,
+            failed_renames: 0,
             at_rest: false,
             saves_room: false,
             bytes_removing: 0,
@@ -182,7 +183,7 @@ impl SegmentAllocator {
         }
 
         if let AllocationStep::Waiting(file, at) = &self.step
-            && (now >= *at || !self.has_failed_rename && self.spare_for(file).is_some())
+            && (now >= *at || self.failed_renames <= 1 && self.spare_for(file).is_some())
         {
             let file = file.clone();
             self.start(now, file, ops, calls);
@@ -272,7 +273,8 @@ impl SegmentAllocator {
         let step = std::mem::replace(&mut self.step, AllocationStep::Idle);
         self.step_at = now;
         let full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
-        self.has_failed_rename = full && matches!(step, AllocationStep::Renaming(..));
+        let is_failed_rename = full && matches!(step, AllocationStep::Renaming(..));
+        self.failed_renames = if is_failed_rename { self.failed_renames.saturating_add(1) } else { 0 };
         self.step = match step {
             AllocationStep::Creating(file) if full => {
                 self.full = true;
@@ -452,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rename_that_fails_is_retried_after_a_pause() {
+    fn a_rename_that_keeps_failing_is_retried_after_a_pause() {
         let config = crate::tests::crash::config(1);
         let spare =
             SegmentFile { id: 1, path: segment_path(&config.dir, 1), bytes: config.segment_bytes_max };
@@ -460,12 +462,13 @@ mod tests {
         let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &left);
         let mut ops = Ops::default();
         let mut calls = DiskCalls::default();
-        allocator.pump(0, &mut ops, &mut calls);
-        assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
-
-        let full = DiskError { kind: DiskErrorKind::Full, message: String::new() };
-        let position = Position { seq: 1, oldest: 0, in_use: 0 };
-        allocator.on_disk(0, Err(full), position, &mut ops, &mut calls).unwrap();
+        for _ in 0..2 {
+            allocator.pump(0, &mut ops, &mut calls);
+            assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
+            let full = DiskError { kind: DiskErrorKind::Full, message: String::new() };
+            let position = Position { seq: 1, oldest: 0, in_use: 0 };
+            allocator.on_disk(0, Err(full), position, &mut ops, &mut calls).unwrap();
+        }
         allocator.pump(RETRY_NS - 1, &mut ops, &mut calls);
         assert!(calls.is_empty(), "{calls:?}");
         allocator.pump(RETRY_NS, &mut ops, &mut calls);

@@ -115,7 +115,8 @@ impl ApplyStalls {
         match replica.lifecycle {
             Lifecycle::Running => {}
             Lifecycle::Booting => return Some("its first record is not durable yet".to_owned()),
-            Lifecycle::Leaving => return Some("it was removed from the shard".to_owned()),
+            // This is the normal end of every move and merge, and nobody needs the replica any more.
+            Lifecycle::Leaving => return None,
             Lifecycle::Broken => return Some(replica.work.broken.clone()),
         }
 

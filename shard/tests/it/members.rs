@@ -1,6 +1,6 @@
 //! Adding, promoting and removing the members of a shard.
 
-use crate::cluster::{Cluster, addr, get, value_of};
+use crate::cluster::{Cluster, MS, addr, get, value_of};
 use crate::{S1, fill};
 use floe_raft::{Mark, ReplicaId};
 use floe_shard::*;
@@ -118,6 +118,17 @@ fn a_leader_that_is_removed_hands_over_and_is_destroyed() {
     fill(&mut cluster, new, 5);
     let tombstone = cluster.nodes[old].tombstones.get(&S1).copied();
     assert!(tombstone.is_some_and(|lowest| lowest > 1), "{tombstone:?}");
+}
+
+#[test]
+fn a_replica_that_is_being_destroyed_reports_no_fault() {
+    let (mut cluster, leader) = four_nodes();
+    let removed = (leader + 1) % 3;
+    cluster.slow_disks.insert(removed, 50 * MS);
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+    cluster.run_until("it is destroyed", |cluster| {
+        cluster.nodes[removed].multi.status(S1).inspect(|status| assert_eq!(status.fault, None)).is_none()
+    });
 }
 
 /// A learner is added and removed again. A late `Placement` message must not recreate it, even after a restart,
