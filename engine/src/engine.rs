@@ -201,28 +201,18 @@ impl Engine {
             parts.mailboxes.clone(),
             background.as_ref().map(BackgroundGuard::stores),
         ));
-        let needs: Box<dyn Fn() -> Needs + Send> = match &background {
-            Some(background) => {
-                parts.upgrade_store_formats(background);
-                Box::new(background.needs())
-            }
-            None => Box::new(Needs::default),
-        };
+        let mut needs: Box<dyn Fn() -> Needs + Send> = Box::new(Needs::default);
+        if let Some(background) = &background {
+            parts.upgrade_store_formats(background);
+            needs = Box::new(background.needs());
+        }
         let space_monitor =
             space::SpaceMonitor::start(&config.dir, &parts.disk, &spare, needs).map_err(OpenError::Spawn)?;
 
         let recovery_begun = clock::now();
         let (events, arrived) = channel();
-        let pins = fit::pins(config).map_err(OpenError::Spawn)?;
         let mut threads = Vec::new();
-        // Core 0 comes last, because the others wait for it. If one can't be started, none has begun its recovery.
-        let spawned = (0..config.cores).rev().try_for_each(|core| {
-            let setup = parts.core(config, core, pins[usize::from(core)], events.clone());
-            threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
-            Ok(())
-        });
-        // With only the cores holding senders, `await_start` sees a disconnect if they all exit.
-        drop(events);
+        let spawned = spawn_cores(driver, config, &parts, events, &mut threads);
         let shared = parts.access(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
@@ -621,6 +611,24 @@ impl Drop for Engine {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Starts the cores' threads, and adds each to `threads`. The cores get the only senders of `events`, so its receiver
+/// sees a disconnect if they all exit.
+fn spawn_cores(
+    driver: DriverKind,
+    config: &Config,
+    parts: &Parts,
+    events: Sender<(u16, Event)>,
+    threads: &mut Vec<(Arc<Mailbox>, JoinHandle<()>)>,
+) -> io::Result<()> {
+    let pins = fit::pins(config)?;
+    // Core 0 comes last, because the others wait for it. If one can't be started, none has begun its recovery.
+    for core in (0..config.cores).rev() {
+        let setup = parts.core(config, core, pins[usize::from(core)], events.clone());
+        threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
+    }
+    Ok(())
 }
 
 fn log_starting(config: &Config, driver: DriverKind) {

@@ -126,8 +126,8 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
         };
         let piece = &zeros[..due.min(len - at) as usize];
         match file.write_all_at(piece, at) {
-            // The file system allows opening with O_DIRECT, but rejects the writes. With sectors of more than one block,
-            // it may reject only some of them.
+            // The file system allows opening with O_DIRECT, but rejects the writes. With sectors of more than one
+            // block, it may reject only some of them.
             Err(error) if is_direct && direct::is_refusal(&error) => {
                 file = options.open(path)?;
                 is_direct = false;

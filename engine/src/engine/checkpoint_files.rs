@@ -27,7 +27,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, UNIX_EPOCH};
 
 const DIR: &str = "checkpoints";
 /// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
@@ -89,8 +89,8 @@ impl CheckpointFiles {
     /// only look older after a restart, until their backup uses them again.
     pub(super) fn save_use(&self) {
         let dir = self.dir.clone();
-        let _ =
-            self.threads.run(move || _ = File::open(dir).and_then(|dir| dir.set_modified(SystemTime::now())));
+        let now = UNIX_EPOCH + Duration::from_nanos(clock::wall());
+        let _ = self.threads.run(move || _ = File::open(dir).and_then(|dir| dir.set_modified(now)));
     }
 
     fn open_one(&self, path: &Path, machines: &MachineFactory) -> Result<(), CheckpointError> {

@@ -2,8 +2,8 @@
 //!
 //! A soft delete overwrites a large value with an empty one. A hundred of those take almost no memory, so nothing would
 //! make the shard flush, and the old values would keep their disk space. The core cannot tell which rows it has
-//! replaced without reading SSTables. If it is possible that they are large, it has a background thread draw a sample of
-//! the tree's keys, and then looks for those in the memtable.
+//! replaced without reading SSTables. If it is possible that they are large, it has a background thread draw a sample
+//! of the tree's keys, and then looks for those in the memtable.
 //!
 //! The sample stays valid until a flush or a compaction changes the tree. So however many rows are written until then,
 //! they cause at most one sample, and each tree has at most one task in the background thread's queue.

@@ -7,7 +7,7 @@
 //!
 //! The flags determine the entry's version. A transaction step has version 3, and any other command with one of the
 //! flags has version 2. All others have version 1, which every release can apply. In a step, bits 58 to 60 are not
-//! part of the range epoch. Bit 60 marks the step as version 4, bits 59 and 60 as version 5, and all three as version 6.
+//! part of the range epoch. Bit 60 marks version 4, bits 59 and 60 mark version 5, and all three mark version 6.
 
 use bytes::Bytes;
 

@@ -14,8 +14,8 @@ impl MultiRaft {
         self.snapshots.schedule.wal_snapshot_bytes_max = bytes_max;
     }
 
-    /// Frees the copies of the snapshots that were read from the WAL at startup. A replica whose state is lost keeps its
-    /// copy, because it cannot take a new snapshot.
+    /// Frees the copies of the snapshots that were read from the WAL at startup. A replica whose state is lost keeps
+    /// its copy, because it cannot take a new snapshot.
     pub fn drop_wal_snapshots(&mut self) {
         let holders = self.table.range(..).filter(|(_, it)| it.work.wal_snapshot.is_some() && !it.is_lost());
         for slot in Vec::from_iter(holders.map(|(slot, _)| slot)) {

@@ -125,9 +125,9 @@ impl Mutation {
 /// the shard's current version to `end`. The rows that were appended earlier are below that, so their readers do not
 /// conflict with it.
 ///
-/// A boundary may lie within the prefix, and all appends must still go to one shard: that of the *routing key*. That key
-/// is above every real version, so after a split of the appended rows it is in the right child, whose versions are above
-/// the one in the split key. Its first byte after the prefix is still zero, so it stays below a boundary such as
+/// A boundary may lie within the prefix, and all appends must still go to one shard: that of the *routing key*. That
+/// key is above every real version, so after a split of the appended rows it is in the right child, whose versions are
+/// above the one in the split key. Its first byte after the prefix is still zero, so it stays below a boundary such as
 /// `log/m`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Append {

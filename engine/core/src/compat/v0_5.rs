@@ -8,8 +8,8 @@ impl Op {
     /// Returns the op as release 0.5 expects it, or `None` if it needs no change. That release accepts an append only
     /// with its highest key as the primary key.
     ///
-    /// The client still sends its probes to the routing key. That is safe, because an append can only be written if both
-    /// keys are in one shard.
+    /// The client still sends its probes to the routing key. That is safe, because an append can only be written if
+    /// both keys are in one shard.
     pub fn for_0_5(&self) -> Option<Self> {
         let Self::Transact(transact, line) = self else { return None };
         // A transaction's appends are its last changes.

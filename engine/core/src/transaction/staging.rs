@@ -1,13 +1,13 @@
 //! [`StagingPolicy`] decides whether a commit across shards takes one round or two. Both protocols are always correct.
 //!
-//! One round has the lower latency, but it locks the primary's part, which two-phase commit never does. That is harmless
-//! for the keys that the transaction has read, because such commits conflict anyway. It hurts in two cases, which the
-//! coordinator recognizes from its earlier attempts:
+//! One round has the lower latency, but it locks the primary's part, which two-phase commit never does. That is
+//! harmless for the keys that the transaction has read, because such commits conflict anyway. It hurts in two cases,
+//! which the coordinator recognizes from its earlier attempts:
 //!
 //! - The part writes a contended key without reading it, such as a counter. In two rounds those writes are pipelined,
 //!   and in one they would take turns at the lock.
-//! - Another shard of the commit does not respond. The primary's keys would be locked, even against gets, for as long as
-//!   each attempt waits for that shard.
+//! - Another shard of the commit does not respond. The primary's keys would be locked, even against gets, for as long
+//!   as each attempt waits for that shard.
 //!
 //! For example, 32 callers each update an order and add to `shop/total` in the same shard. Their first commits are
 //! staged, and all but one are rejected by its lock. That marks `shop/total` as contended, so the commits that write it

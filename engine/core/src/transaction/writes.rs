@@ -26,8 +26,8 @@ pub struct TransactionUsage {
     /// The part of those bytes that goes to the shard with the second largest share. Only the largest share may exceed
     /// this limit. As long as no two shards can exceed it, this is just an upper bound: half of all bytes.
     ///
-    /// If the transaction appends, only the shard of its appends may exceed the limit. This is then the largest share of
-    /// any other shard, and the upper bound is all bytes.
+    /// If the transaction appends, only the shard of its appends may exceed the limit. This is then the largest share
+    /// of any other shard, and the upper bound is all bytes.
     pub locked_part_bytes: LimitUsage,
     /// The number of deleted ranges. Below cluster version 0.5, a commit accepts only 256.
     pub range_deletes: LimitUsage,

@@ -17,9 +17,9 @@
 //! saved by a watch of `z/` before the last write to that range. `backup` is a backup of that cluster.
 //!
 //! `fa894f9a.tar.gz` is from the fifth release. `cluster` has the same rows, a long row, prefix filters, appends, and
-//! snapshots in its WALs. It was killed during transfers between accounts, so its lock tables have staged parts. Its log
-//! has a `CompareAndDelete` that did not match, and gave its row the version in `lease-version`. `backup` is a backup
-//! of that cluster from before the transfers.
+//! snapshots in its WALs. It was killed during transfers between accounts, so its lock tables have staged parts. Its
+//! log has a `CompareAndDelete` that did not match, and gave its row the version in `lease-version`. `backup` is a
+//! backup of that cluster from before the transfers.
 
 use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, await_that, client_of, drain, floe, join, join_at,
