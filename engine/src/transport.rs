@@ -73,3 +73,9 @@ fn peer_socket(hello: &Hello, channel: Channel) -> io::Result<PeerSocket> {
     let peer = CoreAddr { node: hello.node, core: hello.core };
     Ok(PeerSocket { socket: socket.into(), cipher, peer, cores: hello.cores, version: hello.protocol_max })
 }
+
+/// Whether the error means that the other end has closed or reset the connection.
+pub(crate) fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | NotConnected | UnexpectedEof)
+}

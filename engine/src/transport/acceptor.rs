@@ -5,7 +5,7 @@ use super::channel::{Channel, ChannelError};
 use super::handshakes::{PendingHandshakes, SEATS, Seat};
 use super::{
     HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
-    STACK_BYTES,
+    STACK_BYTES, is_closed_by_peer,
 };
 use crate::mailbox::{Control, Mailbox};
 use crate::open_files;
@@ -70,6 +70,9 @@ impl Acceptor {
         keyring: Option<Arc<Keyring>>,
     ) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
+        // The standard library's backlog of 128 is too short for the clients of an application that starts. The kernel
+        // lowers this one to `net.core.somaxconn`.
+        rustix::net::listen(&listener, i32::MAX)?;
         sys::bound_segments(listener.as_fd())?;
         let address = listener.local_addr()?;
         let shared = Arc::new(AcceptorState {
@@ -158,8 +161,13 @@ fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorSt
             Ok(()) => {}
             // An early close is not worth a warning. It comes from a command that exited early, a port check, or
             // the eviction of a pending handshake.
-            Err(HandshakeError::Channel(ChannelError::Io(error)))
-                if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            Err(HandshakeError::Channel(ChannelError::Io(reason))) if is_closed_by_peer(&reason) => {
+                tracing::debug!(%from, %reason, "connection closed before its hello");
+            }
+            // Each of the next two lines is throttled separately, so that a scanner cannot hide a rejection.
+            Err(reason @ (HandshakeError::Channel(ChannelError::Io(_)) | HandshakeError::Hello(_))) => {
+                throttled!(WARN, "connection closed without a valid hello", %from, %reason);
+            }
             Err(reason) => throttled!(WARN, "connection closed", %from, %reason),
         }
     });

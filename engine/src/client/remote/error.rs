@@ -4,7 +4,7 @@
 
 use crate::session::frames::FrameError;
 use crate::tls::TlsError;
-use crate::transport::{DialError, RefusalCode};
+use crate::transport::{DialError, RefusalCode, is_closed_by_peer};
 use floe_core::compat::texts::is_about_lost_node;
 use floe_core::placement::recovery::given_up;
 use floe_shard::{BadDescriptor, NodeId};
@@ -73,6 +73,13 @@ pub(crate) enum LinkError {
 }
 
 impl LinkError {
+    /// Whether the node may only have had too many new connections at once.
+    pub(super) fn may_be_overload(&self) -> bool {
+        let Self::Dial(DialError::Io(_, error)) = self else { return false };
+        is_closed_by_peer(error)
+            || matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock)
+    }
+
     /// Whether the node is running but rejects this client, because it is full or because TLS failed.
     pub(super) fn is_turned_away(&self) -> bool {
         matches!(

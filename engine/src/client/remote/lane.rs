@@ -82,7 +82,7 @@ impl ClientLane {
                 return Err(ConnectError::SeveralClusters(clusters.clone()));
             }
             let left = until.saturating_sub(clock::now());
-            if left == 0 || table.links.iter().all(|link| link.failure.is_some()) {
+            if left == 0 || table.links.iter().all(|link| link.has_failed_to_connect()) {
                 return Err(ConnectError::NoNode(table.links.failures()));
             }
             self.0.changed.wait_for(&mut table, Duration::from_nanos(left));

@@ -25,6 +25,9 @@ pub(super) const SILENT_AFTER_NS: Nanos = 1_000_000_000;
 /// rows.
 const FAR_NS: Nanos = 10_000_000;
 
+/// How often a new client tries an endpoint that times out or drops its connections.
+const FIRST_ATTEMPTS: u32 = 4;
+
 /// The state of the connection to one address, whether or not it is open.
 #[derive(Default)]
 pub(super) struct Link {
@@ -39,6 +42,8 @@ pub(super) struct Link {
     pub(super) protocol: ProtocolVersion,
     /// Why there is no connection. It is `None` while the link is up, and until the first attempt has failed.
     pub(super) failure: Option<LinkError>,
+    /// How often the link has gone down, or has failed to come up.
+    failure_count: u32,
     /// The ids of the requests that wait to be sent.
     pub(super) queue: VecDeque<u64>,
     /// Whether the next frame should carry a heartbeat.
@@ -81,6 +86,13 @@ pub(super) enum PageState {
 }
 
 impl Link {
+    /// Whether a new client should stop waiting for this endpoint.
+    pub(super) fn has_failed_to_connect(&self) -> bool {
+        let is_final =
+            |failure: &LinkError| !failure.may_be_overload() || self.failure_count >= FIRST_ATTEMPTS;
+        self.failure.as_ref().is_some_and(is_final)
+    }
+
     pub(super) fn is_up(&self) -> bool {
         self.state == State::Up
     }
@@ -168,8 +180,10 @@ impl Pool {
     }
 
     pub(super) fn down(&mut self, at: usize, reason: LinkError) {
-        let Link { address, node, is_endpoint, .. } = std::mem::take(&mut self.links[at]);
-        self.links[at] = Link { address, node, is_endpoint, failure: Some(reason), ..Link::default() };
+        let Link { address, node, is_endpoint, failure_count, .. } = std::mem::take(&mut self.links[at]);
+        let failure_count = failure_count.saturating_add(1);
+        self.links[at] =
+            Link { address, node, is_endpoint, failure: Some(reason), failure_count, ..Link::default() };
         self.match_members();
     }
 
