@@ -1,7 +1,7 @@
 //! Checks that a value can be committed even if sending it takes longer than the election timeout. This requires that
 //! heartbeats do not queue behind it.
 
-use crate::fixture::{drivers, on_driver, side_by_side, temp_dir};
+use crate::fixture::{await_rest, drivers, on_driver, side_by_side, temp_dir};
 use floe::{Config, Engine, Member, NodeId};
 use floe_tests::ports::free_ports;
 use floe_tests::proxy::Proxy;
@@ -48,6 +48,8 @@ fn large_values_cost_no_leadership(driver: &str) {
     let (engines, _links) = open(dir.path(), driver);
     let client = engines[0].client();
     client.put_blocking("small", "value").unwrap();
+    // The meta shard may hold its first election after that of the other shard.
+    await_rest(&client, 3);
     let elections = || engines.iter().map(|engine| engine.metrics().elections).sum::<u64>();
     let before = elections();
     for number in 0..3 {
