@@ -52,6 +52,8 @@ pub struct Records<R> {
     /// The raw bytes consumed for the last record.
     text: Vec<u8>,
     cells: Cells,
+    /// Lines that begin with this byte are comments.
+    comment: Option<u8>,
     is_in_array: bool,
     count: u64,
     lines: u64,
@@ -109,12 +111,19 @@ impl<R: BufRead> Records<R> {
             layout,
             text: Vec::new(),
             cells: Cells::new(separator, is_spaced),
+            comment: None,
             is_in_array: false,
             count: 0,
             lines: 0,
             is_in_line: false,
             digest: Digest::new(CrcAlgorithm::Crc64Nvme),
         }
+    }
+
+    /// Returns each line that begins with `comment` as a blank record, unless it is part of a quoted column.
+    #[must_use]
+    pub fn with_comment(self, comment: Option<u8>) -> Self {
+        Self { comment, ..self }
     }
 
     /// The position after the last record read.
@@ -129,7 +138,13 @@ impl<R: BufRead> Records<R> {
     #[allow(clippy::should_implement_trait, reason = "a record borrows from its reader")]
     pub fn next(&mut self) -> Result<Option<Record<'_>>, String> {
         self.text.clear();
+        let is_comment = self.comment.is_some()
+            && self.reader.fill_buf().map_err(unreadable)?.first() == self.comment.as_ref();
         let found = match self.layout {
+            _ if is_comment => {
+                self.cells.clear();
+                self.read_line()?.then_some((0, 0))
+            }
             Layout::Lines => self.read_line()?.then_some((0, self.text.len())),
             Layout::Csv { .. } => self.read_cells()?.then_some((0, self.text.len())),
             Layout::Values => self.read_value()?,

@@ -2,7 +2,8 @@
 //!
 //! Rows pass through these stages:
 //!
-//! 1. `source` decompresses the input (`packed`) and converts it to UTF-8.
+//! 1. `source` decompresses the input (`packed`) and converts it to UTF-8. `nested` extracts the rows from a
+//!    larger JSON document.
 //! 2. `form` detects the format, the header and the key columns. `cli/records.rs` splits the text into records, and
 //!    `grid` checks their shape.
 //! 3. `load` tracks which records have been acknowledged, and `lanes` batches the rows per shard.
@@ -14,6 +15,7 @@ mod form;
 mod grid;
 mod lanes;
 mod load;
+mod nested;
 mod note;
 mod packed;
 mod repeats;
@@ -23,6 +25,7 @@ mod source;
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::formats::Format;
+use crate::output::counted;
 use crate::status::first_map;
 use clap::Args;
 use encoding_rs::Encoding;
@@ -37,6 +40,7 @@ use note::{EarlierImport, Mark, Note};
 use repeats::Repeats;
 use resume::go_on;
 use serde_json::json;
+use source::Source;
 use std::io::{BufRead, Cursor};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -57,7 +61,7 @@ const KEY_SEPARATOR: &str = "/";
 /// Rows that can't be imported are skipped and listed with their line numbers at the end, and the exit status is 1.
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 rows.ndjson.zst             # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  jq -c .events[] all.json | floe import --endpoints 127.0.0.1:7401 --key id -",
+    after_help = "Examples:\n  floe import --endpoints 127.0.0.1:7401 rows.ndjson.zst             # what `floe export` wrote\n  floe import --endpoints 127.0.0.1:7401 --key id --value name places.csv\n  floe import --endpoints 127.0.0.1:7401 --key 2 places.tsv\n  floe import --endpoints 127.0.0.1:7401 --rows features --key id places.geojson",
     // `--key` is a column here.
     mut_arg("tls_key", |arg| arg.long("tls-key").alias(None))
 )]
@@ -90,6 +94,13 @@ pub struct ImportArgs {
     /// header].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     header: Option<bool>,
+    /// CSV and TSV: skip the lines that begin with this character, such as '#'.
+    #[arg(long, value_name = "CHARACTER", value_parser = comment)]
+    comment: Option<u8>,
+    /// JSON: the rows are in this field of the document, such as `features` or `result.items`; `.` is the document
+    /// itself. If the field is an object, each of its names is a key, and each of its values a value.
+    #[arg(long, value_name = "FIELD", conflicts_with = "comment")]
+    rows: Option<String>,
     /// Maximum MiB of unacknowledged rows. They are held in memory, some of them twice.
     #[arg(long, default_value_t = 16, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=32))]
     window: u32,
@@ -106,10 +117,35 @@ fn encoding(label: &str) -> Result<&'static Encoding, String> {
         .ok_or_else(|| "unknown encoding; valid examples are windows-1252, utf-16le and shift_jis".into())
 }
 
+fn comment(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        [byte] if byte.is_ascii_graphic() => Ok(*byte),
+        _ => Err("specify one ASCII character, such as '#'".into()),
+    }
+}
+
+impl ImportArgs {
+    fn source(&self, bar: &ProgressBar) -> Result<Source, String> {
+        let source = source::open(&self.file, self.encoding, bar)?;
+        match &self.rows {
+            Some(field) => source.nested_rows(field).map_err(|error| self.unreadable(&error)),
+            None => Ok(source),
+        }
+    }
+
+    fn unreadable(&self, error: &std::io::Error) -> String {
+        format!("can't read {}: {error}", self.file.display())
+    }
+}
+
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let name = args.file.display();
     let bar = ProgressBar::no_length().with_style(style("{bytes} {bytes_per_sec} {msg}"));
-    let (form, mut records) = open(&args, &bar)?;
+    let mut source = args.source(&bar)?;
+    let hint = nested::hint(&source.head).filter(|_| args.rows.is_none());
+    let with_hint = |reason| hint.iter().fold(reason, |reason, hint| format!("{reason}\n  {hint}"));
+    let form = detect(&args, &mut source).map_err(with_hint)?;
+    let mut records = form.records(source.text);
     if bar.length().is_some() {
         bar.set_style(style("{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} {msg}"));
     }
@@ -119,13 +155,16 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let mut load = Load::new(lanes, (args.window as usize) << 20, bar, note(&args));
     if !resume(&args, &form, &client, &mut load, &mut records)? {
         load.bar.reset();
-        records = Records::new(source::open(&args.file, args.encoding, &load.bar)?.text, form.layout);
+        records = form.records(args.source(&load.bar)?.text);
     }
 
     let begun = Instant::now();
     let done = load.all(&mut records, &form);
     load.bar.finish_and_clear();
     report(&args.file, &load, begun.elapsed());
+    if let Some(hint) = hint.filter(|_| load.mark.rows + load.mark.bad <= 1) {
+        eprintln!("  the whole document was taken for one row; {hint}");
+    }
     if let Err(reason) = done {
         load.save();
         let lines = load.mark.end.lines;
@@ -142,6 +181,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     load.note.as_ref().map_or(Ok(()), Note::remove)?;
     match load.mark.bad {
         0 => Ok(()),
+        1 => Err(Failure::No(format!("1 row of {name} was not imported: fix it and import it again"))),
         bad => Err(Failure::No(format!(
             "{bad} rows of {name} were not imported: fix them and import them again"
         ))),
@@ -152,10 +192,9 @@ pub fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("a constant that was tried")
 }
 
-/// Opens the input, detects its format, and prints what was detected.
-fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn BufRead>>), String> {
+/// Detects the input's format, and prints what was detected.
+fn detect(args: &ImportArgs, source: &mut Source) -> Result<Form, String> {
     let name = args.file.display();
-    let source = source::open(&args.file, args.encoding, bar)?;
     let asked = Asked {
         format: args.format,
         key: args.key.clone(),
@@ -164,34 +203,52 @@ fn open(args: &ImportArgs, bar: &ProgressBar) -> Result<(Form, Records<Box<dyn B
         value: args.value.clone(),
         escaped: args.escaped,
         header: args.header,
+        comment: args.comment,
+        is_nested: args.rows.is_some(),
     };
-    let head = Head { text: &source.head, is_whole: source.is_whole };
-    let mut form = Form::find(&head, Format::of_file(&args.file), &asked)
-        .map_err(|reason| format!("{name}: {reason}"))?;
+    // The first row may be longer than what has been read so far, or follow many comments.
+    let mut form = loop {
+        let head = Head { text: &source.head, is_whole: source.is_whole };
+        let form = Form::find(&head, Format::of_file(&args.file), &asked);
+        let is_undecided =
+            form.as_ref().map_or(args.comment.is_some(), |it| first_row(it, &source.head).is_none());
+        if !is_undecided || !source.extend_head().map_err(|error| args.unreadable(&error))? {
+            break form.map_err(|reason| format!("{name}: {reason}"))?;
+        }
+    };
 
     if form.is_open() {
         // A pipe can be read only once, so decide from its first part. A file is read a second time, in full.
         let text: Box<dyn BufRead> = if source::is_stream(&args.file) {
             Box::new(Cursor::new(source.head.clone()))
         } else {
-            source::open(&args.file, args.encoding, &ProgressBar::hidden())?.text
+            args.source(&ProgressBar::hidden())?.text
         };
-        form.settle_escapes(Records::new(text, form.layout));
+        form.settle_escapes(form.records(text));
     }
 
     let mut told = vec![form.told()];
     told.extend(source.told.iter().map(|told| told.to_string()));
-    let mut sample = Records::new(&source.head[..], form.layout);
-    let mut first = "it has no rows".to_owned();
-    while let Ok(Some(record)) = sample.next() {
-        if let Some(Ok((key, value))) = form.row(&record) {
-            first = format!("the first key is {}, its value {}", short(&key), short(&value));
-            break;
+    let none = if source.is_whole { "it has no rows" } else { "its first row is too long" };
+    let first = first_row(&form, &source.head).unwrap_or_else(|| none.into());
+    eprintln!("{name}: {}; {first}", told.join(", "));
+    Ok(form)
+}
+
+/// Describes the first good row in the beginning of the input. Returns `None` if there are no rows at all.
+fn first_row(form: &Form, head: &[u8]) -> Option<String> {
+    let mut records = form.records(head);
+    let mut found = None;
+    while let Ok(Some(record)) = records.next() {
+        match form.row(&record) {
+            Some(Ok((key, value))) => {
+                return Some(format!("the first key is {}, its value {}", short(&key), short(&value)));
+            }
+            Some(Err(_)) => found = Some("its first row is bad".into()),
+            None => {}
         }
     }
-    eprintln!("{name}: {}; {first}", told.join(", "));
-    let records = Records::new(source.text, form.layout);
-    Ok((form, records))
+    found
 }
 
 /// Chooses where to save progress, and tells the user if that is not next to the input file.
@@ -202,10 +259,13 @@ fn note(args: &ImportArgs) -> Option<Note> {
     // Earlier releases used the short form, so keeping it lets their imports be resumed.
     let is_short = args.key.len() <= 1 && args.key_separator == KEY_SEPARATOR;
     let key = if is_short { json!(args.key.first()) } else { json!([args.key, args.key_separator]) };
-    let request = json!({
+    let mut request = json!({
         "format": args.format.map(|format| format!("{format:?}")), "key": key, "value": args.value,
         "escaped": args.escaped, "header": args.header, "encoding": args.encoding.map(Encoding::name),
     });
+    if args.comment.is_some() || args.rows.is_some() {
+        request["part"] = json!([args.comment, args.rows]);
+    }
     let note = Note::new(&args.file, request, first_map(&args.cluster, args.cluster.limit()).ok());
     match &note {
         None => eprintln!("cannot save progress; an interrupted import will restart from the beginning"),
@@ -258,10 +318,11 @@ fn report(file: &Path, load: &Load, took: Duration) {
         key => format!("; the last key is {}", short(key)),
     };
     eprintln!(
-        "{}: {rows} rows of {} lines, {} bytes, {bad} bad, in {seconds:.1} s{last}",
+        "{}: {} of {}, {}, {bad} bad, in {seconds:.1} s{last}",
         file.display(),
-        end.lines,
-        end.offset
+        counted(rows, "row"),
+        counted(end.lines, "line"),
+        counted(end.offset, "byte")
     );
     if let Some(repeats) = load.repeats.told() {
         eprintln!("  {repeats}");

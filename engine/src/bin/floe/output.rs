@@ -7,6 +7,7 @@
 //! thread has caught up.
 
 use parking_lot::{Condvar, Mutex};
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,6 +32,18 @@ pub static STDERR: Stream = Stream::new(|bytes| io::stderr().write_all(bytes));
 /// Prints a message on standard output.
 pub fn tell(text: &str) {
     STDOUT.send(text.as_bytes());
+}
+
+/// Formats a number of things whose plural ends in "s", as in "1 row" and "2 rows".
+pub fn counted(count: impl Display, thing: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {thing}{}", if count == "1" { "" } else { "s" })
+}
+
+/// Like [`counted`], followed by "is" or "are".
+pub fn counted_are(count: impl Display, thing: &str) -> String {
+    let verb = if count.to_string() == "1" { "is" } else { "are" };
+    format!("{} {verb}", counted(count, thing))
 }
 
 /// Starts the background threads. From now on, a blocked stream cannot block a writer.

@@ -53,3 +53,30 @@ fn a_key_may_have_several_columns() {
     assert!(said.contains("line 2: a key needs") && said.contains("line 4: it has no column 2"), "{said}");
     assert_eq!(says(&address, &["scan"]), "x/\tx,,2\n");
 }
+
+#[test]
+fn rows_are_found_within_a_document_and_among_comments() {
+    let dir = temp_dir();
+    let (_node, address) = node(dir.path());
+    let import = |name: &str, text: &str, options: &str| {
+        let options = Vec::from_iter(options.split(' '));
+        imported(&address, &dir.path().join(name), text.as_bytes(), &options)
+    };
+    let places =
+        "{\"type\": \"all\",\n\"features\": [\n{\"id\": \"a\", \"n\": 1},\n{\"id\": \"b\", \"n\": 2}]}";
+    let (_, said) = import("a.geojson", places, "--key type");
+    assert!(said.contains("1 row of 4 lines") && said.contains("add --rows features"), "{said}");
+    assert_eq!(import("a.geojson", places, "--rows features --key id --value n").0, "a\t1\nb\t2\n");
+    assert_eq!(import("b.json", r#"{"a": {"n": 1}, "b": "text"}"#, "--rows .").0, "a\t{\"n\": 1}\nb\ttext\n");
+
+    let table = "# from,station\n1,2\n#3,4\n";
+    let (_, said) = import("c.csv", table, "--key 1 --value 2 --header=false");
+    assert!(said.contains("line 1 begins with #"), "{said}");
+    let comments = "# a long preamble\n".repeat(10_000);
+    assert_eq!(import("c.csv", &(comments + table), "--key 1 --value 2 --comment #").0, "1\t2\n");
+
+    let long =
+        format!("{{\"id\": \"a\", \"points\": [\n{}0]}}\n{{\"id\": \"b\"}}\n", "12345,\n".repeat(60_000));
+    let (_, said) = import("d.json", &long, "--key id --value id");
+    assert!(said.contains("the first key is \"a\""), "{said}");
+}

@@ -28,6 +28,9 @@ pub struct Asked {
     pub value: Option<String>,
     pub escaped: Option<bool>,
     pub header: Option<bool>,
+    pub comment: Option<u8>,
+    /// Whether the text is what `nested.rs` has made of a JSON document.
+    pub is_nested: bool,
 }
 
 /// The detected layout of the input.
@@ -43,6 +46,9 @@ pub struct Form {
     more_keys: Vec<String>,
     key_separator: Vec<u8>,
     is_table: bool,
+    comment: Option<u8>,
+    /// Whether `floe export` has written the input, so that it has no comments.
+    is_exported: bool,
     /// The line number of the header, if there is one.
     header: Option<u64>,
     /// The number of records before the first row, such as titles and the header.
@@ -152,7 +158,15 @@ impl Form {
     /// # Errors
     /// Fails if the input is ambiguous or does not match the options. The message says which option to add.
     pub fn find(head: &Head<'_>, by_ending: Option<Format>, asked: &Asked) -> Result<Self, String> {
-        let (format, layout) = head.format(asked, by_ending)?;
+        let text = without_comments(head.text, asked.comment);
+        let head = Head { text: &text, is_whole: head.is_whole };
+        let (format, layout) = match asked.is_nested {
+            true => (Format::Ndjson, Layout::Values),
+            false => head.format(asked, by_ending)?,
+        };
+        if layout == Layout::Values && asked.comment.is_some() {
+            return Err("--comment needs one row per line, but this JSON has another layout".into());
+        }
         let sample = head.sample(layout, format);
         let columns = Columns::find(asked, format, &sample)?;
         let is_table = sample.first().is_some_and(|first| !first.cells.is_empty());
@@ -180,6 +194,8 @@ impl Form {
             key_separator: asked.key_separator.clone(),
             header: header.map(|at| sample[at].line),
             is_table,
+            comment: asked.comment,
+            is_exported: asked.key.is_empty(),
             above,
         };
         // JSON objects need no header. With `--header`, skip the first object only if it lacks the requested
@@ -191,6 +207,16 @@ impl Form {
             form.above += u64::from(form.shape.row(&first.text).is_err());
         }
         if sample.is_empty() { Ok(form) } else { form.shape.check().map(|()| form) }
+    }
+
+    /// Returns a reader for the input's records.
+    pub fn records<R: BufRead>(&self, text: R) -> Records<R> {
+        Records::new(text, self.layout).with_comment(self.comment)
+    }
+
+    /// Whether a record that is taken for a row looks like a comment.
+    pub fn may_be_comment(&self, record: &Record<'_>) -> bool {
+        self.grid.is_some() && !self.is_exported && record.text.starts_with(b"#")
     }
 
     /// Reads the whole text to decide whether TSV columns contain escapes. They do if every backslash starts a
@@ -276,6 +302,13 @@ impl Form {
             None => format,
         }
     }
+}
+
+/// Empties the lines that are comments, so that they do not affect the detection. All lines keep their numbers.
+fn without_comments(text: &[u8], comment: Option<u8>) -> Cow<'_, [u8]> {
+    let Some(comment) = comment else { return text.into() };
+    let lines = text.split_inclusive(|&byte| byte == b'\n');
+    Vec::from_iter(lines.map(|line| if line[0] == comment { b"\n" } else { line })).concat().into()
 }
 
 fn check((key, value): Row<'_>) -> Result<Row<'_>, String> {

@@ -3,6 +3,7 @@
 //! A stray quote joins rows, and a stray separator shifts columns. A record that is definitely malformed is
 //! rejected as a bad row. One that is well-formed but looks like such an accident is imported with a warning.
 
+use crate::output::counted;
 use floe::cli::records::{Layout, Record, lines, stray_quote};
 
 /// The expected number of columns in a table's rows.
@@ -110,10 +111,12 @@ pub enum Doubt {
     Encoding,
     #[error("has a column in quotes, which are kept as part of it; --format csv removes them")]
     KeptQuotes,
-    #[error("has {width} columns where most rows have {usual}, and is imported: check that none is shifted")]
+    #[error("has {} where most rows have {usual}, and is imported: check that none is shifted", counted(.width, "column"))]
     Width { width: usize, usual: usize },
     #[error(
         "has a column in quotes whose lines look like rows, and is imported as one row: check its quotes"
     )]
     JoinedRows,
+    #[error("begins with #, and is taken for a row; --comment '#' skips such lines")]
+    Comment,
 }

@@ -110,6 +110,9 @@ impl Load {
             Some(Err(reason)) => (None, Fate::Bad(reason)),
             Some(Ok(row)) => (Some(row), Fate::Written),
         };
+        if !matches!(fate, Fate::Nothing) && form.may_be_comment(record) {
+            self.doubt(record.line, Doubt::Comment);
+        }
         if row.as_ref().is_some_and(|row| form.keeps_quotes(row)) {
             self.doubt(record.line, Doubt::KeptQuotes);
         }

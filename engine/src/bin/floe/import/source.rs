@@ -1,6 +1,7 @@
 //! Turns the input into plain text: decompressed, converted to UTF-8, and with line feeds as line endings. Known
 //! formats that cannot be imported, such as Parquet or XLSX, are rejected with advice on converting them.
 
+use super::nested::NestedRows;
 use super::packed::Packing;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use floe::cli::records::RECORD_BYTES_MAX;
@@ -79,6 +80,26 @@ impl Source {
         let is_whole = rest.fill_buf()?.is_empty();
         let text = Box::new(Cursor::new(head.clone()).chain(rest));
         Ok(Self { head, is_whole, text, told: Vec::new() })
+    }
+
+    /// Doubles the length of `head`. Returns false if it is already the whole text, or longer than any row.
+    pub fn extend_head(&mut self) -> std::io::Result<bool> {
+        if self.is_whole || self.head.len() > RECORD_BYTES_MAX {
+            return Ok(false);
+        }
+        let len = 2 * self.head.len() as u64;
+        let mut rest = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
+        self.head.clear();
+        rest.by_ref().take(len).read_to_end(&mut self.head)?;
+        self.is_whole = rest.fill_buf()?.is_empty();
+        self.text = Box::new(Cursor::new(self.head.clone()).chain(rest));
+        Ok(true)
+    }
+
+    /// Reduces a JSON document to the rows in one of its fields.
+    pub fn nested_rows(mut self, field: &str) -> std::io::Result<Self> {
+        let text = std::mem::replace(&mut self.text, Box::new(std::io::empty()));
+        self.through(NestedRows::new(text, field), "nested rows")
     }
 
     /// Replaces the source with `reader`, a conversion of it, and records the conversion's name.

@@ -13,11 +13,13 @@ fn read(text: &str, options: &[(&str, &str)]) -> Result<(String, Vec<String>), S
         value: option("value"),
         escaped: None,
         header: option("header").map(|header| header == "true"),
+        comment: option("comment").map(|comment| comment.as_bytes()[0]),
+        is_nested: false,
     };
     let head = Head { text: text.as_bytes(), is_whole: true };
     let mut form = Form::find(&head, None, &asked)?;
-    form.settle_escapes(Records::new(text.as_bytes(), form.layout));
-    let mut records = Records::new(text.as_bytes(), form.layout);
+    form.settle_escapes(form.records(text.as_bytes()));
+    let mut records = form.records(text.as_bytes());
     let mut rows = Vec::new();
     while let Some(record) = records.next()? {
         if let Some(row) = form.row(&record) {
@@ -108,4 +110,12 @@ fn backslashes_are_escapes_only_if_all_can_be() {
     check_rows("a\\nb\tc\\td\n", &both, "TSV, no header", &["a\\\\nb=c\\\\td"]);
     check_rows("a\\\\b\tc\\qd\n", &both, "TSV, no header", &["a\\\\\\\\b=c\\\\qd"]);
     check_rows("a\\nb\tc\n", &[], "TSV with escapes, no header", &["a\\nb=c"]);
+}
+
+#[test]
+fn comments_are_skipped_except_within_quotes() {
+    let table = "# one \"quote; a; b\nid,name\n1,\"a\n#b\"\n#2,c\n3,d\n# the end";
+    let options = [("key", "id"), ("value", "name"), ("comment", "#")];
+    check_rows(table, &options, "CSV with \",\", header in line 2", &[r"1=a\n#b", "3=d"]);
+    check_rows("%a\tb\n1\t2\n", &[KEY_1, VALUE_2, ("comment", "%")], "TSV, no header", &["1=2"]);
 }
