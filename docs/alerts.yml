@@ -21,6 +21,11 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $value }} nodes in the cluster of {{ $labels.instance }} have stopped reporting; `floe status` lists them"
+      - alert: FloeNodeUnhealthy
+        expr: floe_health_problem > 0
+        for: 1m
+        annotations:
+          summary: "Node {{ $labels.instance }} is unhealthy ({{ $labels.kind }}); its /health endpoint has the details"
       - alert: FloeShardWithoutLeader
         expr: floe_shards_without_leader > 0
         for: 30s

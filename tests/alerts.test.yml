@@ -44,6 +44,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="FloeNodeDown"}', value: 1 }
 
+  - name: a disk hangs for a while
+    interval: 15s
+    input_series:
+      - { series: 'floe_shards_led{job="db", instance="a"}', values: 4x80 }
+      - { series: 'floe_health_problem{job="db", instance="a", kind="disk_full"}', values: 0x80 }
+      - { series: 'floe_health_problem{job="db", instance="a", kind="disk_hung"}', values: 0x3 1x15 0x60 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="FloeNodeUnhealthy"}', value: 1 }
+      - expr: *firing
+        eval_time: 10m
+
   - name: all nodes go down
     interval: 15s
     input_series:

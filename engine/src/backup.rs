@@ -14,6 +14,8 @@
 //! These functions block the calling thread, possibly for hours, and report progress through a callback. With TLS,
 //! the client needs the `admin` role on all keys.
 
+#![allow(clippy::disallowed_methods, reason = "a backup is not in the data directory")]
+
 mod copy;
 mod files;
 mod holders;

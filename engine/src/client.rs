@@ -205,7 +205,10 @@ impl Client {
     /// Serves a get on the calling thread if that needs no waiting. `None` means that it has to be sent as a
     /// request.
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.node_for(key)?.cells.get_now(self.locate(key), key, self.consistency, clock::now)
+        let cells = &self.node_for(key)?.cells;
+        let row = cells.get_now(self.locate(key), key, self.consistency, clock::now)?;
+        cells.served.count(self.consistency);
+        Some(row)
     }
 
     /// The node in this process, if there is one and the key may be looked up in its published views.

@@ -1,9 +1,9 @@
 //! The file lock that prevents two processes from using the same data directory.
 
 use crate::error::OpenError;
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, Write};
-use std::path::Path;
+use floe_os::vfs::{DataPath, File, OpenOptions};
+use std::fs::TryLockError;
+use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::Duration;
 
@@ -25,21 +25,21 @@ impl Drop for DirLock {
     }
 }
 
-/// Creates the directory if necessary and locks it. The kernel releases the lock if the process dies.
-pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
-    let fail = |source| OpenError::Dir { dir: dir.to_owned(), source };
-    fs::create_dir_all(dir).map_err(fail)?;
+/// Locks the directory. The kernel releases the lock if the process dies.
+pub(crate) fn lock_dir(dir: &DataPath) -> Result<DirLock, OpenError> {
+    let fail = |source| OpenError::Dir { dir: dir.to_path_buf(), source };
     let path = dir.join(LOCK);
-    let mut file =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(fail)?;
-    if let Some(holder) = lock_or_holder(&path, || file.try_lock()).map_err(fail)? {
-        return Err(OpenError::Locked { dir: dir.to_owned(), holder });
+    let file = path.open_with(OpenOptions::WRITE_OR_CREATE).map_err(fail)?;
+    if let Some(holder) = lock_or_holder(&path, || file.try_lock(false)).map_err(fail)? {
+        return Err(OpenError::Locked { dir: dir.to_path_buf(), holder });
     }
 
     file.set_len(0).map_err(fail)?;
-    match writeln!(file, "process {}", std::process::id()) {
+    match file.write_all_at(format!("process {}\n", std::process::id()).as_bytes(), 0) {
         // The process id is only used in other processes' error messages, so a full disk is harmless here.
-        Err(error) if error.kind() != ErrorKind::StorageFull => Err(fail(error)),
+        Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Err(fail(error))
+        }
         _ => Ok(DirLock(file)),
     }
 }
@@ -47,7 +47,7 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, OpenError> {
 /// Tries for three seconds to lock the file at `path`. Returns `None` on success, or else a description of the
 /// holder.
 pub(crate) fn lock_or_holder(
-    path: &Path,
+    path: &DataPath,
     mut try_lock: impl FnMut() -> Result<(), TryLockError>,
 ) -> io::Result<Option<String>> {
     for _ in 0..TRIES {
@@ -57,7 +57,7 @@ pub(crate) fn lock_or_holder(
             Err(TryLockError::Error(error)) => return Err(error),
         }
     }
-    let holder = fs::read_to_string(path).unwrap_or_default();
+    let holder = String::from_utf8(path.read().unwrap_or_default()).unwrap_or_default();
     Ok(Some(if holder.trim().is_empty() { "another process" } else { holder.trim() }.to_owned()))
 }
 
@@ -67,21 +67,23 @@ mod tests {
 
     #[test]
     fn a_holder_that_is_ending_is_waited_for() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut ending = lock_dir(dir.path()).ok();
-        let path = dir.path().join(LOCK);
-        let file = File::open(&path).unwrap();
-        let holder = lock_or_holder(&path, || file.try_lock().inspect_err(|_| ending = None));
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataPath::open_root(temporary.path()).unwrap();
+        let mut ending = lock_dir(&dir).ok();
+        let path = dir.join(LOCK);
+        let file = path.open().unwrap();
+        let holder = lock_or_holder(&path, || file.try_lock(false).inspect_err(|_| ending = None));
         assert_eq!((holder.unwrap(), ending.is_none()), (None, true));
     }
 
     #[test]
     fn a_directory_is_free_again_although_a_child_process_has_a_copy_of_its_lock() {
-        let dir = tempfile::tempdir().unwrap();
-        let lock = lock_dir(dir.path()).unwrap();
-        let _of_child = lock.0.try_clone().unwrap();
-        assert!(lock_dir(dir.path()).is_err());
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataPath::open_root(temporary.path()).unwrap();
+        let lock = lock_dir(&dir).unwrap();
+        let _of_child = lock.0.descriptor().unwrap().try_clone_to_owned().unwrap();
+        assert!(lock_dir(&dir).is_err());
         drop(lock);
-        assert!(lock_dir(dir.path()).is_ok());
+        assert!(lock_dir(&dir).is_ok());
     }
 }

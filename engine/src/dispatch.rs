@@ -199,7 +199,10 @@ impl<S: RequestSink> Port for SinkPort<S> {
     }
 
     fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
-        self.0.cells()?.get_dated(key, clock::now)
+        let cells = self.0.cells()?;
+        cells
+            .get_dated(key, clock::now)
+            .inspect(|_| cells.served.count(floe_shard::request::Consistency::Linearizable))
     }
 }
 

@@ -52,11 +52,11 @@ use crate::tls::Keyring;
 use crate::transport::{DialPool, HelloIdentity, PeerStores};
 use floe_core::metrics::CoreMetrics;
 use floe_core::seam::{Effects, Event};
+use floe_os::vfs::DataPath;
 use floe_raft::Nanos;
 use floe_shard::{CoreAddr, NodeId};
 use std::io::{self, Write};
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
 use std::sync::mpsc::{Sender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
@@ -74,8 +74,8 @@ pub struct CoreSetup {
     pub me: CoreAddr,
     /// How many cores this node has.
     pub cores: u16,
-    /// The node's data directory. It is created if it does not exist.
-    pub data_dir: PathBuf,
+    /// The node's data directory.
+    pub data_dir: DataPath,
     /// The core's mailbox.
     pub mailbox: Arc<Mailbox>,
     /// The mailboxes of all cores of the node, in order.

@@ -1,8 +1,8 @@
 //! `Engine` is a running node. It owns the node's threads and its data directory, and creates embedded clients.
 //!
-//! `Engine::open_locked` starts a node in these steps:
+//! `Engine::open_on` starts a node in these steps:
 //!
-//! 1. Resolve and validate the settings, lock the directory, and bind the listen address.
+//! 1. Resolve and validate the settings, open and lock the directory, and bind the listen address.
 //! 2. Determine the node's id and cluster, joining a cluster if necessary (`entry`).
 //! 3. Start one thread per core (`parts`), and wait until each has recovered its replicas from disk.
 //! 4. Start transactions, connect to peers, accept connections, and start the background threads
@@ -16,6 +16,7 @@ mod builder;
 mod checkpoint_files;
 mod entry;
 mod notes;
+mod opening;
 mod parts;
 mod recoveries;
 mod registry_watcher;
@@ -23,6 +24,7 @@ mod row_scrub;
 
 pub use self::builder::EngineBuilder;
 use self::checkpoint_files::CheckpointFiles;
+pub use self::opening::Opening;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
 use self::row_scrub::RowScrub;
@@ -41,6 +43,7 @@ use crate::tls::{Keyring, TlsStatus};
 use crate::transport::gateway::Gateway;
 use crate::transport::{Acceptor, HelloIdentity, PeerProber, PeerStores};
 use crate::tuning::Tuner;
+use floe_core::health::Problem;
 use floe_core::metrics::{CoreMetrics, Metrics};
 use floe_core::placement::ClusterStatus;
 use floe_core::protocol::codec::NodeStatus;
@@ -49,12 +52,14 @@ use floe_core::seam::{Event, Failure, StartReport};
 use floe_core::worker::MachineFactory;
 use floe_os::clock::random;
 use floe_os::space::Needs;
+use floe_os::vfs::DataPath;
 use floe_os::{clock, log_throttle, space};
 use floe_raft::{ConfigError, Nanos};
 use floe_shard::{MemoryStore, NodeId, ShardId};
 use floe_store::{BackgroundGuard, LsmStore, StoreMetrics, Stores};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::mem::{forget, take};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -62,10 +67,13 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 /// A running node. Dropping it shuts it down cleanly.
 pub struct Engine {
+    dir: DataPath,
+    /// The process that opened the node. A forked child has a copy of this struct, but none of the threads.
+    process: u32,
     shared: Arc<NodeHandle>,
     metrics: Vec<Arc<CoreMetrics>>,
     checkpoints: Arc<CheckpointFiles>,
@@ -131,7 +139,7 @@ impl Engine {
     /// # Errors
     /// The same as for [`Engine::open`].
     pub fn open_tuned(settings: Settings) -> Result<Self, OpenError> {
-        Self::open_locked(settings, None)
+        Self::open_observed(settings, None, &Opening::default())
     }
 
     /// Like [`Engine::open_with`], but takes [`Settings`].
@@ -139,7 +147,7 @@ impl Engine {
     /// # Errors
     /// The same as for [`Engine::open`].
     pub fn open_tuned_with(settings: Settings, machines: MachineFactory) -> Result<Self, OpenError> {
-        Self::open_locked(settings, Some(machines))
+        Self::open_observed(settings, Some(machines), &Opening::default())
     }
 
     /// Clears the flag with which an earlier release marked a directory as an outdated copy, and returns whether
@@ -152,13 +160,20 @@ impl Engine {
     /// # Errors
     /// Fails if a node is running on the directory, or if `peers.floe` cannot be read or written.
     pub fn recheck_directory(dir: impl AsRef<Path>) -> Result<bool, OpenError> {
-        let _lock = lock_dir(dir.as_ref())?;
-        Ok(PeerStores::recheck(dir.as_ref()).map_err(Failure::from)?)
+        let dir = Opening::default().open_directory(dir.as_ref())?;
+        let _lock = lock_dir(&dir)?;
+        Ok(PeerStores::recheck(&dir).map_err(Failure::from)?)
     }
 
-    fn open_locked(settings: Settings, machines: Option<MachineFactory>) -> Result<Self, OpenError> {
+    /// Opens a node, and reports the progress to `opening`.
+    #[doc(hidden)]
+    pub fn open_observed(
+        settings: Settings,
+        machines: Option<MachineFactory>,
+        opening: &Opening,
+    ) -> Result<Self, OpenError> {
         driver::with_chosen(settings.named_driver(), |driver| {
-            Self::open_on(driver, settings.clone(), machines.clone())
+            Self::open_on(driver, settings.clone(), machines.clone(), opening)
         })
     }
 
@@ -166,6 +181,7 @@ impl Engine {
         driver: DriverKind,
         mut settings: Settings,
         machines: Option<MachineFactory>,
+        opening: &Opening,
     ) -> Result<Self, OpenError> {
         let begun = clock::now();
         fit::resolve_cores(&mut settings);
@@ -175,27 +191,29 @@ impl Engine {
 
         let config = &settings.config;
         let keyring = settings.keyring()?;
-        let lock = lock_dir(&config.dir)?;
+        opening.set_keyring(keyring.clone());
+        let dir = opening.open_directory(&config.dir)?;
+        let lock = lock_dir(&dir)?;
         // Free the space that the previous start reserved, so that this start succeeds even on a full disk.
-        let spare = space::Spare::release(&config.dir);
+        let spare = space::Spare::release(&dir);
         let listener = listen(config, keyring.as_deref())?;
         let (machines, background) = match machines {
             Some(machines) => (machines, None),
-            None => own_machines(&settings)?,
+            None => own_machines(&settings, &dir)?,
         };
 
-        let stores = PeerStores::open(&config.dir).map_err(Failure::from)?;
+        let stores = PeerStores::open_in(&dir).map_err(Failure::from)?;
         // A throwaway instance tells us the state machine's kind and capabilities.
         let empty = machines(ShardId(1));
         let kind = empty.kind_name();
-        let noted = machine_kind::check_machine(&config.dir, &*empty).map_err(Failure::Boot)?;
-        let entry = entry::enter(&mut settings, listener.as_ref(), &*empty, keyring)?;
+        let noted = machine_kind::check_machine(&dir, &*empty).map_err(Failure::Boot)?;
+        let entry = entry::enter(&mut settings, opening, &dir, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
 
         let config = &settings.config;
         log_starting(config, driver);
-        let parts = Parts::new(&settings, machines, stores, entry);
+        let parts = Parts::new(&settings, &dir, machines, stores, entry);
         let tuner = Arc::new(Tuner::new(
             &settings,
             parts.mailboxes.clone(),
@@ -207,8 +225,9 @@ impl Engine {
             needs = Box::new(background.needs());
         }
         let space_monitor =
-            space::SpaceMonitor::start(&config.dir, &parts.disk, &spare, needs).map_err(OpenError::Spawn)?;
+            space::SpaceMonitor::start(&dir, &parts.disk, &spare, needs).map_err(OpenError::Spawn)?;
 
+        opening.begin_step("reading its WAL and restoring its replicas");
         let recovery_begun = clock::now();
         let (events, arrived) = channel();
         let mut threads = Vec::new();
@@ -221,6 +240,8 @@ impl Engine {
         let running = Running { threads, space_monitor, spare: Some(spare), lock, ..Running::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
+            dir,
+            process: std::process::id(),
             shared,
             metrics: parts.metrics.clone(),
             checkpoints: parts.checkpoints.clone(),
@@ -235,23 +256,28 @@ impl Engine {
         // From here on, an error drops the engine, which stops the cores before it unlocks the directory.
         spawned.map_err(OpenError::Spawn)?;
         engine.report = engine.await_start(&arrived)?;
-        if let Some(spare) = &engine.running.get_mut().spare {
-            spare.renew();
-        }
         let recovery_ms = ms_since(recovery_begun);
-        // The snapshots were restored successfully, which shows that this kind of state machine wrote them.
-        if noted == Noted::AfterStart {
-            machine_kind::note(&config.dir, kind).map_err(Failure::Boot)?;
-        }
-
-        // Only now that all replicas are restored is it known which store files are unused.
-        for background in engine.background.get_mut().iter() {
-            parts.remove_strays(background);
-        }
+        engine.finish_recovery(&parts, (noted == Noted::AfterStart).then_some(kind))?;
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
         engine.log_started(recovery_ms, ms_since(begun));
         Ok(engine)
+    }
+
+    /// Makes the changes to the directory that had to wait until all replicas were restored.
+    fn finish_recovery(&mut self, parts: &Parts, unrecorded_kind: Option<&str>) -> Result<(), OpenError> {
+        if let Some(spare) = &self.running.get_mut().spare {
+            spare.renew();
+        }
+        // The snapshots were restored successfully, which shows that this kind of state machine wrote them.
+        if let Some(kind) = unrecorded_kind {
+            machine_kind::note(&self.dir, kind).map_err(Failure::Boot)?;
+        }
+        // Only now is it known which store files are unused.
+        if let Some(background) = self.background.get_mut() {
+            parts.remove_strays(background);
+        }
+        Ok(())
     }
 
     /// Shuts the cores down, and waits for their threads.
@@ -311,7 +337,7 @@ impl Engine {
 
         let gateway = Gateway::new(
             &own,
-            config,
+            self.dir.clone(),
             stores.clone(),
             self.shared.clone(),
             cores.clone(),
@@ -322,7 +348,7 @@ impl Engine {
         // A node without an address has no peers, and no replicas to compare its own with.
         let Some(listener) = listener else { return Ok(()) };
         // The boot record now holds the directory id, so the file left by a first join is no longer needed.
-        let _ = fs::remove_file(config.dir.join(notes::JOIN.0));
+        let _ = self.dir.join(notes::JOIN.0).remove_file();
 
         let cluster_state = self.shared.cluster_state.clone();
         let client = self.client();
@@ -338,8 +364,14 @@ impl Engine {
         self.bound = Some(bound);
 
         let connector = Connector::of_node(keyring);
-        running.registry_watcher =
-            Some(RegistryWatcher::start(config, &cluster_state, gateway, connector, bound)?);
+        running.registry_watcher = Some(RegistryWatcher::start(
+            config,
+            self.dir.clone(),
+            &cluster_state,
+            gateway,
+            connector,
+            bound,
+        )?);
         running.row_scrub =
             Some(RowScrub { node: config.node, client, tuner, cluster_state, cores }.start()?);
         Ok(())
@@ -425,7 +457,8 @@ impl Engine {
                 cache_misses: sum.store_cache_misses,
             } = background.figures();
         }
-        sum.clients = self.gateway.lock().as_ref().map_or(0, |gateway| gateway.clients() as u64);
+        self.shared.cells.served.add_to(&mut sum);
+        sum.clients = self.gateway().map_or(0, |gateway| gateway.clients() as u64);
         sum.descriptors_lacked = floe_os::open_files::lacked();
         sum
     }
@@ -444,14 +477,16 @@ impl Engine {
     }
 
     /// The reason a core of this node has failed, for example an I/O error on its WAL, or `None` if all cores are
-    /// healthy.
+    /// healthy. A node whose data directory has been removed has failed too.
     ///
     /// Requests for a failed core's shards are rejected as `Unavailable`, and other nodes take over their
     /// leadership. The remaining cores keep running. A failed core does not restart automatically: fix the cause,
     /// shut the node down, and open it again.
     pub fn failure(&self) -> Option<String> {
         let mut cores = self.metrics.iter().enumerate();
-        cores.find_map(|(core, metrics)| Some(format!("core {core} has ended: {}", metrics.failure.get()?)))
+        let ended = cores
+            .find_map(|(core, metrics)| Some(format!("core {core} has ended: {}", metrics.failure.get()?)));
+        ended.or_else(|| self.dir.loss().map(str::to_owned))
     }
 
     /// A condition that needs the operator's attention, with advice on what to do.
@@ -463,18 +498,10 @@ impl Engine {
         self.gateway()?.notice()
     }
 
-    /// The reason the node is cut off from its cluster, if it is. The `/health` endpoint of `floe node` reports
-    /// this.
+    /// Everything that is wrong with the node. It does not wait for a core or for the disk.
     #[doc(hidden)]
-    pub fn isolation(&self) -> Option<String> {
-        self.shared.cluster_state.isolation(clock::now())
-    }
-
-    /// A warning if this new node may be the replacement of a node that lost its directory and that shards still
-    /// count on. The `/health` endpoint of `floe node` reports this.
-    #[doc(hidden)]
-    pub fn unmet_predecessor(&self) -> Option<String> {
-        self.shared.cluster_state.unmet_predecessor()
+    pub fn health(&self) -> Vec<Problem> {
+        self.gateway().map(|gateway| gateway.health()).unwrap_or_default()
     }
 
     /// The node's TLS status, including when its certificate expires. Returns `None` if TLS is off or the node has
@@ -523,7 +550,7 @@ impl Engine {
 
     /// Like [`Engine::shutdown`], but takes a reference. It is safe to call repeatedly or from several threads, and
     /// every call returns only once the node has stopped. After that, clients' calls fail and the directory can be
-    /// opened again.
+    /// opened again. In a process that was forked from the one that opened the node, it does nothing.
     ///
     /// ```no_run
     /// # use std::sync::Arc;
@@ -533,6 +560,9 @@ impl Engine {
     /// # Ok::<(), floe::OpenError>(())
     /// ```
     pub fn stop(&self) {
+        if self.is_forked_copy() {
+            return;
+        }
         let mut running = self.running.lock();
         if running.lock.is_none() {
             // An earlier call has already stopped the node.
@@ -546,7 +576,7 @@ impl Engine {
         running.space_monitor = None;
         running.acceptor = None;
 
-        self.stop_cores(std::mem::take(&mut running.threads));
+        self.stop_cores(take(&mut running.threads));
         // Take both out of their mutexes before closing them, so that a concurrent status or metrics call does not
         // block on the shutdown.
         let gateway = self.gateway.lock().take();
@@ -565,8 +595,13 @@ impl Engine {
         running.registry_watcher = None;
         running.spare = None;
         running.lock = None;
+        self.dir.close_root();
         log_throttle::flush();
         tracing::info!(node, duration_ms = ms_since(begun), "node stopped");
+    }
+
+    fn is_forked_copy(&self) -> bool {
+        std::process::id() != self.process
     }
 
     /// Waits until every core has started. Returns the first failure, if there is one.
@@ -609,6 +644,12 @@ impl fmt::Debug for Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
+        if self.is_forked_copy() {
+            // The destructors would release the parent's lock, change its files, and wait for its threads.
+            let owned = (take(self.running.get_mut()), take(self.background.get_mut()));
+            let shared = (self.shared.clone(), self.checkpoints.clone(), self.local.clone());
+            return forget((owned, shared, self.gateway.get_mut().take()));
+        }
         self.stop();
     }
 }
@@ -644,14 +685,16 @@ fn ms_since(begun: Nanos) -> u64 {
 
 /// Returns the factory for the configured built-in store. For the durable store it also returns the `BackgroundGuard`,
 /// which owns the store's background threads.
-fn own_machines(settings: &Settings) -> Result<(MachineFactory, Option<BackgroundGuard>), OpenError> {
+fn own_machines(
+    settings: &Settings,
+    dir: &DataPath,
+) -> Result<(MachineFactory, Option<BackgroundGuard>), OpenError> {
     let config = &settings.config;
     let Store::Lsm(lsm) = &config.store else {
         return Ok((Arc::new(|_| Box::new(MemoryStore::new())), None));
     };
     let fail = |source| OpenError::Dir { dir: config.dir.clone(), source };
-    let (stores, background) =
-        Stores::open_with(&config.dir, lsm, settings.compaction.threads).map_err(fail)?;
+    let (stores, background) = Stores::open_with(dir, lsm, settings.compaction.threads).map_err(fail)?;
     Ok((Arc::new(move |shard| Box::new(LsmStore::new(shard, &stores))), Some(background)))
 }
 

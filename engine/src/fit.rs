@@ -5,6 +5,8 @@
 //! budgets exceed them. Later changes to the limits are not noticed. The budget formulas are in
 //! `config/budgets.rs`.
 
+#![allow(clippy::disallowed_methods, reason = "this inspects the machine, and opens no data")]
+
 use crate::config::budgets::Machine;
 use crate::config::{CORES_MAX, Config, Settings, Store};
 use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;

@@ -46,8 +46,10 @@
 mod adapter;
 mod files;
 mod files_guard;
+mod files_root;
 
 pub(crate) use files_guard::check_files;
+pub(crate) use files_root::FlushError;
 
 use adapter::{Adapter, Kind, SplitMethods};
 use bytes::Bytes;
@@ -180,6 +182,7 @@ pub trait Files: Machine {
     ///
     /// # Errors
     /// Return an error if the snapshot is invalid or if I/O fails. The transfer is then retried.
+    #[allow(clippy::disallowed_methods, reason = "machines are given paths")]
     fn import(&mut self, snapshot: &Path, dir: &Path) -> Result<()> {
         self.restore(&std::fs::read(snapshot)?)?;
         self.flush(dir)()
@@ -230,6 +233,9 @@ impl<M: Machine> Machines<M> {
 
     /// Stores the machines' files under `dir`, which must not be used for anything else. Once a node has data, it
     /// cannot switch between using files and not using them.
+    ///
+    /// A relative path is resolved now. The machines are given paths below it, so a node stops at its next flush if the
+    /// directory has been moved.
     pub fn with_files(self, dir: impl Into<PathBuf>) -> Self
     where
         M: Files,

@@ -14,14 +14,12 @@
 //! which proves the kind. Until then, a mismatch is detected when a snapshot cannot be restored
 //! (`kinds::unreadable`).
 
-use crate::files;
 use crate::machine::check_files;
 use floe_core::protocol::codec::{checksum, is_sealed};
+use floe_os::vfs::DataPath;
 use floe_shard::StateMachine;
 use floe_shard::kinds::{LSM_KIND, is_built_in, refusal};
-use std::fs;
 use std::io;
-use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"FLOEKIND";
 const VERSION: u32 = 1;
@@ -58,7 +56,7 @@ enum KindError {
 ///
 /// # Errors
 /// Fails if it cannot, or if `machine.floe` is unusable. The message says what to do.
-pub(crate) fn check_machine(dir: &Path, machine: &dyn StateMachine) -> Result<Noted, String> {
+pub(crate) fn check_machine(dir: &DataPath, machine: &dyn StateMachine) -> Result<Noted, String> {
     let status = check(dir, machine.kind_name()).map_err(|error| error.to_string())?;
     if !is_built_in(machine.kind_name()) {
         check_files(dir, machine.has_files()).map_err(|error| error.to_string())?;
@@ -67,13 +65,13 @@ pub(crate) fn check_machine(dir: &Path, machine: &dyn StateMachine) -> Result<No
 }
 
 /// Compares `kind` with the kind that wrote the directory. Records `kind` if the directory is new.
-fn check(dir: &Path, kind: &str) -> Result<Noted, KindError> {
+fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
     let holds = |name: &str| dir.join(name).exists();
     if !["node.floe", "wal", "dump"].into_iter().any(holds) {
         return record(dir, kind).map(|()| Noted::Yes);
     }
 
-    let bytes = match fs::read(dir.join(FILE)) {
+    let bytes = match dir.join(FILE).read() {
         Ok(bytes) if is_sealed(MAGIC, &bytes) => bytes,
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(KindError::Read(error));
@@ -84,7 +82,7 @@ fn check(dir: &Path, kind: &str) -> Result<Noted, KindError> {
                     "{FILE} is damaged, so only snapshots show whether the store is the right one"
                 );
             }
-            let has_files = |name| fs::read_dir(dir.join(name)).is_ok_and(|mut files| files.next().is_some());
+            let has_files = |name| dir.join(name).list().is_ok_and(|files| !files.is_empty());
             // The durable store's snapshots may all be in the WAL, but no other machine creates trees.
             let has_snapshots = has_files("dump") || kind == LSM_KIND && has_files("store");
             return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
@@ -104,12 +102,12 @@ fn check(dir: &Path, kind: &str) -> Result<Noted, KindError> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub(crate) fn note(dir: &Path, kind: &str) -> Result<(), String> {
+pub(crate) fn note(dir: &DataPath, kind: &str) -> Result<(), String> {
     record(dir, kind).map_err(|error| error.to_string())
 }
 
-fn record(dir: &Path, kind: &str) -> Result<(), KindError> {
-    files::replace(dir, FILE, &encode(kind)).map_err(KindError::Write)
+fn record(dir: &DataPath, kind: &str) -> Result<(), KindError> {
+    dir.join(FILE).replace(&encode(kind)).map_err(KindError::Write)
 }
 
 fn encode(kind: &str) -> Vec<u8> {
@@ -149,15 +147,16 @@ mod tests {
 
     #[test]
     fn an_empty_directory_takes_any_kind_until_something_is_founded_in_it() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(check(dir.path(), "counters").unwrap(), Noted::Yes);
-        assert_eq!(check(dir.path(), "").unwrap(), Noted::Yes, "the first start came to nothing");
-        fs::write(dir.path().join("node.floe"), "").unwrap();
-        let error = check(dir.path(), LSM_KIND).unwrap_err().to_string();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataPath::open_root(temporary.path()).unwrap();
+        assert_eq!(check(&dir, "counters").unwrap(), Noted::Yes);
+        assert_eq!(check(&dir, "").unwrap(), Noted::Yes, "the first start came to nothing");
+        dir.join("node.floe").write(&[]).unwrap();
+        let error = check(&dir, LSM_KIND).unwrap_err().to_string();
         assert!(error.contains("own state machine") && error.contains("store.kind = \"lsm\""), "{error}");
-        assert_eq!(check(dir.path(), "counters").unwrap(), Noted::Yes, "a machine may be given a name");
+        assert_eq!(check(&dir, "counters").unwrap(), Noted::Yes, "a machine may be given a name");
         for other in ["", "gauges", MEMORY_KIND] {
-            assert!(check(dir.path(), other).unwrap_err().to_string().contains("`counters`"), "{other}");
+            assert!(check(&dir, other).unwrap_err().to_string().contains("`counters`"), "{other}");
         }
     }
 }

@@ -34,7 +34,7 @@ use floe_shard::{BusyReason, CoreAddr, Refusal, ShardId, ShardStatus};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -176,6 +176,8 @@ pub struct Mailbox {
     pub(crate) in_worker: AtomicUsize,
     queue: Mutex<Queue>,
     capacity: usize,
+    /// The requests that have found the mailbox full, until the core adds them to its metrics.
+    overflowed: AtomicU64,
     /// The number of queued requests. Like `closed`, it is modified only under the queue's lock.
     len: AtomicUsize,
     closed: AtomicBool,
@@ -196,6 +198,7 @@ impl Mailbox {
             in_worker: AtomicUsize::new(0),
             queue: Mutex::default(),
             capacity,
+            overflowed: AtomicU64::new(0),
             len: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
@@ -214,9 +217,7 @@ impl Mailbox {
         if post.request.class() != OpClass::Shard {
             // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
             let has_room = self.control.len() < self.capacity || post.request.frees();
-            return has_room
-                .then(|| self.control(Control::Post(post)))
-                .ok_or(Refusal::Busy(BusyReason::Requests));
+            return has_room.then(|| self.control(Control::Post(post))).ok_or_else(|| self.overflow(1));
         }
 
         let posting = Posting::One(post);
@@ -266,6 +267,9 @@ impl Mailbox {
     /// Enqueues a batch of writes. Rejections, as for [`Mailbox::post`], are delivered to the batch's recipient.
     pub(crate) fn post_writes(&self, writes: Writes) {
         let fitting = writes.count().min(self.capacity.saturating_sub(self.len()));
+        if fitting < writes.count() {
+            self.overflow(writes.count() - fitting);
+        }
         let admitted = (0..fitting).filter(|_| self.admit_write_if(true).is_ok()).count();
         if let Some(posting) = Posting::Writes(writes).keep(admitted, &Refusal::Busy(BusyReason::Requests))
             && let Err((refusal, posting)) = self.push(posting)
@@ -299,7 +303,24 @@ impl Mailbox {
         if self.is_closed() {
             return Err(Refusal::Unavailable { reason: "the node has shut down".into() });
         }
-        if self.len() + count > self.capacity { Err(Refusal::Busy(BusyReason::Requests)) } else { Ok(queue) }
+        if self.len() + count > self.capacity { Err(self.overflow(count)) } else { Ok(queue) }
+    }
+
+    /// Counts requests for which there is no room, and returns their rejection.
+    #[cold]
+    fn overflow(&self, count: usize) -> Refusal {
+        self.overflowed.fetch_add(count as u64, Ordering::Relaxed);
+        Refusal::Busy(BusyReason::Requests)
+    }
+
+    /// Returns how many requests have found the mailbox full since the last call.
+    pub(crate) fn take_overflowed(&self) -> u64 {
+        // Don't write the cache line in every turn.
+        if self.overflowed.load(Ordering::Relaxed) == 0 {
+            0
+        } else {
+            self.overflowed.swap(0, Ordering::Relaxed)
+        }
     }
 
     /// Accounts for newly added requests, unlocks the queue, and wakes the core if they are the first ones that are

@@ -5,13 +5,15 @@
 
 #[doc(hidden)]
 pub mod salvage;
+mod wal_patches;
 
+use self::wal_patches::Patch;
 use crate::dir_lock::{LOCK, lock_or_holder};
 use crate::files;
 use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_os::vfs::{DataPath, File};
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use floe_wal::{Finding, Survey, survey};
-use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -79,14 +81,24 @@ impl DirectorySurvey {
 /// Fails if a node is running on the directory, if it is not a data directory, or if the boot record or a directory
 /// listing cannot be read. Corruption in the WAL is not an error; it is reported in the result.
 pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
-    let _lock = lock(dir, File::try_lock_shared)?;
-    survey_locked(dir)
+    let dir = open(dir)?.read_only();
+    let _lock = lock(&dir, true)?;
+    survey_locked(&dir, &[])
 }
 
-fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
-    let path = dir.join("node.floe");
-    let bytes = fs::read(&path).map_err(|source| match is_missing(&source) {
+fn open(dir: &Path) -> Result<DataPath, OfflineError> {
+    DataPath::open_root(dir).map_err(|source| match is_missing(&source) {
         true => OfflineError::NoNode { dir: dir.to_owned() },
+        false => OfflineError::Io { path: dir.to_owned(), source },
+    })
+}
+
+/// Surveys the WAL as it would be with `patches`.
+fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, OfflineError> {
+    let file = dir.join("node.floe");
+    let path = file.to_path_buf();
+    let bytes = file.read().map_err(|source| match is_missing(&source) {
+        true => OfflineError::NoNode { dir: dir.to_path_buf() },
         false => OfflineError::Io { path: path.clone(), source },
     })?;
     let record = BootRecord::decode(&bytes)
@@ -95,7 +107,8 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
     let mut streams = Vec::new();
     for stream in record.sets.iter().flat_map(StreamSet::ids) {
         let wal_dir = format!("wal/{}", stream_name(stream)).into();
-        let mut found = survey(&wal_dir, stream, record.store_uuid, &mut |call| read_only(dir, call))?;
+        let mut found =
+            survey(&wal_dir, stream, record.store_uuid, &mut |call| read_only(dir, patches, call))?;
         let frames = found.segments.iter().map(|segment| segment.frames).sum();
         if found.end.is_some_and(|end| record.has_lost(stream, frames, end.segment > 0)) {
             let what = "the stream is missing or has lost its log: is the right disk mounted?".to_owned();
@@ -112,17 +125,17 @@ fn survey_locked(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
 
 /// Locks the directory so that no node can start while it is being read. The lock file is neither created nor
 /// modified.
-fn lock(dir: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, OfflineError> {
+fn lock(dir: &DataPath, is_shared: bool) -> Result<Option<File>, OfflineError> {
     let path = dir.join(LOCK);
-    let file = match File::open(&path) {
+    let file = match path.open() {
         Ok(file) => file,
         Err(error) if is_missing(&error) => return Ok(None),
-        Err(source) => return Err(OfflineError::Io { path, source }),
+        Err(source) => return Err(OfflineError::Io { path: path.to_path_buf(), source }),
     };
-    match lock_or_holder(&path, || try_lock(&file)) {
+    match lock_or_holder(&path, || file.try_lock(is_shared)) {
         Ok(None) => Ok(Some(file)),
-        Ok(Some(holder)) => Err(OfflineError::InUse { dir: dir.to_owned(), holder }),
-        Err(source) => Err(OfflineError::Io { path, source }),
+        Ok(Some(holder)) => Err(OfflineError::InUse { dir: dir.to_path_buf(), holder }),
+        Err(source) => Err(OfflineError::Io { path: path.to_path_buf(), source }),
     }
 }
 
@@ -131,7 +144,7 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-fn read_only(root: &Path, call: &DiskCall) -> DiskResult {
+fn read_only(root: &DataPath, patches: &[Patch], call: &DiskCall) -> DiskResult {
     let fail = |path: &str, error: &io::Error| {
         let kind = match error.kind() {
             io::ErrorKind::NotFound => DiskErrorKind::NotFound,
@@ -145,7 +158,9 @@ fn read_only(root: &Path, call: &DiskCall) -> DiskResult {
         }
         DiskCall::Read { path, offset, len } => {
             let bytes = files::read(&root.join(&**path), *offset, *len);
-            bytes.map(DiskDone::Read).map_err(|error| fail(path, &error))
+            let patched =
+                |bytes| patches.iter().fold(bytes, |bytes, patch| patch.overlay(path, *offset, bytes));
+            bytes.map(patched).map(DiskDone::Read).map_err(|error| fail(path, &error))
         }
         other => panic!("{other:?} doesn't only read"),
     }

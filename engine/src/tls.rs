@@ -20,6 +20,8 @@
 //! - The contents of a key file and its decoded bytes are zeroed as soon as the library has the key. No error
 //!   quotes a file's contents.
 
+#![allow(clippy::disallowed_methods, reason = "certificates are not in the data directory")]
+
 pub(crate) mod ca_file;
 mod certificate;
 mod cipher;

@@ -1,5 +1,7 @@
 //! Tests of `floe wal` on a real data directory.
 
+#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
+
 use floe::{Config, Engine};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};

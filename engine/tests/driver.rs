@@ -1,5 +1,6 @@
 //! Tests of the I/O drivers, with scripted workers in place of the real one.
 
+#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
 #![allow(clippy::unwrap_used)]
 
 use floe::{driver, metrics, transport};
@@ -139,7 +140,7 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
         }),
         me: CoreAddr { node: NodeId(options.node), core: 0 },
         cores: 1,
-        data_dir: dir.to_owned(),
+        data_dir: floe_os::vfs::DataPath::create_root(dir).unwrap(),
         mailbox: mailbox.clone(),
         siblings: vec![mailbox.clone()],
         peers: options.peers,

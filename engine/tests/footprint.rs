@@ -1,6 +1,7 @@
 //! Checks how many threads and how much disk space an empty embedded engine uses. The test counts the threads of its
 //! process, which is why it has its own binary.
 
+#![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
 #![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
 
 use floe::{Config, Engine};

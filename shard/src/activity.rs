@@ -26,6 +26,8 @@ pub struct Activity {
 pub enum ActivityKind {
     /// An empty replica was created here, and waits for its first snapshot.
     Created,
+    /// The leader has transferred its leadership to this replica, which now campaigns in the reported term.
+    TakingOver { peer: NodeId },
     /// The replica is being destroyed.
     Removed { reason: &'static str },
     /// The replica has applied a membership change.

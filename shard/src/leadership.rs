@@ -42,6 +42,7 @@ mod transfers;
 pub use health::CoreHealth;
 pub(crate) use heartbeat::post;
 pub(crate) use peers::Peers;
+pub(crate) use stall::probe_wal;
 pub(crate) use transfers::{LeaderTransfers, Successor, successors};
 
 use crate::compat::local_balancer::LocalLeaderBalancer;

@@ -496,8 +496,8 @@ impl Replica {
         let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
         let outlook = match damage.is_last_resort || is_declined {
             true => {
-                "no healthy replica can replace it now: bring one back, restore the file or a backup, or see \
-                 `floe salvage`"
+                "no healthy replica can replace it now: bring one back, restore the file and restart the node, \
+                 restore a backup, or see `floe salvage`"
             }
             false => "a healthy replica's snapshot will replace it",
         };

@@ -11,6 +11,7 @@
 //! | [`watch`] | the consumer's side of a watch |
 //! | [`expiry`] | finds and deletes the rows whose TTL has passed |
 //! | [`transaction`] | transactions, batches across shards and snapshots, for callers and coordinators |
+//! | [`health`] | what can be wrong with a node, and how its file calls are judged |
 //! | [`merge`] | executes the shard merges that the placement driver orders |
 //! | [`views`] | the read-only states that a core publishes or holds for readers |
 //! | [`routing`] | finds a key's shard, retries requests, and delivers responses to callers |
@@ -32,6 +33,7 @@ pub mod compat;
 pub mod error;
 pub mod expiry;
 pub mod features;
+pub mod health;
 pub mod key_text;
 pub mod merge;
 pub mod metrics;

@@ -3,11 +3,14 @@
 //! Each core has its own `CoreMetrics`. The core updates it, and any thread may read it. `Metrics` is the total
 //! over all cores of a node at one moment.
 
+use crate::op::Op;
 use crate::protocol::control::Notice;
 use crate::protocol::control::figures::CoreLoad;
 use crate::protocol::transaction::{ContendedKey, LockedKey};
+use floe_os::counter::Counter;
 pub use floe_os::latency::Latency;
 use floe_os::latency::new_histogram;
+use floe_shard::request::Consistency;
 use floe_shard::{NodeId, ShardId};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
@@ -67,6 +70,9 @@ macro_rules! numbers {
             $($(#[doc = $added_doc])* pub $added: AtomicU64,)*
             /// Incremented at every change to [`CoreMetrics::leaders`].
             pub leader_changes: AtomicU64,
+            /// When the core last did its periodic work.
+            #[doc(hidden)]
+            pub alive_at: AtomicU64,
             /// The replicas that were most recently found to be corrupt, each with the reason.
             #[doc(hidden)]
             pub damage: Mutex<Vec<(ShardId, String)>>,
@@ -151,7 +157,7 @@ macro_rules! totals {
 
 numbers! {
     released {
-        /// Requests accepted from this node's clients.
+        /// Requests accepted from this node's clients, including reads that no core has to handle.
         counter requests,
         /// Requests currently in flight.
         gauge requests_pending,
@@ -176,7 +182,7 @@ numbers! {
         counter dumps_installed,
         /// Flushes postponed by a second because SSTables were waiting for compaction.
         counter flushes_postponed,
-        /// Linearizable reads served.
+        /// Linearizable gets and pages of scans served.
         counter reads,
         /// ReadIndex rounds that confirmed linearizable reads.
         counter read_rounds,
@@ -194,7 +200,7 @@ numbers! {
         gauge disk_free_bytes,
         /// How full the disk of the data directory is: 0 = not full, 1 = only deletes are accepted, 2 = no writes are
         /// accepted.
-        gauge disk_full,
+        highest disk_full,
         /// Bytes of WAL segment files.
         gauge wal_disk_bytes,
         /// Bytes of Raft logs held in memory.
@@ -231,7 +237,7 @@ numbers! {
         /// Shards led by this node that have a follower that is not yet up to date.
         gauge groups_settling,
         /// Cores that yield leadership to other nodes, because their disk, write buffer or log stays full, or their
-        /// files keep failing with I/O errors.
+        /// file calls hang or keep failing.
         gauge cores_unfit,
         /// Writes whose responses were delayed because flushes or compactions had fallen behind.
         counter writes_slowed,
@@ -297,6 +303,39 @@ numbers! {
         counter store_cache_hits,
         /// Block cache misses.
         counter store_cache_misses,
+        /// Gets and pages, linearizable or stale, that were served from a published view without a request to a core.
+        counter view_reads,
+    }
+}
+
+/// The reads that a node has served from published views. They bypass the cores, and so are in no [`CoreMetrics`].
+#[derive(Default)]
+#[doc(hidden)]
+pub struct ViewReads {
+    linearizable: Counter,
+    stale: Counter,
+}
+
+impl ViewReads {
+    /// Counts one read.
+    #[inline]
+    pub fn count(&self, consistency: Consistency) {
+        if consistency.is_linearizable() { self.linearizable.add(1) } else { self.stale.add(1) }
+    }
+
+    /// Counts a request, if it is a read.
+    pub fn count_request(&self, request: &Op) {
+        if let Op::Read { consistency, .. } = request {
+            self.count(*consistency);
+        }
+    }
+
+    /// Adds the reads to the sum of a node's cores.
+    pub fn add_to(&self, sum: &mut Metrics) {
+        let linearizable = self.linearizable.sum();
+        sum.view_reads = linearizable + self.stale.sum();
+        sum.requests += sum.view_reads;
+        sum.reads += linearizable;
     }
 }
 

@@ -37,6 +37,7 @@ mod context;
 pub mod core;
 mod disk_watch;
 mod expiry;
+mod file_watch;
 mod founding;
 mod gauges;
 mod inbox;
@@ -72,6 +73,7 @@ use crate::worker::boot::{Boot, Identity};
 use crate::worker::core::{Core, Progress};
 use crate::worker::start::{FoundAtStart, Start};
 use floe_os::space::DiskSpace;
+use floe_os::vfs::Monitor;
 use floe_raft::Nanos;
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::Refusal;
@@ -121,6 +123,8 @@ pub struct WorkerConfig {
     pub node_budgets: Arc<node_budgets::NodeBudgets>,
     /// How full the node's disk is.
     pub disk: Arc<DiskSpace>,
+    /// The results of the node's file calls.
+    pub file_calls: Arc<Monitor>,
     /// Returns how often this thread has run out of file descriptors. A restore that fails for that reason is not a
     /// sign of corruption.
     pub descriptors_lacked: fn() -> u64,

@@ -11,16 +11,15 @@
 //! - At a quarter of it, the disk is *full*, and nothing more is accepted, not even from leaders.
 //!
 //! One thread per node polls the disk and publishes the result to the cores in a [`DiskSpace`]. The simulator sets
-//! that directly.
+//! that directly. The same thread notices if the data directory has been removed.
 
 mod spare;
 
 pub use spare::Spare;
 
-use crate::sys;
 use crate::throttled;
+use crate::vfs::DataPath;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -113,8 +112,8 @@ impl Measured {
     const UNKNOWN_SIZE: Self = Self { free: u64::MAX, total: 0 };
 
     /// Measures the file system that `dir` is on.
-    pub fn of(dir: &Path) -> io::Result<Self> {
-        match sys::disk_bytes(dir) {
+    pub fn of(dir: &DataPath) -> io::Result<Self> {
+        match dir.disk_bytes() {
             Ok((_, 0)) => Ok(Self::UNKNOWN_SIZE),
             Ok((free, total)) => Ok(Self { free, total }),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(Self::UNKNOWN_SIZE),
@@ -165,17 +164,17 @@ impl SpaceMonitor {
     /// Polls the disk once, and then keeps polling on a background thread. That thread is never joined, because the
     /// disk may not respond.
     pub fn start(
-        dir: &Path,
+        dir: &DataPath,
         space: &Arc<DiskSpace>,
         spare: &Spare,
         needs: impl Fn() -> Needs + Send + 'static,
     ) -> io::Result<Self> {
-        let dir = dir.to_path_buf();
+        let dir = dir.clone();
         let space = space.clone();
         let retry_spare = spare.retrier();
         if Measured::of(&dir).is_ok_and(|measured| measured.total == 0) {
             tracing::warn!(
-                dir = %dir.display(),
+                %dir,
                 "the file system reports no size, so the node can't keep a reserve or reject writes before it is full"
             );
         }
@@ -184,6 +183,10 @@ impl SpaceMonitor {
         let (_until_dropped, dropped) = channel();
         let serve = move || {
             while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                // The layer logs the loss, and fails all further writes.
+                if dir.check_present().is_err() {
+                    return;
+                }
                 retry_spare();
                 pause = look(&dir, &space, needs());
             }
@@ -194,11 +197,11 @@ impl SpaceMonitor {
 }
 
 /// Polls the disk and publishes the result. Returns how long to wait before the next poll.
-fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
+fn look(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
     let measured = match Measured::of(dir) {
         Ok(measured) => measured,
         Err(error) => {
-            throttled!(WARN, "cannot determine the disk's free space", dir = %dir.display(), %error);
+            throttled!(WARN, "cannot determine the disk's free space", %dir, %error);
             return PAUSE_MAX;
         }
     };
@@ -211,10 +214,10 @@ fn look(dir: &Path, space: &DiskSpace, needs: Needs) -> Duration {
     if (before == Fill::Roomy) != (fill == Fill::Roomy) {
         let free_mib = measured.free >> 20;
         match fill {
-            Fill::Roomy => throttled!(WARN, "the disk has space again", dir = %dir.display(), free_mib),
+            Fill::Roomy => throttled!(WARN, "the disk has space again", %dir, free_mib),
             _ => throttled!(
                 ERROR, "the disk is nearly full: only deletes are accepted until space is freed",
-                dir = %dir.display(), free_mib, ?needs
+                %dir, free_mib, ?needs
             ),
         }
     }
@@ -248,7 +251,7 @@ mod tests {
     #[test]
     fn a_file_system_without_a_size_is_never_full() {
         // procfs reports zero blocks, like ramfs.
-        let dir = Path::new("/proc");
+        let dir = &DataPath::open_root("/proc".as_ref()).unwrap();
         let space = DiskSpace::default();
         let needs = Needs { flushes: 1 << 30, merge: 1 << 30 };
         assert_eq!(look(dir, &space, needs), PAUSE_MAX);

@@ -94,7 +94,7 @@ pub fn bound_segments(listener: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Waits for earlier writeback of a file, and then starts to write back its dirty pages, from offset `from` onward.
 /// This makes nothing durable, because it flushes neither the file's metadata nor the disk's own cache.
-pub fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
+pub(crate) fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: no pointers. A length of 0 means up to the end.
     check(unsafe { libc::sync_file_range(file.as_raw_fd(), from, 0, how) }).map(drop)
@@ -102,7 +102,7 @@ pub fn write_back(file: BorrowedFd<'_>, from: i64) -> io::Result<()> {
 
 /// Whether this is the only open descriptor of the file, in any process. Returns false if the file system cannot
 /// tell.
-pub fn is_only_opener(file: BorrowedFd<'_>) -> bool {
+pub(crate) fn is_only_opener(file: BorrowedFd<'_>) -> bool {
     /// The libc crate does not define this constant.
     const F_SETSIG: libc::c_int = 10;
     // The kernel grants a write lease only to the sole opener. If another process opens the file during the lease,
@@ -182,21 +182,10 @@ pub fn raise_open_files() -> io::Result<u64> {
 }
 
 /// Returns the bytes available to this user, and the total bytes, of the file system that `dir` is on.
+#[allow(clippy::disallowed_methods, reason = "this is for a directory that is not open yet")]
 pub fn disk_bytes(dir: &Path) -> io::Result<(u64, u64)> {
     let found = rustix::fs::statvfs(dir)?;
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
-}
-
-/// Returns the multiple that the offsets and lengths of direct I/O on this file must be, if the kernel reports it.
-pub fn direct_io_alignment(file: &std::fs::File) -> Option<u64> {
-    use rustix::fs::{AtFlags, StatxFlags, statx};
-    let found = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    (found.stx_mask & StatxFlags::DIOALIGN.bits() != 0).then_some(found.stx_dio_offset_align.into())
-}
-
-/// Makes a file `len` bytes long, and allocates disk space for them. New bytes read as zeros.
-pub fn reserve(file: &std::fs::File, len: u64) -> io::Result<()> {
-    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, len)?)
 }
 
 #[cfg(test)]

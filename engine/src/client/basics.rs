@@ -182,7 +182,11 @@ impl Client {
     /// See [`ReadError`].
     pub fn get_versioned_blocking(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, ReadError> {
         let key = key.as_ref();
-        let here = |node: &NodeHandle| node.cells.get(self.locate(key), key, self.consistency, clock::now);
+        let here = |node: &NodeHandle| {
+            let row = node.cells.get(self.locate(key), key, self.consistency, clock::now)?;
+            node.cells.served.count(self.consistency);
+            Some(row)
+        };
         self.node_for(key).and_then(here).map_or_else(|| self.start_get(key, decide_get).wait(), Ok)
     }
 

@@ -312,10 +312,11 @@ impl Client {
     /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
     fn read_page_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
         let Backend::Node(shared) = &self.backend else { return None };
-        match waiting {
+        let page = match waiting {
             Waiting::Async => shared.cells.page_now(request, clock::now),
             Waiting::Blocking => shared.cells.read(request, clock::now),
-        }
+        };
+        page.inspect(|_| shared.cells.served.count_request(request))
     }
 
     fn release_view(&self, route: Route, view: ViewId) {

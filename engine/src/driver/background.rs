@@ -9,20 +9,17 @@
 
 use super::zeros::{self, LogWrites};
 use crate::files;
+use crate::machine::FlushError;
 use crate::mailbox::Mailbox;
 use crate::open_files;
 use crossbeam_queue::SegQueue;
 use floe_os::pool::Pool;
-use floe_os::sys;
+use floe_os::vfs::{Action, Call, DataPath, File, FileKind, OpenOptions, if_found};
 use floe_raft::if_planted;
 use floe_shard::Dump;
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId};
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,7 +28,7 @@ use std::time::Duration;
 const PIECE: usize = 1 << 20;
 /// This much of a snapshot for a follower is left in the page cache. The file is usually deleted before the kernel
 /// writes it back.
-const CACHED_BYTES: i64 = 64 << 20;
+const CACHED_BYTES: u64 = 64 << 20;
 
 /// The delay before a WAL write is retried after a transient error.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -130,9 +127,9 @@ impl Kind {
 
 impl Background {
     /// Creates the thread pools. Completed calls wake the core through its mailbox.
-    pub(super) fn new(name: &str, root: &Path, mailbox: &Arc<Mailbox>) -> Self {
+    pub(super) fn new(name: &str, root: &DataPath, mailbox: &Arc<Mailbox>) -> Self {
         let pools = Kind::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
-        let disk = Disk { root: root.to_owned(), ..Disk::default() };
+        let disk = Disk::new(root);
         Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
     }
 
@@ -198,43 +195,30 @@ pub(super) fn error_kind(error: &io::Error) -> DiskErrorKind {
 }
 
 /// Builds an error whose message names the operation and the file.
-pub(super) fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
+pub(super) fn disk_error(what: &str, path: &DataPath, error: &io::Error) -> DiskError {
     let remedy = open_files::note(error);
-    DiskError { kind: error_kind(error), message: format!("{what} {}: {error}{remedy}", path.display()) }
+    DiskError { kind: error_kind(error), message: format!("{what} {path}: {error}{remedy}") }
 }
 
-/// Creates a directory and its missing ancestors, and syncs the parent of each one.
-pub(super) fn make_dirs(dir: &Path) -> Result<(), DiskError> {
-    let mut missing = Vec::new();
-    let mut at = dir;
-    while !at.is_dir() {
-        missing.push(at);
-        match at.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => at = parent,
-            _ => break,
-        }
+/// Creates a subdirectory and its missing ancestors, and syncs the parent of each one.
+fn make_dirs(dir: &DataPath) -> Result<(), DiskError> {
+    if dir.is_root() || dir.is_dir() {
+        return Ok(());
     }
-    for dir in missing.into_iter().rev() {
-        match fs::create_dir(dir) {
-            Ok(()) => {}
-            // Another core created it first. It may not have synced the parent yet, so the sync below is still
-            // needed.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
-            Err(error) => return Err(disk_error("creating directory", dir, &error)),
-        }
-        let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-        sync_dir(parent.unwrap_or(Path::new(".")))?;
-    }
-    Ok(())
+    // The WAL must not continue in a new directory if its old one has been moved away.
+    dir.check_present().map_err(|error| disk_error("creating directory", dir, &error))?;
+    make_dirs(&dir.parent())?;
+    // Another core may create it first. That may not have synced the parent yet, so the sync is still needed.
+    dir.create_dir_all().map_err(|error| disk_error("creating directory", dir, &error))?;
+    sync_dir(&dir.parent())
 }
 
-fn sync_dir(dir: &Path) -> Result<(), DiskError> {
-    files::sync(dir).map_err(|error| disk_error("syncing directory", dir, &error))
+fn sync_dir(dir: &DataPath) -> Result<(), DiskError> {
+    dir.sync().map_err(|error| disk_error("syncing directory", dir, &error))
 }
 
-#[derive(Default)]
 struct Disk {
-    root: PathBuf,
+    root: DataPath,
     /// Statistics of the core's WAL writes, which pace the preallocation of new segments.
     log_writes: LogWrites,
     /// Set when the core has ended, so that calls stop waiting for a file descriptor or for free space.
@@ -242,7 +226,11 @@ struct Disk {
 }
 
 impl Disk {
-    fn path(&self, path: &DiskPath) -> PathBuf {
+    fn new(root: &DataPath) -> Self {
+        Self { root: root.clone(), log_writes: LogWrites::default(), is_over: AtomicBool::new(false) }
+    }
+
+    fn path(&self, path: &DiskPath) -> DataPath {
         self.root.join(&**path)
     }
 
@@ -277,8 +265,8 @@ impl Disk {
             DiskCall::Rename { from, to } => {
                 let old = self.path(&from);
                 let new = self.path(&to);
-                let what = || format!("renaming {} to", old.display());
-                done(fs::rename(&old, &new).map_err(|error| disk_error(&what(), &new, &error)))
+                let what = || format!("renaming {old} to");
+                done(old.rename(&new).map_err(|error| disk_error(&what(), &new, &error)))
             }
             DiskCall::Remove { path } => done(remove(&self.path(&path))),
             DiskCall::SyncDir { dir } => done(self.with_descriptor(|| sync_dir(&self.path(&dir)))),
@@ -300,7 +288,7 @@ impl Disk {
             }
             DiskCall::Serialize { path, data } => {
                 let mut bytes = Vec::new();
-                data.write(&mut bytes).map_err(|error| disk_error("saving", &self.path(&path), &error))?;
+                data.write(&mut bytes).map_err(|error| save_error(&self.path(&path), &error))?;
                 Ok(DiskDone::Read(bytes.into()))
             }
             DiskCall::Run { job, .. } => {
@@ -310,20 +298,20 @@ impl Disk {
     }
 }
 
-fn create(path: &Path, len: u64, log_writes: &LogWrites) -> Result<(), DiskError> {
+fn create(path: &DataPath, len: u64, log_writes: &LogWrites) -> Result<(), DiskError> {
     let file = create_empty(path)?;
     let created = zeros::fill(path, len, log_writes).and_then(|()| file.sync_data());
     created.map_err(|error: io::Error| disk_error("creating", path, &error))
 }
 
-pub(super) fn remove(path: &Path) -> Result<(), DiskError> {
-    files::if_found(fs::remove_file(path)).map(drop).map_err(|error| disk_error("removing", path, &error))
+pub(super) fn remove(path: &DataPath) -> Result<(), DiskError> {
+    if_found(path.remove_file()).map(drop).map_err(|error| disk_error("removing", path, &error))
 }
 
 /// Writes through the page cache and syncs. Used if the file system lacks O_DIRECT or the core could not get a file
 /// descriptor.
-fn write(path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-    let file = OpenOptions::new().write(true).open(path);
+fn write(path: &DataPath, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+    let file = path.open_with(OpenOptions::WRITE);
     let written = file.and_then(|file| {
         file.write_all_at(bytes, offset)?;
         file.sync_data()
@@ -331,23 +319,36 @@ fn write(path: &Path, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
     written.map_err(|error| disk_error(&format!("writing at {offset} of"), path, &error))
 }
 
-fn create_empty(path: &Path) -> Result<File, DiskError> {
-    let mut file = File::create(path);
+fn create_empty(path: &DataPath) -> Result<File, DiskError> {
+    let mut file = path.create();
     if file.is_err() {
-        path.parent().map_or(Ok(()), make_dirs)?;
-        file = File::create(path);
+        make_dirs(&path.parent())?;
+        file = path.create();
     }
     file.map_err(|error| disk_error("creating", path, &error))
 }
 
-fn save(path: &Path, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {
+fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {
     let write = || {
         let mut out = BufWriter::with_capacity(PIECE, Synced { file, is_passing, unsynced: 0, len: 0 });
         data.write(&mut out)?;
         let Synced { file, len, .. } = out.into_inner()?;
         if is_passing { Ok(len) } else { file.sync_all().map(|()| len) }
     };
-    write().map_err(|error: io::Error| disk_error("saving", path, &error))
+    write().map_err(|error: io::Error| save_error(path, &error))
+}
+
+/// Builds the error of a snapshot. A custom state machine writes its files itself, so the file layer learns only here
+/// that this has failed, or that the machine's directory is gone.
+fn save_error(path: &DataPath, error: &io::Error) -> DiskError {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(FlushError::Lost(reason)) => path.declare_lost(reason.clone()),
+        Some(FlushError::Failed(_)) => {
+            path.monitor().record_error(Call { kind: FileKind::Snapshot, action: Action::Write }, error);
+        }
+        None => {}
+    }
+    disk_error("saving", path, error)
 }
 
 /// A file writer that syncs after each piece except the last.
@@ -364,7 +365,7 @@ impl Write for Synced {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced >= PIECE {
             match self.is_passing {
-                true => sys::write_back(self.file.as_fd(), CACHED_BYTES)?,
+                true => self.file.write_back(CACHED_BYTES)?,
                 false => self.file.sync_data()?,
             }
             self.unsynced = 0;
@@ -385,6 +386,7 @@ mod tests {
     use super::*;
     use floe_shard::state_machine::JobDone;
     use floe_wal::disk::OpOwner;
+    use std::fs;
     use std::sync::mpsc::{Receiver, channel};
 
     /// A snapshot whose save blocks until the test releases it.
@@ -412,7 +414,7 @@ mod tests {
     fn nothing_waits_behind_flushes_and_no_flush_is_cut_short() {
         let dir = tempfile::tempdir().unwrap();
         let mailbox = Arc::new(Mailbox::new(1));
-        let background = Background::new("test", dir.path(), &mailbox);
+        let background = Background::new("test", &DataPath::open_root(dir.path()).unwrap(), &mailbox);
         let op = |number| OpId { owner: OpOwner::Store, number };
         let (goes_on, waits) = [channel(), channel(), channel()].into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
         for (number, waits) in (0..).zip(waits) {
@@ -440,7 +442,7 @@ mod tests {
 
     #[test]
     fn a_write_without_room_is_tried_again_until_there_is_some_or_the_core_has_ended() {
-        let disk = Disk { root: "/dev".into(), ..Disk::default() };
+        let disk = Disk::new(&DataPath::open_root("/dev".as_ref()).unwrap());
         let mut tries = 0;
         let written = disk.with_room(|| {
             tries += 1;

@@ -394,7 +394,7 @@ impl CoreHost {
         }
         let refused =
             self.admission.adjust(&self.mailbox.load_shedder, now, self.mailbox.len(), self.backlog.len());
-        self.metrics.busy.fetch_add(refused, Ordering::Relaxed);
+        self.metrics.busy.fetch_add(refused + self.mailbox.take_overflowed(), Ordering::Relaxed);
     }
 
     /// Carries out the effects that need neither a file nor a socket.

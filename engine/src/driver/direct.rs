@@ -2,13 +2,12 @@
 //! supports it.
 
 use super::background::{disk_error, remove};
-use floe_os::{sys, throttled};
+use floe_os::throttled;
+use floe_os::vfs::{DataPath, File, OpenOptions};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
 use rkyv::util::AlignedVec;
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The number of WAL files that are kept open. The newest are kept, because full segments are no longer written. An
 /// evicted file stays open until its last write completes.
@@ -38,12 +37,12 @@ impl Verdict {
 }
 
 /// Returns the path of a core's probe file.
-pub(super) fn probe_path(root: &Path, core: u16) -> PathBuf {
+pub(super) fn probe_path(root: &DataPath, core: u16) -> DataPath {
     root.join(format!(".probe-c{core}"))
 }
 
 /// Writes the probe file, first buffered and then with direct I/O. The file stays until [`conclude`] is called.
-pub(super) fn probe(path: &Path) -> Result<Verdict, DiskError> {
+pub(super) fn probe(path: &DataPath) -> Result<Verdict, DiskError> {
     let verdict = match write(path) {
         Ok(()) => Verdict::Works,
         Err(error) if is_refusal(&error) => Verdict::Refused,
@@ -67,8 +66,8 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
 
-fn write(path: &Path) -> io::Result<()> {
-    crate::files::write(path, &[0; PROBE_LEN])?;
+fn write(path: &DataPath) -> io::Result<()> {
+    path.write_synced(&[0; PROBE_LEN])?;
     let file = open(path)?;
     // A WAL write may be one block at an odd block's offset, which a disk with larger sectors rejects.
     let mut block = AlignedVec::<BLOCK>::with_capacity(BLOCK);
@@ -77,26 +76,37 @@ fn write(path: &Path) -> io::Result<()> {
 }
 
 /// Whether the file system says that direct writes of one block cannot work. This needs no free space.
-fn is_refused_without_writing(path: &Path) -> bool {
+fn is_refused_without_writing(path: &DataPath) -> bool {
     match open(path) {
-        Ok(file) => sys::direct_io_alignment(&file).is_some_and(|bytes| bytes > BLOCK as u64),
+        Ok(file) => file.direct_io_alignment().is_some_and(|bytes| bytes > BLOCK as u64),
         Err(error) => is_refusal(&error),
     }
 }
 
 /// Opens an existing file for direct writes that are durable when they return. O_DSYNC is much faster than a
 /// separate sync after each write.
-pub(super) fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC).open(path)
+pub(super) fn open(path: &DataPath) -> io::Result<File> {
+    let file = path.open_with(OpenOptions { is_direct: true, syncs_writes: true, ..OpenOptions::WRITE })?;
+    match file.descriptor() {
+        Some(_) => Ok(file),
+        None => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
+    }
+}
+
+/// Opens a WAL segment for direct writes, and has the file layer check that it keeps its name.
+pub(super) fn open_segment(path: &DataPath) -> Result<Arc<File>, DiskError> {
+    let file = Arc::new(open(path).map_err(|error| disk_error("opening", path, &error))?);
+    path.watch(&file);
+    Ok(file)
 }
 
 /// Deletes the probe file, and logs a warning if writes will be slow.
-pub(super) fn conclude(root: &Path, path: &Path, is_direct: bool) -> Result<(), DiskError> {
+pub(super) fn conclude(root: &DataPath, path: &DataPath, is_direct: bool) -> Result<(), DiskError> {
     remove(path)?;
     if !is_direct {
         throttled!(
             WARN, "the file system doesn't support O_DIRECT with 4 KiB blocks: writes are buffered and synced, which is slower",
-            directory = %root.display()
+            directory = %root
         );
     }
     Ok(())
@@ -127,8 +137,9 @@ mod tests {
                 return;
             };
             let device = String::from_utf8(attached.stdout).unwrap();
-            let device = Path::new(device.trim());
-            let found = (probe(device), is_refused_without_writing(device));
+            let device = device.trim();
+            let path = DataPath::open_root("/".as_ref()).unwrap().join(&device[1..]);
+            let found = (probe(&path), is_refused_without_writing(&path));
             Command::new("losetup").arg("--detach").arg(device).status().unwrap();
             assert_eq!(found, (Ok(expected), expected == Verdict::Refused), "{sector_bytes}");
         }

@@ -17,7 +17,6 @@ use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::JoinHandle;

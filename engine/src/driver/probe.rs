@@ -61,6 +61,7 @@ pub(super) fn ring_error(error: &io::Error) -> io::Error {
 }
 
 /// Returns the value of the `kernel.io_uring_disabled` sysctl, or `None` if the kernel does not have it.
+#[allow(clippy::disallowed_methods, reason = "this is not in the data directory")]
 fn disabled() -> Option<u8> {
     std::fs::read_to_string(DISABLED).ok()?.trim().parse().ok()
 }

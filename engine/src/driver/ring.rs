@@ -224,7 +224,8 @@ fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue
             // `ASYNC` makes a kernel thread submit the write. Otherwise ext4 may block the core on its journal, to
             // update the file's timestamp or extents. It does so despite RWF_NOWAIT, and for as long as the disk
             // stalls. The detour adds 6 us to a 130 us synced write (measured with ext4 on virtio).
-            opcode::Write::new(Fd(write.file().as_raw_fd()), rest.as_ptr(), len(rest.len()))
+            let file = write.file().descriptor().expect("only such files are opened for direct writes");
+            opcode::Write::new(Fd(file.as_raw_fd()), rest.as_ptr(), len(rest.len()))
                 .offset(offset)
                 .build()
                 .flags(squeue::Flags::ASYNC)

@@ -11,13 +11,10 @@
 //! waiting for this very segment.
 
 use super::direct;
-use floe_os::sys;
+use floe_os::vfs::{DataPath, OpenOptions};
 use floe_wal::disk::BLOCK;
 use rkyv::util::AlignedVec;
-use std::fs::OpenOptions;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -102,13 +99,12 @@ impl Pace {
 ///
 /// Direct I/O is used where the file system supports it, because copying the zeros into the page cache is useless,
 /// and the WAL's direct writes would have to evict them again. Buffered zeros are synced piece by piece.
-pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
+pub(super) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()> {
     let mut zeros = AlignedVec::<BLOCK>::new();
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
-    let mut options = OpenOptions::new();
-    options.write(true);
-    let (mut file, mut is_direct) = match options.clone().custom_flags(libc::O_DIRECT).open(path) {
-        Err(error) if direct::is_refusal(&error) => (options.open(path)?, false),
+    let direct = OpenOptions { is_direct: true, ..OpenOptions::WRITE };
+    let (mut file, mut is_direct) = match path.open_with(direct) {
+        Err(error) if direct::is_refusal(&error) => (path.open_with(OpenOptions::WRITE)?, false),
         opened => (opened?, true),
     };
 
@@ -116,7 +112,7 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
     let mut pace = Pace::new(log.bytes.load(Ordering::Relaxed));
     while at < len {
         // If the space cannot be reserved, continue with zeros, which either works or reports the actual error.
-        if log.are_large() && sys::reserve(&file, len).is_ok() {
+        if log.are_large() && file.reserve(len).is_ok() {
             break;
         }
         let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
@@ -129,7 +125,7 @@ pub(super) fn fill(path: &Path, len: u64, log: &LogWrites) -> io::Result<()> {
             // The file system allows opening with O_DIRECT, but rejects the writes. With sectors of more than one
             // block, it may reject only some of them.
             Err(error) if is_direct && direct::is_refusal(&error) => {
-                file = options.open(path)?;
+                file = path.open_with(OpenOptions::WRITE)?;
                 is_direct = false;
             }
             written => {
@@ -187,7 +183,8 @@ mod tests {
             log.record(128 << 10);
         }
         assert!(log.are_large());
-        fill(file.path(), 1 << 20, &log).unwrap();
+        let dir = DataPath::open_root(file.path().parent().unwrap()).unwrap();
+        fill(&dir.join(file.path().file_name().unwrap()), 1 << 20, &log).unwrap();
         assert!(std::fs::read(file.path()).unwrap() == vec![0; 1 << 20]);
         assert!(file.as_file().metadata().unwrap().blocks() * 512 >= 1 << 20);
     }

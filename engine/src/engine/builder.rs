@@ -135,7 +135,7 @@ impl EngineBuilder {
     pub fn open(self) -> Result<Engine, OpenError> {
         match self.error {
             Some(error) => Err(error.into()),
-            None => Engine::open_locked(self.settings, self.machines),
+            None => Engine::open_observed(self.settings, self.machines, &super::Opening::default()),
         }
     }
 }

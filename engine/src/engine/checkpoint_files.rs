@@ -11,30 +11,27 @@
 //! Invariant: a checkpoint's file is durably removed before the LSM tree that it refers to. Otherwise the file
 //! could survive a crash and later refer to a different tree.
 
-use crate::files;
 use floe_core::views::MaintenanceError;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::MachineFactory;
 use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_os::throttled;
+use floe_os::vfs::{DataPath, if_found};
 use floe_shard::transaction::Checkpoint;
 use floe_shard::{BadPayload, DumpError, DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
 
 const DIR: &str = "checkpoints";
 /// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
 const THREADS_MAX: usize = 4;
 
 /// The path of a checkpoint's file, and the state machine that holds its state.
-type Saved = (PathBuf, Box<dyn StateMachine>);
+type Saved = (DataPath, Box<dyn StateMachine>);
 
 /// Why a saved checkpoint cannot be reopened.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +50,7 @@ enum CheckpointError {
 
 /// The files of a node's checkpoints.
 pub(super) struct CheckpointFiles {
-    dir: PathBuf,
+    dir: DataPath,
     is_dir_durable: AtomicBool,
     cells: Arc<ReadCells>,
     saved: Mutex<BTreeMap<u64, Saved>>,
@@ -63,7 +60,7 @@ pub(super) struct CheckpointFiles {
 impl CheckpointFiles {
     /// Opens the checkpoints saved before the last restart, and deletes any that cannot be opened. Call this before
     /// any LSM tree is created or removed.
-    pub(super) fn open(node_dir: &Path, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
+    pub(super) fn open(node_dir: &DataPath, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
         let threads = Pool::new("floe-checkpoint", THREADS_MAX);
         let files = Arc::new(Self {
             dir: node_dir.join(DIR),
@@ -73,15 +70,14 @@ impl CheckpointFiles {
             threads,
         });
         // Read this first, because removing a file changes it. A time in the future counts as now.
-        let used_at = fs::metadata(&files.dir).and_then(|dir| dir.modified());
-        let unused = used_at.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
-        for path in fs::read_dir(&files.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let unused_s = files.dir.stat().map_or(0, |dir| clock::wall_s().saturating_sub(dir.modified.0));
+        for path in files.dir.list().unwrap_or_default() {
             if let Err(why) = files.open_one(&path, machines) {
-                throttled!(WARN, "dropping a backup's checkpoint", path = %path.display(), reason = %why);
+                throttled!(WARN, "dropping a backup's checkpoint", %path, reason = %why);
                 files.unlink(&path);
             }
         }
-        cells.views.checkpoints.on_reopened(unused.as_nanos().try_into().unwrap_or(u64::MAX));
+        cells.views.checkpoints.on_reopened((unused_s.max(0) as u64).saturating_mul(1_000_000_000));
         files
     }
 
@@ -89,26 +85,27 @@ impl CheckpointFiles {
     /// only look older after a restart, until their backup uses them again.
     pub(super) fn save_use(&self) {
         let dir = self.dir.clone();
-        let now = UNIX_EPOCH + Duration::from_nanos(clock::wall());
-        let _ = self.threads.run(move || _ = File::open(dir).and_then(|dir| dir.set_modified(now)));
+        let now = clock::wall();
+        let _ = self.threads.run(move || _ = dir.open().and_then(|dir| dir.set_modified(now)));
     }
 
-    fn open_one(&self, path: &Path, machines: &MachineFactory) -> Result<(), CheckpointError> {
+    fn open_one(&self, path: &DataPath, machines: &MachineFactory) -> Result<(), CheckpointError> {
         let parse = |(backup, number)| {
             u128::from_str_radix(backup, 16).ok().zip(u64::from_str_radix(number, 16).ok())
         };
         let (backup, number) = path
             .file_name()
-            .and_then(|it| parse(it.to_str()?.split_once('-')?))
+            .to_str()
+            .and_then(|name| parse(name.split_once('-')?))
             .ok_or(CheckpointError::Name)?;
 
-        let bytes = fs::read(path)?;
+        let bytes = path.read()?;
         let (head, body) = open_dump(&bytes.into())?;
         let mut machine = machines(head.shard);
         machine.internals_mut().freeze();
         machine.restore(&body).map_err(CheckpointError::Restore)?;
         self.cells.views.checkpoints.begin(clock::now(), backup, number)?;
-        self.serve(number, head, (path.into(), machine));
+        self.serve(number, head, (path.clone(), machine));
         Ok(())
     }
 
@@ -126,7 +123,7 @@ impl CheckpointFiles {
             let mut machine = machine.into_inner().expect("nobody has locked it");
             let path = this.dir.join(format!("{backup:x}-{number:x}"));
             if let Err(error) = this.write(&path, &head, &mut *machine) {
-                throttled!(ERROR, "a backup's checkpoint can't be saved", path = %path.display(), %error);
+                throttled!(ERROR, "a backup's checkpoint can't be saved", %path, %error);
                 this.cells.views.checkpoints.release(backup, Some(&[number]));
             }
 
@@ -139,7 +136,7 @@ impl CheckpointFiles {
         }
     }
 
-    fn write(&self, path: &Path, head: &DumpHead, machine: &mut dyn StateMachine) -> io::Result<()> {
+    fn write(&self, path: &DataPath, head: &DumpHead, machine: &mut dyn StateMachine) -> io::Result<()> {
         machine.internals_mut().freeze();
         let state = if machine.has_files() { machine.flush(head) } else { Some(machine.dump()) };
         let mut body = Vec::new();
@@ -147,12 +144,12 @@ impl CheckpointFiles {
         machine.flush_ended();
 
         if !self.is_dir_durable.load(Ordering::Relaxed) || !self.dir.exists() {
-            fs::create_dir_all(&self.dir)?;
-            files::sync(&self.dir.join(".."))?;
+            self.dir.create_dir_all()?;
+            self.dir.parent().sync()?;
             self.is_dir_durable.store(true, Ordering::Relaxed);
         }
-        files::write(path, &encode_dump(head, &body.into()))?;
-        files::sync(&self.dir)
+        path.write_synced(&encode_dump(head, &body.into()))?;
+        self.dir.sync()
     }
 
     /// Makes a saved checkpoint readable, or removes it if it is no longer wanted.
@@ -180,10 +177,10 @@ impl CheckpointFiles {
     }
 
     /// Deletes a checkpoint's file. Returns whether it is durably gone.
-    fn unlink(&self, path: &Path) -> bool {
-        let removed = files::if_found(fs::remove_file(path).and_then(|()| files::sync(&self.dir)));
+    fn unlink(&self, path: &DataPath) -> bool {
+        let removed = if_found(path.remove_file().and_then(|()| self.dir.sync()));
         if let Err(error) = &removed {
-            throttled!(WARN, "a checkpoint can't be removed", path = %path.display(), %error);
+            throttled!(WARN, "a checkpoint can't be removed", %path, %error);
         }
         removed.is_ok()
     }

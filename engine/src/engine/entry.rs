@@ -12,6 +12,7 @@
 //! node id.
 
 use super::notes::{self, COPY, JOIN};
+use super::opening::Opening;
 use super::random;
 use crate::client::remote::Connector;
 use crate::config::{Config, Settings};
@@ -24,6 +25,7 @@ use floe_core::placement::{
 };
 use floe_core::seam::Failure;
 use floe_os::clock;
+use floe_os::vfs::DataPath;
 use floe_raft::ConfigError;
 use floe_shard::{KeyRange, NodeId, ShardId, StateMachine};
 use std::io::ErrorKind;
@@ -48,6 +50,8 @@ pub(super) struct Entry {
 /// `empty` is an empty state machine, which is used only to query its capabilities.
 pub(super) fn enter(
     settings: &mut Settings,
+    opening: &Opening,
+    dir: &DataPath,
     listener: Option<&TcpListener>,
     empty: &dyn StateMachine,
     keyring: Option<Arc<Keyring>>,
@@ -61,15 +65,15 @@ pub(super) fn enter(
         NodeInfo { store, address: address.unwrap_or_default(), labels, ..NodeInfo::default() };
 
     let config = &mut settings.config;
-    let mut copy: Option<Registry> = notes::read(&config.dir, COPY).map_err(Failure::from)?;
+    let mut copy: Option<Registry> = notes::read(dir, COPY).map_err(Failure::from)?;
     let founding = if config.is_joining() {
         let founding;
         let bound = listener.and_then(|listener| listener.local_addr().ok());
-        (config.node, config.cluster, founding) = match boot_record(config)? {
+        (config.node, config.cluster, founding) = match boot_record(dir)? {
             Some(record) => (record.node, record.cluster, record.founding),
             None => {
                 let connector = Connector::of_node(keyring.clone());
-                let registry = join(config, &mut node_info, machine, &connector, bound)?;
+                let registry = join(config, opening, dir, &mut node_info, machine, &connector, bound)?;
                 place_in(copy.insert(registry), node_info.store)?
             }
         };
@@ -101,7 +105,7 @@ pub(super) fn enter(
     };
 
     let cluster_state = ClusterState::new(setup, copy);
-    super::recoveries::load(&cluster_state, &config.dir).map_err(Failure::from)?;
+    super::recoveries::load(&cluster_state, dir).map_err(Failure::from)?;
     Ok(Entry { cluster_state, keyring })
 }
 
@@ -160,14 +164,14 @@ fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), F
 }
 
 /// Reads the boot record. Returns `None` if the directory is new.
-fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
+fn boot_record(dir: &DataPath) -> Result<Option<BootRecord>, Failure> {
     let unusable = |why: &dyn std::error::Error| {
         let advice = "Restore it, or empty the directory to join as a new node";
         Failure::Boot(format!("node.floe can't be used: {why}. {advice}"))
     };
-    match std::fs::read(config.dir.join("node.floe")) {
+    match dir.join("node.floe").read() {
         Ok(bytes) => BootRecord::decode(&bytes).map(Some).map_err(|error| unusable(&error)),
-        Err(error) if error.kind() == ErrorKind::NotFound && !config.dir.join("wal").exists() => Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound && !dir.join("wal").exists() => Ok(None),
         Err(error) => Err(unusable(&error)),
     }
 }
@@ -176,18 +180,19 @@ fn boot_record(config: &Config) -> Result<Option<BootRecord>, Failure> {
 /// store id in `node_info`.
 fn join(
     config: &Config,
+    opening: &Opening,
+    dir: &DataPath,
     node_info: &mut NodeInfo,
     machine: &str,
     connector: &Connector,
     bound: Option<SocketAddr>,
 ) -> Result<Registry, OpenError> {
-    let unwritable = |source| OpenError::Dir { dir: config.dir.clone(), source };
+    let unwritable = |source| OpenError::Dir { dir: dir.to_path_buf(), source };
     let fresh = node_info.clone();
     // Persist the store id before the first request, so that a retry after a crash does not register a second node.
-    match notes::read(&config.dir, JOIN).map_err(Failure::from)? {
+    match notes::read(dir, JOIN).map_err(Failure::from)? {
         Some(noted) => node_info.store = noted,
-        None => notes::write(&config.dir, JOIN, &floe_core::placement::pack(&node_info.store))
-            .map_err(unwritable)?,
+        None => notes::write(dir, JOIN, &floe_core::placement::pack(&node_info.store)).map_err(unwritable)?,
     }
 
     node_info.node = connector.keyring.as_ref().and_then(|keyring| keyring.node()).map_or(0, |node| node.0);
@@ -216,11 +221,11 @@ fn join(
                             "{} belongs to a node that has run before, so it is recreated",
                             JOIN.0
                         );
-                        std::fs::remove_file(config.dir.join(JOIN.0)).map_err(unwritable)?;
+                        dir.join(JOIN.0).remove_file().map_err(unwritable)?;
                         *node_info = fresh;
-                        return join(config, node_info, machine, connector, bound);
+                        return join(config, opening, dir, node_info, machine, connector, bound);
                     }
-                    notes::write(&config.dir, COPY, &registry.encode()).map_err(unwritable)?;
+                    notes::write(dir, COPY, &registry.encode()).map_err(unwritable)?;
                     return Ok(registry);
                 }
                 Ok(_) => reasons.push(format!("{seed}: the response does not match the request")),
@@ -237,8 +242,10 @@ fn join(
                 reasons.join("; ")
             )));
         }
+        let step = format!("waiting to join the cluster: {}", reasons.join("; "));
+        opening.begin_step(&step);
         if !std::mem::replace(&mut has_told, true) {
-            tracing::info!("waiting to join the cluster: {}", reasons.join("; "));
+            tracing::info!("{step}");
         }
         std::thread::sleep(ASK_AGAIN_AFTER);
     }

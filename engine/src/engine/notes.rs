@@ -5,15 +5,13 @@
 //! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
-use crate::files;
 use floe_core::placement::recovery::{Losses, Plan, given_up};
 use floe_core::placement::{Registry, unpack};
 use floe_core::protocol::codec::checksum;
 use floe_core::seam::Failure;
+use floe_os::vfs::DataPath;
 use floe_shard::NodeId;
-use std::fs;
 use std::io;
-use std::path::Path;
 
 /// A file name, and the function that decodes the file's contents.
 pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
@@ -50,8 +48,8 @@ impl From<NoteError> for Failure {
 
 /// Reads a note. Returns `None` if the file is missing or corrupt, which is safe because the node can learn its
 /// contents from the cluster again.
-pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<T>, NoteError> {
-    let bytes = match fs::read(dir.join(name)) {
+pub(super) fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Option<T>, NoteError> {
+    let bytes = match dir.join(name).read() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| NoteError::Read { name, error })?,
     };
@@ -69,6 +67,6 @@ pub(super) fn read<T>(dir: &Path, Note(name, decode): Note<T>) -> Result<Option<
     Ok(noted)
 }
 
-pub(super) fn write<T>(dir: &Path, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
-    files::replace(dir, name, &[packed, &checksum(packed).to_le_bytes()].concat())
+pub(super) fn write<T>(dir: &DataPath, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
+    dir.join(name).replace(&[packed, &checksum(packed).to_le_bytes()].concat())
 }

@@ -22,6 +22,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::node_budgets::NodeBudgets;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
+use floe_os::vfs::DataPath;
 use floe_shard::{CoreAddr, Descriptor};
 use floe_store::{BackgroundGuard, Formats};
 use std::sync::atomic::Ordering;
@@ -30,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 
 /// The state shared by the cores of a node.
 pub(super) struct Parts {
+    pub dir: DataPath,
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub metrics: Vec<Arc<CoreMetrics>>,
     descriptors: Arc<Vec<Descriptor>>,
@@ -46,7 +48,13 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub fn new(settings: &Settings, machines: MachineFactory, stores: PeerStores, entry: Entry) -> Self {
+    pub fn new(
+        settings: &Settings,
+        dir: &DataPath,
+        machines: MachineFactory,
+        stores: PeerStores,
+        entry: Entry,
+    ) -> Self {
         let config = &settings.config;
         let descriptors = entry.cluster_state.setup.founding.descriptors();
         let cells = ReadCells::new(config.node, random(), &descriptors);
@@ -54,9 +62,10 @@ impl Parts {
             cells.views.set_snapshot_budget(store.write_buffer_bytes);
         }
         Self {
+            dir: dir.clone(),
             mailboxes: (0..config.cores).map(|_| Arc::new(Mailbox::new(config.requests_max))).collect(),
             metrics: (0..config.cores).map(|_| Arc::new(CoreMetrics::default())).collect(),
-            checkpoints: CheckpointFiles::open(&config.dir, &cells, &machines),
+            checkpoints: CheckpointFiles::open(dir, &cells, &machines),
             cells,
             descriptors: Arc::new(descriptors),
             identity: Arc::new(OnceLock::new()),
@@ -153,6 +162,7 @@ impl Parts {
             cells: self.cells.clone(),
             metrics: self.metrics[usize::from(me.core)].clone(),
             disk: self.disk.clone(),
+            file_calls: self.dir.monitor().clone(),
             node_budgets: self.node_budgets.clone(),
             descriptors_lacked: floe_os::open_files::lacked_here,
             cluster_state: Some(self.entry.cluster_state.clone()),
@@ -174,7 +184,7 @@ impl Parts {
             worker: Box::new(move |effects, now| Box::new(Worker::new(worker, seed, now, effects))),
             me,
             cores: config.cores,
-            data_dir: config.dir.clone(),
+            data_dir: self.dir.clone(),
             mailbox: self.mailboxes[at].clone(),
             siblings: self.mailboxes.clone(),
             peers: self.entry.cluster_state.members().into_iter().collect(),

@@ -4,11 +4,10 @@
 //! node therefore persists the recovery plan and the list of lost nodes (`RecoveryNotes`), and exchanges that list
 //! with other nodes (`Gossip`; see `placement/recovery/losses.rs`). Both run on the registry watcher's threads.
 
-use crate::files;
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::{io, thread};
 
+use floe_os::vfs::DataPath;
 use floe_shard::NodeId;
 
 use super::notes::{self, LOSSES, NoteError, RECOVERY};
@@ -28,7 +27,7 @@ const CALL_LOST_EVERY: usize = 30;
 ///
 /// # Errors
 /// Fails if this node has been declared lost, or if a file cannot be read.
-pub(super) fn load(cluster_state: &ClusterState, dir: &Path) -> Result<(), NoteError> {
+pub(super) fn load(cluster_state: &ClusterState, dir: &DataPath) -> Result<(), NoteError> {
     // Ignore files from another cluster, which would bar the nodes that happen to have the same ids here.
     let is_own = |origin| origin == 0 || cluster_state.registry().is_none_or(|own| own.origin == origin);
     if let Some((_, losses)) = notes::read(dir, LOSSES)?.filter(|(origin, _)| is_own(*origin)) {
@@ -60,21 +59,21 @@ pub(super) struct RecoveryNotes {
 
 impl RecoveryNotes {
     /// Persists anything new. Of several consecutive failures, only the first is logged.
-    pub fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
+    pub fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &DataPath) {
         match self.save_news(cluster_state, dir) {
             Ok(()) => self.has_failed = false,
             Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
             Err(error) => {
-                tracing::error!(%error, "can't record a recovery in {}; will retry", dir.display())
+                tracing::error!(%error, "can't record a recovery in {dir}; will retry")
             }
         }
     }
 
-    fn save_news(&mut self, cluster_state: &ClusterState, dir: &Path) -> io::Result<()> {
+    fn save_news(&mut self, cluster_state: &ClusterState, dir: &DataPath) -> io::Result<()> {
         if let Some(why) = cluster_state.why_lost().filter(|_| !self.is_barred) {
             // An empty file needs no data block, so this works on a full disk.
-            files::write(&dir.join(BARRED), &[])?;
-            files::sync(dir)?;
+            dir.join(BARRED).write_synced(&[])?;
+            dir.sync()?;
             self.is_barred = true;
             tracing::error!("{why}");
         }
@@ -158,9 +157,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
         open().unwrap().client().cluster().wait().unwrap();
-        let own = notes::read(dir.path(), notes::COPY).unwrap().unwrap().origin;
+        let dir = DataPath::open_root(dir.path()).unwrap();
+        let own = notes::read(&dir, notes::COPY).unwrap().unwrap().origin;
         for origin in [own ^ 1, own] {
-            notes::write(dir.path(), LOSSES, &pack(&(origin, Losses { recovered_at: 1, nodes: [1].into() })))
+            notes::write(&dir, LOSSES, &pack(&(origin, Losses { recovered_at: 1, nodes: [1].into() })))
                 .unwrap();
             assert_eq!(open().is_err(), origin == own);
         }

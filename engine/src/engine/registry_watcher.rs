@@ -20,9 +20,9 @@ use crate::dispatch::RequestSink;
 use crate::transport::gateway::Gateway;
 use floe_core::placement::{ClusterState, ClusterVersion, MetaReply, MetaRequest, NodeRecord};
 use floe_os::clock;
+use floe_os::vfs::DataPath;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
@@ -45,6 +45,7 @@ pub(super) struct RegistryWatcher {
 impl RegistryWatcher {
     pub fn start(
         config: &Config,
+        dir: DataPath,
         cluster_state: &Arc<ClusterState>,
         gateway: Arc<Gateway>,
         connector: Connector,
@@ -71,7 +72,6 @@ impl RegistryWatcher {
         })?;
 
         let cluster_state = cluster_state.clone();
-        let dir = config.dir.clone();
         let follower = thread("follow").spawn(move || follow(&cluster_state, &dir, &gateway, &following))?;
         Ok(Self { until_dropped: vec![swaps, follows], follower: Some(follower) })
     }
@@ -91,7 +91,7 @@ fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
     until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
 }
 
-fn follow(cluster_state: &ClusterState, dir: &Path, gateway: &Gateway, until_dropped: &Receiver<()>) {
+fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until_dropped: &Receiver<()>) {
     let mut told = None;
     let mut learned = 0;
     let mut told_at = 0;
@@ -133,7 +133,7 @@ struct Saved {
 }
 
 impl Saved {
-    fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &Path) {
+    fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &DataPath) {
         let Some(registry) = cluster_state.registry() else { return };
         let version = registry.cluster_version();
         if registry.nodes == self.nodes && version == self.version {

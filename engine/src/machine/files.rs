@@ -17,18 +17,17 @@
 //!
 //! - A flush is durable before `CURRENT` refers to it.
 //! - A history is never deleted while a durable WAL record may refer to it.
-//! - Cores do no I/O in this module, except to open the files at startup.
+//! - Cores do no I/O in this module, except to open the root directory, and the files at startup.
 
 use super::adapter::Make;
+use super::files_root::{FlushError, OpenRoot, Root};
 use super::{Files, Machine, Result, Task};
-use crate::files::{if_found, sync};
 use bytes::Bytes;
 use floe_os::clock::random;
-use floe_os::pool::Pool;
 use floe_os::throttled;
+use floe_os::vfs::{DataPath, OpenOptions, if_found};
 use floe_shard::{Dump, DumpHead, Job, JobDone, ShardId, Stage, encode_dump_with, open_dump_with};
 use parking_lot::Mutex;
-use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -51,19 +50,10 @@ pub(super) struct FileStore<M> {
     pub(super) read_from_disk: ReadFromDisk<M>,
 }
 
-struct Root {
-    dir: PathBuf,
-    /// A random prefix for the names of the histories that this process creates.
-    prefix: String,
-    deleter: Arc<Pool>,
-}
-
 impl<M: Files> FileStore<M> {
     pub(super) fn new(dir: PathBuf) -> Arc<Self> {
-        let prefix = random_name();
-        let deleter = Pool::new("floe-files", 1);
         Arc::new(Self {
-            root: Arc::new(Root { dir: std::path::absolute(&dir).unwrap_or(dir), prefix, deleter }),
+            root: Root::new(dir, random_name()),
             flush: M::flush,
             open: M::open,
             flushed: M::flushed,
@@ -86,9 +76,9 @@ pub(super) fn is_history_name(name: &[u8]) -> bool {
 /// The directory of one history. Unless `is_kept` is set, it is deleted when neither its replica nor any job uses
 /// it.
 struct History {
-    root: Arc<Root>,
+    root: Arc<OpenRoot>,
+    shard: ShardId,
     name: String,
-    dir: PathBuf,
     is_kept: AtomicBool,
     /// The size of the newest flush.
     bytes: AtomicU64,
@@ -98,13 +88,26 @@ struct History {
 
 impl History {
     fn named(root: &Arc<Root>, shard: ShardId, name: String, is_kept: bool) -> Arc<Self> {
-        let dir = root.dir.join(shard.0.to_string()).join(&name);
         let (bytes, flushed) = Default::default();
-        Arc::new(Self { root: root.clone(), name, dir, is_kept: is_kept.into(), bytes, flushed })
+        Arc::new(Self { root: root.open(), shard, name, is_kept: is_kept.into(), bytes, flushed })
     }
 
     fn begin(root: &Arc<Root>, shard: ShardId, is_kept: bool) -> Arc<Self> {
         Self::named(root, shard, format!("{}-{}", root.prefix, random_name()), is_kept)
+    }
+
+    fn relative(&self) -> PathBuf {
+        Path::new(&self.shard.0.to_string()).join(&self.name)
+    }
+
+    /// The path that the machine is given.
+    fn path(&self) -> PathBuf {
+        self.root.root.path.join(self.relative())
+    }
+
+    /// The directory, after checking that [`History::path`] still leads to it.
+    fn dir(&self) -> std::result::Result<DataPath, FlushError> {
+        Ok(self.root.checked()?.join(self.relative()))
     }
 
     fn keep(&self, is_kept: bool) {
@@ -114,72 +117,84 @@ impl History {
     /// Runs `write` to fill the directory `flush`, makes that the current flush, and deletes everything else in the
     /// history.
     fn commit(&self, flush: &str, head: &DumpHead, results: &[u8], write: Task<()>) -> Result<()> {
-        let dir = self.dir.join(flush);
-        let next = self.dir.join("CURRENT.new");
+        let history = self.dir()?;
+        let dir = history.join(flush);
+        let next = history.join("CURRENT.new");
         let prepare = || -> Result<u64> {
-            fs::create_dir_all(&dir)?;
-            write()?;
-            let bytes = visit(&dir, &sync)?;
-            fs::write(&next, encode_dump_with(head, results, &Bytes::copy_from_slice(flush.as_bytes())))?;
-            // Sync the file and four levels of directories, any of which may be new: the history, the shard, the
-            // root, and the root's parent.
-            next.ancestors().take(5).try_for_each(sync)?;
+            dir.create_dir_all()?;
+            let written = write();
+            // If the directory has been moved in the meantime, the machine may have written somewhere else.
+            self.dir()?;
+            written?;
+            let bytes = visit(&dir, &DataPath::sync)?;
+            let name = Bytes::copy_from_slice(flush.as_bytes());
+            next.write_synced(&encode_dump_with(head, results, &name))?;
+            // The directories of the history and of the shard may be new too.
+            for dir in [history.clone(), history.parent(), history.parent().parent()] {
+                dir.sync()?;
+            }
             Ok(bytes)
         };
         let bytes = prepare().inspect_err(|_| delete(&dir))?;
 
         // The rename is the commit point. The previous flush may be deleted only after it is durable.
-        fs::rename(&next, self.dir.join(CURRENT))?;
-        sync(&self.dir)?;
+        next.rename(&history.join(CURRENT))?;
+        history.sync()?;
 
         self.bytes.store(bytes, Ordering::Relaxed);
-        delete_within(&self.dir, |name| name != CURRENT && name != flush);
+        delete_within(&history, |name| name != CURRENT && name != flush);
         Ok(())
     }
 
     /// Deletes the shard's other histories that earlier processes left behind. Those of this process may still be
     /// in use, and are deleted when dropped.
     fn delete_leftovers(&self) {
-        if let Some(shard_dir) = self.dir.parent() {
-            delete_within(shard_dir, |name| name != self.name && !name.starts_with(&self.root.prefix));
+        if let Ok(dir) = self.dir() {
+            delete_within(&dir.parent(), |name| {
+                name != self.name && !name.starts_with(&self.root.root.prefix)
+            });
         }
     }
 
     fn explain(&self, error: impl std::fmt::Display) -> String {
-        format!("{}: {error}", self.dir.display())
+        format!("{}: {error}", self.path().display())
     }
 }
 
 impl Drop for History {
     fn drop(&mut self) {
         if !*self.is_kept.get_mut() {
-            let dir = std::mem::take(&mut self.dir);
-            self.root.deleter.run_anyway(move || delete(&dir));
+            let root = self.root.clone();
+            let relative = self.relative();
+            self.root.root.deleter.run_anyway(move || {
+                if let Ok(dir) = root.checked() {
+                    delete(&dir.join(relative));
+                }
+            });
         }
     }
 }
 
 /// Calls `each` for a path and, recursively, everything under it. Returns the total size of the files.
-fn visit(path: &Path, each: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<u64> {
+fn visit(path: &DataPath, each: &dyn Fn(&DataPath) -> io::Result<()>) -> io::Result<u64> {
     each(path)?;
-    let metadata = fs::symlink_metadata(path)?;
-    if !metadata.is_dir() {
-        return Ok(metadata.len());
+    let stat = path.stat_link()?;
+    if !stat.is_dir {
+        return Ok(stat.len);
     }
-    fs::read_dir(path)?.map(|entry| visit(&entry?.path(), each)).sum()
+    path.list()?.iter().map(|entry| visit(entry, each)).sum()
 }
 
-fn delete(path: &Path) {
-    let deleted = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    if let Err(error) = if_found(deleted) {
-        throttled!(WARN, "can't delete an unused file", path = %path.display(), %error);
+fn delete(path: &DataPath) {
+    if let Err(error) = if_found(path.remove_all()) {
+        throttled!(WARN, "can't delete an unused file", %path, %error);
     }
 }
 
-fn delete_within(dir: &Path, is_unused: impl Fn(&str) -> bool) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_name().to_str().is_some_and(&is_unused) {
-            delete(&entry.path());
+fn delete_within(dir: &DataPath, is_unused: impl Fn(&str) -> bool) {
+    for path in dir.list().unwrap_or_default() {
+        if path.file_name().to_str().is_some_and(&is_unused) {
+            delete(&path);
         }
     }
 }
@@ -214,7 +229,7 @@ impl<M: Machine> ShardFiles<M> {
         self.opened = None;
         let history = self.history.clone();
         let name = random_name();
-        let write = (self.store.flush)(machine, &history.dir.join(&name));
+        let write = (self.store.flush)(machine, &history.path().join(&name));
         Box::new(Flush { history, name, head: head.clone(), results, write })
     }
 
@@ -244,13 +259,13 @@ impl<M: Machine> ShardFiles<M> {
     }
 
     fn open(&mut self) -> Result<M> {
-        let current = fs::read(self.history.dir.join(CURRENT))?.into();
+        let current = self.history.dir()?.join(CURRENT).read()?.into();
         let (head, results, flush) =
             open_dump_with(&current).map_err(|error| format!("{CURRENT}: {error}"))?;
-        let dir = self.history.dir.join(parse_name(&flush)?);
+        let dir = self.history.dir()?.join(parse_name(&flush)?);
         let mut machine = (self.make)(self.shard);
         self.history.bytes.store(visit(&dir, &|_| Ok(()))?, Ordering::Relaxed);
-        (self.store.open)(&mut machine, &dir)?;
+        (self.store.open)(&mut machine, &dir.to_path_buf())?;
         self.opened = Some((head, results.encode()));
         Ok(machine)
     }
@@ -301,10 +316,11 @@ struct Flush {
 impl Dump for Flush {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let Self { history, name, head, results, write } = *self;
-        history
-            .commit(&name, &head, &results, write)
-            .map_err(|error| io::Error::other(history.explain(error)))?;
-        *history.flushed.lock() = Some(history.dir.join(name));
+        history.commit(&name, &head, &results, write).map_err(|error| {
+            let failed = |error| FlushError::Failed(history.explain(error));
+            io::Error::other(error.downcast().map_or_else(failed, |error| *error))
+        })?;
+        *history.flushed.lock() = Some(history.path().join(name));
         history.delete_leftovers();
         out.write_all(history.name.as_bytes())
     }
@@ -321,9 +337,11 @@ struct Incoming<M> {
 }
 
 impl<M: Machine> Incoming<M> {
-    fn append(&self, chunk: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(&self.history.dir)?;
-        File::options().create(true).append(true).open(self.history.dir.join(RECEIVED))?.write_all(chunk)
+    fn append(&self, chunk: &[u8]) -> Result<()> {
+        let dir = self.history.dir()?;
+        dir.create_dir_all()?;
+        let file = dir.join(RECEIVED).open_with(OpenOptions::WRITE_OR_CREATE)?;
+        Ok(file.write_all_at(chunk, file.stat()?.len)?)
     }
 
     fn import(&self, head: &DumpHead) -> Result<JobDone> {
@@ -331,8 +349,8 @@ impl<M: Machine> Incoming<M> {
         self.append(&[])?;
         let flush = random_name();
         let import = self.store.import;
-        let received = self.history.dir.join(RECEIVED);
-        let dir = self.history.dir.join(&flush);
+        let received = self.history.path().join(RECEIVED);
+        let dir = self.history.path().join(&flush);
         let mut importer = (self.make)(self.shard);
         let target = dir.clone();
         // No session table is stored here, because the WAL's record of this snapshot contains it.

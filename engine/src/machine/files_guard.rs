@@ -6,10 +6,9 @@
 //! history name. A start with files removes the marker.
 
 use super::files::is_history_name;
+use floe_os::vfs::{DataPath, if_found};
 use floe_shard::open_dump;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::io;
 
 const MARKER: &str = "whole-snapshots.floe";
 /// A snapshot that only names a history is smaller than this, even with the largest session table.
@@ -33,18 +32,18 @@ pub(crate) enum FilesError {
 ///
 /// # Errors
 /// Fails if the directory requires a machine with files, or on an I/O error.
-pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), FilesError> {
+pub(crate) fn check_files(dir: &DataPath, has_files: bool) -> Result<(), FilesError> {
     let marker = dir.join(MARKER);
-    let sync = |()| crate::files::sync(dir);
+    let sync = |()| dir.sync();
     match (has_files, marker.exists()) {
         (true, false) | (false, true) => Ok(()),
-        (true, true) => fs::remove_file(marker).and_then(sync).map_err(FilesError::RemoveMarker),
+        (true, true) => marker.remove_file().and_then(sync).map_err(FilesError::RemoveMarker),
         _ if names_history(&dir.join("dump")).map_err(FilesError::ListSnapshots)? => {
             Err(FilesError::OpenedWithoutFiles)
         }
         _ => {
             // Ignore errors, because a node must be able to start on a full disk. The next start repeats the check.
-            _ = fs::write(marker, "").and_then(sync);
+            _ = marker.write(&[]).and_then(sync);
             Ok(())
         }
     }
@@ -52,12 +51,9 @@ pub(crate) fn check_files(dir: &Path, has_files: bool) -> Result<(), FilesError>
 
 /// Whether any snapshot names a history. Unreadable snapshots are skipped, because only recovery knows whether they
 /// are needed.
-fn names_history(snapshots: &Path) -> io::Result<bool> {
-    let entries = match fs::read_dir(snapshots) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        listed => listed?.collect::<io::Result<Vec<_>>>()?,
-    };
-    let short = entries.iter().filter(|entry| entry.metadata().is_ok_and(|it| it.len() < NAMING_BYTES_MAX));
-    let mut opened = short.filter_map(|entry| open_dump(&fs::read(entry.path()).ok()?.into()).ok());
+fn names_history(snapshots: &DataPath) -> io::Result<bool> {
+    let paths = if_found(snapshots.list())?.unwrap_or_default();
+    let short = paths.iter().filter(|path| path.stat().is_ok_and(|it| it.len < NAMING_BYTES_MAX));
+    let mut opened = short.filter_map(|path| open_dump(&path.read().ok()?.into()).ok());
     Ok(opened.any(|(_, body)| is_history_name(&body)))
 }

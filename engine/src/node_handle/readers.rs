@@ -164,6 +164,9 @@ impl ReadPermit {
                 state.read(query).map(|page| views.hold_rest(clock::now(), post.request.view(), page.into()))
             }
         };
+        if answer.is_ok() {
+            self.readers.cells.served.count_request(&post.request);
+        }
         // Release the permit before responding, so that it is available for the caller's next read.
         self.is_settled = true;
         drop(self);

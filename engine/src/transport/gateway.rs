@@ -17,6 +17,7 @@ mod cluster;
 mod control;
 mod error;
 mod gets;
+mod health;
 mod listing;
 mod permit;
 mod requests;
@@ -26,7 +27,6 @@ mod writes;
 pub(crate) use self::error::AdmitError;
 use self::error::ForgetError;
 pub(crate) use self::permit::{Permit, PermitError};
-use crate::config::Config;
 use crate::mailbox::Control;
 use crate::node_handle::NodeHandle;
 use crate::session::client_poller::PollerHandle;
@@ -39,6 +39,7 @@ use floe_core::metrics::CoreMetrics;
 use floe_core::placement::ClusterVersion;
 use floe_core::protocol::codec::{Info, ReplicaStatus, encode_info};
 use floe_os::pool::Pool;
+use floe_os::vfs::DataPath;
 use floe_os::{clock, sys};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
@@ -69,6 +70,7 @@ pub struct Gateway {
     node: NodeId,
     boot_epoch: u64,
     started: Nanos,
+    dir: DataPath,
     stores: Arc<PeerStores>,
     shared: Arc<NodeHandle>,
     metrics: Vec<Arc<CoreMetrics>>,
@@ -142,7 +144,7 @@ impl Drop for Visit {
 impl Gateway {
     pub(crate) fn new(
         own: &HelloIdentity,
-        config: &Config,
+        dir: DataPath,
         stores: Arc<PeerStores>,
         shared: Arc<NodeHandle>,
         metrics: Vec<Arc<CoreMetrics>>,
@@ -154,14 +156,15 @@ impl Gateway {
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),
+            dir,
             stores,
             shared,
             metrics,
             tuner,
             keyring,
             sessions: Mutex::default(),
-            helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(config.cores)),
-            checkers: Pool::new("floe-check", 1 + usize::from(config.cores)),
+            helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(own.cores)),
+            checkers: Pool::new("floe-check", 1 + usize::from(own.cores)),
             clerks: Pool::new("floe-clerk", CLERKS),
         })
     }

@@ -23,7 +23,6 @@
 //! deleted.
 
 use super::{Hello, RefusalCode};
-use crate::files;
 use floe_core::placement::{ClusterState, NodeRecord};
 use floe_core::protocol::codec::is_sealed;
 use floe_core::protocol::incarnations::{
@@ -31,13 +30,14 @@ use floe_core::protocol::incarnations::{
 };
 use floe_core::seam::Failure;
 use floe_os::throttled;
+use floe_os::vfs::DataPath;
 use floe_shard::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -70,7 +70,7 @@ impl From<PeerStoresError> for Failure {
 /// The durable record of the data directory ids and boots of a node's peers.
 #[derive(Debug)]
 pub struct PeerStores {
-    dir: PathBuf,
+    dir: DataPath,
     /// The contents of the file.
     incarnations: Mutex<PeerIncarnations>,
     /// Whether this node runs on a stale copy of its directory. It is duplicated here so that cores can read it
@@ -97,7 +97,12 @@ impl PeerStores {
     /// # Errors
     /// Fails if the file cannot be read or was written by a later release. The message says why and what to do.
     pub fn open(dir: &Path) -> Result<Self, PeerStoresError> {
-        let incarnations = match fs::read(dir.join(FILE)) {
+        Self::open_in(&DataPath::open_root(dir).map_err(PeerStoresError::Read)?)
+    }
+
+    /// Like [`PeerStores::open`], in a directory that is already open.
+    pub(crate) fn open_in(dir: &DataPath) -> Result<Self, PeerStoresError> {
+        let incarnations = match dir.join(FILE).read() {
             Ok(bytes) if !is_sealed(MAGIC, &bytes) => {
                 tracing::warn!("{FILE} is damaged, so it is recreated");
                 PeerIncarnations::default()
@@ -107,13 +112,13 @@ impl PeerStores {
             Err(error) => return Err(PeerStoresError::Read(error)),
         };
         Ok(Self {
-            dir: dir.to_owned(),
+            dir: dir.clone(),
             is_older_copy: AtomicBool::new(incarnations.is_older_copy()),
             barred: incarnations.is_older_copy().then(|| incarnations.clone()),
             incarnations: Mutex::new(incarnations),
             is_closed: AtomicBool::new(false),
             // Each `RandomState` is seeded differently, including across processes.
-            start: (RandomState::new().hash_one(dir) as u32).max(1),
+            start: (RandomState::new().hash_one(FILE) as u32).max(1),
             refusals: Mutex::default(),
             met: Mutex::default(),
             cluster_state: None,
@@ -138,11 +143,11 @@ impl PeerStores {
     ///
     /// # Errors
     /// Fails like [`PeerStores::open`], or if the file cannot be written.
-    pub(crate) fn recheck(dir: &Path) -> Result<bool, PeerStoresError> {
-        let mut incarnations = Self::open(dir)?.incarnations.into_inner();
+    pub(crate) fn recheck(dir: &DataPath) -> Result<bool, PeerStoresError> {
+        let mut incarnations = Self::open_in(dir)?.incarnations.into_inner();
         let was_barred = incarnations.recheck();
         if was_barred {
-            files::replace(dir, FILE, &incarnations.encode()).map_err(PeerStoresError::Write)?;
+            dir.join(FILE).replace(&incarnations.encode()).map_err(PeerStoresError::Write)?;
         }
         Ok(was_barred)
     }
@@ -264,7 +269,7 @@ impl PeerStores {
         }
         let knows_store = incarnations.knows_store_of(peer.node);
         match self.replace(&mut incarnations, next) {
-            Err(error) if knows_store && error.kind() == io::ErrorKind::StorageFull => {
+            Err(error) if knows_store && matches!(error.kind(), StorageFull | QuotaExceeded) => {
                 throttled!(
                     WARN, "can't record that a peer has restarted", file = FILE, peer = peer.node.0, %error
                 );
@@ -361,7 +366,7 @@ impl PeerStores {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("this node has stopped"));
         }
-        files::replace(&self.dir, FILE, &next.encode())?;
+        self.dir.join(FILE).replace(&next.encode())?;
         *incarnations = next;
         Ok(())
     }
@@ -371,6 +376,7 @@ impl PeerStores {
 mod tests {
     use super::super::HelloIdentity;
     use super::*;
+    use std::fs;
 
     fn hello(node: u64, store_uuid: u128) -> Hello {
         HelloIdentity { cluster: 1, node: NodeId(node), store_uuid, boot_epoch: 1, cores: 1 }.hello(0, 0)
@@ -427,7 +433,7 @@ mod tests {
     fn who_cant_be_recorded_is_refused_and_heard_again() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
-        let stores = PeerStores::open(&gone).unwrap();
+        let stores = PeerStores::open_in(&DataPath::open_root(dir.path()).unwrap().join("gone")).unwrap();
         assert_eq!(stores.introduce(hello(9, 900), NodeId(1)).start, 0, "what isn't noted is told to nobody");
         assert_eq!(take(&stores, 1, 100), Some(RefusalCode::NotReady));
         fs::create_dir(&gone).unwrap();

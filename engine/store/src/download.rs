@@ -11,51 +11,47 @@
 //! A folder is deleted when a snapshot is installed, when its replica is destroyed, or after an hour without use.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use floe_os::vfs::{DataPath, OpenOptions};
 use floe_raft::Bug;
 use floe_shard::{FilePlace, ShardId};
 use parking_lot::Mutex;
 
 use super::limiter::Limiter;
 use super::manifest::{Content, Manifest, SummedFile};
-use super::removal::remove_any;
 use super::tree::check_whole;
-use floe_os::sys;
 
 const PREFIX: &str = "in";
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(3600);
 
 /// The staging folders of a node.
 pub(super) struct Folders {
-    dir: PathBuf,
+    dir: DataPath,
     /// For each folder, when it was last used and how many bytes its transfer still has to write.
     used: Mutex<BTreeMap<ShardId, (Instant, u64)>>,
 }
 
 impl Folders {
     /// Finds the staging folders that a previous run left in `dir`.
-    pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
+    pub(super) fn open(dir: &DataPath) -> io::Result<Arc<Self>> {
         let mut used = BTreeMap::new();
-        for entry in fs::read_dir(dir)? {
-            let shard = entry?.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
+        for entry in dir.list()? {
+            let shard = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
             used.extend(shard.map(|shard| (ShardId(shard), (Instant::now(), 0))));
         }
-        Ok(Arc::new(Self { dir: dir.into(), used: used.into() }))
+        Ok(Arc::new(Self { dir: dir.clone(), used: used.into() }))
     }
 
-    fn path(&self, shard: ShardId) -> PathBuf {
+    fn path(&self, shard: ShardId) -> DataPath {
         self.dir.join(format!("{PREFIX}{}", shard.0))
     }
 
     /// Forgets the folders that `goes` selects by shard and idle time, and returns their paths for the caller to
     /// delete.
-    pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<PathBuf> {
+    pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<DataPath> {
         let mut used = self.used.lock();
         used.extract_if(.., |shard, (at, _)| goes(*shard, at.elapsed()))
             .map(|(it, _)| self.path(it))
@@ -93,17 +89,17 @@ impl Download {
         Self { folders, limiter, shard, manifest, lacking_bytes: 0, has_checked: false, open: None }
     }
 
-    pub(super) fn dir(&self) -> PathBuf {
+    pub(super) fn dir(&self) -> DataPath {
         self.folders.path(self.shard)
     }
 
     /// Returns the path of a file once it is complete.
-    pub(super) fn path_of(&self, file: Content) -> PathBuf {
+    pub(super) fn path_of(&self, file: Content) -> DataPath {
         self.dir().join(format!("{:032x}", file.checksum))
     }
 
-    fn part_of(&self, file: Content) -> PathBuf {
-        self.path_of(file).with_extension("part")
+    fn part_of(&self, file: Content) -> DataPath {
+        self.dir().join(format!("{:032x}.part", file.checksum))
     }
 
     /// Deletes staged files that are not in the manifest, and returns the resume position and length of each
@@ -113,13 +109,13 @@ impl Download {
             BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
         self.folders.reserve(self.shard, 0);
         if self.dir().is_file() {
-            fs::remove_file(self.dir())?;
+            self.dir().remove_file()?;
         }
-        fs::create_dir_all(self.dir())?;
-        for entry in fs::read_dir(self.dir())? {
-            Some(entry?.path())
-                .filter(|path| !wanted.contains(path))
-                .map_or(Ok(()), |path| remove_any(&path))?;
+        self.dir().create_dir_all()?;
+        for path in self.dir().list()? {
+            if !wanted.contains(&path) {
+                path.remove_all()?;
+            }
         }
 
         if !std::mem::replace(&mut self.has_checked, true) {
@@ -127,14 +123,13 @@ impl Download {
                 self.manifest.files().map(|it| (self.path_of(it), it.checksum)).filter(|it| it.0.exists());
             whole
                 .filter(|(path, sum)| check_whole(path, *sum).is_err())
-                .try_for_each(|it| fs::remove_file(it.0))?;
+                .try_for_each(|it| it.0.remove_file())?;
         }
 
         let mut lacking = Vec::new();
         for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {
             // A file is verified when its last byte arrives, so that byte is always pulled.
-            let offset =
-                fs::metadata(self.part_of(content)).map_or(0, |part| part.len()).min(content.len - 1);
+            let offset = self.part_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
             lacking.push((FilePlace { file, offset }, content.len));
         }
 
@@ -163,13 +158,13 @@ impl Download {
 
         // After a failed sync, the page cache may hold bytes that no later sync will write, so the file is
         // discarded.
-        let discard = |_: &io::Error| _ = fs::remove_file(&part);
+        let discard = |_: &io::Error| _ = part.remove_file();
         let step = self.limiter.transfer_step_bytes();
         for part in bytes.chunks(step as usize) {
             let steps_before = open.len / step;
             open.write(part)?;
             if open.len / step > steps_before {
-                sys::write_back(open.file.as_fd(), 0).inspect_err(discard)?;
+                open.file.write_back(0).inspect_err(discard)?;
             }
             self.limiter.take(part.len() as u64);
         }
@@ -187,19 +182,19 @@ impl Download {
 
         // The file is complete. It gets its final name only after it has been verified and synced.
         if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
-            fs::remove_file(part)?;
+            part.remove_file()?;
             return Err(io::Error::other(format!(
                 "file {:032x} arrived damaged, and will be pulled again",
                 content.checksum
             )));
         }
         open.file.sync_all().inspect_err(discard)?;
-        fs::rename(part, self.path_of(content))
+        part.rename(&self.path_of(content))
     }
 }
 
-fn resume(part: &Path, offset: u64) -> io::Result<SummedFile> {
-    let file: File = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(part)?;
+fn resume(part: &DataPath, offset: u64) -> io::Result<SummedFile> {
+    let file = part.open_with(OpenOptions::WRITE_OR_CREATE)?;
     file.set_len(offset)?;
     SummedFile::new(file, offset)
 }

@@ -11,9 +11,9 @@
 
 use std::fmt::{self, Display};
 use std::io;
-use std::path::Path;
 
 use floe_os::open_files;
+use floe_os::vfs::DataPath;
 use floe_shard::BadPayload;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,17 +49,17 @@ impl StoreError {
         Self { kind: ErrorKind::Other, message: message.into() }
     }
 
-    pub(crate) fn corrupt_at(path: &Path, offset: u64, what: impl Display) -> Self {
-        Self::corruption(format!("{} is damaged at offset {offset}: {what}", path.display()))
+    pub(crate) fn corrupt_at(path: &DataPath, offset: u64, what: impl Display) -> Self {
+        Self::corruption(format!("{path} is damaged at offset {offset}: {what}"))
     }
 
-    pub(crate) fn foreign_table(path: &Path) -> Self {
+    pub(crate) fn foreign_table(path: &DataPath) -> Self {
         Self::corrupt_at(path, 0, "it isn't the table that was written under this name")
     }
 
     /// Classifies an error that says nothing about the contents of a file, such as that of a write.
-    pub(crate) fn io(path: &Path, error: &io::Error) -> Self {
-        Self::io_in(path.display(), error)
+    pub(crate) fn io(path: &DataPath, error: &io::Error) -> Self {
+        Self::io_in(path, error)
     }
 
     /// Like [`StoreError::io`], with a description of the operation instead of a path.
@@ -73,28 +73,28 @@ impl StoreError {
     }
 
     /// Classifies the error of a read at `offset`.
-    pub(crate) fn read(path: &Path, offset: u64, error: &io::Error) -> Self {
+    pub(crate) fn read(path: &DataPath, offset: u64, error: &io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::NotFound => Self::corruption(format!("{} is missing", path.display())),
+            io::ErrorKind::NotFound => Self::corruption(format!("{path} is missing")),
             io::ErrorKind::UnexpectedEof => Self::corrupt_at(path, offset, "the file ends too early"),
             _ if is_corruption(error) => Self::corrupt_at(path, offset, error),
             _ if error.raw_os_error() == Some(libc::EIO) => Self {
                 kind: ErrorKind::ReadFailed,
-                message: format!("{} cannot be read at offset {offset}: {error}", path.display()),
+                message: format!("{path} cannot be read at offset {offset}: {error}"),
             },
             _ => Self::io(path, error),
         }
     }
 
     /// [`StoreError::read`] for `map_err`.
-    pub(crate) fn reading(path: &Path, offset: u64) -> impl Fn(io::Error) -> Self + Copy {
+    pub(crate) fn reading(path: &DataPath, offset: u64) -> impl Fn(io::Error) -> Self + Copy {
         move |error| Self::read(path, offset, &error)
     }
 
     /// Adds that the corruption may instead be in `path`, the file that refers to this one.
-    pub(crate) fn or_in(mut self, path: &Path) -> Self {
+    pub(crate) fn or_in(mut self, path: &DataPath) -> Self {
         if self.is_corruption() {
-            self.message = format!("{self}, or else {} is damaged", path.display());
+            self.message = format!("{self}, or else {path} is damaged");
         }
         self
     }

@@ -7,7 +7,6 @@
 //! Invariant: the last chunk of an SSTable is sent only if the whole file still matches its original checksum, so
 //! corruption does not spread to followers.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -67,7 +66,7 @@ impl TreeExport {
         // rebuild it.
         let mut file = match known {
             Some((_, file)) => file,
-            None => SummedFile::new(File::open(tables.path_of(table.number))?, place.offset)?,
+            None => SummedFile::new(tables.path_of(table.number).open()?, place.offset)?,
         };
 
         let bytes = file.read(len as usize)?;
@@ -110,7 +109,7 @@ impl Export for TreeExport {
         };
         self.read_table(tables, table, place, len)
             .inspect_err(|_| _ = tables.check_table(table.number))
-            .map_err(|error| format!("{}: {error}", tables.path_of(table.number).display()))
+            .map_err(|error| format!("{}: {error}", tables.path_of(table.number)))
     }
 
     fn percent_before(&self, place: FilePlace) -> u8 {

@@ -55,7 +55,7 @@ impl TreeFlush {
         })?;
         tracing::debug!(
             shard = self.head.shard.0, index = self.head.mark.index,
-            dir = %self.stores.path(self.home.number()).display(), bytes,
+            dir = %self.stores.path(self.home.number()), bytes,
             duration_ms = begun.elapsed().as_millis() as u64, "flush finished"
         );
         Ok(())

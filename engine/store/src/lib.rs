@@ -37,6 +37,7 @@
 //!
 //! Each file has one owner that all its readers share, and no owner touches a file after the node has stopped.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]
 

@@ -23,11 +23,8 @@ use crate::format::builder::TableFormat;
 use crate::format::filter::Layout;
 use crate::{Compaction, Compression, Formats};
 use floe_os::space::{Measured, Needs};
-use floe_os::sys;
+use floe_os::vfs::{DataPath, File};
 use floe_shard::Pressure;
-use std::fs::File;
-use std::os::fd::AsFd;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -186,12 +183,12 @@ impl Limiter {
     }
 
     /// Whether a compaction can write `bytes` more and still leave enough space for flushes and the WAL.
-    pub(super) fn has_room(&self, path: &Path, bytes: u64) -> io::Result<bool> {
+    pub(super) fn has_room(&self, path: &DataPath, bytes: u64) -> io::Result<bool> {
         let disk = Measured::of(path)?;
         Ok(disk.free > disk.kept() / 2 + self.memory.used() + bytes)
     }
 
-    pub(super) fn check_room(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn check_room(&self, path: &DataPath) -> io::Result<()> {
         if self.has_room(path, 0)? {
             return Ok(());
         }
@@ -268,7 +265,7 @@ impl<'a> Writing<'a> {
     }
 
     /// Accounts for `bytes` more written to an SSTable. Once per step, waits for the disk and for the rate limit.
-    pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &Path) -> io::Result<()> {
+    pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &DataPath) -> io::Result<()> {
         self.limiter.written[usize::from(!matches!(self.reason, Reason::Flush))]
             .fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
@@ -276,7 +273,7 @@ impl<'a> Writing<'a> {
             return Ok(());
         }
 
-        sys::write_back(table.as_fd(), 0)?;
+        table.write_back(0)?;
         let aborts_at = match self.reason {
             Reason::Flush => Phase::Stopped,
             Reason::Compaction(_) => Phase::Stopping,
@@ -337,7 +334,9 @@ mod tests {
 
     #[test]
     fn a_flush_waits_for_the_rate_only_while_there_is_memory() {
-        let table = tempfile::NamedTempFile::new().unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataPath::open_root(temporary.path()).unwrap();
+        let table = dir.join("table").create().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
         let lags = [3, 4].map(AtomicU8::new);
@@ -345,7 +344,7 @@ mod tests {
             let before = *limiter.paid_until.lock().unwrap();
             let mut writing = Writing::new(&limiter, reason);
             for _ in 0..2 {
-                writing.wrote(STEP_BYTES / 2, table.as_file(), table.path()).unwrap();
+                writing.wrote(STEP_BYTES / 2, &table, &dir).unwrap();
             }
             *limiter.paid_until.lock().unwrap() > before
         };
@@ -358,20 +357,19 @@ mod tests {
 
     #[test]
     fn a_merge_gives_up_once_flushes_need_the_room_and_a_flush_goes_on() {
-        let table = tempfile::NamedTempFile::new().unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = DataPath::open_root(temporary.path()).unwrap();
+        let table = dir.join("table").create().unwrap();
         let memory = Budget::new(1000);
         let limiter = limiter(1 << 40, &memory);
         let debt = AtomicU8::new(4);
         let begin = |reason| Writing::new(&limiter, reason);
         let mut merge = begin(Reason::Compaction(&debt));
         let mut flush = begin(Reason::Flush);
-        merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
+        merge.wrote(STEP_BYTES, &table, &dir).unwrap();
         let mut charge = Charge::new(&memory);
         charge.set(1 << 60);
-        assert_eq!(
-            merge.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap_err().kind(),
-            io::ErrorKind::StorageFull
-        );
-        flush.wrote(STEP_BYTES, table.as_file(), table.path()).unwrap();
+        assert_eq!(merge.wrote(STEP_BYTES, &table, &dir).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        flush.wrote(STEP_BYTES, &table, &dir).unwrap();
     }
 }

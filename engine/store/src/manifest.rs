@@ -10,10 +10,9 @@
 
 use crate::format::FileSpan;
 use crate::tree::read_at;
+use floe_os::vfs::File;
 use floe_shard::archive::{pack_behind, unpack_behind};
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;

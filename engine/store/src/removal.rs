@@ -7,12 +7,8 @@
 //! of a split, a backup or a view may share it.
 
 use super::tree::TABLES;
-use floe_os::sys;
 use floe_os::throttled;
-use std::fs::{self, File};
-use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use floe_os::vfs::{DataPath, OpenOptions, if_found};
 use std::time::Instant;
 use std::{io, thread};
 
@@ -23,38 +19,31 @@ const PAUSE_PART: u32 = 2;
 const FREE_PART_MIN: u64 = 8;
 
 /// Whether the disk has enough free space that a tree can be deleted slowly.
-pub(super) fn can_space_wait(dir: &Path) -> bool {
-    sys::disk_bytes(dir).is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
+pub(super) fn can_space_wait(dir: &DataPath) -> bool {
+    dir.disk_bytes().is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
 }
 
 /// Deletes a tree's directory. Once `has_time` returns false, the rest is deleted without pauses.
-pub(super) fn remove_tree(dir: &Path, mut has_time: impl FnMut() -> bool) {
-    for table in fs::read_dir(dir.join(TABLES)).into_iter().flatten().flatten() {
+pub(super) fn remove_tree(dir: &DataPath, mut has_time: impl FnMut() -> bool) {
+    for table in dir.join(TABLES).list().unwrap_or_default() {
         // A file that fails here is deleted with the directory below.
-        let _ = remove_table(&table.path(), &mut has_time);
+        let _ = remove_table(&table, &mut has_time);
     }
     remove_at_once(dir);
 }
 
-/// Deletes a file or a directory.
-pub(super) fn remove_any(path: &Path) -> io::Result<()> {
-    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
-}
-
-pub(super) fn remove_at_once(dir: &Path) {
-    if let Err(error) = remove_any(dir)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        throttled!(WARN, "unreferenced tables could not be removed", path = %dir.display(), %error);
+pub(super) fn remove_at_once(dir: &DataPath) {
+    if let Err(error) = if_found(dir.remove_all()) {
+        throttled!(WARN, "unreferenced tables could not be removed", path = %dir, %error);
     }
 }
 
-fn remove_table(path: &Path, mut has_time: impl FnMut() -> bool) -> io::Result<()> {
-    let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    fs::remove_file(path)?;
-    let unnamed = file.metadata()?;
-    if unnamed.nlink() == 0 && sys::is_only_opener(file.as_fd()) {
-        for steps_left in (1..unnamed.len().div_ceil(STEP_BYTES)).rev().take_while(|_| has_time()) {
+fn remove_table(path: &DataPath, mut has_time: impl FnMut() -> bool) -> io::Result<()> {
+    let file = path.open_with(OpenOptions { follows_link: false, ..OpenOptions::WRITE })?;
+    path.remove_file()?;
+    let unnamed = file.stat()?;
+    if unnamed.links == 0 && file.is_only_opener() {
+        for steps_left in (1..unnamed.len.div_ceil(STEP_BYTES)).rev().take_while(|_| has_time()) {
             let began = Instant::now();
             file.set_len(steps_left * STEP_BYTES)?;
             thread::sleep(PAUSE_PART * began.elapsed());
@@ -66,6 +55,7 @@ fn remove_table(path: &Path, mut has_time: impl FnMut() -> bool) -> io::Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::{self, File};
 
     #[test]
     fn only_a_table_that_nobody_shares_is_cut() {
@@ -82,7 +72,7 @@ mod tests {
         fs::hard_link(linked, &link).unwrap();
         let reader = File::open(read).unwrap();
         let mut steps = 0;
-        remove_tree(&tree, || {
+        remove_tree(&DataPath::open_root(dir.path()).unwrap().join("tree"), || {
             steps += 1;
             true
         });

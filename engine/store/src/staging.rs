@@ -21,10 +21,10 @@ use super::stores::{Home, Stores};
 use super::tree::{Head, Rows};
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
+use floe_os::vfs::DataPath;
 use floe_raft::if_planted;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump};
 use parking_lot::Mutex;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -38,7 +38,7 @@ pub(super) struct StagedTree {
     stores: Arc<Stores>,
     home: Arc<Home>,
     /// The directory of the replica's current tree, under which I/O errors are recorded.
-    replica_dir: PathBuf,
+    replica_dir: DataPath,
     is_kept: AtomicBool,
 }
 

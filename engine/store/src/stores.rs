@@ -22,15 +22,16 @@ use crate::{Compaction, Formats, LsmSettings};
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
 use floe_os::space::Needs;
+use floe_os::vfs::DataPath;
 use floe_raft::Bug;
 use floe_shard::ShardId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 /// The directory that holds the trees, relative to the node's directory.
 pub(super) const DIR: &str = "store";
@@ -42,7 +43,7 @@ const CLAIM_LOCKS: usize = 251;
 
 /// The state shared by all durable stores of a node. Each `LsmStore` holds a reference to it.
 pub struct Stores {
-    dir: PathBuf,
+    dir: DataPath,
     shared: TreeResources,
     budget: Arc<Budget>,
     /// The time taken to apply a sample of the commands, in nanoseconds.
@@ -93,25 +94,25 @@ impl Stores {
     /// # Errors
     /// Fails if the directory cannot be created or listed.
     pub fn open(dir: &Path, settings: &LsmSettings) -> io::Result<(Arc<Self>, BackgroundGuard)> {
-        Self::open_with(dir, settings, Compaction::default().threads)
+        Self::open_with(&DataPath::create_root(dir)?, settings, Compaction::default().threads)
     }
 
-    /// Like [`Stores::open`], with up to `compactors` regular compaction threads.
+    /// Like [`Stores::open`], in a directory that is already open, and with up to `compactors` regular compaction
+    /// threads.
     pub fn open_with(
-        dir: &Path,
+        dir: &DataPath,
         settings: &LsmSettings,
         compactors: usize,
     ) -> io::Result<(Arc<Self>, BackgroundGuard)> {
         let dir = dir.join(DIR);
-        let is_new = !dir.exists();
-        fs::create_dir_all(&dir)?;
-        if is_new && let Some(parent) = dir.parent() {
-            fs::File::open(parent)?.sync_all()?;
+        if !dir.is_dir() {
+            dir.create_dir()?;
+            dir.parent().sync()?;
         }
 
         let mut strays = BTreeSet::new();
-        for entry in fs::read_dir(&dir)? {
-            let name = entry?.file_name();
+        for entry in dir.list()? {
+            let name = entry.file_name();
             strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
         }
 
@@ -211,7 +212,7 @@ impl Stores {
     }
 
     /// Records the error of a flush or of an incoming snapshot for the tree in `dir`, if it is an I/O error.
-    pub(super) fn record_io_error(&self, dir: &Path, error: &StoreError) {
+    pub(super) fn record_io_error(&self, dir: &DataPath, error: &StoreError) {
         self.shared.files.record_io_error(dir, None, error);
     }
 
@@ -260,7 +261,7 @@ impl Stores {
         }
     }
 
-    pub(super) fn path(&self, number: u64) -> PathBuf {
+    pub(super) fn path(&self, number: u64) -> DataPath {
         tree_path(&self.dir, number)
     }
 
@@ -414,7 +415,7 @@ impl Drop for BackgroundGuard {
     }
 }
 
-pub(super) fn tree_path(store_dir: &Path, number: u64) -> PathBuf {
+pub(super) fn tree_path(store_dir: &DataPath, number: u64) -> DataPath {
     store_dir.join(format!("t{number}"))
 }
 
@@ -513,7 +514,7 @@ impl Home {
             // A failed attempt may have left this directory behind. Nothing refers to it yet, so it is safe to
             // delete.
             if path.exists() {
-                removal::remove_any(&path).map_err(|error| StoreError::io(&path, &error))?;
+                path.remove_all().map_err(|error| StoreError::io(&path, &error))?;
             }
             let tree = match origin.and_then(|origin| origin.tree.get()) {
                 Some(origin) => {

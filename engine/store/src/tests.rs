@@ -7,6 +7,7 @@ use super::*;
 use crate::LsmSettings;
 use bytes::Bytes;
 use floe_checker::random::Random;
+use floe_os::vfs::DataPath;
 use floe_raft::Mark;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
 use floe_shard::{
@@ -34,6 +35,11 @@ mod staging;
 mod transfers;
 mod upkeep;
 mod workloads;
+
+/// Returns a path in an existing directory as the file layer knows it.
+fn data_path(path: &Path) -> DataPath {
+    DataPath::open_root(path.parent().unwrap()).unwrap().join(path.file_name().unwrap())
+}
 
 fn stores(dir: &Path) -> (Arc<Stores>, BackgroundGuard) {
     let (stores, background) = Stores::open(dir, &LsmSettings::default()).unwrap();

@@ -11,11 +11,10 @@
 //!     rows as in `checkpoint`, to the end
 //! ```
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::Path;
 
 use bytes::Bytes;
+use floe_os::vfs::{DataPath, File};
 use floe_shard::{KeyRange, StoredKey};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -104,8 +103,8 @@ pub(super) struct UnflushedFile {
 }
 
 impl UnflushedFile {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let mut rest = BufReader::with_capacity(READ_BYTES, File::open(path)?);
+    pub(super) fn open(path: &DataPath) -> io::Result<Self> {
+        let mut rest = BufReader::with_capacity(READ_BYTES, path.open()?);
         let mut numbers = [[0; 8]; 2];
         rest.read_exact(numbers.as_flattened_mut())?;
         let [hash, ranges] = numbers.map(u64::from_le_bytes);

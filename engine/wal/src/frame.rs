@@ -87,7 +87,7 @@ pub fn frame_bytes(body: usize) -> u64 {
     (FRAME_HEAD + body).next_multiple_of(BLOCK) as u64
 }
 
-fn record_seed(salt: u64, seq: FrameSeq, offset: u64) -> u64 {
+pub(super) fn record_seed(salt: u64, seq: FrameSeq, offset: u64) -> u64 {
     mix(mix(salt, seq), offset)
 }
 

@@ -33,7 +33,7 @@ pub enum CoreHealth {
     /// The core accepts all writes, or runs a release that does not report its health.
     #[default]
     Fit = 0,
-    /// Its write buffer or its WAL is full, which flushes may resolve, or its files keep failing with I/O errors.
+    /// Its write buffer or its WAL is full, which flushes may resolve, or its file calls hang or keep failing.
     Congested = 1,
     /// Its disk is nearly full, so it accepts only deletes, and no checkpoints.
     DiskShort = 2,

@@ -97,6 +97,15 @@ impl Stall {
     }
 }
 
+/// Proposes an empty entry in the first group that this core leads and that has other voters.
+pub(crate) fn probe_wal(table: &mut ReplicaTable) {
+    let now = table.now();
+    let slot = next_leading(table, 0, 2);
+    if slot < table.slot_count() && table[slot].raft.propose(now, EntryKind::Noop, 0, Bytes::new()).is_ok() {
+        table.touch(slot);
+    }
+}
+
 /// Whether the replica leads a group of at least `voters_min` voters.
 fn leads(replica: &Replica, voters_min: usize) -> bool {
     replica.is_leading() && replica.raft.membership().voters.len() >= voters_min

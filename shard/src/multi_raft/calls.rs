@@ -244,6 +244,19 @@ impl MultiRaft {
         }
     }
 
+    /// Reports whether the node's file calls hang or keep failing. Healthier cores then take over the leaderships.
+    #[doc(hidden)]
+    pub fn set_files_impaired(&mut self, are_impaired: bool) {
+        self.admission.are_files_impaired = are_impaired;
+    }
+
+    /// Proposes an empty entry in one group that has a leadership to give away, so that an idle WAL is written.
+    #[doc(hidden)]
+    pub fn probe_wal(&mut self, now: Nanos) {
+        self.advance_clock(now);
+        crate::leadership::probe_wal(&mut self.table);
+    }
+
     /// Reports that the core's WAL currently cannot be made durable (it is *wedged*), or that it works again. It
     /// takes O(shards of this core).
     ///

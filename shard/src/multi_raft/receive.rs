@@ -6,6 +6,7 @@
 //! Invariant: a node may speak only for the replicas that it hosts (`may_speak_for`).
 
 use super::MultiRaft;
+use crate::activity::ActivityKind;
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::support::{Release, SupportMessage};
 use crate::outbox::Event;
@@ -169,7 +170,11 @@ impl MultiRaft {
             if had_matched && self.table[slot].raft.is_leader() && self.table[slot].raft.matched(from) == 0 {
                 self.outbox.events.push(Event::EntriesLost(shard, peer));
             }
-            self.outbox.stats.hand_overs += u64::from(is_hand_over && self.table[slot].raft.is_candidate());
+            if is_hand_over && self.table[slot].raft.is_candidate() {
+                self.outbox.stats.hand_overs += 1;
+                let term = self.table[slot].raft.term();
+                self.outbox.report(shard, term, ActivityKind::TakingOver { peer: peer.node });
+            }
             if_planted!(Bug::ReleaseBeforePublish => self.leadership.release_early(&self.table[slot]));
         }
     }

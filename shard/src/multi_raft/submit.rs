@@ -30,6 +30,8 @@ pub(super) struct Admission {
     only_deletes: bool,
     /// Memory for unflushed data is short, so a replica may exceed its share.
     pub(super) is_memory_short: bool,
+    /// Calls on files other than the WAL hang or keep failing.
+    pub(super) are_files_impaired: bool,
 }
 
 /// Each of these methods accepts a request whose answer follows in [`crate::Output::answers`]. `Err` carries an
@@ -393,6 +395,7 @@ impl MultiRaft {
         match self.admission.refused_for {
             Some(BusyReason::DiskFull) => CoreHealth::DiskFull,
             _ if self.admission.only_deletes => CoreHealth::DiskShort,
+            _ if self.admission.are_files_impaired => CoreHealth::Congested,
             _ if self.repairs.has_persistent_io_errors(&self.table) => CoreHealth::Congested,
             None if !self.snapshots.log_budget.refuses_appends() => CoreHealth::Fit,
             _ => CoreHealth::Congested,

@@ -277,6 +277,7 @@ impl Process {
                 cells: cells.clone(),
                 metrics: metrics.clone(),
                 disk: node.disk_space.clone(),
+                file_calls: Arc::default(),
                 node_budgets: Arc::clone(&node_budgets),
                 descriptors_lacked: || 0,
                 cluster_state: cluster_state.clone(),

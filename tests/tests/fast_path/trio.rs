@@ -79,6 +79,7 @@ impl Node {
             metrics: Arc::default(),
             node_budgets: Arc::default(),
             disk: Arc::default(),
+            file_calls: Arc::default(),
             descriptors_lacked: || 0,
             cluster_state: None,
         };

@@ -1,5 +1,6 @@
 //! One node: its drivers, resources, settings, lifecycle, log output and metrics.
 
+mod counters;
 mod drivers;
 pub mod engine;
 mod fit;
@@ -8,4 +9,5 @@ mod many_cores;
 mod may_stop;
 mod monitoring;
 mod node_process;
+mod stopping;
 mod tuning;

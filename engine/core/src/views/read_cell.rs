@@ -32,6 +32,7 @@
 
 mod planted;
 
+use crate::metrics::ViewReads;
 use crate::op::{Op, Reply};
 use crate::routing::port::DatedRow;
 use crate::routing::routing_table::RoutingTable;
@@ -160,6 +161,8 @@ pub struct ReadCells {
     /// The views that are being compared with those of other replicas.
     pub checks: Checks,
     pub compactions: Compactions,
+    /// The reads that views have served. The callers of this type count them.
+    pub served: ViewReads,
 }
 
 impl ReadCells {
@@ -173,6 +176,7 @@ impl ReadCells {
             views: HeldViews::new(node, seed),
             checks: Checks::default(),
             compactions: Compactions::default(),
+            served: ViewReads::default(),
         };
         for descriptor in shards {
             cells.cell_or_new(descriptor.shard);

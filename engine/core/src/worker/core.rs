@@ -18,6 +18,7 @@ use super::backpressure::{self, Backpressure, lacks_segments};
 use super::connections::{self, Connections};
 use super::context::{Context, Shared};
 use super::disk_watch::{Change, DiskWatch};
+use super::file_watch::FileWatch;
 use super::founding::Founders;
 use super::inbox::{Inbox, receive};
 use super::load::LoadWatch;
@@ -34,7 +35,7 @@ use super::stopping::Stopping;
 use super::{WorkerConfig, checks, gauges, ownership, repairs, restore, shard_log, splits, transactions};
 use crate::boot_record::BootRecord;
 use crate::features::{Feature, ProtocolVersion};
-use crate::metrics::add;
+use crate::metrics::{add, set};
 use crate::op::Reply;
 use crate::placement::ClusterFeature;
 use crate::protocol::codec;
@@ -87,6 +88,7 @@ pub struct Core {
     settled_at: Option<FrameSeq>,
     settling: Settling,
     disk_watch: DiskWatch,
+    file_watch: FileWatch,
     load: LoadWatch,
     budget_share: BudgetShare,
     promise: DurablePromise,
@@ -126,6 +128,7 @@ impl Core {
             settled_at: None,
             settling: Settling::new(record.clone()),
             disk_watch: DiskWatch::new(timeout(config)),
+            file_watch: FileWatch::default(),
             load: LoadWatch::new(now),
             budget_share: BudgetShare::default(),
             promise,
@@ -525,6 +528,8 @@ impl Core {
             cx.multi.free(gone);
         }
 
+        self.file_watch.maybe_check(self.disk_watch.is_stalled(), cx);
+        set(&cx.config.metrics.alive_at, now);
         backpressure::report_health(cx.config, cx.multi);
         gauges::count_stalled(cx);
         self.load.maybe_publish(cx);

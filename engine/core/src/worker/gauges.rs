@@ -1,10 +1,12 @@
 //! Copies the counters of a core's WAL and replicas into its `CoreMetrics`, where other threads can read them.
 
+use super::backpressure::lacks_segments;
 use super::context::Context;
 use super::load::LoadWatch;
 use super::shard_log::log_leader;
 use crate::metrics::set;
 use crate::seam::Event;
+use floe_os::space::Fill;
 use floe_os::throttled;
 use floe_shard::{NodeId, ShardId};
 use std::sync::atomic::Ordering;
@@ -23,8 +25,10 @@ pub(super) fn count(load: &mut LoadWatch, cx: &mut Context) {
     // All cores share one disk, and the metrics of the cores are added up, so only core 0 reports it.
     if cx.config.me.core == 0 {
         set(&metrics.disk_free_bytes, cx.config.disk.free_bytes());
-        set(&metrics.disk_full, cx.config.disk.fill() as u64);
     }
+    // The WAL can lack segments although bytes are free, for example at a quota.
+    let fill = if lacks_segments(cx.config, cx.wal) { Fill::Full } else { cx.config.disk.fill() };
+    set(&metrics.disk_full, fill as u64);
     set(&metrics.log_memory_bytes, cx.multi.log_bytes() as u64);
     set(&metrics.session_bytes, cx.multi.session_bytes() as u64);
     let (buffer_bytes, gaps) = cx.multi.watch_stats();

@@ -31,6 +31,7 @@ pub(super) fn log_activity(NodeId(node): NodeId, Activity { shard: ShardId(shard
     }
     match kind {
         ActivityKind::Created => log!("replica created"),
+        ActivityKind::TakingOver { peer } => log!("leadership transfer received", peer = peer.0),
         ActivityKind::Removed { reason } => log!("replica removed", reason),
         ActivityKind::MembersChanged { index, before, after } => {
             log!("membership changed", index, change = difference(&before, &after), members = list(&after))

@@ -4,10 +4,9 @@
 //! afterwards. On a full disk, something else may be holding the blocks just then, such as a core that is trying to
 //! create a WAL segment. The file is therefore completed later if necessary, and at the latest when the node stops.
 
+use crate::vfs::{DataPath, OpenOptions};
 use parking_lot::Mutex;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::io;
 use std::sync::Arc;
 
 const NAME: &str = "spare.floe";
@@ -19,7 +18,7 @@ const BYTES: u64 = 8 * BLOCK as u64;
 pub struct Spare(Arc<Shared>);
 
 struct Shared {
-    path: PathBuf,
+    path: DataPath,
     /// Whether the last attempt to renew the reserve has failed, and should be repeated.
     is_short: Mutex<bool>,
 }
@@ -27,12 +26,12 @@ struct Shared {
 impl Spare {
     /// Frees the blocks that the previous start has reserved. The directory must stay locked until the result is
     /// dropped.
-    pub fn release(dir: &Path) -> Self {
+    pub fn release(dir: &DataPath) -> Self {
         let path = dir.join(NAME);
-        if let Err(error) = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all())
+        if let Err(error) = path.remove_file().and_then(|()| dir.sync())
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(dir = %dir.display(), %error, "can't remove spare.floe, which reserves space for a start on a full disk");
+            tracing::warn!(%dir, %error, "can't remove spare.floe, which reserves space for a start on a full disk");
         }
         Self(Arc::new(Shared { path, is_short: Mutex::new(false) }))
     }
@@ -42,7 +41,7 @@ impl Spare {
         let mut is_short = self.0.is_short.lock();
         if let Err(error) = fill(&self.0.path) {
             *is_short = true;
-            tracing::warn!(path = %self.0.path.display(), %error, "can't reserve space for the next start yet; will retry");
+            tracing::warn!(path = %self.0.path, %error, "can't reserve space for the next start yet; will retry");
         }
     }
 
@@ -61,19 +60,19 @@ impl Drop for Spare {
         let mut is_short = self.0.is_short.lock();
         *is_short = false;
         if let Err(error) = fill(&self.0.path) {
-            tracing::warn!(path = %self.0.path.display(), %error, "can't reserve space for the next start");
+            tracing::warn!(path = %self.0.path, %error, "can't reserve space for the next start");
         }
     }
 }
 
 /// Extends the file to its full size. The blocks that it already has are kept, even if that fails.
-fn fill(path: &Path) -> io::Result<()> {
-    let mut file = File::options().create(true).append(true).open(path)?;
-    let missing = BYTES.saturating_sub(file.metadata()?.len()).div_ceil(BLOCK as u64);
-    if missing == 0 {
+fn fill(path: &DataPath) -> io::Result<()> {
+    let file = path.open_with(OpenOptions::WRITE_OR_CREATE)?;
+    let len = file.stat()?.len;
+    if len >= BYTES {
         return Ok(());
     }
-    let written = (0..missing).try_for_each(|_| file.write_all(&[0; BLOCK]));
+    let written = (len..BYTES).step_by(BLOCK).try_for_each(|offset| file.write_all_at(&[0; BLOCK], offset));
     file.sync_all().and(written)
 }
 
@@ -84,13 +83,13 @@ mod tests {
     #[test]
     fn a_reserve_that_could_not_be_renewed_is_completed_later() {
         let root = tempfile::tempdir().unwrap();
-        let dir = root.path().join("node");
-        let len = || fs::metadata(dir.join(NAME)).map_or(0, |file| file.len());
+        let dir = DataPath::open_root(root.path()).unwrap().join("node");
+        let len = || dir.join(NAME).stat().map_or(0, |file| file.len);
         // The renewal fails because the directory does not exist yet.
         let spare = Spare::release(&dir);
         let retry = spare.retrier();
         spare.renew();
-        fs::create_dir(&dir).unwrap();
+        dir.create_dir().unwrap();
         retry();
         assert_eq!(len(), BYTES);
 

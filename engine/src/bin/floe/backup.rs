@@ -4,6 +4,8 @@
 use crate::Failure;
 use crate::cluster::Cluster;
 use crate::key_range::RangeArgs;
+use crate::output::counted;
+use crate::output::counted_are;
 use crate::output::tell;
 use crate::spinner::Spinner;
 use clap::{Args, Subcommand};
@@ -81,7 +83,13 @@ pub fn backup(BackupArgs { common, verify }: &BackupArgs) -> Result<(), Failure>
     let dir = &common.dir;
     let options = common.options()?;
     let done = with_progress("the same command", |show| backup::create(&client, dir, &options, show))?;
-    tell(&format!("{} rows of {} shards are in {}\n", done.rows, done.files, dir.display()));
+    tell(&format!(
+        "{} of {} {} in {}\n",
+        counted(done.rows, "row"),
+        counted(done.files, "shard"),
+        if done.rows == 1 { "is" } else { "are" },
+        dir.display()
+    ));
     tell(&moment_of(&done));
     if done.is_resumed {
         tell("this run resumed the backup of an earlier run, so it does not contain later writes\n");
@@ -98,7 +106,7 @@ pub fn restore(RestoreArgs { common, verify, resume, without_ttls }: &RestoreArg
     options.resume = *resume;
     options.without_ttls = *without_ttls;
     let done = with_progress("--resume", |show| backup::restore(&client, &common.dir, &options, show))?;
-    tell(&format!("{} rows are restored\n{}", done.rows, moment_of(&done)));
+    tell(&format!("{} restored\n{}", counted_are(done.rows, "row"), moment_of(&done)));
     match done.refused_pins.join("\n      ") {
         none if none.is_empty() => Ok(()),
         pins => Err(Failure::No(format!("these pins aren't set; `floe pin` sets others:\n      {pins}"))),
@@ -116,7 +124,12 @@ impl Common {
 
     fn verify(&self) -> Result<Progress, Failure> {
         let done = with_progress("", |show| backup::verify(&self.dir, show))?;
-        tell(&format!("{} is whole: {} rows in {} files\n", self.dir.display(), done.rows, done.files));
+        tell(&format!(
+            "{} is whole: {} in {}\n",
+            self.dir.display(),
+            counted(done.rows, "row"),
+            counted(done.files, "file")
+        ));
         Ok(done)
     }
 }

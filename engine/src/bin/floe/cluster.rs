@@ -4,6 +4,7 @@
 use crate::Failure;
 use crate::bytes::Form;
 use crate::key_range::{EmptyBound, RangeArgs};
+use crate::output::counted;
 use clap::Args;
 use floe::remote::Connector;
 use floe::rows::{Format, escape, line};
@@ -308,7 +309,8 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
             // The cluster has just served a page, so the hint about missing leaders would be misleading.
             Err(ReadError::TimedOut) if is_answered => {
                 return Err(format!(
-                    "the deadline passed after {printed} rows: try again, or raise --timeout"
+                    "the deadline passed after {}: try again, or raise --timeout",
+                    counted(printed, "row")
                 )
                 .into());
             }
@@ -330,7 +332,7 @@ pub fn scan(args: ScanArgs) -> Result<(), Failure> {
     }
 
     if args.limit > 0 && printed == args.limit {
-        eprintln!("these are the first {} rows; --limit 0 prints all", args.limit);
+        eprintln!("the output ends after {}; --limit 0 prints all", counted(args.limit, "row"));
     }
     Ok(())
 }

@@ -10,6 +10,8 @@ use crate::cluster::Cluster;
 use crate::formats::Format;
 use crate::interrupt::Interrupt;
 use crate::key_range::RangeArgs;
+use crate::output::counted;
+use crate::output::counted_are;
 use clap::Args;
 use floe::rows::{self, escape};
 use floe::{Bytes, Client, Consistency, KeyRange, Pages, ReadError, Row, ScanOptions};
@@ -107,7 +109,7 @@ pub fn run(args: ExportArgs) -> Result<(), Failure> {
     }
 
     let doubt = if args.stale { "; with --stale, acknowledged writes may be missing" } else { "" };
-    eprintln!("{} rows exported to {name}{doubt}", progress.rows);
+    eprintln!("{} exported to {name}{doubt}", counted(progress.rows, "row"));
     Ok(())
 }
 
@@ -195,13 +197,19 @@ fn cut(args: &ExportArgs, output: Output, progress: &Progress) -> String {
     let (left, append) = match output.cut(has_rows) {
         _ if !has_rows => ("nothing was exported".into(), None),
         Left::Part(len) => {
-            let more = if args.append.is_some() { " more" } else { "" };
-            let held = format!("{rows}{more} rows are in {name}.floe-part");
+            let row = if args.append.is_some() { "more row" } else { "row" };
+            let held = format!("{} in {name}.floe-part", counted_are(rows, row));
             (format!("{held}; resume with this command:\n  {}", go_on(Some(len))), Some(len))
         }
-        Left::Printed if can_print_rest => {
-            (format!("{rows} rows were printed; this command prints the rest:\n  {}", go_on(None)), None)
-        }
+        Left::Printed if can_print_rest => (
+            format!(
+                "{} {} printed; this command prints the rest:\n  {}",
+                counted(rows, "row"),
+                if rows == 1 { "was" } else { "were" },
+                go_on(None)
+            ),
+            None,
+        ),
         Left::Printed | Left::Nothing => return "start the export again from the beginning".into(),
     };
 

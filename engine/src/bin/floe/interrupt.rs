@@ -61,7 +61,7 @@ impl Interrupt {
 }
 
 /// Returns when another signal arrives that isn't a duplicate of the first, or when `grace` is over.
-fn await_second_request(signals: &StopSignals, grace: Option<Duration>) -> io::Result<()> {
+pub fn await_second_request(signals: &StopSignals, grace: Option<Duration>) -> io::Result<()> {
     let first_at = Instant::now();
     while grace.is_none_or(|grace| first_at.elapsed() < grace) {
         if signals.wait_for(DUPLICATES_WITHIN)?.is_some() && first_at.elapsed() >= DUPLICATES_WITHIN {

@@ -5,6 +5,7 @@ mod certs;
 mod resize;
 
 use crate::Failure;
+use crate::output::{counted, counted_are};
 use crate::spawn;
 use clap::{Args, ValueEnum};
 use floe::cli::signals::{StopSignals, terminate};
@@ -139,8 +140,9 @@ fn write_founder(args: &LocalArgs, dir: &Path, node: u16) -> Result<(), String> 
         let nodes = settings.config.members.len();
         if nodes != usize::from(args.nodes) {
             return Err(format!(
-                "{} belongs to a cluster of {nodes} nodes: use --nodes {nodes}, or another --dir",
-                file.display()
+                "{} belongs to a cluster of {}: use --nodes {nodes}, or another --dir",
+                file.display(),
+                counted(nodes, "node")
             ));
         }
         return Ok(());
@@ -197,10 +199,10 @@ fn greeting(addresses: &[String], admin: Option<Tls>) -> String {
     let exports = admin.map_or_else(String::new, |Tls { ca, cert, key, .. }| {
         format!("  export FLOE_CA={ca:?}\n  export FLOE_CERT={cert:?}\n  export FLOE_KEY={key:?}\n")
     });
-    let nodes = addresses.len();
+    let nodes = counted_are(addresses.len(), "node");
     let addresses = addresses.join(",");
     format!(
-        "{nodes} nodes are starting. Ctrl-C stops all of them. In another terminal:\n  \
+        "{nodes} starting. Ctrl-C stops all of them. In another terminal:\n  \
          export FLOE_ENDPOINTS={addresses}\n{exports}  floe put greeting hello\n  floe get greeting\n  floe status --watch\n"
     )
 }

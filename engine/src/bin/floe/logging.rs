@@ -1,7 +1,7 @@
 //! Sets up a node's log output, as text or as JSON.
 //!
-//! A collector expects every line on standard error to be JSON. So in that format, the messages that bypass the
-//! `tracing` subscriber are JSON too: a fatal error, a panic, and the notice about dropped output.
+//! A collector expects every line to be JSON. So in that format, the messages that bypass the `tracing` subscriber are
+//! JSON too: those on standard output, a fatal error, a panic, and the notice about dropped output.
 
 use crate::output::{self, STDERR};
 use clap::ValueEnum;
@@ -11,6 +11,7 @@ use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
@@ -27,7 +28,11 @@ pub enum LogFormat {
 
 /// Starts logging to standard error, filtered by `RUST_LOG`.
 pub fn start(format: LogFormat) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
+    let asked = std::env::var_os("RUST_LOG").unwrap_or_default().to_string_lossy().into_owned();
+    let (filter, complaint) = match filter_for(&asked) {
+        Ok(filter) => (filter, None),
+        Err(complaint) => (EnvFilter::new("info"), Some(complaint)),
+    };
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
     match format {
         LogFormat::Text => subscriber.init(),
@@ -36,6 +41,34 @@ pub fn start(format: LogFormat) {
             IS_JSON.store(true, Ordering::Relaxed);
             std::panic::set_hook(Box::new(log_panic));
         }
+    }
+    if let Some(complaint) = complaint {
+        tracing::warn!("RUST_LOG={asked} is ignored: {complaint}");
+    }
+}
+
+/// Parses the value of `RUST_LOG`. Warnings and errors are logged unless it sets a lower level explicitly.
+fn filter_for(asked: &str) -> Result<EnvFilter, String> {
+    let directives = Vec::from_iter(asked.split(',').map(str::trim).filter(|it| !it.is_empty()));
+    let is_level = |directive: &&str| directive.parse::<LevelFilter>().is_ok();
+    // The library takes any other word for the name of a module, and then logs nothing but that module.
+    let is_typo = |directive: &&&str| !directive.contains(['=', ':', '[']) && !directive.starts_with("floe");
+    let base = match directives.iter().find(is_typo) {
+        _ if directives.iter().any(is_level) => "",
+        Some(word) => {
+            return Err(format!("\"{word}\" is not one of error, warn, info, debug, trace and off"));
+        }
+        None if directives.is_empty() => "info",
+        None => "warn,",
+    };
+    EnvFilter::try_new(format!("{base}{}", directives.join(","))).map_err(|error| error.to_string())
+}
+
+/// Prints lines on standard output. They are JSON if the log is, because a container collects both streams.
+pub fn announce(text: &str) {
+    for line in text.lines() {
+        let is_json = IS_JSON.load(Ordering::Relaxed);
+        output::tell(&if is_json { json_line(Level::INFO, line) } else { format!("{line}\n") });
     }
 }
 
@@ -80,6 +113,17 @@ fn log_panic(panic: &PanicHookInfo) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_mistake_in_the_filter_silences_warnings() {
+        let level = |asked| filter_for(asked).map(|filter| filter.to_string());
+        assert_eq!([level(""), level(" , ")], [Ok("info".into()), Ok("info".into())]);
+        assert_eq!(level("floe_store=debug").unwrap(), "floe_store=debug,warn");
+        assert_eq!(level("off").unwrap(), "off");
+        for mistake in ["inof", "warning", "floe=loud"] {
+            assert!(level(mistake).is_err(), "{mistake}");
+        }
+    }
 
     #[test]
     fn a_message_with_line_breaks_is_one_line_of_json() {

@@ -3,6 +3,8 @@
 //! Each subcommand, or group of related ones, has a module with its arguments and its implementation. Results are
 //! printed with `show` or `print`, and other messages through `output`. `Failure` determines the exit status.
 
+#![allow(clippy::disallowed_methods, reason = "the command line names the user's own files")]
+
 // This must come first, so that all other modules use its `eprintln`.
 #[macro_use]
 mod output;

@@ -16,6 +16,7 @@
 
 use crate::Failure;
 use crate::cluster::Cluster;
+use crate::output::counted_are;
 use crate::status::{Node, ask_nodes};
 use clap::Args;
 use floe::{
@@ -282,8 +283,11 @@ impl<'a> Task<'a> {
                 told = Instant::now();
                 left_before = left;
             }
-            let trouble =
-                format!("{left} shards are left, and there is no progress: {trouble}{}", self.absent());
+            let trouble = format!(
+                "{} left, and there is no progress: {trouble}{}",
+                counted_are(left, "shard"),
+                self.absent()
+            );
             if progress.elapsed() > Duration::from_secs(self.args.patience) {
                 return Err(format!(
                     "{trouble}. Run the same command again to continue; `floe status` shows the progress"

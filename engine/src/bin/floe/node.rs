@@ -1,15 +1,18 @@
 //! `floe node` runs one node as a server process. It wraps an `Engine` with signal handling, log output and the
 //! HTTP endpoints.
 
-use crate::logging::{self, LogFormat};
+use crate::interrupt::await_second_request;
+use crate::logging::{self, LogFormat, announce};
+use crate::output::counted;
+use crate::scrape::{self, Node};
 use crate::{output, spawn};
 use clap::Args;
 use floe::cli::signals::StopSignals;
 use floe::{Config, Engine, Settings, StartReport, config_file};
 use floe_core::boot_record::BootRecord;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// How often the command checks whether a core has failed.
@@ -17,6 +20,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The time allowed for shutdown after a core has failed. Whatever made that core fail may block the others
 /// forever.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+/// The time allowed for shutdown after a signal. Service managers are told to wait for 30 s.
+const STOP_LIMIT: Duration = Duration::from_secs(25);
 /// How often the command checks whether there is a new notice for the operator.
 const NOTICE_EVERY: Duration = Duration::from_millis(500);
 
@@ -29,7 +34,8 @@ const NOTICE_EVERY: Duration = Duration::from_millis(500);
 /// `--set cores=auto` counts the CPUs again.
 ///
 /// SIGTERM and SIGINT stop the node cleanly: it finishes work in progress, for up to three seconds, and seals the WAL.
-/// `kill -9` never loses an acknowledged write; the next start only has to read a little more. SIGHUP is ignored.
+/// If that takes 25 s because the disk hangs, or if a second signal arrives, the process exits with status 2. Like
+/// `kill -9`, that never loses an acknowledged write; the next start only has to read a little more. SIGHUP is ignored.
 ///
 /// If the WAL's disk fails, the node prints the reason and exits with status 2, so that a supervisor can restart it.
 #[derive(Args)]
@@ -70,7 +76,7 @@ pub struct NodeArgs {
     /// For TLS: the file with this node's private key; the setting `tls.key`.
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
-    /// The format of the log output on standard error. `json` writes one object per line.
+    /// The format of the output. `json` writes one object per line, on both standard error and standard output.
     #[arg(long, env = "FLOE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, value_name = "FORMAT")]
     log_format: LogFormat,
     /// Have the other nodes check this directory again, if an earlier release marked it as an older copy.
@@ -146,40 +152,40 @@ fn last_cores(dir: &Path) -> Option<u16> {
 
 /// Runs the node until it stops.
 pub fn run(args: &NodeArgs) -> Result<(), String> {
-    // Block the signals before any thread starts, so that all threads inherit the mask.
-    let signals = StopSignals::block().map_err(no_signals)?;
-    floe::cli::signals::ignore_hangup();
     logging::start(args.log_format);
+    // Block the signals before any thread starts, so that all threads inherit the mask.
+    let signals = catch_signals(StopSignals::block().map_err(no_signals)?)?;
+    floe::cli::signals::ignore_hangup();
     output::spool()?;
 
     let settings = args.settings()?;
     if let Err(error) = floe::open_files::raise_limit() {
         tracing::warn!(%error, "can't raise the limit of open files");
     }
-    let metrics = args.metrics.as_deref().map(crate::scrape::listen).transpose()?;
-    let begun = Instant::now();
-    if args.recheck && Engine::recheck_directory(&settings.config.dir).map_err(|error| error.to_string())? {
-        tracing::info!(
-            "an earlier release marked this directory as an older copy; the peers will check it again"
-        );
+    let node = Arc::new(Node::default());
+    if let Some(address) = &args.metrics {
+        scrape::start(address, node.clone(), args.metrics_tls)?;
     }
 
-    let Some(engine) = open(settings, &signals)? else { return Ok(()) };
+    let begun = Instant::now();
+    let Some(engine) = open(settings, args.recheck, node.clone(), &signals)? else { return Ok(()) };
+    let engine = Arc::new(engine);
+    node.serve(&engine);
     let config = engine.settings().config;
-    output::tell(&started(&config, &engine, begun.elapsed()));
-    let mut engine = Arc::new(engine);
-    tell_notices(&engine)?;
-    if let Some(listener) = metrics {
-        crate::scrape::start(listener, config.node, &engine, engine.keyring().filter(|_| args.metrics_tls))?;
-    }
+    announce(&started(&config, &engine, begun.elapsed()));
+    tell_notices(Arc::downgrade(&engine))?;
     if args.until_stdin_ends {
         stop_with_stdin()?;
     }
 
     let failure = loop {
-        if let Some(signal) = signals.wait_for(LOOK_EVERY).map_err(no_signals)? {
-            output::tell(&format!("node {}: stopping ({signal})\n", config.node.0));
-            break None;
+        match signals.recv_timeout(LOOK_EVERY) {
+            Ok(signal) => {
+                announce(&format!("node {}: stopping ({signal})", config.node.0));
+                break None;
+            }
+            Err(RecvTimeoutError::Disconnected) => break Some("can't wait for signals".into()),
+            Err(RecvTimeoutError::Timeout) => {}
         }
         if let Some(reason) = engine.failure() {
             let reason = format!("the node can't go on: {reason}");
@@ -188,36 +194,63 @@ pub fn run(args: &NodeArgs) -> Result<(), String> {
         }
     };
 
-    let engine = loop {
-        match Arc::try_unwrap(engine) {
-            Ok(engine) => break engine,
-            // Another thread, such as one serving metrics, still holds the engine.
-            Err(still) => engine = still,
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    };
-
-    engine.shutdown();
+    node.begin_stop();
+    engine.stop();
     match failure {
-        None => output::tell(&format!("node {}: stopped\n", config.node.0)),
+        None => announce(&format!("node {}: stopped", config.node.0)),
         Some(reason) => return Err(reason),
     }
     Ok(())
 }
 
+/// Starts a thread that passes the first signal on, and then makes sure that the process ends. It never touches the
+/// disk, so this works whatever the other threads are waiting for.
+fn catch_signals(signals: StopSignals) -> Result<Receiver<&'static str>, String> {
+    let (sender, receiver) = channel();
+    spawn("floe-signals", move || {
+        let Ok(signal) = signals.wait() else { return };
+        let begun = Instant::now();
+        // An error means that the process is already exiting.
+        _ = sender.send(signal);
+        if await_second_request(&signals, Some(STOP_LIMIT)).is_ok() {
+            let cause = match begun.elapsed() < STOP_LIMIT {
+                true => "a second signal has arrived".into(),
+                false => {
+                    format!("the node has not stopped within {} s; its disk may hang", STOP_LIMIT.as_secs())
+                }
+            };
+            exit_now(&format!("exiting without a clean stop, which loses no acknowledged write: {cause}"));
+        }
+    })?;
+    Ok(receiver)
+}
+
 /// Opens the node on another thread, so that a signal can interrupt a long wait to join. Returns `None` in that
 /// case. The process then exits in the middle of startup, which is no worse than a crash.
-fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, String> {
+fn open(
+    settings: Settings,
+    recheck: bool,
+    node: Arc<Node>,
+    signals: &Receiver<&'static str>,
+) -> Result<Option<Engine>, String> {
     let (done, opened) = channel();
-    spawn("floe-open", move || drop(done.send(Engine::open_tuned(settings))))?;
+    let open = move || {
+        if recheck && Engine::recheck_directory(&settings.config.dir)? {
+            tracing::info!(
+                "an earlier release marked this directory as an older copy; the peers will check it again"
+            );
+        }
+        Engine::open_observed(settings, None, &node.opening)
+    };
+    spawn("floe-open", move || drop(done.send(open())))?;
     loop {
         match opened.recv_timeout(LOOK_EVERY) {
             Ok(engine) => return engine.map(Some).map_err(|error| error.to_string()),
             Err(RecvTimeoutError::Disconnected) => return Err("the node panicked while starting".into()),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        if let Some(signal) = signals.wait_for(Duration::ZERO).map_err(no_signals)? {
-            output::tell(&format!("the node has stopped before it served ({signal})\n"));
+        if let Ok(signal) = signals.try_recv() {
+            announce(&format!("the node has stopped before it served ({signal})"));
             return Ok(None);
         }
     }
@@ -227,10 +260,14 @@ fn open(settings: Settings, signals: &StopSignals) -> Result<Option<Engine>, Str
 fn give_up_later(reason: String) -> Result<(), String> {
     spawn("floe-give-up", move || {
         std::thread::sleep(GIVE_UP_AFTER);
-        logging::fatal(&reason);
-        output::drain();
-        std::process::exit(2);
+        exit_now(&reason);
     })
+}
+
+fn exit_now(reason: &str) -> ! {
+    logging::fatal(reason);
+    output::drain();
+    std::process::exit(2)
 }
 
 fn started(config: &Config, engine: &Engine, took: Duration) -> String {
@@ -240,7 +277,8 @@ fn started(config: &Config, engine: &Engine, took: Duration) -> String {
     let recovered = match boot_epoch {
         1 => "new directory".into(),
         _ => format!(
-            "recovered {shards} shards from {bytes} bytes of log in {:.2} s ({torn_bytes} bytes of a torn end cut off), start number {boot_epoch}",
+            "recovered {} from {bytes} bytes of log in {:.2} s ({torn_bytes} bytes of a torn end cut off), start number {boot_epoch}",
+            counted(shards, "shard"),
             took.as_secs_f64()
         ),
     };
@@ -252,15 +290,14 @@ fn started(config: &Config, engine: &Engine, took: Duration) -> String {
 }
 
 /// Starts a thread that prints each new notice for the operator, such as why the node has no replicas yet.
-fn tell_notices(engine: &Arc<Engine>) -> Result<(), String> {
-    let engine = Arc::downgrade(engine);
+fn tell_notices(engine: Weak<Engine>) -> Result<(), String> {
     spawn("floe-notices", move || {
         let mut told = None;
         while let Some(notice) = engine.upgrade().map(|engine| engine.notice()) {
             if notice != told
                 && let Some(notice) = &notice
             {
-                output::tell(&format!("{}\n", notice.text));
+                announce(&notice.text);
             }
             told = notice;
             std::thread::sleep(NOTICE_EVERY);

@@ -3,6 +3,7 @@
 use crate::Failure;
 use crate::bytes::Form;
 use crate::cluster::Cluster;
+use crate::output::counted_are;
 use crate::placement::{say, watch};
 use crate::status::overview::{stuck_lines, unless_older};
 use clap::Args;
@@ -64,7 +65,8 @@ pub fn split(args: SplitArgs) -> Result<(), Failure> {
                 let stuck = String::from_iter(stuck.iter().flat_map(|line| ["\n", line.as_str()]));
                 let left = cluster.splits_pending;
                 Ok(ControlFlow::Continue(format!(
-                    "{left} splits are left; each needs its shard to have a leader and no move{stuck}"
+                    "{} left; each needs its shard to have a leader and no move{stuck}",
+                    counted_are(left, "split")
                 )))
             }
             done => done.map(ControlFlow::Break),

@@ -1,6 +1,7 @@
 //! `floe recover` restores service after shards have permanently lost their quorum. It prints the plan and, with
 //! `--accept-loss`, executes it. The algorithm is in `placement/recovery.rs` of `floe-core`.
 
+use crate::output::counted_are;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -63,7 +64,7 @@ pub fn run(args: &RecoverArgs) -> Result<(), Failure> {
     let mut told_at = Instant::now();
     let left = connector.recover(endpoints, &options, |left| {
         if told_at.elapsed() >= TELL_EVERY {
-            eprintln!("{} shards are left", left.shards.len());
+            eprintln!("{} left", counted_are(left.shards.len(), "shard"));
             told_at = Instant::now();
         }
     })?;

@@ -1,17 +1,22 @@
 //! A minimal HTTP and HTTPS server for monitoring and orchestration. It serves `/metrics`, `/health`, `/ready` and
 //! `/may-stop`, with one thread and one request per connection.
+//!
+//! It runs for as long as the process does. While the node starts or stops, every page is a 503 that says so.
 
 mod exposition;
 mod probes;
 
+use crate::output::counted;
+use floe::engine::Opening;
 use floe::tls::Keyring;
-use floe::{Engine, NodeId, open_files};
+use floe::{Engine, open_files};
+use floe_core::health::ProblemKind;
 use floe_os::throttled;
+use parking_lot::Mutex;
 use probes::{Asker, Probes};
 use rustls::{ServerConnection, Stream};
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Weak};
@@ -28,24 +33,40 @@ const HEAD_BYTES_MAX: usize = 8 << 10;
 /// The delay after a failed accept, for example when file descriptors have run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Binds the address.
-pub fn listen(address: &str) -> Result<TcpListener, String> {
-    TcpListener::bind(address)
-        .map_err(|error| format!("can't serve metrics on {address}: {error}; check --metrics"))
+/// The node that the server reports on.
+#[derive(Default)]
+pub struct Node {
+    pub opening: Opening,
+    /// `None` until the node has started, and an empty reference once it stops.
+    engine: Mutex<Option<Weak<Engine>>>,
 }
 
-/// Serves requests until the engine is dropped. The server uses TLS if `keyring` is given.
-pub fn start(
-    listener: TcpListener,
-    node: NodeId,
-    engine: &Arc<Engine>,
-    keyring: Option<Arc<Keyring>>,
-) -> Result<(), String> {
-    let engine = Arc::downgrade(engine);
+impl Node {
+    pub fn serve(&self, engine: &Arc<Engine>) {
+        *self.engine.lock() = Some(Arc::downgrade(engine));
+    }
+
+    pub fn begin_stop(&self) {
+        *self.engine.lock() = Some(Weak::new());
+    }
+
+    /// Returns the engine, or why there is none.
+    fn engine(&self) -> Result<Arc<Engine>, String> {
+        match &*self.engine.lock() {
+            None => Err(self.opening.describe() + "\n"),
+            Some(engine) => engine.upgrade().ok_or_else(|| "the node is stopping\n".into()),
+        }
+    }
+}
+
+/// Starts serving requests on `address`, with the node's certificate if `uses_tls` is set.
+pub fn start(address: &str, node: Arc<Node>, uses_tls: bool) -> Result<(), String> {
+    let listener = TcpListener::bind(address)
+        .map_err(|error| format!("can't serve metrics on {address}: {error}; check --metrics"))?;
     let probes = Arc::new(Probes::default());
     let serve = move || {
         let mut clients: VecDeque<Weak<TcpStream>> = VecDeque::new();
-        while engine.strong_count() > 0 {
+        loop {
             let client = match listener.accept() {
                 Ok((client, _)) => Arc::new(client),
                 Err(error) => {
@@ -66,12 +87,15 @@ pub fn start(
             }
             clients.push_back(Arc::downgrade(&client));
 
-            let engine = engine.clone();
-            let keyring = keyring.clone();
+            let keyring = node.opening.keyring().filter(|_| uses_tls);
+            if uses_tls && keyring.is_none() {
+                // The certificate is the first thing that a start loads.
+                continue;
+            }
+            let node = node.clone();
             let probes = probes.clone();
             let serve_one = move || {
-                if let Err(error) =
-                    converse(&client, keyring.as_deref(), |head| answer(head, node, &engine, &probes))
+                if let Err(error) = converse(&client, keyring.as_deref(), |head| answer(head, &node, &probes))
                 {
                     tracing::debug!(%error, "a metrics client disconnected");
                 }
@@ -110,20 +134,17 @@ fn converse(
     client.flush()
 }
 
-/// Builds the response to a request, or an empty string if the engine is gone. The engine is held only while it is
-/// being queried, because shutdown waits until nobody else holds it.
-fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> String {
+/// Builds the response to a request.
+fn answer(head: &str, node: &Node, probes: &Probes) -> String {
     let mut words = head.split(' ');
     let method = words.next().unwrap_or_default();
     let target = words.next().unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default();
-    let Some(engine) = engine.upgrade() else { return String::new() };
-    let (status, body) =
-        match matches!(method, "GET" | "HEAD").then(|| page(path, node, engine, probes)).flatten() {
-            Some(Ok(body)) => ("200 OK", body),
-            Some(Err(why)) => ("503 Service Unavailable", why),
-            None => ("404 Not Found", "GET /metrics, /health, /ready or /may-stop\n".into()),
-        };
+    let (status, body) = match matches!(method, "GET" | "HEAD").then(|| page(path, node, probes)).flatten() {
+        Some(Ok(body)) => ("200 OK", body),
+        Some(Err(why)) => ("503 Service Unavailable", why),
+        None => ("404 Not Found", "GET /metrics, /health, /ready or /may-stop\n".into()),
+    };
     let length = body.len();
     let mut said = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
@@ -136,13 +157,14 @@ fn answer(head: &str, node: NodeId, engine: &Weak<Engine>, probes: &Probes) -> S
 
 /// Renders the page at `path`, or returns `None` if there is no such page. An error describes what is wrong with
 /// the node or its cluster.
-fn page(path: &str, node: NodeId, engine: Arc<Engine>, probes: &Probes) -> Option<Result<String, String>> {
+fn page(path: &str, node: &Node, probes: &Probes) -> Option<Result<String, String>> {
     let line = |said: Result<String, String>| said.map(|yes| yes + "\n").map_err(|no| no + "\n");
+    let engine = node.engine();
     Some(match path {
-        "/metrics" => Ok(exposition::metrics(node, &engine)),
-        "/health" => health(&engine),
-        "/ready" => health(&engine).and_then(|_| line(probes.ready(&Asker::of(engine)))),
-        "/may-stop" => line(probes.may_stop(&Asker::of(engine))),
+        "/metrics" => engine.map(|engine| exposition::metrics(engine.node(), &engine)),
+        "/health" => engine.and_then(|engine| health(&engine)),
+        "/ready" => engine.and_then(|it| health(&it).and_then(|_| line(probes.ready(&Asker::of(&it))))),
+        "/may-stop" => engine.and_then(|engine| line(probes.may_stop(&Asker::of(&engine)))),
         _ => return None,
     })
 }
@@ -193,39 +215,18 @@ impl Write for Timed<'_> {
 }
 
 fn health(engine: &Engine) -> Result<String, String> {
-    let status = engine.status();
-    let ended: Vec<_> =
-        (0..).zip(&status.cores).filter(|(_, core)| !core.runs).map(|(at, _): (u16, _)| at).collect();
-    let counted = engine.metrics();
-    let mut wrong = String::new();
-    // Writing to a String can't fail.
-    if !ended.is_empty() {
-        let _ = writeln!(wrong, "cores {ended:?} are not running; see the node's log");
+    let problems = engine.health();
+    if problems.is_empty() {
+        let cores = counted(engine.settings().config.cores, "core");
+        return Ok(format!("ok: {cores}, {}\n", counted(engine.leaders().len(), "replica")));
     }
-    if let Some(notice) = engine.notice().filter(|notice| notice.waits) {
-        let _ = writeln!(wrong, "{}", notice.text);
-    }
-    if let Some(why) = engine.isolation().or_else(|| engine.unmet_predecessor()) {
-        let _ = writeln!(wrong, "{why}");
-    }
-    if let Some(why) = engine.tls_status().and_then(|tls| tls.refused) {
-        let _ = writeln!(wrong, "TLS connections are impossible: {why}");
-    }
-    if counted.disk_full > 0 {
-        let left = counted.disk_free_bytes >> 20;
-        let taken = if counted.disk_full == 1 { "only deletes" } else { "no writes" };
-        let _ = writeln!(wrong, "the disk has {left} MiB left: {taken} are accepted until space is freed");
-    }
-    if open_files::are_lacking() {
-        wrong.push_str("no file descriptor is left: files and connections are waiting for one\n");
-    }
-    if counted.replicas_standing > 0 {
-        for replica in status.shards.iter().filter(|replica| !replica.fault.is_empty()) {
-            let _ = writeln!(wrong, "shard {} is stalled on this node: {}", replica.shard, replica.fault);
+    let mut lines = String::from_iter(problems.iter().map(|problem| format!("{}\n", problem.text)));
+    if problems.iter().any(|problem| problem.kind == ProblemKind::ReplicasStalled) {
+        // A status repeats the node's own problems for each of its replicas.
+        let is_own = |fault: &str| problems.iter().any(|problem| fault.starts_with(&problem.text));
+        for replica in engine.status().shards.iter().filter(|it| !it.fault.is_empty() && !is_own(&it.fault)) {
+            lines += &format!("shard {} is stalled on this node: {}\n", replica.shard, replica.fault);
         }
     }
-    match wrong.is_empty() {
-        true => Ok(format!("ok: {} cores, {} replicas\n", status.cores.len(), status.shards.len())),
-        false => Err(wrong),
-    }
+    Err(lines)
 }

@@ -11,6 +11,7 @@ mod tls;
 
 use crate::Failure;
 use crate::cluster::Cluster;
+use crate::output::counted;
 use clap::Args;
 use floe::rows::escape;
 use floe::{
@@ -259,9 +260,9 @@ impl ClusterSummary {
             let unled = self.shards.iter().filter(|shard| shard.unled.contains(&node.id)).count();
             if unled > 0 {
                 wrong.push(format!(
-                    "node {} knows no leader for {unled} shards that have one: if this persists, the other nodes' logs \
+                    "node {} knows no leader for {} with a leader elsewhere: if this persists, the other nodes' logs \
                      explain why they don't talk to it",
-                    node.id
+                    node.id, counted(unled, "shard")
                 ));
             }
         }
@@ -389,7 +390,9 @@ impl ClusterSummary {
         let few = self.shards.iter().filter(|shard| shard.leader > 0 && shard.voters.len() < should).count();
         if few > 0 && !self.cluster.as_ref().is_ok_and(|cluster| cluster.policy.balance > Balance::Off) {
             out += &format!(
-                "{few} shards have fewer than {should} voters: `floe admit NODE` gives them another\n"
+                "{} {} fewer than {should} voters: `floe admit NODE` adds one\n",
+                counted(few, "shard"),
+                if few == 1 { "has" } else { "have" }
             );
         }
         out
@@ -577,7 +580,7 @@ mod tests {
         summary.shards.remove(0);
         assert_eq!(summary.verdict(), Ok(()));
         summary.shards[0].unled.push(1);
-        assert!(summary.verdict().unwrap_err().starts_with("node 1 knows no leader for 1 shards"));
+        assert!(summary.verdict().unwrap_err().starts_with("node 1 knows no leader for 1 shard "));
         summary.shards[0].unled.clear();
         summary.shards[0].replicas = vec![(1, 0, "table 9 is damaged".into()), (2, 3, String::new())];
         assert_eq!(summary.verdict().unwrap_err(), "node 1, replicas of shards 1: table 9 is damaged");

@@ -1,5 +1,6 @@
 //! `floe wal` verifies and inspects the write-ahead log of a stopped node.
 
+use crate::output::counted;
 use clap::{Args, Subcommand};
 use floe::offline::{DirectorySurvey, survey_directory};
 use floe_wal::{Finding, Survey};
@@ -76,7 +77,9 @@ fn summary(stream: &Survey) -> String {
     let torn = stream.torn_bytes;
     let segments = stream.segments.len();
     format!(
-        "stream {id}: {segments} segments, {frames} frames of {bytes} bytes, {end}, {torn} bytes torn off"
+        "stream {id}: {}, {} of {bytes} bytes, {end}, {torn} bytes torn off",
+        counted(segments, "segment"),
+        counted(frames, "frame")
     )
 }
 
@@ -95,7 +98,7 @@ fn contents(stream: &Survey) -> Vec<String> {
         });
     }
     for (kind, count) in &stream.records {
-        lines.push(format!("  {count} {kind} records"));
+        lines.push(format!("  {}", counted(count, &format!("{kind} record"))));
     }
     for (shard, state) in &stream.shards {
         let last = state.entries.last().map_or(state.flushed, |entry| entry.mark);

@@ -10,6 +10,8 @@ use crate::key_range::{EmptyBound, RangeArgs};
 use clap::Args;
 use floe::watch::{Change, Cursor, Event};
 use floe::{Bytes, KeyRange, Row};
+use floe_os::sys::poll::{self, Interest};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ const GRACE: Duration = Duration::from_secs(3);
 /// The events are `rows`, `changes`, `gap`, `caught_up` and `cursor`. Non-text bytes are printed in `key_hex`,
 /// `value_hex`, `start_hex` or `end_hex`. The output also ends with a `cursor` line after Ctrl-C, SIGTERM or --once.
 /// Save its text together with your state, and continue with --resume. If the output is still blocked 3 s after a
-/// signal, the command exits with status 2 without printing that line.
+/// signal, the command exits with status 2 without printing that line. It also ends when its reader does.
 #[derive(Args)]
 #[command(after_help = "Example:\n  floe watch --endpoints 127.0.0.1:7401 --prefix orders/")]
 pub struct WatchArgs {
@@ -47,6 +49,7 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
     let range = args.range.parse(EmptyBound::Allow, EmptyBound::Allow)?;
     let cursor = args.resume.as_deref().map(read_cursor).transpose()?;
     let interrupt = Interrupt::catch(Some(GRACE)).map_err(|error| format!("can't catch signals: {error}"))?;
+    end_with_reader()?;
     let timeout = Duration::from_secs_f64(args.patience);
     let client = args.cluster.client()?.with_timeout(timeout);
     let probe = Probe::start(&client, range.clone(), timeout)?;
@@ -80,6 +83,18 @@ pub fn run(args: WatchArgs) -> Result<(), Failure> {
         }
     }
     say(of_cursor(stream.cursor()))
+}
+
+/// Ends the process once nobody reads its output. A failed write would show that too, but only at the next change.
+fn end_with_reader() -> Result<(), String> {
+    crate::spawn("floe-reader", || {
+        let output = std::io::stdout();
+        while let Ok(has_hung_up) = poll::wait([(output.as_fd(), Interest::default())], Duration::MAX) {
+            if has_hung_up[0] {
+                std::process::exit(0);
+            }
+        }
+    })
 }
 
 fn read_cursor(path: &Path) -> Result<Cursor, String> {

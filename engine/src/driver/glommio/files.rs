@@ -1,23 +1,31 @@
 //! WAL writes on glommio, and the cache of open WAL files. Writes use O_DIRECT and O_DSYNC, and several can be in
 //! flight.
 
-use super::super::background::{RETRY_PAUSE, close_affected, disk_error, is_transient, make_dirs};
+use super::super::background::{RETRY_PAUSE, close_affected, disk_error, is_transient};
 use super::super::direct::{self, OPEN_MAX, PROBE_LEN, STUCK_MAX, Verdict};
 use crate::open_files;
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use ::glommio::timer::sleep;
+use floe_os::vfs::{DataPath, File};
 use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
+use std::sync::Arc;
+
+/// A WAL file, which is open both in the file layer and in glommio.
+struct Segment {
+    named: Arc<File>,
+    dma: DmaFile,
+}
 
 /// The open WAL files of one core.
 pub(super) struct Files {
-    root: PathBuf,
-    open: RefCell<BTreeMap<DiskPath, Rc<DmaFile>>>,
+    root: DataPath,
+    open: RefCell<BTreeMap<DiskPath, Rc<Segment>>>,
     /// The number of writes in flight.
     pub(super) writing: Cell<usize>,
     /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
@@ -25,10 +33,9 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Creates the data directory if necessary, and probes it for direct I/O. The probe file also ensures that the
-    /// first O_DIRECT file that glommio opens is not empty.
-    pub(super) async fn new(root: PathBuf, core: u16) -> Result<Self, DiskError> {
-        make_dirs(&root)?;
+    /// Probes the data directory for direct I/O. The probe file also ensures that the first O_DIRECT file that glommio
+    /// opens is not empty.
+    pub(super) async fn new(root: DataPath, core: u16) -> Result<Self, DiskError> {
         let path = direct::probe_path(&root, core);
         let direct = probe(&path).await?;
         direct::conclude(&root, &path, direct)?;
@@ -39,7 +46,7 @@ impl Files {
     pub(super) async fn write(&self, path: DiskPath, offset: u64, data: Box<dyn Recipe>) -> DiskResult {
         let absolute = self.root.join(&*path);
         let file = self.file(&path, &absolute).await?;
-        let mut buffer = file.alloc_dma_buffer(data.len());
+        let mut buffer = file.dma.alloc_dma_buffer(data.len());
         data.encode_into(buffer.as_bytes_mut());
         drop(data);
         write_whole(&file, &absolute, buffer, offset).await?;
@@ -48,7 +55,7 @@ impl Files {
 
     /// Returns the cached file or opens it. If two writes open the same file concurrently, the later handle is
     /// cached.
-    async fn file(&self, path: &DiskPath, absolute: &Path) -> Result<Rc<DmaFile>, DiskError> {
+    async fn file(&self, path: &DiskPath, absolute: &DataPath) -> Result<Rc<Segment>, DiskError> {
         let known = self.open.borrow().get(path).cloned();
         if let Some(file) = known {
             return Ok(file);
@@ -78,7 +85,9 @@ impl Files {
     pub(super) async fn close(&self) {
         let open = std::mem::take(&mut *self.open.borrow_mut());
         for (path, file) in open {
-            if let Err(error) = file.close_rc().await {
+            if let Some(file) = Rc::into_inner(file)
+                && let Err(error) = file.dma.close().await
+            {
                 tracing::warn!(%path, %error, "closing a file");
             }
         }
@@ -86,7 +95,7 @@ impl Files {
 }
 
 /// Whether direct writes work at this path, both through plain system calls and through glommio.
-async fn probe(path: &Path) -> Result<bool, DiskError> {
+async fn probe(path: &DataPath) -> Result<bool, DiskError> {
     match direct::probe(path)? {
         Verdict::Works => match try_ring_write(path).await {
             Ok(()) => Ok(true),
@@ -99,40 +108,48 @@ async fn probe(path: &Path) -> Result<bool, DiskError> {
     }
 }
 
-async fn try_ring_write(path: &Path) -> Result<(), DiskError> {
+async fn try_ring_write(path: &DataPath) -> Result<(), DiskError> {
     let file = open(path).await?;
-    let mut buffer = file.alloc_dma_buffer(PROBE_LEN);
+    let mut buffer = file.dma.alloc_dma_buffer(PROBE_LEN);
     buffer.as_bytes_mut().fill(0);
     write_whole(&file, path, buffer, 0).await?;
-    file.close().await.map_err(|error| ring_error("closing", path, &error))
+    file.dma.close().await.map_err(|error| ring_error("closing", path, &error))
 }
 
-async fn open(path: &Path) -> Result<DmaFile, DiskError> {
+/// Glommio can neither adopt a descriptor nor open a file for writing relative to one. It therefore opens the file
+/// again, under the name that `/proc` has for the file layer's descriptor.
+async fn open(path: &DataPath) -> Result<Segment, DiskError> {
+    let named = direct::open_segment(path)?;
+    let descriptor = named.descriptor().expect("only such files are opened for direct writes").as_raw_fd();
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(libc::O_DSYNC);
-    let opened = options.dma_open(path).await;
-    opened.map_err(|error| ring_error("opening", path, &error))
+    let opened = options.dma_open(format!("/proc/self/fd/{descriptor}")).await;
+    Ok(Segment { named, dma: opened.map_err(|error| ring_error("opening", path, &error))? })
 }
 
 /// Writes the whole buffer. After a short write, it continues from the last complete block.
-async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64) -> Result<(), DiskError> {
+async fn write_whole(
+    file: &Segment,
+    path: &DataPath,
+    buffer: DmaBuffer,
+    offset: u64,
+) -> Result<(), DiskError> {
     let what = || format!("writing at {offset} of");
+    let pending = file.named.begin_write().map_err(|error| disk_error("writing", path, &error))?;
     let mut buffer = Rc::new(buffer);
     let mut offset = offset;
     let mut stuck = 0;
     loop {
-        let wrote = file.write_rc_at(Rc::clone(&buffer), offset).await;
-        let wrote = match wrote {
-            Err(error)
-                if error
-                    .raw_os_error()
-                    .is_some_and(|code| is_transient(&io::Error::from_raw_os_error(code))) =>
-            {
+        let wrote = file.dma.write_rc_at(Rc::clone(&buffer), offset).await;
+        let code = wrote.as_ref().err().and_then(GlommioError::raw_os_error);
+        if let Some(error) = code.map(io::Error::from_raw_os_error) {
+            pending.record_error(&error);
+            if is_transient(&error) {
                 sleep(RETRY_PAUSE).await;
                 continue;
             }
-            wrote => wrote.map_err(|error| ring_error(&what(), path, &error))?,
-        };
+        }
+        let wrote = wrote.map_err(|error| ring_error(&what(), path, &error))?;
         if wrote == buffer.len() {
             return Ok(());
         }
@@ -143,7 +160,7 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
             return Err(disk_error(&what(), path, &error));
         }
         if blocks > 0 {
-            let mut rest = file.alloc_dma_buffer(buffer.len() - blocks);
+            let mut rest = file.dma.alloc_dma_buffer(buffer.len() - blocks);
             rest.as_bytes_mut().copy_from_slice(&buffer.as_bytes()[blocks..]);
             buffer = Rc::new(rest);
             offset += blocks as u64;
@@ -151,9 +168,9 @@ async fn write_whole(file: &DmaFile, path: &Path, buffer: DmaBuffer, offset: u64
     }
 }
 
-fn ring_error(what: &str, path: &Path, error: &GlommioError<()>) -> DiskError {
+fn ring_error(what: &str, path: &DataPath, error: &GlommioError<()>) -> DiskError {
     match error.raw_os_error().map(io::Error::from_raw_os_error) {
         Some(error) => disk_error(what, path, &error),
-        None => DiskError { kind: DiskErrorKind::Io, message: format!("{what} {}: {error}", path.display()) },
+        None => DiskError { kind: DiskErrorKind::Io, message: format!("{what} {path}: {error}") },
     }
 }

@@ -4,21 +4,18 @@
 //! A write that meets a transient error, such as a full disk, is retried until it succeeds, so to the worker it looks
 //! like a slow write.
 
-use super::super::background::{
-    Background, RETRY_PAUSE, close_affected, disk_error, is_transient, make_dirs,
-};
+use super::super::background::{Background, RETRY_PAUSE, close_affected, disk_error, is_transient};
 use super::super::direct::{self, OPEN_MAX, STUCK_MAX};
 use super::{Proactor, Work};
 use crate::open_files;
 use floe_os::clock;
 use floe_os::throttled;
+use floe_os::vfs::{DataPath, File, PendingWrite};
 use floe_raft::Nanos;
 use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskPath, DiskResult, OpId, Recipe};
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The number of buffers kept for reuse, because a fresh buffer costs a page fault per block.
@@ -30,7 +27,7 @@ const SPARE_BYTES_MAX: usize = 1 << 20;
 pub(in super::super) struct DiskWrite {
     op: OpId,
     path: DiskPath,
-    file: Arc<File>,
+    pending: PendingWrite,
     offset: u64,
     buffer: AlignedVec<BLOCK>,
     /// The bytes written so far, in whole blocks.
@@ -41,7 +38,7 @@ pub(in super::super) struct DiskWrite {
 impl DiskWrite {
     /// Returns the file to write to.
     pub(in super::super) fn file(&self) -> &File {
-        &self.file
+        self.pending.file()
     }
 
     /// Returns the file offset and the bytes that remain to be written.
@@ -51,9 +48,8 @@ impl DiskWrite {
 }
 
 /// The open WAL files and pending WAL writes of one core.
-#[derive(Default)]
 pub(super) struct Files {
-    root: PathBuf,
+    root: DataPath,
     open: BTreeMap<DiskPath, Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
@@ -67,13 +63,25 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Creates the data directory if necessary, and probes it for direct I/O.
-    pub(super) fn new(root: PathBuf, core: u16) -> Result<Self, DiskError> {
-        make_dirs(&root)?;
+    /// Probes the data directory for direct I/O.
+    pub(super) fn new(root: DataPath, core: u16) -> Result<Self, DiskError> {
         let path = direct::probe_path(&root, core);
         let direct = direct::probe(&path)?.is_direct();
         direct::conclude(&root, &path, direct)?;
-        Ok(Self { root, direct, ..Self::default() })
+        Ok(Self::probed(root, direct))
+    }
+
+    fn probed(root: DataPath, direct: bool) -> Self {
+        Self {
+            root,
+            open: BTreeMap::new(),
+            spare: Vec::new(),
+            writing: 0,
+            waiting: Vec::new(),
+            again_at: 0,
+            has_logged: false,
+            direct,
+        }
     }
 
     /// Starts a disk call. Direct writes go to the proactor, and all other calls to a background thread.
@@ -115,11 +123,13 @@ impl Files {
             Err(_) if open_files::lacked_here() > lacked => return Ok(false),
             opened => opened?,
         };
+        let pending =
+            file.begin_write().map_err(|error| disk_error("writing", &self.root.join(&*path), &error))?;
         let mut buffer = self.spare.pop().unwrap_or_default();
         buffer.resize(data.len(), 0);
         data.encode_into(&mut buffer);
         self.writing += 1;
-        proactor.start(Work::Write(DiskWrite { op, path, file, offset, buffer, done: 0, stuck: 0 }));
+        proactor.start(Work::Write(DiskWrite { op, path, pending, offset, buffer, done: 0, stuck: 0 }));
         Ok(true)
     }
 
@@ -131,7 +141,7 @@ impl Files {
         mut write: DiskWrite,
         result: io::Result<usize>,
     ) -> Option<(OpId, DiskResult)> {
-        let wrote = match result {
+        let wrote = match result.inspect_err(|error| write.pending.record_error(error)) {
             Ok(wrote) => wrote,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) if is_transient(&error) => {
@@ -196,9 +206,7 @@ impl Files {
         if let Some(file) = self.open.get(path) {
             return Ok(Arc::clone(file));
         }
-        let absolute = self.root.join(&**path);
-        let file = direct::open(&absolute).map_err(|error| disk_error("opening", &absolute, &error))?;
-        let file = Arc::new(file);
+        let file = direct::open_segment(&self.root.join(&**path))?;
         if self.open.len() >= OPEN_MAX {
             self.open.pop_first();
         }
@@ -220,7 +228,6 @@ mod tests {
     use bytes::Bytes;
     use floe_wal::disk::OpOwner;
     use std::fs;
-    use std::os::unix::fs::FileExt;
     use std::time::Duration;
 
     const OP: OpId = OpId { owner: OpOwner::Wal, number: 1 };
@@ -254,11 +261,12 @@ mod tests {
         /// The files are opened here, so that the tests do not depend on the file system supporting direct I/O.
         fn with_files(names: &[&str]) -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let mut files = Files { root: dir.path().into(), direct: true, ..Files::default() };
+            let root = DataPath::open_root(dir.path()).unwrap();
+            let mut files = Files::probed(root.clone(), true);
             for &name in names {
-                files.open.insert(name.into(), Arc::new(File::create(dir.path().join(name)).unwrap()));
+                files.open.insert(name.into(), Arc::new(root.join(name).create().unwrap()));
             }
-            let background = Background::new("test", dir.path(), &Arc::new(Mailbox::new(1)));
+            let background = Background::new("test", &root, &Arc::new(Mailbox::new(1)));
             Self { files, writes: Writes::default(), background, dir }
         }
 

@@ -6,6 +6,7 @@ use super::files::Files;
 use super::{Completion, Proactor, Work};
 use crate::mailbox::Mailbox;
 use floe_os::sys::poll::EventFd;
+use floe_os::vfs::DataPath;
 use floe_wal::disk::{DiskCalls, DiskResult, OpId};
 use std::io;
 use std::path::Path;
@@ -31,7 +32,8 @@ impl LogDisk {
     /// # Errors
     /// Fails if the directory is not writable or io_uring is unavailable.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let files = Files::new(dir.into(), 0).map_err(|error| io::Error::other(error.message))?;
+        let dir = &DataPath::create_root(dir)?;
+        let files = Files::new(dir.clone(), 0).map_err(|error| io::Error::other(error.message))?;
         let mailbox = Arc::new(Mailbox::new(1));
         let event_fd = Arc::new(EventFd::new()?);
         let mut ring = Uring::new()?;

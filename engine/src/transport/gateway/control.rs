@@ -71,7 +71,9 @@ impl Visit {
         }
 
         let reply = match request {
-            ControlRequest::Notice => Ok(ControlReply::Notice(gateway.notice())),
+            ControlRequest::Notice => {
+                Ok(ControlReply::Notice(gateway.notice().or_else(|| gateway.problem_notice())))
+            }
             ControlRequest::Tls => Ok(ControlReply::Tls(gateway.tls_status().map(TlsStatus::into_info))),
             ControlRequest::Driver => Ok(ControlReply::Driver(gateway.shared.driver)),
             ControlRequest::Checkpoints => {

@@ -96,7 +96,9 @@ impl Gets {
                 let key = &self.body[get.payload.clone()];
                 let in_time = views.load(shard, consistency, &mut clock).filter(|_| now < get.deadline);
                 let view = in_time.and_then(|it| it.open.view_with(range_epoch, key, consistency, it.at));
-                if !view.is_some_and(|view| hits.read(get.ticket, view, key)) {
+                if view.is_some_and(|view| hits.read(get.ticket, view, key)) {
+                    cells.served.count(consistency);
+                } else {
                     let key = self.body.slice(get.payload.clone());
                     on_miss(get, key);
                 }

@@ -2,8 +2,8 @@
 
 use super::Gateway;
 use crate::mailbox::{Control, Mailbox};
-use crate::open_files;
 use crate::tls::TlsStatus;
+use floe_core::health::ProblemKind;
 use floe_core::metrics;
 use floe_core::metrics::{CoreMetrics, Metrics};
 use floe_core::protocol::codec::{CoreStatus, NodeStatus, ReplicaStatus};
@@ -27,8 +27,15 @@ impl Gateway {
         kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }
 
+    /// Returns a notice about the node's storage or its cores. `floe status` asks for it if the node reports no replica
+    /// that could show the fault.
+    pub(super) fn problem_notice(&self) -> Option<Notice> {
+        Some(Notice::new(true, format!("node {}: {}", self.node.0, self.node_fault()?)))
+    }
+
     pub(super) fn figures(&self) -> NodeFigures {
-        let sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
+        let mut sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
+        self.shared.cells.served.add_to(&mut sum);
         let config = self.tuner.settings().config;
         let log_writes =
             sum.wal_write_latency.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value()));
@@ -77,16 +84,12 @@ impl Gateway {
             replica.fault = self.shared.cells.checks.difference(ShardId(replica.shard)).unwrap_or_default();
         }
 
-        let lacking = || {
-            open_files::are_lacking()
-                .then(|| "the node is waiting for file descriptors: raise its limit of open files".into())
-        };
-        let disk = || self.metrics.first().and_then(|core| disk_fault(core));
-        // Report a node-level fault on each healthy replica, because clients of all versions display those.
-        if let Some(why) = self.stores.exclusion(self.node).or_else(disk).or_else(lacking) {
-            let sound = shards.iter_mut().filter(|shard| shard.fault.is_empty());
-            for shard in sound {
-                shard.fault.clone_from(&why);
+        // Report a node-level fault on each replica, because clients of all versions display those. It may well be the
+        // cause of the replica's own fault.
+        if let Some(why) = self.stores.exclusion(self.node).or_else(|| self.node_fault()) {
+            for shard in &mut shards {
+                shard.fault =
+                    if shard.fault.is_empty() { why.clone() } else { format!("{}; {why}", shard.fault) };
             }
         }
         NodeStatus {
@@ -97,21 +100,23 @@ impl Gateway {
             shards,
         }
     }
+
+    /// Describes the node's problems with its storage and its cores. Its other problems have their own places in a
+    /// status.
+    fn node_fault(&self) -> Option<String> {
+        use ProblemKind::{CoreStopped, DiskFailing, DiskFull, DiskHung, FilesLost, NoDescriptors};
+        let problems = self.health().into_iter();
+        let shown = problems.filter(|it| {
+            matches!(it.kind, FilesLost | CoreStopped | DiskFull | DiskHung | DiskFailing | NoDescriptors)
+        });
+        shown.map(|problem| problem.text).reduce(|all, next| format!("{all}; {next}"))
+    }
 }
 
+#[allow(clippy::disallowed_methods, reason = "this is not in the data directory")]
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     Some(status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<u64>().ok()? << 10)
-}
-
-/// Describes which writes the node rejects because its disk is full.
-fn disk_fault(core: &CoreMetrics) -> Option<String> {
-    let left = core.disk_free_bytes.load(Ordering::Relaxed) >> 20;
-    match core.disk_full.load(Ordering::Relaxed) {
-        0 => None,
-        1 => Some(format!("the node's disk is nearly full, {left} MiB are left: only deletes are accepted")),
-        _ => Some(format!("the node's disk is full, {left} MiB are left: no writes are accepted")),
-    }
 }
 
 fn core_status(core: &CoreMetrics, runs: bool) -> CoreStatus {

@@ -74,7 +74,7 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(32 << 10);
     let path = dir.path().join("tree");
-    let tree = Tree::create(&path, &shared).unwrap();
+    let tree = Tree::create(&data_path(&path), &shared).unwrap();
     ingest(&tree, 0..END, 100);
     let ingested = bytes_read_per_get(&tree.tables(), END);
     for _ in 1..4 {
@@ -84,7 +84,7 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
     assert_eq!(tree.tables().runs(), 1);
     let merged = bytes_read_per_get(&tree.tables(), END);
     drop(tree);
-    let reopened = bytes_read_per_get(&Tree::open(&path, &shared).unwrap().tables(), END);
+    let reopened = bytes_read_per_get(&Tree::open(&data_path(&path), &shared).unwrap().tables(), END);
     let read = [ingested, merged, reopened];
     assert!(read.iter().all(|bytes| (1000..12_000).contains(bytes)), "bytes per get: {read:?}");
 }
@@ -95,10 +95,10 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(32 << 10);
     create_as_released(dir.path(), 0..END, 100);
-    let tree = Tree::open(dir.path(), &shared).unwrap();
+    let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
     while tree.compact().unwrap() == CompactionStep::Done {}
     drop(tree);
-    let tree = Tree::open(dir.path(), &shared).unwrap();
+    let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
     ingest(&tree, 0..100, 100);
     let before = bytes_read_per_get(&tree.tables(), END);
     for _ in 0..2 {
@@ -115,7 +115,7 @@ fn a_cached_partition_rules_out_absent_keys_and_no_others() {
     let shared = resources(64 << 20);
     // A filter partition holds up to 3,277 keys.
     for rows in [2, 3200, 3276, 3277, 3278, 10_000] {
-        let tree = Tree::create(&dir.path().join(rows.to_string()), &shared).unwrap();
+        let tree = Tree::create(&data_path(&dir.path().join(rows.to_string())), &shared).unwrap();
         ingest(&tree, 0..2 * rows, 0);
         let tables = tree.tables();
         let mut reads = 0;
@@ -137,7 +137,7 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     const END: u64 = 500;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     ingest(&tree, 0..END, 5000);
     let tables = tree.tables();
     for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
@@ -158,8 +158,8 @@ fn opening_a_table_reads_neither_its_index_nor_its_filter() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let path = dir.path().join("tree");
-    ingest(&Tree::create(&path, &shared).unwrap(), 0..4000, 5000);
-    let bytes = counted("rchar", || drop(Tree::open(&path, &shared).unwrap()));
+    ingest(&Tree::create(&data_path(&path), &shared).unwrap(), 0..4000, 5000);
+    let bytes = counted("rchar", || drop(Tree::open(&data_path(&path), &shared).unwrap()));
     assert!(bytes < 2500, "{bytes} bytes");
 }
 
@@ -169,7 +169,7 @@ fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(256 << 10);
     for name in ["first", "second"] {
-        let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
+        let tree = Tree::create(&data_path(&dir.path().join(name)), &shared).unwrap();
         ingest(&tree, 0..END, 100);
         let get_all =
             || (0..END).step_by(100).for_each(|it| assert!(tree.tables().get(&key(it)).unwrap().is_some()));
@@ -192,7 +192,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     }
     // Use the executable's directory, because the temporary directory may not be backed by a disk.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-    let tree = Tree::create(&dir.path().join("tree"), &resources(32 << 10)).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &resources(32 << 10)).unwrap();
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
     let scan = |reverse| {
@@ -231,7 +231,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
 fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     for _ in 0..4 {
         ingest(&tree, 0..100, 100);
     }

@@ -119,7 +119,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
         let path = dir.path().join("tree");
         let mut model = Model::new();
         let mut random = Random::new(seed);
-        let mut tree = Tree::create(&path, &shared).unwrap();
+        let mut tree = Tree::create(&data_path(&path), &shared).unwrap();
         for round in 0..24 {
             if round > 8 * (seed % 3) {
                 shared.limiter.upgrade_to(Formats::V0_4);
@@ -143,7 +143,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
                 if !shared.limiter.may_write(Formats::V0_4) {
                     visit_by_lsm_tree(&path, &model);
                 }
-                tree = Tree::open(&path, &shared).unwrap();
+                tree = Tree::open(&data_path(&path), &shared).unwrap();
                 assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * round + 3, "seed {seed}");
             }
         }
@@ -154,7 +154,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
 fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 10);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     for flush in 0..20 {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
         while tree.compact().unwrap() == CompactionStep::Done {}
@@ -173,7 +173,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
     let shared = resources(1 << 20);
     let mut random = Random::new(1);
     let mut is_compressed = |name: &str, repeats: usize| {
-        let tree = Tree::create(&dir.path().join(name), &shared).unwrap();
+        let tree = Tree::create(&data_path(&dir.path().join(name)), &shared).unwrap();
         fill(&tree, 0..1000, || {
             Vec::from_iter((0..100 / repeats).map(|_| random.below(256) as u8)).repeat(repeats)
         });
@@ -190,7 +190,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
 fn many_scans_make_a_merge_due() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     for _ in 0..3 {
         fill(&tree, 0..2, Vec::new);
     }
@@ -206,7 +206,7 @@ fn many_scans_make_a_merge_due() {
 fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     for value_bytes in [8000, 1000, 100] {
         fill(&tree, 0..KEYS, || vec![7; value_bytes]);
     }
@@ -222,7 +222,7 @@ fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
 fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 1000]);
     assert!(!tree.is_due_for_space());
 
@@ -239,7 +239,7 @@ fn a_requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, Vec::new);
     assert_eq!(tree.rewrite_up_to(1), Ok(false));
 
@@ -261,7 +261,7 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
     for (is_widened, rows) in [(false, 100), (true, 300)] {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources(1 << 20);
-        let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+        let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
         for keys in [100..300, 100..300, 100..300, 0..100] {
             fill(&tree, keys, Vec::new);
         }
@@ -281,13 +281,13 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();
     Overlay::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
     assert_eq!(shared.limiter.written(), written);
     drop(tree);
-    let tree = Tree::open(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::open(&data_path(&dir.path().join("tree")), &shared).unwrap();
     assert!(tree.may_need_compaction());
     while tree.compact().unwrap() == CompactionStep::Done {}
     assert_eq!((scan(&tree.tables(), 0..KEYS, false).len(), tree.tables().size_of_files.keys), (200, 200));
@@ -297,13 +297,13 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
 fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    let tree = Tree::create(&dir.path().join("tree"), &shared).unwrap();
+    let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     for _ in 0..2 {
         fill(&tree, 0..9, || vec![7; 1 << 20]);
     }
     assert!(!tree.is_due_for_reads());
     shared.limiter.is_idle.store(true, Relaxed);
-    assert!(!Tree::open(&dir.path().join("tree"), &shared).unwrap().is_due_for_reads());
+    assert!(!Tree::open(&data_path(&dir.path().join("tree")), &shared).unwrap().is_due_for_reads());
     assert_eq!(
         (tree.is_due_for_reads(), tree.compact(), tree.tables().runs()),
         (true, Ok(CompactionStep::Done), 1)

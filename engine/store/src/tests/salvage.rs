@@ -27,10 +27,10 @@ fn three_runs(dir: &Path, is_upgraded: bool) -> Bytes {
 
 /// Salvages the tree, and checks its rows. Returns how many are lost.
 fn salvage_and_check(dir: &Path, snapshot: &Bytes) -> usize {
-    let listed = crate::salvage(dir, snapshot, false).unwrap();
-    let dropped = crate::salvage(dir, snapshot, true).unwrap();
+    let listed = crate::salvage(&data_path(dir), snapshot, false).unwrap();
+    let dropped = crate::salvage(&data_path(dir), snapshot, true).unwrap();
     assert_eq!((dropped.errors.len(), &dropped.lost_ranges), (1, &listed.lost_ranges));
-    assert_eq!(crate::salvage(dir, snapshot, false).unwrap().errors, [""; 0]);
+    assert_eq!(crate::salvage(&data_path(dir), snapshot, false).unwrap().errors, [""; 0]);
 
     let mut store = LsmStore::new(shard(), &stores(dir).0);
     assert_eq!(restore_at(&mut store, 3, snapshot), 3);

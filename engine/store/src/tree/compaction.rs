@@ -94,7 +94,7 @@ impl CompactionJob {
 
         let is_complete = start == END;
         tracing::debug!(
-            dir = %tree.folder.path.display(), runs, input_bytes, output_bytes, complete = is_complete,
+            dir = %tree.folder.path, runs, input_bytes, output_bytes, complete = is_complete,
             duration_ms = begun.elapsed().as_millis() as u64, "compaction finished"
         );
         Ok(is_complete)

@@ -20,14 +20,13 @@
 //! full. Earlier releases ignore it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{Buf, BufMut, Bytes};
+use floe_os::vfs::{DataPath, OpenOptions};
 use floe_shard::open_dump_with;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -35,7 +34,7 @@ use crate::error::StoreError;
 use crate::format::sections;
 use crate::tree::extent::{Extent, Run, tables_of};
 use crate::tree::folder::Folder;
-use crate::tree::list::{Head, check_order, sync};
+use crate::tree::list::{Head, check_order};
 use crate::tree::lookup::{around, find};
 use crate::tree::table::Table;
 use crate::tree::verify::{self, Sections};
@@ -52,21 +51,20 @@ const LEVELS: u8 = 7;
 type Listed = Vec<Vec<(u64, u128)>>;
 
 /// Durably writes a list and makes it the current one. A list number must never be reused.
-pub(super) fn write(dir: &Path, number: u64, runs: &[Run]) -> io::Result<()> {
+pub(super) fn write(dir: &DataPath, number: u64, runs: &[Run]) -> io::Result<()> {
     let list = encode(runs);
     for (name, bytes) in [(&*name_of(number), &list), (DRAFT, &current_for(number, &list))] {
-        File::create(dir.join(name))
-            .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
+        dir.join(name).write_synced(bytes)?;
     }
     // The list's directory entry must be durable before `current` points to it.
-    sync(dir)?;
-    fs::rename(dir.join(DRAFT), dir.join(CURRENT))?;
-    sync(dir).map(|()| record_identities(dir, runs))
+    dir.sync()?;
+    dir.join(DRAFT).rename(&dir.join(CURRENT))?;
+    dir.sync().map(|()| record_identities(dir, runs))
 }
 
-pub(super) fn lay_out(dir: &Path, number: u64, list: &[u8]) -> io::Result<()> {
-    fs::write(dir.join(name_of(number)), list)?;
-    fs::write(dir.join(CURRENT), current_for(number, list))
+pub(super) fn lay_out(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
+    dir.join(name_of(number)).write(list)?;
+    dir.join(CURRENT).write(&current_for(number, list))
 }
 
 /// Whether a file belongs to this format and is obsolete, given that the list numbered `kept` is current.
@@ -98,11 +96,11 @@ pub(super) fn open(
     Ok(runs)
 }
 
-pub(super) fn head_in(dir: &Path, runs: &[Run]) -> Result<Option<Head>, StoreError> {
+pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<Head>, StoreError> {
     let found = find(around(runs, &END), &END, Reach::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
     let (head, ..) = open_dump_with(&snapshot)
-        .map_err(|error| StoreError::corruption(format!("{}: its flush is {error}", dir.display())))?;
+        .map_err(|error| StoreError::corruption(format!("{dir}: its flush is {error}")))?;
     Ok(Some(Head::new(&head, snapshot)))
 }
 
@@ -123,18 +121,18 @@ fn check(table: &Table, recorded: Option<u64>, unknown_bytes_left: &AtomicU64) -
     Ok(())
 }
 
-fn record_identities(dir: &Path, runs: &[Run]) {
+fn record_identities(dir: &DataPath, runs: &[Run]) {
     let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
     let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
     // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.
-    let file = File::options().write(true).create(true).truncate(false).open(dir.join(IDENTITIES));
+    let file = dir.join(IDENTITIES).open_with(OpenOptions::WRITE_OR_CREATE);
     // A failure only makes the next startup slower.
-    _ = file.and_then(|mut file| file.write_all(&bytes).and_then(|()| file.set_len(bytes.len() as u64)));
+    _ = file.and_then(|file| file.write_all_at(&bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)));
 }
 
-fn read_identities(dir: &Path) -> io::Result<BTreeMap<u64, u64>> {
-    let mut file = File::open(dir.join(IDENTITIES))?;
-    let mut bytes = vec![0; file.metadata()?.len().min(IDENTITIES_BYTES_MAX) as usize];
+fn read_identities(dir: &DataPath) -> io::Result<BTreeMap<u64, u64>> {
+    let mut file = dir.join(IDENTITIES).open()?;
+    let mut bytes = vec![0; file.stat()?.len.min(IDENTITIES_BYTES_MAX) as usize];
     file.read_exact(&mut bytes)?;
     Ok(bytes.chunks_exact(16).map(|mut pair| (pair.get_u64_le(), pair.get_u64_le())).collect())
 }
@@ -196,15 +194,14 @@ fn decode(mut bytes: &[u8]) -> Option<Listed> {
 }
 
 /// Returns the number and the contents of the list that `current` points to.
-pub(super) fn read(dir: &Path) -> Result<(u64, Listed), StoreError> {
+pub(super) fn read(dir: &DataPath) -> Result<(u64, Listed), StoreError> {
     let path = dir.join(CURRENT);
-    let current = fs::read(&path).map_err(StoreError::reading(&path, 0))?;
+    let current = path.read().map_err(StoreError::reading(&path, 0))?;
     let number = (&current[..])
         .try_get_u64_le()
         .map_err(|_| StoreError::corrupt_at(&path, 0, "the file ends too early"))?;
     let named = dir.join(name_of(number));
-    let list =
-        fs::read(&named).map_err(StoreError::reading(&named, 0)).map_err(|error| error.or_in(&path))?;
+    let list = named.read().map_err(StoreError::reading(&named, 0)).map_err(|error| error.or_in(&path))?;
     if current_for(number, &list) != current {
         return Err(StoreError::corrupt_at(&named, 0, "it has the wrong checksum").or_in(&path));
     }

@@ -1,9 +1,8 @@
 //! Creates new trees: empty ones, and ones that start from another tree's SSTables for a split child, a backup or a
 //! follower. SSTables are immutable, so they are hard-linked instead of rewritten.
 
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
+use floe_os::vfs::{DataPath, OpenOptions};
+use std::io::{self, BufReader};
 use std::sync::Arc;
 
 use super::{TABLES, Tables, Tree, TreeResources, list};
@@ -11,14 +10,18 @@ use crate::Formats;
 use crate::error::StoreError;
 use crate::manifest::{Content, TableFile, TreeVersion};
 
+/// The size of the pieces in which an SSTable is copied.
+const COPY_BYTES: usize = 256 << 10;
+
 impl Tree {
     /// Creates an empty tree in `dir`, which must not exist. The tree is not durable until its first flush.
-    pub(crate) fn create(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+    pub(crate) fn create(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let empty = TreeVersion {
             list: (0, list::empty(shared.limiter.may_write(Formats::V0_4))),
             tables: Vec::new(),
         };
-        let made = fs::create_dir(dir).and_then(|()| lay_out(dir, &empty, |_| PathBuf::new()));
+        let made =
+            dir.create_dir().and_then(|()| lay_out(dir, &empty, |_| unreachable!("there are no tables")));
         made.map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
@@ -32,8 +35,7 @@ impl Tree {
         };
         held.check_names()?;
         let tables = held.files.iter().map(|table| {
-            let len =
-                fs::metadata(table.path()).map_err(|error| StoreError::io(&table.path(), &error))?.len();
+            let len = table.path().stat().map_err(|error| StoreError::io(&table.path(), &error))?.len;
             Ok(TableFile { number: table.number, content: Content { len, checksum: table.checksum } })
         });
         Ok((TreeVersion { list: (0, list), tables: tables.collect::<Result<_, StoreError>>()? }, held))
@@ -41,7 +43,7 @@ impl Tree {
 
     /// Creates a tree with the same SSTables in `dir`, which must not exist. The copy is not durable until its next
     /// flush.
-    pub(crate) fn copy(&self, dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+    pub(crate) fn copy(&self, dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let (version, held) = self.version()?;
         lay_out(dir, &version, |table| held.path_of(table.number))
             .map_err(|error| StoreError::io(dir, &error))?;
@@ -56,9 +58,9 @@ impl Tree {
 
     /// Like `copy`, but for downloaded SSTables that are already synced. `source` returns the path of each.
     pub(crate) fn assemble(
-        dir: &Path,
+        dir: &DataPath,
         version: &TreeVersion,
-        source: impl Fn(&TableFile) -> PathBuf,
+        source: impl Fn(&TableFile) -> DataPath,
         shared: &TreeResources,
     ) -> Result<Self, StoreError> {
         lay_out(dir, version, source).map_err(|error| StoreError::io(dir, &error))?;
@@ -66,23 +68,25 @@ impl Tree {
     }
 
     /// Opens a tree whose SSTables were just verified under other names, so none has to be read in full.
-    fn load_checked(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+    fn load_checked(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         Self::load(dir, shared, &0.into())
     }
 }
 
-fn lay_out(dir: &Path, version: &TreeVersion, source: impl Fn(&TableFile) -> PathBuf) -> io::Result<()> {
-    fs::create_dir_all(dir.join(TABLES))?;
+fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) -> DataPath) -> io::Result<()> {
+    dir.join(TABLES).create_dir_all()?;
     for table in &version.tables {
         let from = source(table);
         let to = dir.join(format!("{TABLES}/{}", table.number));
         // Fall back to copying, because not every file system supports hard links.
         let copy = |_| {
-            let mut file = File::create_new(&to)?;
-            io::copy(&mut File::open(&from)?, &mut file).and_then(|_| file.sync_all())
+            let mut file = to.open_with(OpenOptions::CREATE_NEW)?;
+            let mut source = BufReader::with_capacity(COPY_BYTES, from.open()?);
+            io::copy(&mut source, &mut file).and_then(|_| file.sync_all())
         };
-        fs::hard_link(&from, &to).or_else(copy)?;
+        from.hard_link(&to).or_else(copy)?;
     }
     list::lay_out(dir, &version.list)?;
-    [TABLES, ".."].iter().try_for_each(|name| list::sync(&dir.join(name)))
+    dir.join(TABLES).sync()?;
+    dir.parent().sync()
 }

@@ -7,11 +7,8 @@
 //!
 //! A corrupt tree still serves reads and accepts flushes, but it is never compacted.
 
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use floe_os::vfs::{File, Stat};
 use std::sync::atomic::Ordering::{Relaxed, Release};
-
-use rustix::fs::Stat;
 
 use super::folder::Folder;
 use super::table::Table;
@@ -22,9 +19,9 @@ use crate::format::FileSpan;
 use crate::format::metadata::Metadata;
 
 pub(super) fn stamp_of(file: &Stat) -> u64 {
-    let parts: [i128; 4] =
-        [file.st_ino.into(), file.st_size.into(), file.st_mtime.into(), file.st_mtime_nsec.into()];
-    parts.into_iter().fold(0, |stamp: u64, part| (stamp ^ part as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+    let (seconds, nanoseconds) = file.modified;
+    let parts = [file.inode, file.len, seconds as u64, nanoseconds.into()];
+    parts.into_iter().fold(0, |stamp: u64, part| (stamp ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
 impl Folder {
@@ -54,7 +51,7 @@ impl Table {
     /// as after a split or a backup.
     pub(super) fn record_error(&self, error: &StoreError) {
         self.folder.files.record_io_error(&self.folder.path, Some(self.path()), error);
-        let inode = |table: &Self| fs::metadata(table.path()).ok().map(|it| it.ino());
+        let inode = |table: &Self| table.path().stat().ok().map(|it| it.inode);
         if error.is_corruption() && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
             let copies = trees.iter().flat_map(|tree| &tree.files).filter(|it| it.checksum == self.checksum);
@@ -67,7 +64,7 @@ impl Table {
 
     /// Whether `file` still contains this SSTable.
     pub(super) fn is_same(&self, file: &File, metadata: FileSpan, reach: Reach) -> std::io::Result<bool> {
-        let stamp = stamp_of(&rustix::fs::fstat(file)?);
+        let stamp = stamp_of(&file.stat()?);
         if stamp != self.stamp.load(Relaxed) {
             match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {
                 Ok(it) if it.summary.identity == self.summary.identity => self.stamp.store(stamp, Relaxed),
@@ -81,9 +78,9 @@ impl Table {
     /// Checks that this SSTable still exists under its name. Reads the file only if its stamp has changed.
     pub(super) fn check_name(&self) -> Result<(), StoreError> {
         let path = self.path();
-        let stat = rustix::fs::stat(&path).inspect(|it| self.file_bytes.store(it.st_size as u64, Relaxed));
+        let stat = path.stat().ok().inspect(|it| self.file_bytes.store(it.len, Relaxed));
         let stamp = stat.map(|it| stamp_of(&it));
-        if stamp != Ok(self.stamp.load(Relaxed)) {
+        if stamp != Some(self.stamp.load(Relaxed)) {
             (verify::identity(&path)? == self.summary.identity)
                 .then_some(())
                 .ok_or_else(|| StoreError::foreign_table(&path))?;

@@ -15,16 +15,11 @@ use crate::format::FileSpan;
 use arc_swap::ArcSwap;
 use floe_os::clock;
 use floe_os::pool::Pool;
+use floe_os::vfs::{Advice, DataPath, File, OpenOptions};
 use parking_lot::{Mutex, RwLock};
 use quick_cache::UnitWeighter;
 use rustc_hash::FxBuildHasher;
-use rustix::buffer::spare_capacity;
-use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
-use rustix::io::{pread, retry_on_intr};
-use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
-use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 
@@ -33,15 +28,8 @@ use std::sync::{Arc, Weak};
 pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
 
 pub(crate) fn read_at(file: &File, place: FileSpan) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(place.len as usize);
-    while let done = bytes.len() as u64
-        && done < place.len
-    {
-        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), place.offset + done))? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    bytes.truncate(place.len as usize);
+    let mut bytes = vec![0; place.len as usize];
+    file.read_exact_at(&mut bytes, place.offset)?;
     Ok(bytes)
 }
 
@@ -120,9 +108,9 @@ impl Files {
     }
 
     /// Deletes a file, unless the node has stopped. A missing file is not an error.
-    pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn remove(&self, path: &DataPath) -> io::Result<()> {
         let is_closed = self.is_closed.read();
-        match (!*is_closed).then(|| std::fs::remove_file(path)) {
+        match (!*is_closed).then(|| path.remove_file()) {
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -145,21 +133,9 @@ impl Files {
         if *is_closed {
             return Err(io::Error::other("the node has shut down"));
         }
-        let file = Arc::new(match reach {
-            Reach::Disk => File::open(table.path())?,
-            _ => openat2(
-                CWD,
-                table.path(),
-                OFlags::RDONLY | OFlags::CLOEXEC,
-                Mode::empty(),
-                ResolveFlags::CACHED,
-            )?
-            .into(),
-        });
-        // Both calls are optimizations, so errors are ignored. Updating the access time could block on the file
-        // system's journal.
-        let _ = fadvise(&file, 0, None, Advice::Random);
-        let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
+        let options = OpenOptions { is_cached_only: reach == Reach::Memory, ..OpenOptions::READ };
+        let file = Arc::new(table.path().open_with(options)?);
+        file.advise(Advice::Random);
         self.open.insert(table.id, file.clone());
         Ok(file)
     }
@@ -184,8 +160,5 @@ impl Files {
 
 /// Asks the kernel to start reading this range of the file.
 pub(super) fn read_ahead(file: &File, place: FileSpan) {
-    if let Some(len) = NonZeroU64::new(place.len) {
-        // A failure only makes the scan slower.
-        let _ = fadvise(file, place.offset, Some(len), Advice::WillNeed);
-    }
+    file.advise(Advice::WillNeed { offset: place.offset, len: place.len });
 }

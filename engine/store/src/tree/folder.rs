@@ -4,7 +4,7 @@
 //! Invariant: no file is opened or deleted after the node has stopped. The next startup removes whatever is left.
 
 use floe_os::throttled;
-use std::path::{Path, PathBuf};
+use floe_os::vfs::DataPath;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
@@ -16,7 +16,7 @@ use crate::error::StoreError;
 
 /// A tree's directory, and the state that all versions of the tree share.
 pub(super) struct Folder {
-    pub(super) path: PathBuf,
+    pub(super) path: DataPath,
     pub(super) files: Arc<Files>,
     /// The file number for the next SSTable.
     pub(super) next_table: AtomicU64,
@@ -31,14 +31,14 @@ pub(super) struct Folder {
     /// Deletes the directory when the `Folder` is dropped. It is set once nothing refers to the tree.
     pub(super) removal: OnceLock<Box<dyn FnOnce() + Send + Sync>>,
     /// Files that could not be deleted yet.
-    leftovers: Mutex<Vec<PathBuf>>,
+    leftovers: Mutex<Vec<DataPath>>,
 }
 
 impl Folder {
-    pub(super) fn new(path: &Path, files: &Arc<Files>) -> Arc<Self> {
+    pub(super) fn new(path: &DataPath, files: &Arc<Files>) -> Arc<Self> {
         let (next_table, scans, naming, damage, removal, leftovers) = Default::default();
         Arc::new(Self {
-            path: path.into(),
+            path: path.clone(),
             files: files.clone(),
             next_table,
             scans,
@@ -50,16 +50,16 @@ impl Folder {
         })
     }
 
-    pub(super) fn path_of(&self, table: u64) -> PathBuf {
+    pub(super) fn path_of(&self, table: u64) -> DataPath {
         self.path.join(format!("{TABLES}/{table}"))
     }
 
     /// Deletes a file, or remembers it for a retry. The name must never be reused, because the retry would delete
     /// the new file.
-    pub(super) fn remove(&self, path: PathBuf) {
+    pub(super) fn remove(&self, path: DataPath) {
         if let Err(error) = self.files.remove(&path) {
             throttled!(
-                WARN, "a file can't be removed yet; the next flush tries again", path = %path.display(), %error
+                WARN, "a file can't be removed yet; the next flush tries again", %path, %error
             );
             self.leftovers.lock().push(path);
         }

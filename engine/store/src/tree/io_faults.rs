@@ -10,12 +10,11 @@
 //! write.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
+use floe_os::vfs::DataPath;
 use parking_lot::Mutex;
 
 use super::TABLES;
@@ -32,7 +31,7 @@ const PROBE_FILE: &str = ".tmp-probe";
 
 /// Keyed by the tree's directory, because a first flush can fail before the tree exists.
 #[derive(Default)]
-pub(crate) struct IoFaults(Mutex<BTreeMap<PathBuf, IoFault>>);
+pub(crate) struct IoFaults(Mutex<BTreeMap<DataPath, IoFault>>);
 
 #[derive(Clone)]
 struct IoFault {
@@ -40,7 +39,7 @@ struct IoFault {
     error: StoreError,
     probe_at: Instant,
     /// The SSTables that could not be read, each with whether a read itself failed with `EIO`.
-    tables: BTreeMap<PathBuf, bool>,
+    tables: BTreeMap<DataPath, bool>,
     /// Consecutive probes that found only unreadable sectors.
     bad_sector_probes: u32,
 }
@@ -53,13 +52,13 @@ enum Probed {
 
 impl Files {
     /// Records an error of the tree in `dir` if it is an I/O error. `table` is the file that could not be read.
-    pub(crate) fn record_io_error(&self, dir: &Path, table: Option<PathBuf>, error: &StoreError) {
+    pub(crate) fn record_io_error(&self, dir: &DataPath, table: Option<DataPath>, error: &StoreError) {
         if !matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadFailed) {
             return;
         }
         let probe_at = Instant::now() + PROBE_AFTER;
         let mut faults = self.io_faults.0.lock();
-        let fault = faults.entry(dir.into()).or_insert_with(|| {
+        let fault = faults.entry(dir.clone()).or_insert_with(|| {
             self.damage_count.fetch_add(1, Release);
             IoFault { error: error.clone(), probe_at, tables: BTreeMap::new(), bad_sector_probes: 0 }
         });
@@ -73,7 +72,7 @@ impl Files {
     }
 
     /// The I/O error of the tree in `dir`, until a probe finds that it has cleared.
-    pub(crate) fn io_error(&self, dir: impl FnOnce() -> PathBuf) -> Option<StoreError> {
+    pub(crate) fn io_error(&self, dir: impl FnOnce() -> DataPath) -> Option<StoreError> {
         let faults = self.io_faults.0.lock();
         if faults.is_empty() { None } else { Some(faults.get(&dir())?.error.clone()) }
     }
@@ -115,20 +114,20 @@ impl Files {
     }
 }
 
-fn probe(dir: &Path, tables: &BTreeMap<PathBuf, bool>) -> Probed {
+fn probe(dir: &DataPath, tables: &BTreeMap<DataPath, bool>) -> Probed {
     // A full disk is handled by backpressure, and must not keep an unrelated error from clearing.
     if probe_writes(dir).is_err_and(|error| StoreError::io(dir, &error).kind() != ErrorKind::DiskFull) {
         return Probed::Failing;
     }
     for (path, &has_failed_read) in tables {
-        let mut file = match File::open(path) {
+        let mut file = match path.open() {
             Ok(file) => file,
             // A compaction or a repair has removed the table. If it is lost instead, the next read finds that.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(_) => return Probed::Failing,
         };
         if has_failed_read && let Err(error) = io::copy(&mut file, &mut io::sink()) {
-            let offset = io::Seek::stream_position(&mut file).unwrap_or(0);
+            let offset = file.position();
             return match StoreError::read(path, offset, &error).kind() {
                 ErrorKind::ReadFailed | ErrorKind::Corruption => {
                     Probed::BadSector(StoreError::corrupt_at(path, offset, error))
@@ -141,9 +140,9 @@ fn probe(dir: &Path, tables: &BTreeMap<PathBuf, bool>) -> Probed {
 }
 
 /// Checks that a flush could write the tree's files, or create the tree.
-fn probe_writes(dir: &Path) -> io::Result<()> {
+fn probe_writes(dir: &DataPath) -> io::Result<()> {
     if !dir.try_exists()? {
-        return write_and_remove(&dir.with_file_name(PROBE_FILE));
+        return write_and_remove(&dir.parent().join(PROBE_FILE));
     }
     list::check_writable(dir)?;
     write_and_remove(&dir.join(PROBE_FILE))?;
@@ -151,8 +150,8 @@ fn probe_writes(dir: &Path) -> io::Result<()> {
     write_and_remove(&dir.join(TABLES).join(u64::MAX.to_string()))
 }
 
-fn write_and_remove(path: &Path) -> io::Result<()> {
-    let mut file = File::create(path)?;
+fn write_and_remove(path: &DataPath) -> io::Result<()> {
+    let mut file = path.create()?;
     let written = file.write_all(b"probe").and_then(|()| file.sync_data());
-    written.and(fs::remove_file(path))
+    written.and(path.remove_file())
 }

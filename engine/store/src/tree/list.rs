@@ -15,7 +15,7 @@
 mod pair;
 
 use floe_os::throttled;
-use std::fs::{self, File};
+use floe_os::vfs::{DataPath, OpenOptions, if_found};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -112,12 +112,12 @@ impl List {
         let dir = &folder.path;
         let (format, head, runs) = if let Some(found) = find_pair(dir)? {
             let (head, runs) = decode(folder, &found.content)?;
-            if let Some(error) = found.invalid_copy() {
+            if let Some(error) = found.invalid_copy().filter(|_| !dir.is_read_only()) {
                 // Neither the copy nor a write in progress is synced, so an ordinary power cut can tear either file.
                 tracing::debug!(%error, "the other copy of a table list is invalid");
                 throttled!(
                     INFO, "rewriting an incomplete copy of a table list, as after a power cut",
-                    dir = %dir.display()
+                    %dir
                 );
             }
             found.settle(dir).map_err(|error| StoreError::io(dir, &error))?;
@@ -227,17 +227,17 @@ impl List {
     }
 
     /// Returns the obsolete list files in the old format.
-    pub(super) fn outdated_files(&self, dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
+    pub(super) fn outdated_files(&self, dir: &DataPath) -> impl Iterator<Item = DataPath> {
         let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let entries = dir.list().unwrap_or_default().into_iter();
         let outdated = entries.filter(move |it| compat::is_outdated(&it.file_name().to_string_lossy(), kept));
-        outdated.map(|entry| entry.path()).filter(|path| !path.is_dir())
+        outdated.filter(|path| !path.is_dir())
     }
 }
 
 /// Reads the pair of list files. Returns `None` if the tree has a list in the old format, next to which a crash may
 /// have left an incomplete pair.
-fn find_pair(dir: &Path) -> Result<Option<Found>, StoreError> {
+fn find_pair(dir: &DataPath) -> Result<Option<Found>, StoreError> {
     // If it is unknown whether a file exists, reading it reports the actual error.
     let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
     let has_released = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
@@ -274,7 +274,7 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
 }
 
 /// Checks that the extents of each run are disjoint and ascending.
-pub(super) fn check_order(list: &Path, runs: &[Run]) -> Result<(), StoreError> {
+pub(super) fn check_order(list: &DataPath, runs: &[Run]) -> Result<(), StoreError> {
     let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
     let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
     // Verify the SSTables first, so that the error names a replaced file if that is the cause.
@@ -288,12 +288,12 @@ pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
 }
 
 /// Writes the list of a new tree, without syncing it.
-pub(super) fn lay_out(dir: &Path, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
+pub(super) fn lay_out(dir: &DataPath, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
     if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { compat::lay_out(dir, *number, list) }
 }
 
 /// Verifies the list of an open tree. If one of its two files is corrupt, restores it from the other.
-pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn examine(dir: &DataPath) -> Result<(), StoreError> {
     let Some(found) = find_pair(dir)? else { return compat::read(dir).map(drop) };
     let Some(error) = found.invalid_copy() else { return Ok(()) };
     throttled!(WARN, "restoring a table list from its copy", %error);
@@ -301,23 +301,17 @@ pub(super) fn examine(dir: &Path) -> Result<(), StoreError> {
 }
 
 /// Checks that the list's files can be opened for writing.
-pub(super) fn check_writable(dir: &Path) -> io::Result<()> {
+pub(super) fn check_writable(dir: &DataPath) -> io::Result<()> {
     for path in [0, 1].map(|file| pair::path_of(dir, file)) {
-        match File::options().read(true).write(true).open(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        if_found(path.open_with(OpenOptions::WRITE))?;
     }
     Ok(())
-}
-
-pub(super) fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 /// Returns the numbers of the SSTables that belong to the tree in `dir`, or `None` if its table list cannot be
 /// read.
 pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
+    let dir = &DataPath::open_root(dir).ok()?;
     Some(match find_pair(dir).ok()? {
         Some(found) => {
             unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|it| it.number).collect()

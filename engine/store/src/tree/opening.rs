@@ -1,16 +1,15 @@
 //! Opens an existing tree, and removes the files that a crash has left behind.
 
 use floe_os::throttled;
+use floe_os::vfs::DataPath;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::folder::Folder;
-use super::list::{List, sync};
+use super::list::List;
 use super::{TABLES, Tables, Tree, TreeResources};
 use crate::Formats;
 use crate::error::StoreError;
@@ -21,12 +20,12 @@ pub(super) const UNKNOWN_BYTES_MAX: u64 = 1 << 30;
 
 impl Tree {
     /// Opens an existing tree.
-    pub(crate) fn open(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+    pub(crate) fn open(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         Self::load(dir, shared, &shared.unknown_bytes_left)
     }
 
     pub(super) fn load(
-        dir: &Path,
+        dir: &DataPath,
         shared: &TreeResources,
         unknown_bytes_left: &AtomicU64,
     ) -> Result<Self, StoreError> {
@@ -39,7 +38,7 @@ impl Tree {
 
     /// Opens a tree for [`Tree::salvage`], even if SSTables are missing. New SSTables are written in the format
     /// generation of the tree's list.
-    pub(crate) fn open_corrupt(dir: &Path, shared: &TreeResources) -> Result<Self, StoreError> {
+    pub(crate) fn open_corrupt(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let folder = Folder::new(dir, &shared.files);
         let tree = Self::from_list(&folder, List::open(&folder, &0.into())?, shared);
         if tree.list.lock().takes_cuts(&tree) {
@@ -52,7 +51,9 @@ impl Tree {
         let mut tables = list.tables(folder);
         let listed = BTreeSet::from_iter(tables.numbers());
         folder.next_table.store(listed.last().map_or(0, |last| last.saturating_add(1)), Relaxed);
-        clear_up(folder, &list, &listed);
+        if !folder.path.is_read_only() {
+            clear_up(folder, &list, &listed);
+        }
         if let Some(flushed) = tables.flushed.take() {
             tables = Tables::new(folder, list.fit(&tables.runs, &flushed.keys), Some(flushed));
         }
@@ -68,12 +69,11 @@ fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
     let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
     let dir = &folder.path;
     let mut obsolete = Vec::from_iter(list.outdated_files(dir));
-    for entry in fs::read_dir(dir.join(TABLES)).into_iter().flatten().flatten() {
-        let path = entry.path();
-        match entry.file_name().to_str().and_then(number) {
+    for path in dir.join(TABLES).list().unwrap_or_default() {
+        match path.file_name().to_str().and_then(number) {
             Some(table) if listed.contains(&table) => {}
             Some(_) if !path.is_dir() => obsolete.push(path),
-            _ => move_aside(&path, &unused_stray_name(dir, &entry.file_name())),
+            _ => move_aside(&path, &unused_stray_name(dir, path.file_name())),
         }
     }
     if obsolete.is_empty() {
@@ -82,34 +82,34 @@ fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
 
     // The process may have been killed before the list's directory entry was synced. Until it is, a power failure
     // can bring back an older list that needs these files.
-    if let Err(error) = sync(dir) {
+    if let Err(error) = dir.sync() {
         return throttled!(
-            WARN, "cannot sync the directory; its obsolete files stay", dir = %dir.display(), %error
+            WARN, "cannot sync the directory; its obsolete files stay", %dir, %error
         );
     }
     for path in obsolete {
         if let Err(error) = folder.files.remove(&path) {
-            throttled!(WARN, "cannot remove an obsolete file", path = %path.display(), %error);
+            throttled!(WARN, "cannot remove an obsolete file", %path, %error);
         }
     }
 }
 
-fn move_aside(from: &Path, to: &Path) {
-    match fs::rename(from, to) {
+fn move_aside(from: &DataPath, to: &DataPath) {
+    match from.rename(to) {
         Ok(()) => {
-            tracing::warn!(from = %from.display(), to = %to.display(), "moved aside a file that is not a table")
+            tracing::warn!(%from, %to, "moved aside a file that is not a table")
         }
         Err(error) => {
-            throttled!(WARN, "cannot move aside a file that is not a table", path = %from.display(), %error)
+            throttled!(WARN, "cannot move aside a file that is not a table", path = %from, %error)
         }
     }
 }
 
 /// Returns the path `stray-NAME`, with a number appended if that name is taken.
-pub(super) fn unused_stray_name(dir: &Path, name: &OsStr) -> PathBuf {
+pub(super) fn unused_stray_name(dir: &DataPath, name: &OsStr) -> DataPath {
     let mut path = dir.join(format!("stray-{}", name.display()));
     let mut attempt = 1;
-    while path.symlink_metadata().is_ok() {
+    while path.stat_link().is_ok() {
         attempt += 1;
         path = dir.join(format!("stray-{}.{attempt}", name.display()));
     }

@@ -12,12 +12,9 @@
 //! Some file systems reject `RWF_NOWAIT`. On tmpfs a plain read is used instead, because there is no disk to wait
 //! for. On the others, every non-blocking read counts as a miss.
 
-use floe_os::sys;
+use floe_os::vfs::File;
 use floe_raft::Nanos;
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
-use std::fs::File;
-use std::io::IoSliceMut;
-use std::os::unix::fs::FileExt;
+use std::io::ErrorKind;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
@@ -59,10 +56,8 @@ impl PageCache {
             return file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes);
         }
 
-        let read = preadv2(file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
-        if read == Err(Errno::OPNOTSUPP)
-            && rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC)
-        {
+        let read = file.read_cached(&mut bytes, offset).map_err(|error| error.kind());
+        if read == Err(ErrorKind::Unsupported) && file.is_in_memory() {
             self.is_on_tmpfs.store(true, Relaxed);
             return self.try_read(now, file, offset, len);
         }
@@ -91,7 +86,7 @@ impl PageCache {
         if self.cannot_ask.load(Relaxed) {
             return false;
         }
-        let answer = sys::is_in_page_cache(file, offset, len as u64);
+        let answer = file.is_cached(offset, len as u64);
         match answer {
             Ok(true) => {}
             Ok(false) => self.streak.store(0, Relaxed),
@@ -104,14 +99,15 @@ impl PageCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
+    use floe_os::vfs::DataPath;
 
     #[test]
     fn where_the_kernel_cannot_be_asked_only_a_warm_cache_is_read() {
         // Use the executable's directory, because the temporary directory may not be backed by a disk.
-        let mut file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-        file.write_all(b"block").unwrap();
-        if preadv2(&file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_err() {
+        let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        let file = DataPath::open_root(dir.path()).unwrap().join("table").create().unwrap();
+        file.write_all_at(b"block", 0).unwrap();
+        if file.read_cached(&mut [0], 0).is_err() {
             return eprintln!("skipped: the file system refuses RWF_NOWAIT");
         }
         let cache = PageCache { cannot_ask: true.into(), ..PageCache::default() };

@@ -13,7 +13,6 @@
 //! The remaining rows are compacted into one new run, and the table list is replaced atomically. After a crash the
 //! tree is therefore either unchanged or salvaged, and a salvaged tree never refers to a corrupt file.
 
-use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -102,8 +101,8 @@ impl Tree {
         // The corrupt files are kept under other names, in case an expert can get more out of them.
         for table in corrupt.iter().filter(|table| table.path().is_file()) {
             let aside = unused_stray_name(&self.folder.path, table.number.to_string().as_ref());
-            if let Err(error) = fs::hard_link(table.path(), &aside) {
-                tracing::warn!(path = %aside.display(), %error, "cannot keep a corrupt table");
+            if let Err(error) = table.path().hard_link(&aside) {
+                tracing::warn!(path = %aside, %error, "cannot keep a corrupt table");
             }
         }
         self.commit(&mut self.list.lock(), vec![merged], None)

@@ -10,15 +10,12 @@
 //! ```
 
 use floe_os::throttled;
-use std::fs::{self, File};
+use floe_os::vfs::{Advice, DataPath, OpenOptions};
 use std::io::{self};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files::Files;
@@ -38,7 +35,7 @@ const RATE_MIN: f64 = (8 << 20) as f64;
 /// The scrub of one node. It uses a thread only while a step is running.
 pub(crate) struct Scrub {
     files: Arc<Files>,
-    path: PathBuf,
+    path: DataPath,
     thread: Arc<Pool>,
     plan: Mutex<Plan>,
     stopped: Condvar,
@@ -55,10 +52,10 @@ struct Plan {
 }
 
 impl Scrub {
-    pub(crate) fn new(dir: &Path, files: &Arc<Files>) -> Arc<Self> {
+    pub(crate) fn new(dir: &DataPath, files: &Arc<Files>) -> Arc<Self> {
         let path = dir.join(CURSOR);
         let now = Instant::now();
-        let saved = fs::read(&path).ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+        let saved = path.read().ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
         let anywhere = || (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).reverse_bits();
         let period = Duration::MAX;
         let cursor = saved.unwrap_or_else(anywhere);
@@ -123,20 +120,20 @@ impl Scrub {
             plan.saved_at = Instant::now();
             drop(plan);
             // If this fails, the next startup merely continues from a different position.
-            _ = fs::write(&self.path, cursor.to_le_bytes());
+            _ = self.path.write(&cursor.to_le_bytes());
         }
     }
 
     /// Computes a file's checksum at `rate` bytes per second. Uses direct I/O if the file system allows it, because
     /// the page cache may hide corruption on the disk.
-    fn checksum_of(&self, path: &Path, rate: f64) -> io::Result<u128> {
-        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
-        let file = direct.or_else(|_| File::open(path))?;
+    fn checksum_of(&self, path: &DataPath, rate: f64) -> io::Result<u128> {
+        let direct = path.open_with(OpenOptions { is_direct: true, ..OpenOptions::READ });
+        let file = direct.or_else(|_| path.open())?;
         let mut buffer = vec![0; READ_BYTES + ALIGNMENT];
         let aligned = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
         let buffer = &mut buffer[aligned..][..READ_BYTES];
         let mut sum = Xxh3Default::new();
-        for offset in (0..file.metadata()?.len()).step_by(READ_BYTES) {
+        for offset in (0..file.stat()?.len).step_by(READ_BYTES) {
             let len = file.read_at(buffer, offset)?;
             sum.update(&buffer[..len]);
             let mut plan = self.plan.lock();
@@ -161,7 +158,7 @@ impl Tables {
     fn on_scrubbed(&self, number: u64, is_sound: bool) {
         if !is_sound {
             // Evict the file from the page cache, so that the second read also sees what is on the disk.
-            _ = verify::open(&self.path_of(number)).map(|file| fadvise(file, 0, None, Advice::DontNeed));
+            _ = verify::open(&self.path_of(number)).map(|file| file.advise(Advice::Evict));
             if let Err(error) = self.check_table(number) {
                 throttled!(ERROR, "the scrub can't read a table", %error);
             }

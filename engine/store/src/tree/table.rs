@@ -4,13 +4,12 @@
 //! Once the table list no longer refers to it, the file is deleted when the last reference is dropped.
 
 use std::borrow::Cow;
-use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
+use floe_os::vfs::{DataPath, File};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cache::{Cache, Decoded};
@@ -68,7 +67,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    fn read(file: &File, path: &Path) -> Result<(Self, Summary), StoreError> {
+    fn read(file: &File, path: &DataPath) -> Result<(Self, Summary), StoreError> {
         let sections = Sections::read(file, path)?;
         let Metadata { summary, blocks, compressed, key_version_bytes } = sections.metadata(file)?;
         let partitions = |kind: Kind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
@@ -103,13 +102,13 @@ impl Table {
     pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
-        let stat = rustix::fs::fstat(&file);
+        let stat = file.stat();
         let stamp = stat.as_ref().map_or(0, stamp_of);
         let (layout, summary) = Layout::read(&file, &path)?;
         let mut table = Self::new(folder, ListedTable { number, checksum, stamp, summary });
         table.layout = layout.into();
         if let Ok(stat) = stat {
-            table.file_bytes = (stat.st_size as u64).into();
+            table.file_bytes = stat.len.into();
         }
         Ok(table)
     }
@@ -137,7 +136,7 @@ impl Table {
             .ok_or_else(|| StoreError::foreign_table(&path))
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(super) fn path(&self) -> DataPath {
         self.folder.path_of(self.number)
     }
 

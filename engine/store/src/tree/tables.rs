@@ -1,7 +1,7 @@
 //! [`Tables`]: an immutable version of a tree, and the queries that it can answer without reading rows. Holding a
 //! version keeps its SSTable files on disk.
 
-use std::path::PathBuf;
+use floe_os::vfs::DataPath;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -78,7 +78,7 @@ impl Tables {
         self.runs.iter().flatten()
     }
 
-    pub(crate) fn path_of(&self, table: u64) -> PathBuf {
+    pub(crate) fn path_of(&self, table: u64) -> DataPath {
         self.folder.path_of(table)
     }
 
@@ -119,7 +119,7 @@ impl Tables {
     /// Splits a stored value into its version and the user's bytes.
     pub(crate) fn split_version<'a>(&self, value: &'a [u8]) -> Result<(u64, &'a [u8]), StoreError> {
         let Some((version, value)) = value.split_first_chunk() else {
-            let dir = self.folder.path.display();
+            let dir = &self.folder.path;
             let error =
                 StoreError::corruption(format!("{dir}: a value of {} bytes has no version", value.len()));
             self.folder.record_error(&error);

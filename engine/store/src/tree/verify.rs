@@ -1,9 +1,8 @@
 //! Verifies a tree's files and locates corruption in them.
 
-use std::fs::File;
 use std::io;
-use std::path::Path;
 
+use floe_os::vfs::{DataPath, File};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::read_at;
@@ -15,8 +14,8 @@ use crate::manifest::SummedFile;
 
 /// Opens a file for reading. `EIO` at this point does not count against the file, because the whole disk may be
 /// briefly unavailable.
-pub(super) fn open(path: &Path) -> Result<File, StoreError> {
-    File::open(path).map_err(|error| match error.raw_os_error() {
+pub(super) fn open(path: &DataPath) -> Result<File, StoreError> {
+    path.open().map_err(|error| match error.raw_os_error() {
         Some(libc::EIO) => StoreError::io(path, &error),
         _ => StoreError::reading(path, 0)(error),
     })
@@ -24,20 +23,17 @@ pub(super) fn open(path: &Path) -> Result<File, StoreError> {
 
 /// A file's table of contents, which locates its named sections.
 pub(super) struct Sections<'a> {
-    path: &'a Path,
+    path: &'a DataPath,
     /// The table of contents, starting at "TOC!". `offset` is its position in the file.
     contents: Vec<u8>,
     offset: u64,
 }
 
 impl<'a> Sections<'a> {
-    pub(super) fn read(file: &File, path: &'a Path) -> Result<Self, StoreError> {
+    pub(super) fn read(file: &File, path: &'a DataPath) -> Result<Self, StoreError> {
         let read = |place: FileSpan| read_at(file, place).map_err(StoreError::reading(path, place.offset));
-        let end = file
-            .metadata()
-            .map_err(StoreError::reading(path, 0))?
-            .len()
-            .saturating_sub(sections::TRAILER_BYTES);
+        let len = file.stat().map_err(StoreError::reading(path, 0))?.len;
+        let end = len.saturating_sub(sections::TRAILER_BYTES);
         let (place, checksum) =
             sections::contents_by(&read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?, end)
                 .ok_or_else(|| {
@@ -67,15 +63,15 @@ impl<'a> Sections<'a> {
     }
 }
 
-pub(super) fn identity(path: &Path) -> Result<u64, StoreError> {
+pub(super) fn identity(path: &DataPath) -> Result<u64, StoreError> {
     let file = open(path)?;
     Ok(Sections::read(&file, path)?.metadata(&file)?.summary.identity)
 }
 
 /// Reads a whole SSTable and compares it with the checksum from the table list.
-pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), StoreError> {
+pub(crate) fn check_whole(path: &DataPath, checksum: u128) -> Result<(), StoreError> {
     let file = open(path)?;
-    match file.metadata().and_then(|it| SummedFile::new(file, it.len())) {
+    match file.stat().and_then(|it| SummedFile::new(file, it.len)) {
         Ok(summed) if summed.checksum() == checksum => Ok(()),
         read => {
             // Look for a corrupt block. If every block is valid, the file is a different SSTable.
@@ -87,7 +83,7 @@ pub(crate) fn check_whole(path: &Path, checksum: u128) -> Result<(), StoreError>
 
 /// Returns an error for the first corrupt block of an SSTable. The blocks are contiguous up to the section with the
 /// format version.
-pub(super) fn check_blocks(path: &Path) -> Result<(), StoreError> {
+pub(super) fn check_blocks(path: &DataPath) -> Result<(), StoreError> {
     let file = open(path)?;
     let mut offset = 0;
     let end = Sections::read(&file, path)?.need("table_version")?.offset;

@@ -1,7 +1,7 @@
 //! [`Rows`]: writes rows in ascending key order as a sorted run, starting a new SSTable whenever one is full.
 //! Flushes, compactions and snapshot staging all use it.
 
-use std::fs::File;
+use floe_os::vfs::OpenOptions;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -43,7 +43,8 @@ impl<'a> Draft<'a> {
     fn new(Tree { folder, limiter, .. }: &'a Tree, first: &[u8]) -> Result<Self, StoreError> {
         let number = folder.next_table.fetch_add(1, Relaxed);
         let path = folder.path_of(number);
-        let file = File::create_new(&path)
+        let file = path
+            .open_with(OpenOptions::CREATE_NEW)
             .and_then(|file| SummedFile::new(file, 0))
             .map_err(|it| StoreError::io(&path, &it))?;
         Ok(Self {
@@ -115,7 +116,7 @@ impl<'a> Rows<'a> {
     #[inline]
     pub(super) fn add(&mut self, key: &[u8], value: Option<&[&[u8]]>) -> Result<(), StoreError> {
         if *key <= *self.last_key {
-            let dir = self.tree.folder.path.display();
+            let dir = &self.tree.folder.path;
             return Err(StoreError::other(format!("{dir}: the rows of a table are not in order")));
         }
         let draft = match &mut self.draft {
@@ -143,7 +144,7 @@ impl<'a> Rows<'a> {
         self.writing.end_step();
         if !self.last_key.is_empty() {
             let dir = self.tree.folder.path.join(TABLES);
-            File::open(&dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(&dir, &error))?;
+            dir.sync().map_err(|error| StoreError::io(&dir, &error))?;
         }
         Ok(self.done)
     }

@@ -73,6 +73,7 @@ impl Core {
             send_queue_bytes_max: 64 << 20,
             metrics: Arc::default(),
             disk: Arc::default(),
+            file_calls: Arc::default(),
         };
         let mut effects = Effects::default();
         let worker = Worker::new(config, 1, SEC, &mut effects);

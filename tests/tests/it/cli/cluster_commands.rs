@@ -145,7 +145,7 @@ fn metrics_and_health_are_served_where_asked_for() {
     assert!(below_100_us <= below_1_s && below_1_s <= all && all == counted && all >= 5, "{said}");
     let (head, body) = said.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.contains(&format!("Content-Length: {}", body.len())));
-    assert!(http(&metrics, "/health").ends_with("ok: 1 cores, 1 replicas\n"));
+    assert!(http(&metrics, "/health").ends_with("ok: 1 core, 1 replica\n"));
     assert!(http(&metrics, "/elsewhere").starts_with("HTTP/1.1 404"));
     node.signal("TERM");
     assert!(node.rest().1.success());

@@ -22,7 +22,7 @@ fn commands_move_replicas_and_say_where_they_are() {
         let text = said(&first, line);
         assert!(text.contains(part), "{line}: {text}");
     };
-    says("balance --mode off --dead-after 77", "balance off; 1 voters per shard; a node is dead after 77 s");
+    says("balance --mode off --dead-after 77", "balance off; 1 voter per shard; a node is dead after 77 s");
     let mut second = start(format!(
         "node --join {first} --dir 2 --listen {} --set labels=zone=b --metrics {metrics}",
         address()

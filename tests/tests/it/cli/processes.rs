@@ -54,7 +54,7 @@ fn single(dir: &Path) -> PathBuf {
 fn a_node_says_what_it_recovered_and_stops_cleanly_when_asked() {
     let dir = temp_dir();
     let file = single(dir.path());
-    for (signal, says) in [("TERM", "new directory"), ("INT", "recovered 1 shards")] {
+    for (signal, says) in [("TERM", "new directory"), ("INT", "recovered 1 shard ")] {
         let mut node = Process::start(floe().arg("node").arg("--config").arg(&file));
         node.await_line(says);
         node.await_line("serves on 127.0.0.1:");

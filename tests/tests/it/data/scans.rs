@@ -1,6 +1,6 @@
 //! Tests scans of the real engine that return more than one page.
 
-use crate::fixture::{GUARD, start_cluster, temp_dir};
+use crate::fixture::{GUARD, core_requests, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{Client, Consistency, Engine, NodeId, ReadError, ScanOptions, ShardId, WriteBatch};
 use std::future::Future;
@@ -115,7 +115,7 @@ fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run()
     let engine = Engine::builder(dir.path()).open().unwrap();
     let client = engine.client().with_timeout(GUARD);
     write(&client, 1);
-    let asked = || engine.metrics().requests;
+    let asked = || core_requests(&engine);
     // Repeat a get until it is served from a published view, without a request to the core.
     while let before = asked()
         && client.get_blocking([0]).unwrap().is_some()

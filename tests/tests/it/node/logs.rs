@@ -3,7 +3,10 @@
 use crate::fixture::{Processes, await_rest, eventually, floe, holds, temp_dir};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::io::Write;
+use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 /// Long election timeouts, so that a busy machine causes no elections of its own.
 const TIMEOUTS: &str = "election_timeout_min = \"2s\"\nelection_timeout_max = \"3s\"";
@@ -180,4 +183,53 @@ fn a_fatal_error_is_json_too() {
     let line: Value = serde_json::from_slice(&output.stderr).unwrap();
     assert_eq!((output.status.code(), line["level"].as_str()), (Some(2), Some("ERROR")));
     assert!(line["message"].as_str().unwrap().contains("--new"), "{line}");
+}
+
+#[test]
+fn standard_output_is_json_too() {
+    let dir = temp_dir();
+    let mut cluster = Processes::new(dir.path());
+    cluster.add("--new --set cores=1 --log-format json").start();
+    let rest = cluster[1].stop();
+    assert!(rest.contains("stopped"), "{rest}");
+    for line in rest.lines() {
+        assert!(serde_json::from_str::<Value>(line).unwrap()["message"].is_string());
+    }
+}
+
+#[test]
+fn a_leadership_transfer_can_be_told_from_an_election() {
+    let dir = temp_dir();
+    let mut cluster = start(dir.path(), 3, 1, "info");
+    let (_, old) = await_leaders(&cluster, 1)[&1];
+    cluster[old as usize].stop();
+    let (term, new) = await_leaders(&cluster, 1)[&1];
+    let message = "leadership transfer received";
+    await_line(&cluster, json!({ "message": message, "shard": 1, "term": term, "node": new, "peer": old }));
+
+    cluster[old as usize].start();
+    await_rest(&cluster.client(), 3);
+    let (term, leader) = await_leaders(&cluster, 1)[&1];
+    cluster[leader as usize].kill();
+    await_leaders(&cluster, 1);
+    assert_eq!(
+        find(&cluster, &json!({ "message": message, "shard": 1, "term": term + 1 })),
+        Vec::<Value>::new()
+    );
+}
+
+#[test]
+fn port_checks_are_not_logged_and_an_empty_filter_is_the_default() {
+    let dir = temp_dir();
+    let cluster = start(dir.path(), 1, 1, "");
+    for _ in 0..10 {
+        let check = TcpStream::connect(&cluster[1].address).unwrap();
+        // This closes the connection with a reset.
+        rustix::net::sockopt::set_socket_linger(&check, Some(Duration::ZERO)).unwrap();
+    }
+    let mut stranger = TcpStream::connect(&cluster[1].address).unwrap();
+    stranger.write_all(&[b'x'; 1000]).unwrap();
+    let line = await_line(&cluster, json!({ "message": "connection closed without a valid hello" }));
+    let warnings = find(&cluster, &json!({ "level": "WARN" }));
+    assert_eq!(Vec::from_iter(warnings.iter().filter(|line| line["from"].is_string())), [&line]);
 }

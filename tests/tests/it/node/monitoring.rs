@@ -1,6 +1,8 @@
 //! Tests a node's metrics and health checks, and the monitoring files in `docs/` that use them.
 
-use crate::fixture::{Process, Processes, address, all_metrics, client_at, floe, says, temp_dir};
+use crate::fixture::{
+    Process, Processes, address, all_metrics, client_at, eventually, floe, holds, says, temp_dir,
+};
 use crate::tls::Ca;
 use floe::{Client, Tls};
 use floe_tests::ports::free_ports;
@@ -270,4 +272,32 @@ fn a_pin_takes_labels_as_the_setting_spells_them() {
     let client = client_at(&node.address);
     let refused = client.pin(floe::RangePin::prefix("q/").label("zone=a,disk=ssd")).wait().unwrap_err();
     assert!(refused.to_string().contains("a label must not contain a comma"), "{refused}");
+}
+
+#[test]
+fn a_node_that_is_starting_says_what_it_waits_for() {
+    let dir = temp_dir();
+    let mut cluster = Processes::new(dir.path());
+    let node = cluster.add(&format!("--join {} --set timeout=60s", address())).with_metrics();
+    node.begin();
+    eventually(|| std::net::TcpStream::connect(node.metrics.as_ref().unwrap()));
+    for path in ["/health", "/ready", "/may-stop", "/metrics"] {
+        node.await_page(path, "503", "the node is starting: waiting to join the cluster");
+    }
+}
+
+#[test]
+fn the_metrics_name_the_kind_of_problem_that_health_reports() {
+    let dir = temp_dir();
+    let mut cluster = watched(dir.path(), "--set replication=1");
+    cluster.add_joining("--set cores=1").with_metrics().start();
+    let problems = |node: usize| {
+        let page = cluster[node].page("/metrics");
+        let all =
+            page.lines().filter_map(|line| line.strip_prefix("floe_health_problem")?.strip_suffix(" 1"));
+        Vec::from_iter(all.map(str::to_owned))
+    };
+    says(&cluster[1].address, &["drain", "2"]);
+    eventually(|| holds(problems(2), |kinds| kinds.iter().any(|kind| kind == "{kind=\"isolated\"}")));
+    eventually(|| holds(problems(1), Vec::is_empty));
 }

@@ -1,6 +1,6 @@
 //! Tests changing the settings of running nodes, with `Engine::tune` and with `floe tune`.
 
-use crate::fixture::{GUARD, Process, floe, temp_dir};
+use crate::fixture::{GUARD, Process, core_requests, floe, temp_dir};
 use floe::{Config, Engine, Member, NodeId, Settings, config_file};
 use floe_tests::ports::free_ports;
 use serde_json::{Value, json};
@@ -37,9 +37,9 @@ fn an_engine_takes_all_changes_or_none_and_its_cores_obey() {
             client.put_blocking(key, "").unwrap();
             client.get_blocking(key).unwrap();
         }
-        let before = engine.metrics().requests;
+        let before = core_requests(&engine);
         assert!(keys.iter().all(|key| client.get_blocking(key).is_ok()));
-        engine.metrics().requests - before
+        core_requests(&engine) - before
     };
     engine.tune(&[("leases", "false"), ("cores", "2")]).unwrap();
     assert_eq!(reads_by_cores(), 2);

@@ -245,7 +245,7 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
     };
     assert!(why.contains("node 1, replicas of shards 1: the node's disk is full"), "{why}");
     let health = http(&watched, "/health");
-    assert!(health.starts_with("HTTP/1.1 503") && health.contains("the disk has 0 MiB left"), "{health}");
+    assert!(health.starts_with("HTTP/1.1 503") && health.contains("with 0 MiB left"), "{health}");
     assert!(http(&watched, "/metrics").contains("\nfloe_disk_full 2\n"));
     assert_eq!(client.put_blocking("k", "w"), Err(WriteError::Busy(BusyReason::DiskFull)));
     fs::remove_file(mount.fill()).unwrap();

@@ -161,6 +161,6 @@ fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break(
     }
     assert!(
         said(source.address(1), &format!("backup --prefix h {}/h", home.path().display()))
-            .contains("2 rows of 1 shards")
+            .contains("2 rows of 1 shard ")
     );
 }

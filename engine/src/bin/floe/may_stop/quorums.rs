@@ -4,6 +4,7 @@
 //! about replication lag. Each node is queried twice. Under load every follower lags a little, so a follower counts
 //! as *caught up* if, by the second query, it has applied everything that was committed at the first.
 
+use crate::output::counted_are;
 use crate::status::overview::listed;
 use floe::remote::Connector;
 use floe::{ClusterStatus, Descriptor, MapInfo, NodeId, NodeState, NodeStatus, ReplicaRole, ReplicaStatus};
@@ -63,7 +64,7 @@ impl Quorums {
         self.check("can't count on all voters", |quorum| quorum.faults().next().is_some())?;
         match &self.cluster {
             Ok(cluster) if cluster.under_replicated > 0 && !cluster.is_settled => {
-                Err(format!("{} shards are still getting their replicas", cluster.under_replicated))
+                Err(format!("{} still getting replicas", counted_are(cluster.under_replicated, "shard")))
             }
             _ => Ok(()),
         }

@@ -6,6 +6,7 @@
 
 use floe::metrics::{TURN_BOUNDS_NS, TurnsCounted};
 use floe::{ClusterStatus, Engine, Metrics, NodeId, NodeState, TlsStatus};
+use floe_core::health::ProblemKind;
 use hdrhistogram::Histogram;
 use std::fmt::{Display, Write as _};
 
@@ -64,6 +65,7 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
     }
 
     turns(&mut out, &counted.turn_lengths);
+    health(&mut out, engine);
     damage(&mut out, engine);
     let heard = engine.cluster();
     let about = "1 if the meta shard's leader has answered this node within five seconds.";
@@ -75,6 +77,15 @@ pub fn metrics(node: NodeId, engine: &Engine) -> String {
         tls(&mut out, status);
     }
     out
+}
+
+fn health(out: &mut String, engine: &Engine) {
+    let problems = engine.health();
+    describe(out, "health_problem", "1 for each kind of problem that `/health` reports.", "gauge");
+    for (kind, label) in ProblemKind::ALL {
+        let has = u8::from(problems.iter().any(|problem| problem.kind == *kind));
+        let _ = writeln!(out, "floe_health_problem{{kind=\"{label}\"}} {has}");
+    }
 }
 
 fn damage(out: &mut String, engine: &Engine) {

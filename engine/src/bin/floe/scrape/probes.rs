@@ -20,8 +20,7 @@ pub struct Probes {
     was_whole: AtomicBool,
 }
 
-/// The parts of the engine that a survey needs. They are copied so that a slow survey does not hold the engine and
-/// delay shutdown.
+/// The parts of the engine that a survey needs.
 pub struct Asker {
     node: NodeId,
     connector: Connector,
@@ -29,7 +28,7 @@ pub struct Asker {
 }
 
 impl Asker {
-    pub fn of(engine: Arc<Engine>) -> Self {
+    pub fn of(engine: &Engine) -> Self {
         Self { node: engine.node(), connector: engine.connector(), address: engine.address().map(Into::into) }
     }
 

@@ -1,5 +1,7 @@
 //! Formats the cluster status reported by the meta shard, as text and as JSON.
 
+use crate::output::counted;
+use crate::output::counted_are;
 use floe::rows::escape;
 use floe::{ClusterError, ClusterStatus, MoveStatus, NodeState, Order, Policy, RangePin, StuckOrder};
 use indicatif::BinaryBytes;
@@ -18,7 +20,10 @@ pub fn stuck_lines(orders: &[StuckOrder]) -> Vec<String> {
     let more = orders.len().saturating_sub(STUCK_NAMED_MAX);
     let named = orders.iter().take(STUCK_NAMED_MAX).map(ToString::to_string);
     named
-        .chain((more > 0).then(|| format!("stuck: {more} more orders; `floe status --json` has all")))
+        .chain(
+            (more > 0)
+                .then(|| format!("stuck: {}; `floe status --json` has all", counted(more, "more order"))),
+        )
         .collect()
 }
 
@@ -46,12 +51,12 @@ pub fn policy_text(policy: &Policy) -> String {
     let by_load = (policy.split_load > 0).then(|| format!("at {} requests/s", policy.split_load));
     let splits = by_size.into_iter().chain(by_load).reduce(|size, load| format!("{size} or {load}"));
     format!(
-        "balance {}{}; {} voters per shard; a node is dead after {} s; {} moves per node at a time, {}/s; shards split {}{}",
+        "balance {}{}; {} per shard; a node is dead after {} s; {} per node at a time, {}/s; shards split {}{}",
         policy.balance,
         if policy.balance_after_split { " until a shard splits by itself" } else { "" },
-        policy.replication,
+        counted(policy.replication, "voter"),
         policy.dead_after.as_secs(),
-        policy.moves_per_node,
+        counted(policy.moves_per_node, "move"),
         BinaryBytes(policy.move_bytes_per_second),
         splits.as_deref().unwrap_or("by hand only"),
         match policy.merge_after_seconds {
@@ -66,7 +71,8 @@ pub fn text(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> String {
     let voters = listed(&cluster.meta_voters);
     let mut lines = vec![
         format!(
-            "meta shard: on nodes {voters}, led by {meta_leader}; it lists {shards} shards, the next id is {next_shard}"
+            "meta shard: on nodes {voters}, led by {meta_leader}; it lists {}, the next id is {next_shard}",
+            counted(shards, "shard")
         ),
         format!("cluster version: {}", cluster.version),
         policy_text(&cluster.policy),
@@ -83,11 +89,15 @@ pub fn text(cluster: &ClusterStatus, stuck: &[StuckOrder]) -> String {
         let nodes = Vec::from_iter(nodes).join(", ");
         lines.extend((!nodes.is_empty()).then(|| format!("nodes {state}: {nodes}")));
     }
-    lines.extend((*under_replicated > 0).then(|| format!("{under_replicated} shards are under-replicated")));
+    lines.extend(
+        (*under_replicated > 0)
+            .then(|| format!("{} under-replicated", counted_are(under_replicated, "shard"))),
+    );
     lines.extend(cluster.pins.iter().map(|pin| format!("pinned: {pin}")));
     lines.extend(crate::pin::unmatched_labels(cluster));
     lines.extend(
-        (cluster.splits_pending > 0).then(|| format!("{} splits are pending", cluster.splits_pending)),
+        (cluster.splits_pending > 0)
+            .then(|| format!("{} pending", counted_are(cluster.splits_pending, "split"))),
     );
     lines.extend(cluster.moves.iter().map(ToString::to_string));
     lines.extend((!cluster.hindrance.is_empty()).then(|| cluster.hindrance.clone()));

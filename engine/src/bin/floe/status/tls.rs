@@ -1,5 +1,6 @@
 //! The section of `floe status` about a node's TLS.
 
+use crate::output::counted;
 use floe::TlsStatus;
 use floe::tls::date;
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ pub fn text(node: u64, tls: Option<&TlsStatus>) -> String {
     let Some(tls) = tls else { return format!("node {node}: no TLS\n") };
     let mode = match tls.is_required {
         true => "TLS only".into(),
-        false => format!("TLS or plain text, {} clients in plain text", tls.plain_clients),
+        false => format!("TLS or plain text, {} in plain text", counted(tls.plain_clients, "client")),
     };
     let mut line = format!("node {node}: {mode}; certificate valid until {}", date(tls.expires_at));
     let trust = &tls.trust;

@@ -11,9 +11,9 @@ use crate::tree::cache::{CacheShare, Decoded, Use};
 use crate::tree::extent::{Extent, common};
 use crate::tree::files::{QUICK_BYTES_MAX, Reach, read_ahead};
 use crate::tree::table::Table;
+use floe_os::vfs::File;
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 

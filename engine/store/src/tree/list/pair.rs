@@ -14,15 +14,13 @@
 //!
 //! Invariant: a file is overwritten only while the other one durably holds the last successful change.
 
-use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use floe_os::vfs::{DataPath, File, OpenOptions};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::sync;
 use crate::error::{ErrorKind, StoreError};
 use crate::tree::new_identity;
 use crate::tree::verify;
@@ -42,7 +40,7 @@ pub(super) struct Pair {
     is_settled: bool,
 }
 
-pub(super) fn path_of(dir: &Path, file: usize) -> PathBuf {
+pub(super) fn path_of(dir: &DataPath, file: usize) -> DataPath {
     dir.join(format!("list.{file}"))
 }
 
@@ -52,26 +50,26 @@ impl Pair {
     }
 
     /// Writes both files of a new tree, without syncing them.
-    pub(super) fn lay_out(dir: &Path, content: &[u8]) -> io::Result<()> {
+    pub(super) fn lay_out(dir: &DataPath, content: &[u8]) -> io::Result<()> {
         let bytes = Self::new().encode(content);
-        (0..2).try_for_each(|file| fs::write(path_of(dir, file), &bytes))
+        (0..2).try_for_each(|file| path_of(dir, file).write(&bytes))
     }
 
     /// Durably writes new content. After an error, a restart may find either this content or an earlier one.
-    pub(super) fn write(&mut self, dir: &Path, content: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, dir: &DataPath, content: &[u8]) -> io::Result<()> {
         let [first, second] = [self.next, 1 - self.next].map(|file| path_of(dir, file));
         self.is_settled &= first.exists();
         // The other file may exist only in the page cache, for example after a process crash. It must be durable
         // before `first` is overwritten.
         if !self.is_settled {
-            open_to_write(&second)?.sync_data()?;
+            second.open_with(OpenOptions::WRITE_OR_CREATE)?.sync_data()?;
         }
 
         self.sequence += 1;
         let bytes = self.encode(content);
         overwrite(&first, &bytes)?.sync_data()?;
         if !self.is_settled {
-            sync(dir)?;
+            dir.sync()?;
         }
 
         self.next = 1 - self.next;
@@ -91,14 +89,10 @@ impl Pair {
     }
 }
 
-fn open_to_write(path: &Path) -> io::Result<File> {
-    File::options().write(true).create(true).truncate(false).open(path)
-}
-
-fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
-    let mut file = open_to_write(path)?;
+fn overwrite(path: &DataPath, bytes: &[u8]) -> io::Result<File> {
+    let mut file = path.open_with(OpenOptions::WRITE_OR_CREATE)?;
     file.write_all(bytes)?;
-    if file.metadata()?.len() > 4 * bytes.len() as u64 {
+    if file.stat()?.len > 4 * bytes.len() as u64 {
         file.set_len(bytes.len() as u64)?;
     }
     Ok(file)
@@ -113,7 +107,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    pub(super) fn read(dir: &Path) -> Result<Self, StoreError> {
+    pub(super) fn read(dir: &DataPath) -> Result<Self, StoreError> {
         let mut both = [0, 1].map(|file| read_with_retries(dir, file));
         // Errors sort first, so the second element is the newest readable file, if there is one.
         both.sort_by_key(|file| file.as_ref().ok().map(|(pair, _)| pair.sequence));
@@ -141,20 +135,20 @@ impl Found {
     }
 
     /// If the two files differ, syncs the newer one and copies it over the other.
-    pub(super) fn settle(&self, dir: &Path) -> io::Result<()> {
-        if self.other == Ok(self.pair.sequence) {
+    pub(super) fn settle(&self, dir: &DataPath) -> io::Result<()> {
+        if self.other == Ok(self.pair.sequence) || dir.is_read_only() {
             return Ok(());
         }
-        sync(&path_of(dir, 1 - self.pair.next))?;
+        path_of(dir, 1 - self.pair.next).sync()?;
         // Errors are ignored, because the disk may be full and the newer file is already durable.
         _ = overwrite(&path_of(dir, self.pair.next), &self.pair.encode(&self.content))
             .and_then(|it| it.sync_data());
-        sync(dir)
+        dir.sync()
     }
 }
 
 /// Retries after `EIO`, so that a transient error does not make the older file win.
-fn read_with_retries(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
+fn read_with_retries(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
     for _ in 0..READ_RETRIES {
         match read_one(dir, file) {
             Err(error) if error.kind() == ErrorKind::ReadFailed => std::thread::sleep(RETRY_PAUSE),
@@ -164,7 +158,7 @@ fn read_with_retries(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreErro
     read_one(dir, file)
 }
 
-fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
+fn read_one(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
     let path = path_of(dir, file);
     let decode = |bytes: Bytes| {
         let mut head = bytes.get(..40)?;
@@ -174,7 +168,7 @@ fn read_one(dir: &Path, file: usize) -> Result<(Pair, Bytes), StoreError> {
         Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
     };
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "it has the wrong checksum");
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(2 * PAGE_BYTES);
     let read = verify::open(&path)?.read_to_end(&mut bytes);
     read.and_then(|_| decode(bytes.into()).ok_or_else(wrong)).map_err(StoreError::reading(&path, 0))
 }
