@@ -68,6 +68,7 @@ spec:
               exec:
                 command: [sh, -c, 'floe may-stop --endpoints "$POD_IP:7401" --wait 300']
           # An update goes on when all voters of all shards are back, and have caught up.
+          # There is no liveness probe, because a fault that all nodes share would restart all of them at once.
           readinessProbe:
             httpGet: {path: /ready, port: 9101}
             periodSeconds: 5
