@@ -166,6 +166,11 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         eprintln!("  the whole document was taken for one row; {hint}");
     }
     if let Err(reason) = done {
+        if load.mark.end.offset == 0 {
+            // There is nothing to resume, and saved progress would reject the next attempt if its options differ.
+            load.note.as_ref().map_or(Ok(()), Note::remove)?;
+            return Err(Failure::Trouble(reason));
+        }
         load.save();
         let lines = load.mark.end.lines;
         return Err(Failure::Trouble(match load.note {
