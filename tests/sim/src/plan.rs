@@ -253,8 +253,6 @@ pub struct Plan {
     pub tunes_live: bool,
     /// Whether cores use the fast path and their other [`Shortcuts`].
     pub takes_shortcuts: bool,
-    /// Whether all clients and coordinators of transactions behave as in release 0.4.
-    pub imitates_0_4: bool,
     /// Which nodes behave like an older release, and give no support (store liveness).
     pub older: Older,
     /// The role of the meta shard.
@@ -567,7 +565,6 @@ impl Plan {
             retunes: true,
             tunes_live: false,
             takes_shortcuts: true,
-            imitates_0_4: false,
             older: Older::None,
             meta: Meta::Absent,
             splits: false,

@@ -36,12 +36,6 @@ pub trait Port: Send + Sync {
     fn get_from_view(&self, _key: &[u8]) -> Option<DatedRow> {
         None
     }
-
-    /// Whether transactions should send only the requests that they sent in release 0.4. The simulator uses this to
-    /// run older clients and coordinators.
-    fn imitates_0_4(&self) -> bool {
-        false
-    }
 }
 
 /// The result of a linearizable get.

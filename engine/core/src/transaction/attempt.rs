@@ -116,7 +116,7 @@ impl Attempt<'_> {
             let mut reply = reply.await;
             // The rejected parts are sent again one at a time, which gives their cores time to work off the others.
             let is_busy = matches!(reply, Reply::Refused(Refusal::Busy(_)));
-            if is_busy && verdict == Ok(Reply::Done) && !self.port.imitates_0_4() {
+            if is_busy && verdict == Ok(Reply::Done) {
                 reply = Box::pin(self.write_while_busy(route, command, BUSY_TRIES - 1, deadline)).await;
             }
             let result = numbers.translate(reply.outcome_of_step(false));

@@ -114,9 +114,8 @@ impl Transaction {
     async fn send_commit(&self, mut writes: Part, primary: SmallBytes) -> Result<(), TransactError> {
         let reader = &*self.shared.reader;
         let deadline = self.deadline();
-        // `transact` runs its closure again instead, and release 0.4 did not repeat reads.
-        let may_repeat = !self.shared.is_managed && !self.port().imitates_0_4();
-        let mut repeats_left = if may_repeat { REPEATS_MAX } else { 0 };
+        // `transact` runs its closure again instead.
+        let mut repeats_left = if self.shared.is_managed { 0 } else { REPEATS_MAX };
         // The number of the last failure that was validated. It also stands for those before it, which ends the loop.
         let mut confirmed = None;
         loop {
@@ -133,8 +132,7 @@ impl Transaction {
                 _ => None,
             };
             let repeats = if let Some(number) = failure {
-                let needs_confirming =
-                    !reads.is_empty() && confirmed < failure && !self.port().imitates_0_4();
+                let needs_confirming = !reads.is_empty() && confirmed < failure;
                 confirmed = confirmed.max(failure);
                 needs_confirming && Box::pin(self.revalidate_for(number, deadline)).await?
             } else if repeats_left > 0 && rejects_range(&reply, reads) {

@@ -195,7 +195,7 @@ impl Reader {
     /// Describes a read that needs no versions, so that it can be served from decided parts.
     fn for_values(&self) -> Reads {
         let is_small = self.state.lock().reads.bytes() < DECIDED_READ_BYTES_MAX;
-        Reads { takes_decided: is_small && !self.caller.port.imitates_0_4(), ..Reads::default() }
+        Reads { takes_decided: is_small, ..Reads::default() }
     }
 
     /// Reads a key from a published view on this thread, without taking a lock. Returns `None` if the leader has to be
@@ -393,9 +393,7 @@ impl Reader {
             state.claimed.get_or_insert_with(|| page.covered.clone());
         }
         for page in pages.iter().filter(|_| mode != Mode::Reread) {
-            if let Err(conflict) = state.reads.add_page(page, lock)
-                && !port.imitates_0_4()
-            {
+            if let Err(conflict) = state.reads.add_page(page, lock) {
                 state.on_conflict(conflict);
             }
         }
@@ -477,10 +475,6 @@ impl Reader {
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
                 Err(failure) if failure.is_of_routing() => lost.push(id),
                 other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
-            }
-            // Release 0.4 did not repeat reads.
-            if !lost.is_empty() && port.imitates_0_4() {
-                return Err(TransactError::Conflict);
             }
         }
         Ok(lost)

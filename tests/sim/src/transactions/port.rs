@@ -47,7 +47,6 @@ pub(super) struct Shared {
     /// The incarnation and the local time of each node that is running.
     node_times: Vec<Option<(u64, Nanos)>>,
     pub(super) faults_on: bool,
-    imitates_0_4: bool,
     pub(super) stagings: Stagings,
     /// In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
     pub(super) is_mixed: bool,
@@ -78,7 +77,6 @@ impl World {
             now: 0,
             node_times: Vec::new(),
             faults_on: false,
-            imitates_0_4: plan.imitates_0_4,
             stagings: Stagings::default(),
             is_mixed: seed % 4 == 3,
             random,
@@ -141,7 +139,6 @@ pub(super) struct SimPort {
     incarnation: Option<u64>,
     /// The incarnation whose views `cells` has.
     cells_incarnation: u64,
-    imitates_0_4: bool,
     /// The maximum extra delay of each request and each response.
     lag_ns: Nanos,
     /// Whether the client has crashed, so that it sends nothing more.
@@ -201,14 +198,12 @@ impl SimPort {
         let (is_dead, tickets) = Default::default();
         let cells_incarnation = cluster.nodes[node].incarnation;
         let incarnation = Some(cells_incarnation);
-        let imitates_0_4 = world.lock().imitates_0_4;
         Self {
             world: world.clone(),
             cells,
             node,
             incarnation,
             cells_incarnation,
-            imitates_0_4,
             lag_ns: 0,
             is_dead,
             tickets,
@@ -229,10 +224,7 @@ impl SimPort {
 
     pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
         let node = any_node(cluster)?;
-        let port = Self::of_coordinator(world, cluster, node);
-        let is_mixed = world.lock().is_mixed;
-        let imitates_0_4 = port.imitates_0_4 || is_mixed && port.below(3) == 0;
-        Some(Self { incarnation: None, imitates_0_4, ..port })
+        Some(Self { incarnation: None, ..Self::of_coordinator(world, cluster, node) })
     }
 
     /// Sends a request over the simulated network. `arrive` is called with the node that it reaches, if any, and
@@ -292,7 +284,7 @@ impl Port for SimPort {
     }
 
     fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
-        if self.imitates_0_4 || self.is_dead.load(Relaxed) {
+        if self.is_dead.load(Relaxed) {
             return None;
         }
         let node_time = self.world.lock().node_times[self.node];
@@ -301,10 +293,6 @@ impl Port for SimPort {
         // A real client shares its node's clock. Here that one drifts against the port's, by less than 2 %.
         let age_ns = local.saturating_sub(found.unchanged_since) / 50 * 49;
         Some(DatedRow { unchanged_since: self.now().saturating_sub(age_ns), ..found })
-    }
-
-    fn imitates_0_4(&self) -> bool {
-        self.imitates_0_4
     }
 
     fn send(&self, request: Op, deadline: Nanos) -> Wait {

@@ -10,7 +10,7 @@ use floe_shard::transaction::{Change, SmallBytes, Span};
 use std::sync::Arc;
 
 pub(super) async fn any(port: Arc<SimPort>) {
-    if !port.imitates_0_4() && port.below(3) == 0 {
+    if port.below(3) == 0 {
         return absent_row_comes_and_goes(port).await;
     }
     match port.below(4) {

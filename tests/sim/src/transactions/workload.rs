@@ -29,8 +29,8 @@ pub(super) async fn any(port: Arc<SimPort>) {
         26..36 => calls::any(port).await,
         36..42 => races::any(port).await,
         42..45 => port.overtake().await,
-        45..52 if !port.imitates_0_4() => queue::any(port).await,
-        45..70 => port.write_across().await,
+        45..52 => queue::any(port).await,
+        52..70 => port.write_across().await,
         70..74 => port.snapshot(KeyRange::all()).await,
         74..78 => port.snapshot(port.any_range(16)).await,
         _ => port.read_plainly().await,
@@ -226,7 +226,7 @@ impl SimPort {
 
     /// Draws whether to read a write's primary key, which lets it commit in one round.
     fn prefers_staging(&self) -> bool {
-        !self.imitates_0_4() && self.below(2) == 0
+        self.below(2) == 0
     }
 
     /// Draws a mutation that leaves a counter's value a number.
@@ -273,9 +273,7 @@ impl SimPort {
                 Change::DeleteRange(start.into(), foreign.unwrap_or(end).into())
             }
             (at, 1..3) => Change::Delete(self.key(at)),
-            (at, 3..6) if at % 8 == 7 && !self.imitates_0_4() => {
-                Change::Mutate(self.key(at), vec![self.any_mutation()])
-            }
+            (at, 3..6) if at % 8 == 7 => Change::Mutate(self.key(at), vec![self.any_mutation()]),
             (at, _) if at % 8 == 7 => Change::Add(self.key(at), 1),
             (at, _) => Change::Put(self.key(at), "".into()),
         });

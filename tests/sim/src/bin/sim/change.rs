@@ -1,7 +1,7 @@
 //! Command-line overrides of a seed's plan. They select a mode, or shrink a run and replay the smaller version.
 
 use clap::Args;
-use floe_sim::plan::{Bug, FaultKind, Plan};
+use floe_sim::plan::{Bug, FaultKind, Meta, Plan};
 use std::collections::BTreeSet;
 
 /// Overrides for the plan that the seed generates; see `--help`.
@@ -46,6 +46,9 @@ pub struct Change {
     /// With each fault, also corrupt a replica, which must then be repaired.
     #[arg(long)]
     pub spoil: bool,
+    /// Give the cluster a meta shard, even if its seed has none.
+    #[arg(long)]
+    pub meta: bool,
     /// Override whether cores use the fast path, keep unread views, and trim the WAL at shutdown.
     #[arg(long)]
     pub shortcuts: Option<bool>,
@@ -82,7 +85,9 @@ impl Change {
         }
         plan.bug = self.bug;
         plan.takes_shortcuts = self.shortcuts.unwrap_or(plan.takes_shortcuts);
-        plan.imitates_0_4 = self.shortcuts == Some(false);
+        if self.meta && plan.meta == Meta::Absent {
+            plan.meta = Meta::Idle;
+        }
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
         plan.load.keys = self.keys.unwrap_or(plan.load.keys);
@@ -111,6 +116,7 @@ impl Change {
             combined,
             support,
             spoil,
+            meta,
             shortcuts,
             bug,
         } = self;
@@ -128,6 +134,7 @@ impl Change {
         let switches = [
             ("--elastic", elastic),
             ("--spoil", spoil),
+            ("--meta", meta),
             ("--splits", splits),
             ("--transactions", transactions),
             ("--merges", merges),
@@ -193,6 +200,7 @@ mod tests {
                 elastic: true,
                 splits: true,
                 support: true,
+                meta: true,
                 shortcuts: Some(false),
                 keys: Some(2),
                 shards: Some(1),

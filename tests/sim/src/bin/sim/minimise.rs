@@ -57,6 +57,7 @@ impl Case {
             combined: base.combined,
             support: base.support,
             spoil: base.spoil,
+            meta: base.meta,
             shortcuts: base.shortcuts,
         }
     }

@@ -67,8 +67,6 @@ const MERGES: [RangeInclusive<Bug>; 3] = [
 ];
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
-/// Bugs in the shortcuts. All others are hunted without them, unless `--shortcuts true` is given.
-const SHORTCUTS: RangeInclusive<Bug> = Bug::HeldAckSentEarly..=Bug::AppendPassesLocks;
 
 /// Prints a table with each bug, the seeds needed, how many of them reached the bug's line, and the property that
 /// caught it. Fails if any bug is not found.
@@ -102,6 +100,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Returns the mode in which a bug is hunted. Like a real cluster, it has a meta shard and takes the shortcuts.
 fn change_for(bug: Bug, options: &Options) -> Change {
     Change {
         bug: Some(bug),
@@ -111,7 +110,8 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
-        shortcuts: options.change.shortcuts.or(Some(SHORTCUTS.contains(&bug))),
+        meta: true,
+        shortcuts: options.change.shortcuts.or(Some(true)),
         ..options.change.clone()
     }
 }
