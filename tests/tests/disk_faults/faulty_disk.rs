@@ -70,7 +70,8 @@ impl Target {
             Self::Snapshots => kind == FileKind::Snapshot,
             Self::Metadata => kind == FileKind::Metadata && path != Path::new("."),
             Self::Compactions => {
-                !is_read && std::thread::current().name().is_some_and(|it| it.contains("compact"))
+                // Urgent compactions have threads of their own.
+                !is_read && matches!(std::thread::current().name(), Some("floe-compact" | "floe-catch-up"))
             }
             Self::Everything => true,
         }

@@ -150,12 +150,11 @@ fn a_hang_of_all_disks_causes_no_election() {
 
 fn failing_compactions_show_in_the_metrics() {
     let mut cluster = Cluster::start(1, "lsm");
-    cluster.nodes[0].engine().tune(&[("flush_log_bytes", "16KiB")]).unwrap();
     cluster.nodes[0].switch.set(Some((Fault::NoSpace, Target::Compactions)));
     eventually(|| {
         // Overwrite two distant keys, so that the SSTables overlap.
         for key in [0, u8::MAX] {
-            _ = cluster.client.put_blocking([key], vec![7; 16 << 10]);
+            _ = cluster.client.put_blocking([key], vec![7; 128 << 10]);
         }
         let metrics = cluster.nodes[0].engine().metrics();
         holds([metrics.store_merges_failed, metrics.flushes_postponed], |counts| !counts.contains(&0))

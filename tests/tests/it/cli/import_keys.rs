@@ -87,12 +87,12 @@ fn an_import_that_fails_before_its_first_row_can_be_repeated_with_other_options(
     let (_node, address) = node(dir.path());
     let file = dir.path().join("large.geojson");
     // As a single row, the document is too long to read.
-    let padding = " ".repeat(60 << 20);
-    std::fs::write(&file, format!("{{\"features\": [{{\"id\": \"a\"}},{padding}{{\"id\": \"b\"}}]}}"))
+    let notes = "x".repeat(60 << 20);
+    std::fs::write(&file, format!(r#"{{"features": [{{"id": "a"}}, {{"id": "b"}}], "notes": "{notes}"}}"#))
         .unwrap();
     let import = ["import", "--key", "id", "--value", "id", file.to_str().unwrap()];
     let complaint = fails(&address, &import);
     assert!(complaint.contains("--rows features") && !complaint.contains("resumes"), "{complaint}");
     says(&address, &[&import[..], &["--rows", "features"]].concat());
-    assert_eq!(says(&address, &["export", "--values"]), "a\ta\nb\tb\n");
+    assert_eq!(says(&address, &["export", "--values"]), "a\nb\n");
 }
