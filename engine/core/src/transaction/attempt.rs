@@ -183,6 +183,14 @@ impl Attempt<'_> {
                 return Err(unknown);
             }
             self.add_result(&mut verdict, Err(unknown));
+        } else if let Some((unknown, true)) = doubt
+            && verdict.is_err()
+            && self.transact.stamp.is_some()
+        {
+            // The primary may have recorded a failed condition under the stamp, by its position in this attempt's part.
+            // A retry would get that position back, even if a split or a merge has changed the part. So let the client
+            // probe, and then use a new stamp.
+            verdict = Err(unknown);
         }
         self.resolver.abort(id, staged);
         verdict

@@ -257,4 +257,20 @@ mod tests {
         assert_eq!(block_on(node.1.serve(op, UNAWAITED_NS), 0), Some(Err(no_leader)));
         assert_eq!(commit(&node, "c", &[]), "SSPC", "the first two steps are those of the failed call");
     }
+
+    /// The explorer found this. The first `Stage` had failed on the primary's only condition, and its response was
+    /// lost. After a merge, the session table answered the retry with "condition 0", which by then was another one.
+    #[test]
+    fn an_exactly_once_commit_is_not_retried_under_a_stamp_that_the_primary_may_have_recorded() {
+        let (shards, coordinator) = coordinator();
+        let commit = |stamp| {
+            shards.replies.lock().extend([SILENCE, LOCKED]);
+            let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
+            let op = Op::Transact(Transact { batch, primary: "k".into(), stamp }.into(), None);
+            block_on(coordinator.serve(op, UNAWAITED_NS), 0)
+        };
+        assert_eq!(commit(Some((1, 1, 1))), Some(Err(SILENCE)));
+        assert_eq!(*shards.steps.lock(), "SS");
+        assert_eq!(commit(None), Some(Ok(Reply::Done)));
+    }
 }
