@@ -510,6 +510,12 @@ bugs! {
     RereadKeepsStart,
     /// An append ignores locks and leader-validated ranges on its prefix.
     AppendPassesLocks,
+    /// An overdue primary counts a witness that does not respond as staged.
+    SilentWitnessCounted,
+    /// A get of a decided part whose value is long reads the stored row instead of waiting.
+    LongDecidedValueSkipped,
+    /// A watch poll that parks in the same turn as a write advances the older polls past that write.
+    ParkAdvancesOlderPolls,
 
     // --- the disk
     /// A start treats a WAL stream that has lost its segments as a new one.

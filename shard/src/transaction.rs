@@ -89,6 +89,7 @@ pub use footprint::Footprint;
 pub use history::ViewNote;
 pub(crate) use lock_monitor::LockMonitor;
 pub use lock_monitor::{LockStats, OverdueLock};
+pub use lock_table::Holding;
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub use mutating_batch::decode_mutating_batch;
 pub(crate) use mutating_batch::{encode_mutating_batch, mutating_batch_overhead};

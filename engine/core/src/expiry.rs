@@ -38,7 +38,7 @@ mod tasks;
 mod tests;
 
 pub(crate) use leader_sweeps::LeaderSweeps;
-pub use tasks::{ExpiryTask, Sweeper};
+pub use tasks::{ExpiryTask, Sweep, Sweeper};
 
 use crate::placement::ttl::{Rule, Rules};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ use floe_shard::{Row, ShardMap, WriteBatch};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use tasks::{Survey, Sweep};
+use tasks::Survey;
 
 pub(crate) const RULES_KEY: &[u8] = b"ttl/rules";
 pub(crate) const MARKS_PREFIX: &[u8] = b"ttl/mark/";

@@ -15,7 +15,7 @@ use crate::LeaderReply;
 use crate::outbox::TurnOutbox;
 use crate::request::RequestId;
 use crate::transaction::SpanIndex;
-use floe_raft::{Bug, Nanos, Term};
+use floe_raft::{Bug, Nanos, Term, if_planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: Nanos = 1_000_000_000;
@@ -80,6 +80,7 @@ impl ParkedPolls {
             self.index.insert(span.clone(), number);
         }
         self.seen = if self.polls.is_empty() { version } else { self.seen };
+        if_planted!(Bug::ParkAdvancesOlderPolls => self.seen = version);
         self.polls.insert(number, Poll { id, pieces, since: now / GRID_NS * GRID_NS, version });
     }
 

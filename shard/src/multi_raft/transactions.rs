@@ -3,7 +3,7 @@
 
 use super::MultiRaft;
 use crate::ids::ShardId;
-use crate::transaction::ViewNote;
+use crate::transaction::{Holding, TransactionId, ViewNote};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -16,6 +16,11 @@ impl MultiRaft {
     pub fn view_note(&self, shard: ShardId) -> Option<ViewNote> {
         let slot = self.table.running(shard).filter(|_| self.outbox.takes_transaction_shortcuts)?;
         self.table[slot].view_note(self.table.now())
+    }
+
+    /// Lists the parts, commit records and abort watermarks of the shard's local replica.
+    pub fn holdings(&self, shard: ShardId) -> Vec<(TransactionId, Holding)> {
+        self.table.get(shard).map_or_else(Vec::new, |replica| replica.system.locks.holdings().collect())
     }
 }
 

@@ -123,6 +123,7 @@ impl Decisions {
         }
         match changes.iter().rfind(|change| change.span().overlaps(&Span::Key(key))) {
             Some(Change::Put(_, value)) if value.len() <= VALUE_BYTES_MAX => Source::Part(Some(value)),
+            Some(Change::Put(..)) if Bug::LongDecidedValueSkipped.is_planted() => Source::Store,
             Some(Change::Delete(_) | Change::DeleteRange(..)) => Source::Part(None),
             _ => Source::Locked(id),
         }

@@ -94,6 +94,23 @@ pub(super) enum Status {
     Unknown,
 }
 
+/// What a shard holds for a transaction. The simulator checks this module's invariants across shards with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Holding {
+    /// A prepared or staged part.
+    Part {
+        /// The transaction's primary key.
+        primary: SmallBytes,
+        /// The key at which a staged part is found, if this shard has that key.
+        witness: Option<SmallBytes>,
+    },
+    /// A commit record, with the key at which it is found.
+    Record(SmallBytes),
+    /// The abort watermark of the transaction's coordinator. It bars this transaction and all earlier ones.
+    Watermark,
+}
+
 /// The saved form of the table: parts, records and watermarks.
 type Lists = (Vec<(TransactionId, Prepared)>, Vec<(TransactionId, Record)>, Vec<(u128, (u64, u64))>);
 
@@ -162,6 +179,17 @@ impl LockTable {
     /// The transactions that have a part or a record here.
     pub(crate) fn holders(&self) -> impl Iterator<Item = TransactionId> {
         self.parts.keys().chain(self.records.keys()).copied()
+    }
+
+    pub(crate) fn holdings(&self) -> impl Iterator<Item = (TransactionId, Holding)> {
+        let parts = self.parts.iter().map(|(id, part)| {
+            let witness = self.staged.get(id).map(|staged| staged.record.key.clone());
+            (*id, Holding::Part { primary: part.primary.clone(), witness })
+        });
+        let records = self.records.iter().map(|(id, record)| (*id, Holding::Record(record.key.clone())));
+        let barred =
+            self.watermarks.iter().map(|(&coordinator, &serial)| TransactionId { coordinator, serial });
+        parts.chain(records).chain(barred.map(|id| (id, Holding::Watermark)))
     }
 
     pub(crate) fn has(&self, id: TransactionId) -> bool {

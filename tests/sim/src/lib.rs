@@ -33,6 +33,7 @@
 //! | checks | `checker`, `step_checks` | the checkers, and the code that feeds them after each step |
 //! | | `support`, `idle`, `trial` | leases, and the behavior of idle Raft groups |
 //! | | `leaks` | no orphaned file is left at the end |
+//! | second harness | `explorer` | the protocols of transactions in small scenarios, without a cluster |
 //!
 //! # Terms
 //!
@@ -61,6 +62,7 @@ mod disaster;
 pub mod disk;
 mod elastic;
 mod event;
+pub mod explorer;
 pub mod fault;
 mod found;
 mod hash;

@@ -74,8 +74,7 @@ impl Machine {
             Self::Shelf => {
                 let written_max =
                     (64 * plan.shard.flush_log_bytes).max(128 * plan.load.value_bytes_max as usize);
-                let files = files.open(written_max as u64);
-                Arc::new(move |shard| Box::new(Shelf::new(shard, &files)))
+                Shelf::factory(files, written_max as u64)
             }
         }
     }

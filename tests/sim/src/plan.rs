@@ -390,7 +390,7 @@ impl Plan {
         self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Mismatched election timeouts depose leaders, which leaves outcomes unknown.
         self.tunes_live = seed % 7 >= 5 && self.stops_are_felt;
-        // Real nodes always take them, so most seeds do. The modulus is coprime to those of the other options.
+        // The modulus is coprime to those of the other options.
         self.takes_shortcuts = seed % 17 < 13;
         self.machine = Machine::of_seed(seed);
         self.machine.suit(self);
@@ -400,6 +400,14 @@ impl Plan {
             8 => self.strain_support(),
             7 if seed % 2 == 1 => self.widen(),
             _ => {}
+        }
+    }
+
+    /// Configures the cluster like a real one, which has a meta shard and takes all shortcuts.
+    pub fn use_shipped_configuration(&mut self) {
+        self.takes_shortcuts = true;
+        if self.meta == Meta::Absent {
+            self.meta = Meta::Idle;
         }
     }
 

@@ -19,7 +19,7 @@ use crate::coverage::Coverage;
 use crate::node::Process;
 use crate::plan::{Meta, Plan};
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
-use floe_raft::{Index, Mark, Nanos};
+use floe_raft::{Bug, Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ pub struct Report {
 
 /// Runs a plan from start to end.
 pub fn run(plan: Plan) -> Report {
-    plant(&plan);
+    plant(plan.bug);
     let mut cluster = Cluster::new(plan);
     let mut recovery_ns = 0;
     let outcome = drive(&mut cluster, &mut recovery_ns);
@@ -141,13 +141,13 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
 }
 
 #[cfg(feature = "planted")]
-fn plant(plan: &Plan) {
-    floe_raft::Bug::plant(plan.bug);
+pub(crate) fn plant(bug: Option<Bug>) {
+    Bug::plant(bug);
 }
 
 #[cfg(not(feature = "planted"))]
-fn plant(plan: &Plan) {
-    assert!(plan.bug.is_none(), "bugs can only be planted with the feature `planted`");
+pub(crate) fn plant(bug: Option<Bug>) {
+    assert!(bug.is_none(), "bugs can only be planted with the feature `planted`");
 }
 
 impl Cluster {

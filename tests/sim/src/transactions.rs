@@ -6,6 +6,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `client_port.rs` | what the operations need from a harness; the explorer runs most of them too |
 //! | `workload.rs` | the random mix of operations |
 //! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
 //! | `races.rs` | interleavings that each target one rule |
@@ -14,19 +15,20 @@
 //! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
 //! | `expiry.rs` | rows with a TTL |
 
-mod calls;
-mod consumers;
-mod expiry;
+pub(crate) mod calls;
+mod client_port;
+pub(crate) mod consumers;
+pub(crate) mod expiry;
 mod keeping_up;
 mod port;
-mod queue;
+pub(crate) mod queue;
 mod races;
 mod staging;
-mod workload;
+pub(crate) mod workload;
 
+pub(crate) use self::client_port::{Checkers, ClientPort, ClientState};
 use self::port::{Job, SimPort, World};
 use crate::checker::Violation;
-use crate::checker::gaps::GapCauses;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
@@ -69,9 +71,6 @@ impl Transactions {
         foreign_keys.extend(expiry::keys().filter(|_| plan.watches()));
         foreign_keys.sort();
         let world = plan.load.transacts.then(|| World::new(plan, foreign_keys));
-        if let Some(world) = &world {
-            world.lock().gap_causes = GapCauses::new(plan.tuning(plan.shard.clone()).watch);
-        }
         Self { world, ..Self::default() }
     }
 
@@ -98,11 +97,12 @@ impl Cluster {
             self.transactions.jobs.insert(number, job);
             self.queue.after(after, Event::Job(number));
         }
-        self.found.commits = shared.checker.moment() as u64;
-        self.found.snapshots = shared.snapshots;
-        self.found.events = shared.events;
         self.found.expired_rows = shared.expired_rows;
-        if let Some(violation) = shared.checker.violation.take() {
+        let mut checkers = world.checkers();
+        self.found.commits = checkers.committed.moment() as u64;
+        self.found.snapshots = checkers.snapshots;
+        self.found.events = checkers.events;
+        if let Some(violation) = checkers.committed.violation.take() {
             self.break_promise(violation);
         }
     }
@@ -119,7 +119,7 @@ impl Cluster {
             let coordinator =
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
             let upgraded = coordinator.clone();
-            let is_mixed = world.lock().is_mixed;
+            let is_mixed = world.checkers().is_mixed;
             // In mixed runs, some nodes never learn of the newer cluster versions.
             let version = match node % 4 {
                 _ if !cluster.plan.takes_shortcuts => ClusterVersion::V0_4,
@@ -145,7 +145,7 @@ impl Cluster {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
             for (version, state) in cluster.take_released(node) {
-                world.lock().on_released(cluster.now(), version, &state);
+                world.on_released(cluster.now(), version, &state);
             }
             // Lost nodes that return have a divergent history, which no client sees.
             let is_lost = cluster.disaster.returned.contains(&node);
@@ -153,14 +153,14 @@ impl Cluster {
                 let is_first = !is_lost
                     && cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
                 if is_first && cluster.runs_watches() && !cluster.disaster.rewinds.is_held(shard) {
-                    world.lock().on_written(cluster.now(), index, &range, &*rows);
+                    world.on_written(cluster.now(), index, &range, &*rows);
                 }
                 for (writer, key) in puts {
-                    world.lock().checker.on_applied(writer, key, index);
+                    world.checkers().committed.on_applied(writer, key, index);
                 }
             }
             if cluster.plan.watches() {
-                cluster.observe_gap_causes(node, &mut world.lock().gap_causes);
+                cluster.observe_gap_causes(node, &mut world.checkers().gap_causes);
             }
             for task in tasks {
                 cluster.do_task(node, task, world);
@@ -175,6 +175,13 @@ impl Cluster {
             BackgroundTask::Recover(all) => {
                 self.found.overdue_parts +=
                     all.iter().filter(|it| it.kind != RecoveryKind::Record).count() as u64;
+                // A task may be delayed for any length of time, so repeat some after splits and merges have had a
+                // chance.
+                if self.faults_on && self.random.percent(20) {
+                    let resolver = coordinator.resolver.clone();
+                    let late = all.clone();
+                    world.after(self.random.below(6 * SEC), move |_| resolver.recover(late));
+                }
                 coordinator.resolver.recover(all);
             }
             BackgroundTask::Expiry(task) => spawn(task.run(port)),
@@ -203,8 +210,8 @@ impl Cluster {
         // A coordinator may keep working for this long after its client's connection has broken.
         self.run_for(3 * SEC)?;
         self.with_world(|_, world| {
-            let keys = world.lock().keys;
-            world.lock().checker.on_loss((0..keys).map(|at| workload::key(at, keys).to_bytes()));
+            let keys = world.checkers().keys;
+            world.checkers().committed.on_loss((0..keys).map(|at| workload::key(at, keys).to_bytes()));
         });
         Ok(())
     }
@@ -221,7 +228,7 @@ impl Cluster {
     /// Keeps the transactions' range deletes away from these keys from now on.
     pub(crate) fn spare_keys(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
         self.with_world(|_, world| {
-            let foreign = &mut world.lock().foreign_keys;
+            let foreign = &mut world.checkers().foreign_keys;
             foreign.extend(keys.map(|key| Bytes::copy_from_slice(&key)));
             foreign.sort();
         });
@@ -284,7 +291,7 @@ impl Cluster {
         if self.traffic == Traffic::Load {
             let longest = *self.random.pick(&[MS, 20 * MS, 100 * MS]);
             let pause = self.random.below(longest);
-            self.operate(workload::any, move |world| world.after(pause, Self::next_operation));
+            self.operate(|port| workload::any(port), move |world| world.after(pause, Self::next_operation));
         }
     }
 
@@ -326,13 +333,13 @@ impl Cluster {
             self.operate(|port| workload::opposed(port, client % 2 == 0), |_| {});
         }
         self.demand_no_locks()?;
-        self.operate(calls::crowd, |_| {});
+        self.operate(|port| calls::crowd(port), |_| {});
         self.demand_no_locks()?;
         if self.plan.combines && !self.disaster.has_begun {
-            self.operate(workload::renewed_snapshot, |_| {});
+            self.operate(|port| workload::renewed_snapshot(port), |_| {});
             self.demand_no_locks()?;
         }
-        self.operate(races::in_quiet, |_| {});
+        self.operate(|port| races::in_quiet(port), |_| {});
         self.demand_no_locks()?;
         if self.plan.takes_shortcuts && !self.disaster.has_begun {
             for plot in staging::Plot::SCRIPTED {

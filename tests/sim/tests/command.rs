@@ -106,3 +106,31 @@ fn a_planted_bug_is_shrunk_and_replayed() {
     let property = text.lines().last().and_then(|line| line.split(':').next()).expect("what fails");
     assert!(again.contains(&format!("FAILED: {property}:")), "{property}: {again}");
 }
+
+#[test]
+fn the_explorer_has_the_same_hashes_in_every_process() {
+    let (status, text) = sim(&["--explore", "--seeds", "0..20", "--twice"]);
+    assert_eq!(status, Some(0), "{text}");
+    assert!(text.contains("20 of 20 seeds had the same hash in two processes"), "{text}");
+    assert_eq!(sim(&["--explore", "--merges"]).0, Some(2), "a cluster's options do not apply");
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn a_scenario_is_shrunk_to_a_few_steps() {
+    let bug = ["--explore", "--bug", "AbortAfterDoubt"];
+    let (_, text) = sim(&[&["--seeds", "0..2000", "--jobs", "1"], &bug[..]].concat());
+    let seed =
+        text.lines().find_map(|line| line.strip_prefix("seed ")?.split(' ').next()).expect("it is found");
+    let (status, text) = sim(&[&["--minimise", seed], &bug[..]].concat());
+    assert_eq!(status, Some(0), "{text}");
+    let numbered = text.lines().filter(|line| line.contains(" ms  #")).count();
+    assert!((2..=5).contains(&numbered) && text.contains(" gets Commit "), "{text}");
+
+    let replay = text.lines().find_map(|line| line.strip_prefix("replay: ")).expect("how to replay");
+    let (status, again) = sim(&Vec::from_iter(replay.split(" -- ").nth(1).expect("flags").split(' ')));
+    assert_eq!(status, Some(1), "{again}");
+    let steps =
+        |text: &str| Vec::from_iter(text.lines().filter(|line| line.contains(" ms  ")).map(String::from));
+    assert_eq!(steps(&text), steps(&again));
+}

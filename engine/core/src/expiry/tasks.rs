@@ -38,7 +38,7 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    pub(super) fn new(through: u64, window: usize) -> Self {
+    pub fn new(through: u64, window: usize) -> Self {
         Self { through: through.into(), window: window.into(), deleted: 0.into(), rest: OnceLock::new() }
     }
 }

@@ -45,6 +45,11 @@ pub struct MergeOrder {
 }
 
 impl MergeOrder {
+    /// Creates an order that is valid for a short time from `now`.
+    pub fn new(left: Descriptor, right: Descriptor, now: Nanos) -> Arc<Self> {
+        Arc::new(Self { left, right, deadline: now + TIMEOUT_NS, outcome: OnceLock::new() })
+    }
+
     /// The reason why a shard has permanently rejected the merge, if one has.
     fn rejection(&self) -> Option<&str> {
         if let FreezeOutcome::Rejected(reason) = self.outcome.get()? { Some(reason) } else { None }
@@ -221,8 +226,7 @@ impl Merges {
 
     fn begin(&mut self, pair: [&Listing; 2], was_kept: bool, now: Nanos) {
         let [left, right] = pair.map(|it| it.descriptor.clone());
-        let order =
-            Arc::new(MergeOrder { left, right, deadline: now + TIMEOUT_NS, outcome: OnceLock::new() });
+        let order = MergeOrder::new(left, right, now);
         self.running.insert(order.right.shard.0, (order.clone(), was_kept));
         self.new.push(order);
     }

@@ -187,6 +187,7 @@ impl Resolver {
 
         // One missing part is enough to abort, but a commit needs a response from every witness.
         let commits = !statuses.contains(&Some(Status::Aborted));
+        if_planted!(Bug::SilentWitnessCounted => statuses.retain(Option::is_some));
         if commits && let Some(at) = statuses.iter().position(Option::is_none) {
             let shard_of = |key| self.route_of(key).shard;
             self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[at]));

@@ -19,6 +19,7 @@ use crate::op::{HolderRequest, Op, Reply};
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::request::{BusyReason, Consistency, Query, Refusal, Rest};
+use floe_shard::transaction::Footprint;
 use floe_shard::{NodeId, ShardId, StateView, ViewId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -118,8 +119,22 @@ impl HeldViews {
         held.last
     }
 
+    /// Holds a shard's state for a snapshot across shards. Returns the view's number, or `None` if there are too many
+    /// snapshots.
+    pub fn hold_for_snapshot(
+        &self,
+        now: Nanos,
+        snapshot: u128,
+        shard: ShardId,
+        state: StateView,
+        footprint: Footprint,
+    ) -> Option<u64> {
+        let number = self.new_number();
+        self.snapshots.lock().hold(now, snapshot, number, shard, state, footprint).then_some(number)
+    }
+
     /// Serves a request about the views that this node holds.
-    pub(crate) fn serve(&self, now: Nanos, request: HolderRequest) -> Reply {
+    pub fn serve(&self, now: Nanos, request: HolderRequest) -> Reply {
         match request {
             HolderRequest::ListCheckpoints(backup) => {
                 return Reply::Checkpoints(self.checkpoints.list(now, backup));

@@ -32,10 +32,9 @@ pub(super) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
     let span = state.range.clone().into();
     let number = match checkpoint {
         None => {
-            let number = views.new_number();
             let footprint = cx.multi.footprint(shard).unwrap_or_default();
-            let is_held = views.snapshots.lock().hold(cx.now, snapshot, number, shard, state, footprint);
-            is_held.then_some(number).ok_or(Reply::busy(BusyReason::Views))?
+            let number = views.hold_for_snapshot(cx.now, snapshot, shard, state, footprint);
+            number.ok_or(Reply::busy(BusyReason::Views))?
         }
         Some(_) if cx.config.disk.fill() > Fill::Roomy => {
             return Err(Reply::busy(BusyReason::DiskFull));

@@ -37,7 +37,7 @@ pub type Reads = Vec<(KeyRange, Rows)>;
 
 /// The number of the write that a value names.
 pub fn writer_of(value: &[u8]) -> Option<usize> {
-    number(value.strip_prefix(MARK.as_bytes())?).map(|number| number as usize)
+    number(value.strip_prefix(MARK.as_bytes())?.trim_ascii_end()).map(|number| number as usize)
 }
 
 #[derive(Debug, Default)]
@@ -172,12 +172,18 @@ impl CommittedState {
         self.states.len() - 1
     }
 
+    /// The committed rows.
+    pub fn rows(&self) -> &Rows {
+        &self.states[self.moment()]
+    }
+
     /// A key's committed value, if that is known.
     pub fn get(&self, key: &Bytes) -> Option<Bytes> {
         self.states[self.moment()].get(key).filter(|value| !is_blank(value)).cloned()
     }
 
-    /// Registers a write that is about to be sent, and sets the values of its puts and appends. Returns its number.
+    /// Registers a write that is about to be sent, and returns its number. The number is added to the values of its
+    /// puts and appends, which must be empty or consist of spaces.
     pub fn begin(&mut self, reads: Reads, changes: &mut [Change]) -> usize {
         let number = self.writes.len();
         for change in &mut *changes {
@@ -186,7 +192,7 @@ impl CommittedState {
                 Change::Append(append) => &mut append.value,
                 _ => continue,
             };
-            *value = format!("{MARK}{number}").as_str().into();
+            *value = [format!("{MARK}{number}").as_bytes(), &value[..]].concat()[..].into();
         }
         self.writes.push(Write { reads, changes: changes.to_vec(), ..Write::default() });
         number

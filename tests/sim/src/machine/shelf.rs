@@ -11,10 +11,11 @@
 //! The state hash covers the rows, and the sequence of commands that produced them.
 
 use super::checkpoint::Checkpoint;
-use super::files::{Applied, Flushed, Opened};
+use super::files::{Applied, Files, Flushed, Opened};
 use super::stage::{Staged, Staging};
 use crate::checker::transactions::writer_of;
 use bytes::Bytes;
+use floe_core::worker::MachineFactory;
 use floe_raft::{Index, Mark};
 use floe_shard::{
     BadPayload, Batch, CommandResult, Dump, DumpHead, EffectView, Fetched, Job, JobDone, KeyRange,
@@ -91,6 +92,13 @@ impl Drop for Written {
 }
 
 impl Shelf {
+    /// Opens the files for a new process, and returns the factory for its shelves. They report full memory at
+    /// `written_max` unflushed bytes.
+    pub(crate) fn factory(files: &Files, written_max: u64) -> MachineFactory {
+        let files = files.open(written_max);
+        Arc::new(move |shard| Box::new(Self::new(shard, &files)))
+    }
+
     pub(super) fn new(shard: ShardId, files: &Arc<Opened>) -> Self {
         Self {
             shard,

@@ -1,9 +1,8 @@
 //! Whole calls of `transact`, which retry their body and queue for contended keys. A call must keep the same ticket
 //! across its attempts, and once the faults are over, every call must finish.
 
-use super::port::SimPort;
+use super::ClientPort;
 use super::workload::{Attempt, start};
-use crate::checker::Violation;
 use crate::clock::{MS, SEC};
 use floe_core::error::TransactError;
 use floe_core::routing::port::Port;
@@ -30,7 +29,7 @@ struct Script {
 }
 
 impl Script {
-    async fn attempt(&self, attempt: Attempt, port: &SimPort) -> Result<usize, TransactError> {
+    async fn attempt(&self, attempt: Attempt, port: &dyn Port) -> Result<usize, TransactError> {
         if let Some(key) = self.for_update.clone() {
             attempt.get_for_update(key).await?;
         }
@@ -42,46 +41,46 @@ impl Script {
         Ok(attempt.write(self.changes.clone()))
     }
 
-    async fn call(&self, port: &SimPort, timeout_ns: Nanos) -> Result<(), TransactError> {
+    async fn call(&self, port: &Arc<dyn ClientPort>, timeout_ns: Nanos) -> Result<(), TransactError> {
         let port = &port.sibling(0);
         let writer = &AtomicUsize::new(NO_WRITER);
         let end_attempt = |is_done| match writer.swap(NO_WRITER, Relaxed) {
             NO_WRITER => {}
-            last => port.world.lock().checker.on_outcome(last, is_done),
+            last => port.checkers().committed.on_outcome(last, is_done),
         };
         let body = |transaction| {
             // The body runs again only if the previous attempt did not commit.
             end_attempt(false);
             async move {
-                self.attempt(Attempt::of(port, transaction), port).await.map(|it| writer.store(it, Relaxed))
+                self.attempt(Attempt::of(port, transaction), &**port)
+                    .await
+                    .map(|it| writer.store(it, Relaxed))
             }
         };
         let outcome = Caller { timeout_ns, ..port.caller() }.transact(body).await;
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
             end_attempt(outcome.is_ok());
         }
-        let tickets = port.tickets.lock().expect("nobody panics with it");
+        let tickets = port.state().tickets();
         if tickets.len() > 1 {
-            fail(port, "one place in line", format!("a call has had {tickets:?}"));
+            port.checkers().fail("one place in line", format!("a call has had {tickets:?}"));
         }
         outcome
     }
 
     /// Repeats the call until it succeeds. It may be rejected, for example by a shard that is moving, but must not
     /// starve.
-    async fn demand_end(self, port: Arc<SimPort>) {
+    async fn demand_end(self, port: Arc<dyn ClientPort>) {
         let until = port.now() + PATIENCE_NS;
         while let Err(error) = self.call(&port, until.saturating_sub(port.now())).await {
             if port.now() >= until {
-                return fail(&port, "starvation", format!("a call on {:?} ends as {error:?}", self.keys));
+                return port
+                    .checkers()
+                    .fail("starvation", format!("a call on {:?} ends as {error:?}", self.keys));
             }
             port.sleep(50 * MS).await;
         }
     }
-}
-
-pub(super) fn fail(port: &SimPort, property: &'static str, detail: String) {
-    port.world.lock().checker.violation.get_or_insert(Violation::new(property, detail));
 }
 
 fn put(key: &SmallBytes) -> Change {
@@ -89,7 +88,7 @@ fn put(key: &SmallBytes) -> Change {
 }
 
 /// Runs a random call that reads a key that it also writes, and possibly some others.
-pub(super) async fn any(port: Arc<SimPort>) {
+pub(crate) async fn any(port: Arc<dyn ClientPort>) {
     let changes = port.any_changes();
     let any_key = || port.key(port.any_place());
     let written = SmallBytes::from(changes[0].span().start());
@@ -108,17 +107,17 @@ pub(super) async fn any(port: Arc<SimPort>) {
 }
 
 /// Claims a key and then goes silent, as a client that crashes would.
-async fn die_with_claim(port: &SimPort, key: SmallBytes) {
+async fn die_with_claim(port: &Arc<dyn ClientPort>, key: SmallBytes) {
     let port = port.sibling(0);
     let attempt = Attempt::begin(&port);
     drop(attempt.get_for_update(key).await);
-    port.is_dead.store(true, Relaxed);
+    port.state().is_dead.store(true, Relaxed);
 }
 
 /// Runs five calls that contend for two keys and write them in both orders. One call is slow, and plain puts to one
 /// of the keys continue throughout.
-pub(super) async fn crowd(port: Arc<SimPort>) {
-    let last = port.world.lock().keys - 2;
+pub(crate) async fn crowd(port: Arc<dyn ClientPort>) {
+    let last = port.checkers().keys - 2;
     let keys = [0, last].map(|at| port.key(at));
     let has_ended = Arc::new(AtomicBool::new(false));
     let puts = start({

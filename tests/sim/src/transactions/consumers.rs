@@ -1,8 +1,7 @@
 //! Consumers that mirror key ranges through the production watch client. They pause at random, stop, and resume
 //! from their cursor on another node. `checker/mirrors.rs` and `checker/gaps.rs` check each event.
 
-use super::calls::fail;
-use super::port::SimPort;
+use super::ClientPort;
 use super::workload::found;
 use crate::checker::Violation;
 use crate::checker::gaps::GapCauses;
@@ -11,9 +10,9 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Traffic};
 use crate::node::Node;
 use floe_core::error::ReadError;
-use floe_core::routing::port::Port;
 use floe_core::routing::slot::Wait;
 use floe_core::watch::{Event, WatchStream};
+use floe_raft::Nanos;
 use floe_shard::{CoreAddr, KeyRange};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -41,8 +40,16 @@ impl Cluster {
         let is_last = self.traffic != Traffic::Load;
         let longest = *self.random.pick(&[10 * MS, SEC]);
         let pause = MS + self.random.below(longest);
+        let world = self.transactions.world.clone().expect("the run has transactions");
         self.operate(
-            move |port| follow(port, consumer, is_last),
+            move |port| async move {
+                let port: Arc<dyn ClientPort> = port;
+                let duration_ns = port.below(3 * SEC);
+                if !follow(port, consumer, duration_ns).await && is_last {
+                    // This cannot repeat forever, because a later check requires all operations to finish.
+                    world.after(MS, move |cluster| cluster.consume(consumer));
+                }
+            },
             move |world| {
                 if !is_last {
                     world.after(pause, move |cluster| cluster.consume(consumer));
@@ -76,48 +83,46 @@ fn check_cause(event: &Event, cursor: &str, causes: &GapCauses) -> Result<(), Vi
     }
 }
 
-async fn follow(port: Arc<SimPort>, consumer: usize, is_last: bool) {
+/// Continues a consumer's mirror for a while. Returns whether its stream has caught up.
+pub(crate) async fn follow(port: Arc<dyn ClientPort>, consumer: usize, duration_ns: Nanos) -> bool {
     let range = if consumer == 0 { KeyRange::all() } else { port.any_range(8) };
     let (rows, cursor) = Default::default();
-    let mut mirror = port.world.lock().mirrors.remove(&consumer).unwrap_or(Mirror { range, rows, cursor });
+    let mut mirror = port.checkers().mirrors.remove(&consumer).unwrap_or(Mirror { range, rows, cursor });
     let since = port.moment();
     let watch = port.caller().watch(Some(mirror.range.clone()));
     let mut stream = match &*mirror.cursor {
         "" => watch.stream(),
         text => watch.resume(text.parse().expect("it is a cursor's text")).stream(),
     };
-    let mut end = pin!(port.sleep(port.below(3 * SEC)));
+    let mut end = pin!(port.sleep(duration_ns));
     let mut is_caught_up = false;
     while let Some(item) = next_before(&mut stream, end.as_mut()).await {
         match item {
             Ok(event) => {
-                let shared = &mut *port.world.lock();
-                let unexplained = check_cause(&event, &mirror.cursor, &shared.gap_causes).err();
-                let broken = mirror.follow(&event, &stream.cursor(), &shared.history).err().or(unexplained);
-                shared.checker.violation = shared.checker.violation.take().or(broken);
-                shared.events += 1;
+                let checkers = &mut *port.checkers();
+                let unexplained = check_cause(&event, &mirror.cursor, &checkers.gap_causes).err();
+                let broken = mirror.follow(&event, &stream.cursor(), &checkers.history).err().or(unexplained);
+                checkers.committed.violation = checkers.committed.violation.take().or(broken);
+                checkers.events += 1;
                 is_caught_up |= event == Event::CaughtUp;
                 // Once the stream has caught up, the mirror must reflect every commit from before the stream began.
-                let keys = (0..shared.keys)
+                let keys = (0..checkers.keys)
                     .filter(|_| event == Event::CaughtUp)
-                    .map(|at| super::workload::key(at, shared.keys));
+                    .map(|at| super::workload::key(at, checkers.keys));
                 for key in keys.filter(|key| mirror.range.contains(key)) {
                     let value = mirror.rows.get(&*key).map(|row| row.value.clone());
-                    shared.checker.on_read("caught up", since, &vec![found(key, value)]);
+                    checkers.committed.on_read("caught up", since, &vec![found(key, value)]);
                 }
             }
             Err(error) if error.is_retryable() => {}
             // In some runs, nodes learn of the upgrade late.
-            Err(error) if port.world.lock().is_mixed && error.to_string().contains("has not yet seen") => {}
-            Err(error) => fail(&port, "watch ends", error.to_string()),
+            Err(error) if port.checkers().is_mixed && error.to_string().contains("has not yet seen") => {}
+            Err(error) => port.checkers().fail("watch ends", error.to_string()),
         }
         if port.below(30) == 0 {
             port.sleep(port.below(100 * MS)).await;
         }
     }
-    port.world.lock().mirrors.insert(consumer, mirror);
-    if is_last && !is_caught_up {
-        // This cannot repeat forever, because a later check requires all operations to finish.
-        port.world.after(MS, move |cluster| cluster.consume(consumer));
-    }
+    port.checkers().mirrors.insert(consumer, mirror);
+    is_caught_up
 }

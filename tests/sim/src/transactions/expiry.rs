@@ -1,7 +1,7 @@
 //! A few rows with a TTL. Each is rewritten at about the time at which expiry would delete it, and their range is
 //! split and merged with its neighbors. No row may expire early, and after healing all of them must expire.
 
-use super::port::{Shared, SimPort};
+use super::port::{SimPort, World};
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Traffic, index};
@@ -16,40 +16,33 @@ use floe_shard::{KeyRange, QueryResult, Row, ShardId, StateView, View};
 use std::sync::Arc;
 
 const TTL_NS: Nanos = SEC;
-const PREFIX: &[u8] = b"\x80\x00u";
+pub(crate) const PREFIX: &[u8] = b"\x80\x00u";
 
-pub(super) fn keys() -> impl Iterator<Item = Bytes> {
+pub(crate) fn keys() -> impl Iterator<Item = Bytes> {
     (0..8).map(|at| [PREFIX, &[at]].concat().into())
 }
 
-fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
+pub(crate) fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
     match view.read(&super::workload::scan(range.clone(), None), range) {
         Ok(QueryResult::Rows(rows, _)) => rows,
         _ => unreachable!("the rows are in memory"),
     }
 }
 
-impl Shared {
+impl World {
     /// Records that a recovered shard serves again, with this state and from this version on.
-    pub(super) fn on_released(&mut self, now: Nanos, version: u64, state: &StateView) {
-        self.history.on_rewound(now, version, &state.range, &rows_of(&*state.view, &state.range));
+    pub(super) fn on_released(&self, now: Nanos, version: u64, state: &StateView) {
+        self.checkers().history.on_rewound(now, version, &state.range, &rows_of(&*state.view, &state.range));
     }
 
     /// Records the rows of a range when a state machine first reaches this version, and checks that none expired
     /// early.
-    pub(super) fn on_written(&mut self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
-        let rows = rows_of(view, range);
-        for (key, age_ns) in self
-            .history
-            .on_written(now, version, range, &rows)
-            .into_iter()
-            .filter(|it| it.0.starts_with(PREFIX))
-        {
-            self.expired_rows += 1;
+    pub(super) fn on_written(&self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
+        let deleted = self.checkers().history.on_written(now, version, range, &rows_of(view, range));
+        for (key, age_ns) in deleted.into_iter().filter(|it| it.0.starts_with(PREFIX)) {
+            self.lock().expired_rows += 1;
             if age_ns < TTL_NS {
-                self.checker
-                    .violation
-                    .get_or_insert(Violation::new("never early", format!("{key:?} goes after {age_ns} ns")));
+                self.checkers().fail("never early", format!("{key:?} goes after {age_ns} ns"));
             }
         }
     }
@@ -99,7 +92,7 @@ impl Cluster {
     pub(super) fn demand_expiry(&mut self) -> Result<(), Violation> {
         let world = self.transactions.world.clone().expect("the run has one");
         let end = self.now() + 30 * SEC;
-        while let Some(key) = keys().find(|key| world.lock().history.row_at(key, u64::MAX).is_some()) {
+        while let Some(key) = keys().find(|key| world.checkers().history.row_at(key, u64::MAX).is_some()) {
             if self.now() > end {
                 return Err(Violation::new("expiry", format!("{key:?} stays")));
             }

@@ -5,9 +5,8 @@
 //! - An idle consumer's cursor follows the shard's version, which a leadership transfer raises without any write.
 //!   Otherwise a replica that has restarted since then would have to report a gap to it.
 
-use super::calls::fail;
+use super::ClientPort;
 use super::consumers::next_before;
-use super::port::SimPort;
 use crate::checker::Violation;
 use crate::checker::mirrors::lowest_version;
 use crate::clock::SEC;
@@ -39,7 +38,7 @@ impl Cluster {
 
 /// A stream on one key.
 struct Consumer {
-    port: Arc<SimPort>,
+    port: Arc<dyn ClientPort>,
     range: KeyRange,
     stream: WatchStream,
 }
@@ -47,7 +46,7 @@ struct Consumer {
 impl Consumer {
     /// Opens a stream and waits until it has caught up. Returns `None` if it does not, as when the node does not
     /// serve watches.
-    async fn catch_up(port: &Arc<SimPort>, key: &Bytes) -> Option<Self> {
+    async fn catch_up(port: &Arc<dyn ClientPort>, key: &Bytes) -> Option<Self> {
         let range = Span::Key(key.into()).to_range();
         let mut stream = port.caller().watch(Some(range.clone())).changes_only().stream();
         let mut end = pin!(port.sleep(2 * SEC));
@@ -66,10 +65,10 @@ impl Consumer {
         while let Some(item) = next_before(&mut self.stream, end.as_mut()).await {
             match item {
                 Ok(Event::Gap { range })
-                    if !self.port.world.lock().gap_causes.explain_without_eviction(&range, version) =>
+                    if !self.port.checkers().gap_causes.explain_without_eviction(&range, version) =>
                 {
                     let detail = format!("a consumer that keeps up at version {version} loses {range:?}");
-                    fail(&self.port, "gap without a cause", detail);
+                    self.port.checkers().fail("gap without a cause", detail);
                 }
                 Err(error) if !error.is_retryable() => return None,
                 _ => version = self.version(),
@@ -90,7 +89,7 @@ async fn write(port: &dyn Port, key: &Bytes, batch: &WriteBatch) {
     send(port, key, |shard| Op::Write { shard: shard.shard, command: encode(shard) }).await;
 }
 
-async fn keep_up(port: Arc<SimPort>) -> Option<()> {
+async fn keep_up(port: Arc<dyn ClientPort>) -> Option<()> {
     let key = super::expiry::keys().next()?;
     let mut consumer = Consumer::catch_up(&port, &key).await?;
     write(&*port, &key, WriteBatch::new().put(key.clone(), vec![7; LARGE_BYTES])).await;
@@ -108,7 +107,7 @@ async fn keep_up(port: Arc<SimPort>) -> Option<()> {
             "an idle consumer stays at version {}, and its shard is at {current}",
             consumer.version()
         );
-        fail(&port, "idle consumer is told", detail);
+        port.checkers().fail("idle consumer is told", detail);
     }
     // The row is older than its TTL by now, so this is not mistaken for an early expiry.
     write(&*port, &key, WriteBatch::new().delete(key.clone())).await;

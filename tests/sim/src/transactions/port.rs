@@ -8,26 +8,25 @@
 //! client's connection may break at any point of a commit.
 
 use super::staging::{Fate, Stagings};
+use super::{Checkers, ClientPort, ClientState};
 use crate::checker::gaps::GapCauses;
-use crate::checker::mirrors::{Mirror, RowHistory};
-use crate::checker::transactions::CommittedState;
 use crate::client::Call;
 use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
+use crate::elastic::OPERATOR;
 use crate::plan::Plan;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::op::{Op, OpClass, Reply};
+use floe_core::placement::MetaRequest;
 use floe_core::routing::port::{DatedRow, Port};
 use floe_core::routing::routing_table::{Position, RoutingTable};
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Recovery, RecoveryKind, STEP_VERSION, Ticket, TransactionStep};
+use floe_shard::transaction::{Recovery, RecoveryKind, STEP_VERSION, TransactionStep};
 use floe_shard::{CommandHead, Refusal, Route, UnknownReason};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -40,7 +39,10 @@ const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
 
 /// The state that the futures share with the cluster.
 #[derive(Clone)]
-pub(super) struct World(Arc<Mutex<Shared>>);
+pub(super) struct World {
+    shared: Arc<Mutex<Shared>>,
+    checkers: Arc<Mutex<Checkers>>,
+}
 
 pub(super) struct Shared {
     pub(super) now: Nanos,
@@ -48,22 +50,9 @@ pub(super) struct Shared {
     node_times: Vec<Option<(u64, Nanos)>>,
     pub(super) faults_on: bool,
     pub(super) stagings: Stagings,
-    /// In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
-    pub(super) is_mixed: bool,
     pub(super) random: Random,
-    /// The number of keys that transactions use. With few keys, all transactions conflict.
-    pub(super) keys: u64,
-    /// The other clients' keys, in order. Transactions read and lock them, but never write them.
-    pub(super) foreign_keys: Vec<Bytes>,
     /// The jobs that are not in the event queue yet, each with its delay.
     pub(super) jobs: Vec<(Nanos, Job)>,
-    pub(super) checker: CommittedState,
-    pub(super) snapshots: u64,
-    pub(super) history: RowHistory,
-    /// The mirrors of the consumers that currently have no stream.
-    pub(super) mirrors: BTreeMap<usize, Mirror>,
-    pub(super) gap_causes: GapCauses,
-    pub(super) events: u64,
     pub(super) expired_rows: u64,
 }
 
@@ -72,29 +61,34 @@ impl World {
         let seed = plan.seed;
         let mut random = Random::new(seed ^ 0x7A45);
         let keys = *random.pick(&[8, 24, 64]);
-        let checker = CommittedState::default();
-        Self(Arc::new(Mutex::new(Shared {
+        let shared = Shared {
             now: 0,
             node_times: Vec::new(),
             faults_on: false,
             stagings: Stagings::default(),
-            is_mixed: seed % 4 == 3,
             random,
+            jobs: Vec::new(),
+            expired_rows: 0,
+        };
+        let checkers = Checkers {
             keys,
             foreign_keys,
-            jobs: Vec::new(),
-            checker,
-            snapshots: 0,
-            history: RowHistory::default(),
-            mirrors: BTreeMap::new(),
-            gap_causes: GapCauses::default(),
-            events: 0,
-            expired_rows: 0,
-        })))
+            long_percent: if seed.is_multiple_of(5) { 5 } else { 0 },
+            staging_percent: 50,
+            // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
+            is_mixed: seed % 4 == 3,
+            gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
+            ..Checkers::default()
+        };
+        Self { shared: Arc::new(Mutex::new(shared)), checkers: Arc::new(Mutex::new(checkers)) }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().expect("nobody panics with it")
+        self.shared.lock().expect("nobody panics with it")
+    }
+
+    pub(super) fn checkers(&self) -> MutexGuard<'_, Checkers> {
+        self.checkers.lock().expect("nobody panics with it")
     }
 
     pub(super) fn set_time(&self, cluster: &Cluster) {
@@ -141,10 +135,7 @@ pub(super) struct SimPort {
     cells_incarnation: u64,
     /// The maximum extra delay of each request and each response.
     lag_ns: Nanos,
-    /// Whether the client has crashed, so that it sends nothing more.
-    pub(super) is_dead: AtomicBool,
-    /// The tickets that it has sent.
-    pub(super) tickets: Mutex<BTreeSet<Ticket>>,
+    state: ClientState,
 }
 
 fn any_node(cluster: &mut Cluster) -> Option<usize> {
@@ -195,31 +186,15 @@ fn nobody() -> Refusal {
 impl SimPort {
     pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
         let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
-        let (is_dead, tickets) = Default::default();
+        let state = ClientState::default();
         let cells_incarnation = cluster.nodes[node].incarnation;
         let incarnation = Some(cells_incarnation);
-        Self {
-            world: world.clone(),
-            cells,
-            node,
-            incarnation,
-            cells_incarnation,
-            lag_ns: 0,
-            is_dead,
-            tickets,
-        }
-    }
-
-    /// Creates another client of the same node.
-    pub(super) fn sibling(&self, lag_ns: Nanos) -> Arc<Self> {
-        let world = self.world.clone();
-        let cells = self.cells.clone();
-        let (is_dead, tickets) = Default::default();
-        Arc::new(Self { world, cells, incarnation: None, lag_ns, is_dead, tickets, ..*self })
+        Self { world: world.clone(), cells, node, incarnation, cells_incarnation, lag_ns: 0, state }
     }
 
     fn lag(&self) -> Nanos {
-        if self.lag_ns > 0 && self.below(2) == 0 { self.below(self.lag_ns) } else { 0 }
+        let random = &mut self.world.lock().random;
+        if self.lag_ns > 0 && random.below(2) == 0 { random.below(self.lag_ns) } else { 0 }
     }
 
     pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
@@ -250,6 +225,30 @@ impl SimPort {
             arrive(cluster, node, deadline.saturating_sub(cluster.now()), slot);
         });
         wait
+    }
+}
+
+impl ClientPort for SimPort {
+    fn checkers(&self) -> MutexGuard<'_, Checkers> {
+        self.world.checkers()
+    }
+
+    fn state(&self) -> &ClientState {
+        &self.state
+    }
+
+    fn sibling(&self, lag_ns: Nanos) -> Arc<dyn ClientPort> {
+        let world = self.world.clone();
+        let cells = self.cells.clone();
+        Arc::new(Self { world, cells, incarnation: None, lag_ns, state: ClientState::default(), ..*self })
+    }
+
+    fn suggest_split(&self, key: Bytes) {
+        self.world.after(0, move |cluster| {
+            if cluster.faults_on && cluster.plan.splits {
+                cluster.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
+            }
+        });
     }
 }
 
@@ -284,7 +283,7 @@ impl Port for SimPort {
     }
 
     fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
-        if self.is_dead.load(Relaxed) {
+        if self.state.is_dead.load(Relaxed) {
             return None;
         }
         let node_time = self.world.lock().node_times[self.node];
@@ -296,17 +295,13 @@ impl Port for SimPort {
     }
 
     fn send(&self, request: Op, deadline: Nanos) -> Wait {
-        if self.is_dead.load(Relaxed) {
+        if self.state.is_dead.load(Relaxed) {
             return self.sleep(0);
         }
-        let ticket = match &request {
-            _ if self.incarnation.is_some() => None,
-            Op::Leader(_, request) => request.ticket(),
-            Op::Transact(_, line) => line.map(|it| it.ticket),
-            _ => None,
-        };
-        self.tickets.lock().expect("nobody panics with it").extend(ticket);
-        let fate = self.world.lock().follow_staging(&request);
+        if self.incarnation.is_none() {
+            self.state.on_sent(&request);
+        }
+        let fate = self.world.lock().follow_staging(&request, &mut self.world.checkers().committed);
         if request.class() == OpClass::Coordination && request.command().is_none() {
             return self.coordinate(request, deadline, fate);
         }

@@ -3,21 +3,17 @@
 //! The queue lies among the other keys of the transactions, so their scans, range deletes, snapshots and watches cover
 //! it too. `checker/transactions.rs` checks that its keys are in the order of their commits.
 
-use super::calls::fail;
-use super::port::SimPort;
+use super::ClientPort;
 use super::workload::{Attempt, start};
 use crate::clock::MS;
-use crate::elastic::OPERATOR;
-use floe_core::placement::MetaRequest;
-use floe_core::routing::port::Port;
 use floe_shard::KeyRange;
 use floe_shard::transaction::{Append, Change};
 use std::sync::Arc;
 
-pub(super) const PREFIX: &[u8] = b"\x80\x00tq";
+pub(crate) const PREFIX: &[u8] = b"\x80\x00tq";
 
 /// Runs a producer, or a consumer that races with two of them.
-pub(super) async fn any(port: Arc<SimPort>) {
+pub(crate) async fn any(port: Arc<dyn ClientPort>) {
     if port.below(2) == 0 {
         return produce(port).await;
     }
@@ -27,7 +23,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
 }
 
 /// Appends one or two values, often together with writes in other shards.
-async fn produce(port: Arc<SimPort>) {
+async fn produce(port: Arc<dyn ClientPort>) {
     port.sleep(port.below(MS << port.below(5))).await;
     let mut changes = if port.below(2) == 0 { port.any_changes() } else { Vec::new() };
     for _ in 0..=port.below(2) {
@@ -36,24 +32,17 @@ async fn produce(port: Arc<SimPort>) {
 
     let attempt = Attempt::begin(&port);
     match attempt.commit(changes).await {
-        Ok(()) if port.below(16) == 0 => {
-            let key = attempt.appended_keys()[0].to_vec();
-            port.world.after(0, |cluster| {
-                if cluster.faults_on && cluster.plan.splits {
-                    cluster.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
-                }
-            });
-        }
+        Ok(()) if port.below(16) == 0 => port.suggest_split(attempt.appended_keys()[0].clone()),
         // No split, merge or recovery may leave the next key outside the queue's last shard.
         Err(error) if error.to_string().contains("shard boundary") => {
-            fail(&port, "append", error.to_string())
+            port.checkers().fail("append", error.to_string())
         }
         _ => {}
     }
 }
 
 /// Scans the queue, and commits a write that depends on the scan. Sometimes that also empties the queue.
-async fn consume(port: Arc<SimPort>) {
+async fn consume(port: Arc<dyn ClientPort>) {
     let queue = KeyRange::prefix(PREFIX.into());
     let attempt = Attempt::begin(&port);
     if attempt.read(queue.clone().into(), 0, port.below(2) == 0).await.is_ok() {

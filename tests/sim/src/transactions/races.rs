@@ -1,15 +1,14 @@
 //! Readers that race with a commit on their keys, in interleavings that random operations rarely produce.
 
-use super::port::SimPort;
+use super::ClientPort;
 use super::workload::{Attempt, start};
 use crate::clock::MS;
-use floe_core::routing::port::Port;
 use floe_raft::Nanos;
 use floe_shard::KeyRange;
 use floe_shard::transaction::{Change, SmallBytes, Span};
 use std::sync::Arc;
 
-pub(super) async fn any(port: Arc<SimPort>) {
+pub(super) async fn any(port: Arc<dyn ClientPort>) {
     if port.below(3) == 0 {
         return absent_row_comes_and_goes(port).await;
     }
@@ -21,7 +20,7 @@ pub(super) async fn any(port: Arc<SimPort>) {
 }
 
 /// Runs the races while nobody else writes, so that rows get old enough for clock drift to matter.
-pub(super) async fn in_quiet(port: Arc<SimPort>) {
+pub(super) async fn in_quiet(port: Arc<dyn ClientPort>) {
     for pause_ns in [20 * MS, 20 * MS, 2_000 * MS] {
         reads_around_commit(port.clone(), pause_ns).await;
     }
@@ -32,12 +31,12 @@ pub(super) async fn in_quiet(port: Arc<SimPort>) {
 }
 
 /// Draws keys that are not counters.
-fn any_keys<const N: usize>(port: &SimPort) -> [SmallBytes; N] {
+fn any_keys<const N: usize>(port: &Arc<dyn ClientPort>) -> [SmallBytes; N] {
     [(); N].map(|()| port.key(port.any_place() & !1))
 }
 
 /// Puts the first key, and puts or deletes the second.
-async fn commit(port: Arc<SimPort>, [first, second]: [SmallBytes; 2]) {
+async fn commit(port: Arc<dyn ClientPort>, [first, second]: [SmallBytes; 2]) {
     let second = if first != second && port.below(3) == 0 {
         Change::Delete(second)
     } else {
@@ -47,7 +46,7 @@ async fn commit(port: Arc<SimPort>, [first, second]: [SmallBytes; 2]) {
 }
 
 /// Reads one key at about the time of a commit, and the other one after it.
-async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
+async fn reads_around_commit(port: Arc<dyn ClientPort>, pause_ns_max: Nanos) {
     let keys = any_keys(&port);
     let attempt = Attempt::begin(&port.sibling(port.below(2) * 60 * MS));
     // This first read makes the leaders start to keep a history of writes.
@@ -61,7 +60,7 @@ async fn reads_around_commit(port: Arc<SimPort>, pause_ns_max: Nanos) {
 }
 
 /// Lets a commit be applied while a job reads the page with one of its keys, and reads the other key afterwards.
-async fn commit_during_page(port: Arc<SimPort>) {
+async fn commit_during_page(port: Arc<dyn ClientPort>) {
     let keys = any_keys(&port);
     let attempt = Attempt::begin(&port);
     let committed = start(commit(port.clone(), keys.clone()));
@@ -73,7 +72,7 @@ async fn commit_during_page(port: Arc<SimPort>) {
 
 /// Reads a freshly written row, which forces a validation round. A commit and another read may come before that
 /// round's response.
-async fn commit_during_round(port: Arc<SimPort>) {
+async fn commit_during_round(port: Arc<dyn ClientPort>) {
     let [first, new, last] = any_keys(&port);
     let attempt = Attempt::begin(&port.sibling(80 * MS));
     drop(attempt.get_many(std::slice::from_ref(&first)).await);
@@ -88,7 +87,7 @@ async fn commit_during_round(port: Arc<SimPort>) {
 
 /// Reads an absent row, and then a row that exists only while the first one does too. The first is gone again by the
 /// time it is read a second time.
-async fn absent_row_comes_and_goes(port: Arc<SimPort>) {
+async fn absent_row_comes_and_goes(port: Arc<dyn ClientPort>) {
     let [absent, other, third] = any_keys(&port);
     if absent == other || absent == third {
         return;
@@ -111,8 +110,8 @@ async fn absent_row_comes_and_goes(port: Arc<SimPort>) {
 
 /// Takes one snapshot before a commit and two after it. The node may still be busy with the first when the others
 /// arrive.
-async fn snapshots_around_commit(port: Arc<SimPort>) {
-    let snapshot = |port: Arc<SimPort>| start(async move { port.snapshot(KeyRange::all()).await });
+async fn snapshots_around_commit(port: Arc<dyn ClientPort>) {
+    let snapshot = |port: Arc<dyn ClientPort>| start(async move { port.snapshot(KeyRange::all()).await });
     let first = snapshot(port.clone());
     let [key] = any_keys(&port);
     port.sleep(port.below(20 * MS)).await;

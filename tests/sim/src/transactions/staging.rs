@@ -5,15 +5,15 @@
 //! general faults rarely cause at the right moment. A few of these commits are therefore disturbed at random, and after
 //! healing each [`Plot`] disturbs one in a particular way.
 
+use super::ClientPort;
 use super::port::{Shared, SimPort};
 use super::workload::Attempt;
-use crate::checker::transactions::writer_of;
+use crate::checker::transactions::{CommittedState, writer_of};
 use crate::clock::{MS, SEC};
 use crate::cluster::Cluster;
 use crate::elastic::OPERATOR;
 use floe_core::op::Op;
 use floe_core::placement::MetaRequest;
-use floe_core::routing::port::Port;
 use floe_core::transaction::Caller;
 use floe_raft::Nanos;
 use floe_shard::transaction::{
@@ -70,7 +70,9 @@ impl Plot {
 
     /// Commits a transaction under this plot, and later checks that all of it or nothing was written.
     pub(super) async fn run(self, port: Arc<SimPort>) {
-        let count = port.world.lock().keys;
+        let world = port.world.clone();
+        let port: Arc<dyn ClientPort> = port;
+        let count = port.checkers().keys;
         let mut keys = Vec::from_iter((0..count).step_by(2).map(|at| port.key(at)));
         if self == Self::SplitParts {
             // The primary's part is most likely to split if it is the largest.
@@ -98,10 +100,10 @@ impl Plot {
 
         let attempt = Attempt::of(&port, Caller { timeout_ns: 10 * SEC, ..port.caller() }.begin());
         if attempt.get_many(&keys[..1]).await.is_ok() {
-            port.world.lock().stagings.next_plot = Some(self);
-            port.world.lock().stagings.merging_key = keys.get(1).cloned();
+            world.lock().stagings.next_plot = Some(self);
+            world.lock().stagings.merging_key = keys.get(1).cloned();
             drop(attempt.commit(keys.into_iter().map(|key| Change::Put(key, "".into())).collect()).await);
-            port.world.lock().stagings.next_plot = None;
+            world.lock().stagings.next_plot = None;
         }
         let seconds = match self {
             Self::SplitParts => 9,
@@ -135,11 +137,11 @@ pub(super) struct Stagings {
 
 impl Shared {
     /// Observes a coordinator's request, and decides its fate.
-    pub(super) fn follow_staging(&mut self, op: &Op) -> Fate {
+    pub(super) fn follow_staging(&mut self, op: &Op, committed: &mut CommittedState) -> Fate {
         if let Op::Leader(route, request) = op
             && let LeaderRequest::Cleanup(cleanup) = &**request
         {
-            return self.follow_cleanup(route.shard, cleanup);
+            return self.follow_cleanup(route.shard, cleanup, committed);
         }
         let step = op.command().filter(|it| CommandHead::version_of(it) >= STEP_VERSION_OF_0_5);
         match step.and_then(|it| TransactionStep::decode(CommandHead::split(it)?.1)) {
@@ -199,7 +201,7 @@ impl Shared {
         }
     }
 
-    fn follow_cleanup(&mut self, shard: ShardId, cleanup: &Cleanup) -> Fate {
+    fn follow_cleanup(&mut self, shard: ShardId, cleanup: &Cleanup, committed: &mut CommittedState) -> Fate {
         let (ids, commits) = match cleanup {
             Cleanup::CheckStatus { id, key } => {
                 // Keep the split-off sides from asking before the primary could have lost its record.
@@ -217,7 +219,7 @@ impl Shared {
         let mut fate = Fate::Normal;
         for commit in ids.iter().filter_map(|id| self.stagings.commits.get(id)) {
             if let Some(writer) = commit.writer.filter(|_| commits) {
-                self.checker.on_committed(writer);
+                committed.on_committed(writer);
             }
             let age_ns = self.now - commit.began_at;
             fate = match commit.plot {

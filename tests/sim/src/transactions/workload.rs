@@ -1,16 +1,14 @@
 //! The random operations of the transaction clients. Each reports its reads, writes and outcome to the checker in
 //! `checker/transactions.rs`. Every eighth key is a counter.
 
-use super::port::SimPort;
+use super::ClientPort;
 use super::{calls, queue, races};
-use crate::checker::Violation;
 use crate::checker::transactions::{Reads, Rows};
 use crate::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::error::{CommitOutcome, TransactError};
 use floe_core::op::{HolderRequest, Op, Reply};
 use floe_core::routing::once::Handle;
-use floe_core::routing::port::Port;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
@@ -23,7 +21,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 /// Runs one random operation.
-pub(super) async fn any(port: Arc<SimPort>) {
+pub(crate) async fn any(port: Arc<dyn ClientPort>) {
     match port.below(100) {
         0..26 => port.transact().await,
         26..36 => calls::any(port).await,
@@ -38,9 +36,9 @@ pub(super) async fn any(port: Arc<SimPort>) {
 }
 
 /// Reads all keys and writes one at each end of the key space, in either order. Retries until that commits.
-pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
+pub(crate) async fn opposed(port: Arc<dyn ClientPort>, is_reversed: bool) {
     let until = port.now() + 30 * SEC;
-    let last = port.world.lock().keys - 2;
+    let last = port.checkers().keys - 2;
     let mut changes = [0, last].map(|at| Change::Put(port.key(at), "".into()));
     changes.rotate_left(usize::from(is_reversed));
     let mut failure = None;
@@ -54,16 +52,12 @@ pub(super) async fn opposed(port: Arc<SimPort>, is_reversed: bool) {
         failure = Some(error);
         port.sleep(port.below(100 * MS)).await;
     }
-    port.world
-        .lock()
-        .checker
-        .violation
-        .get_or_insert(Violation::new("liveness", format!("no commit: {failure:?}")));
+    port.checkers().fail("liveness", format!("no commit: {failure:?}"));
 }
 
 /// Holds a snapshot for longer than it would last without renewals, while a transaction changes its rows. There are no
 /// faults meanwhile, so all its views must stay.
-pub(super) async fn renewed_snapshot(port: Arc<SimPort>) {
+pub(crate) async fn renewed_snapshot(port: Arc<dyn ClientPort>) {
     let writer = port.clone();
     let write = start(async move {
         writer.sleep(SEC).await;
@@ -71,13 +65,13 @@ pub(super) async fn renewed_snapshot(port: Arc<SimPort>) {
     });
     let gone = port.snapshot_for(KeyRange::all(), 3).await;
     if gone > 0 {
-        calls::fail(&port, "renewed snapshot", format!("{gone} of its views are gone"));
+        port.checkers().fail("renewed snapshot", format!("{gone} of its views are gone"));
     }
     write.await;
 }
 
 /// Spawns work concurrently with the caller. The returned future completes when the work is done.
-pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
+pub(crate) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
     let slot = Slot::new();
     let wait = Wait { slot: slot.clone(), deadline: 0 };
     spawn(async move {
@@ -88,7 +82,7 @@ pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Wait {
 }
 
 /// Returns the key with index `at`, out of `keys` evenly spread ones.
-pub(super) fn key(at: u64, keys: u64) -> SmallBytes {
+pub(crate) fn key(at: u64, keys: u64) -> SmallBytes {
     let prefix = (at * 65_536 / keys).min(65_535) as u16;
     [&prefix.to_be_bytes()[..], b"tx"].concat()[..].into()
 }
@@ -99,18 +93,18 @@ fn own(rows: Vec<Row>) -> Rows {
     rows.into_iter().filter(is_own).map(|row| (row.key, row.value.value)).collect()
 }
 
-pub(super) fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
+pub(crate) fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
     (Span::Key(key.clone()).to_range(), value.map(|value| (key.to_bytes(), value)).into_iter().collect())
 }
 
-pub(super) fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
+pub(crate) fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Query {
     Query::Scan { start, end, limit: 0, bytes_max: u32::MAX - 1, reverse: false, view }
 }
 
 /// One attempt at a transaction, with everything that it has read so far.
 #[derive(Clone)]
-pub(super) struct Attempt {
-    port: Arc<SimPort>,
+pub(crate) struct Attempt {
+    port: Arc<dyn ClientPort>,
     transaction: Transaction,
     since: usize,
     reads: Arc<Mutex<Reads>>,
@@ -118,11 +112,11 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn begin(port: &Arc<SimPort>) -> Self {
+    pub(crate) fn begin(port: &Arc<dyn ClientPort>) -> Self {
         Self::of(port, port.caller().begin())
     }
 
-    pub(super) fn of(port: &Arc<SimPort>, transaction: Transaction) -> Self {
+    pub(crate) fn of(port: &Arc<dyn ClientPort>, transaction: Transaction) -> Self {
         Self {
             port: port.clone(),
             transaction,
@@ -133,13 +127,13 @@ impl Attempt {
     }
 
     /// Reads several keys at once. The requests are sent when the future is first polled.
-    pub(super) async fn get_many(&self, keys: &[SmallBytes]) -> Result<(), TransactError> {
+    pub(crate) async fn get_many(&self, keys: &[SmallBytes]) -> Result<(), TransactError> {
         let values = self.transaction.get_many(keys).await?;
         self.on_shown(keys.iter().cloned().zip(values).map(|(key, value)| found(key, value)));
         Ok(())
     }
 
-    pub(super) async fn get_for_update(&self, key: SmallBytes) -> Result<(), TransactError> {
+    pub(crate) async fn get_for_update(&self, key: SmallBytes) -> Result<(), TransactError> {
         self.transaction.get_for_update(key.clone()).await.map(|value| self.on_shown([found(key, value)]))
     }
 
@@ -147,10 +141,10 @@ impl Attempt {
     fn on_shown(&self, new: impl IntoIterator<Item = (KeyRange, Rows)>) {
         let mut reads = self.reads.lock().expect("nobody panics with it");
         reads.extend(new);
-        self.port.world.lock().checker.on_read("opacity", self.since, &reads);
+        self.port.checkers().committed.on_read("opacity", self.since, &reads);
     }
 
-    pub(super) async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
+    pub(crate) async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
         let read = match span {
             Span::Key(key) => found(key.clone(), self.transaction.get(key).await?),
             range => {
@@ -173,9 +167,9 @@ impl Attempt {
     }
 
     /// Buffers the writes. Returns the checker's number for them.
-    pub(super) fn write(&self, mut changes: Vec<Change>) -> usize {
+    pub(crate) fn write(&self, mut changes: Vec<Change>) -> usize {
         let reads = self.reads.lock().expect("nobody panics with it").clone();
-        let writer = self.port.world.lock().checker.begin(reads, &mut changes);
+        let writer = self.port.checkers().committed.begin(reads, &mut changes);
         for change in changes {
             match change {
                 Change::Put(key, value) => self.transaction.put(key.to_bytes(), value.to_bytes()),
@@ -198,35 +192,36 @@ impl Attempt {
         writer
     }
 
-    pub(super) async fn commit(&self, changes: Vec<Change>) -> Result<(), TransactError> {
+    pub(crate) async fn commit(&self, changes: Vec<Change>) -> Result<(), TransactError> {
         if self.port.prefers_staging() {
             self.get_many(&[changes[0].span().start().into()]).await?;
         }
         let writer = self.write(changes);
         let outcome = self.transaction.clone().commit().await;
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
-            self.port.world.lock().checker.on_outcome(writer, outcome.is_ok());
+            self.port.checkers().committed.on_outcome(writer, outcome.is_ok());
         }
         if outcome.is_ok() {
-            self.port.world.lock().checker.on_keys_returned(writer, &self.appended_keys());
+            self.port.checkers().committed.on_keys_returned(writer, &self.appended_keys());
         }
         outcome
     }
 
     /// The keys of the appends, as the commit has returned them.
-    pub(super) fn appended_keys(&self) -> Vec<Bytes> {
+    pub(crate) fn appended_keys(&self) -> Vec<Bytes> {
         self.appended.lock().expect("nobody panics with it").iter().filter_map(AppendedKey::get).collect()
     }
 }
 
-impl SimPort {
-    pub(super) fn below(&self, bound: u64) -> u64 {
-        self.world.lock().random.below(bound)
+impl dyn ClientPort {
+    pub(crate) fn below(&self, bound: u64) -> u64 {
+        ((u128::from(self.random()) * u128::from(bound)) >> 64) as u64
     }
 
     /// Draws whether to read a write's primary key, which lets it commit in one round.
     fn prefers_staging(&self) -> bool {
-        self.below(2) == 0
+        let percent = self.checkers().staging_percent;
+        self.below(100) < percent
     }
 
     /// Draws a mutation that leaves a counter's value a number.
@@ -235,47 +230,57 @@ impl SimPort {
         [Mutation::Min, Mutation::Max, Mutation::CompareAndDelete][self.below(3) as usize](number)
     }
 
-    pub(super) fn moment(&self) -> usize {
-        self.world.lock().checker.moment()
+    /// Draws the padding of a value. Long ones have about as many bytes as a power of two, where most limits are.
+    fn any_padding(&self) -> SmallBytes {
+        let long_percent = self.checkers().long_percent;
+        if long_percent == 0 || self.below(100) >= long_percent {
+            return "".into();
+        }
+        let len = (32 << self.below(10)) - self.below(24);
+        vec![b' '; len as usize][..].into()
     }
 
-    pub(super) fn caller(self: &Arc<Self>) -> Caller {
+    pub(crate) fn moment(&self) -> usize {
+        self.checkers().committed.moment()
+    }
+
+    pub(crate) fn caller(self: &Arc<Self>) -> Caller {
         let once = (self.below(2) == 0).then(|| Handle::new(self.random().into()));
         let timeout_ns = [300 * MS, 300 * MS, 3 * SEC][self.below(3) as usize];
         let rechecked_rows_max = if self.below(3) == 0 { 0 } else { RECHECKED_ROWS_MAX };
         Caller { port: self.clone(), timeout_ns, once, rechecked_rows_max }
     }
 
-    pub(super) fn key(&self, at: u64) -> SmallBytes {
-        key(at, self.world.lock().keys)
+    pub(crate) fn key(&self, at: u64) -> SmallBytes {
+        key(at, self.checkers().keys)
     }
 
-    pub(super) fn any_place(&self) -> u64 {
-        let keys = self.world.lock().keys;
+    pub(crate) fn any_place(&self) -> u64 {
+        let keys = self.checkers().keys;
         self.below(keys)
     }
 
-    pub(super) fn any_range(&self, keys_max: u64) -> KeyRange {
+    pub(crate) fn any_range(&self, keys_max: u64) -> KeyRange {
         let first = self.any_place();
         Span::Range(self.key(first), self.key(first + 1 + self.below(keys_max))).to_range()
     }
 
     /// Draws the changes of a write. The first is a put that none of the others overwrites, so that the checker can
     /// see when the write is applied.
-    pub(super) fn any_changes(&self) -> Vec<Change> {
+    pub(crate) fn any_changes(&self) -> Vec<Change> {
         let first = self.any_place();
-        let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), "".into());
+        let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), self.any_padding());
         let others = (0..self.below(4)).map(|_| match (self.any_place(), self.below(10)) {
             (_, 0) => {
                 let KeyRange { start, end } = self.any_range(4);
                 let foreign =
-                    self.world.lock().foreign_keys.iter().find(|key| (&start..&end).contains(key)).cloned();
+                    self.checkers().foreign_keys.iter().find(|key| (&start..&end).contains(key)).cloned();
                 Change::DeleteRange(start.into(), foreign.unwrap_or(end).into())
             }
             (at, 1..3) => Change::Delete(self.key(at)),
             (at, 3..6) if at % 8 == 7 => Change::Mutate(self.key(at), vec![self.any_mutation()]),
             (at, _) if at % 8 == 7 => Change::Add(self.key(at), 1),
-            (at, _) => Change::Put(self.key(at), "".into()),
+            (at, _) => Change::Put(self.key(at), self.any_padding()),
         });
         [first.clone()]
             .into_iter()
@@ -284,7 +289,7 @@ impl SimPort {
     }
 
     /// Runs a transaction that reads sequentially or concurrently, and usually writes.
-    async fn transact(self: Arc<Self>) {
+    pub(crate) async fn transact(self: Arc<Self>) {
         let attempt = Attempt::begin(&self);
         let is_parallel = self.below(3) == 0;
         let mut under_way = Vec::new();
@@ -328,21 +333,21 @@ impl SimPort {
     }
 
     /// Commits a conditional batch that may span shards. If it falls into one shard, it becomes a plain write.
-    async fn write_across(self: Arc<Self>) {
+    pub(crate) async fn write_across(self: Arc<Self>) {
         let since = self.moment();
         let mut changes = self.any_changes();
         let mut reads = Reads::new();
         let mut keys = Vec::from_iter((0..self.below(3)).map(|_| self.key(self.any_place())));
         keys.extend(self.prefers_staging().then(|| SmallBytes::from(changes[0].span().start())));
         let checks = Vec::from_iter(keys.into_iter().map(|key| {
-            let value = self.world.lock().checker.get(&key.to_bytes());
+            let value = self.checkers().committed.get(&key.to_bytes());
             reads.push(found(key.clone(), value.clone()));
             value.map_or(Check::Absent(key.clone()), |value| Check::Equals(key, value.into()))
         }));
-        let writer = self.world.lock().checker.begin(reads.clone(), &mut changes);
+        let writer = self.checkers().committed.begin(reads.clone(), &mut changes);
         let outcome =
             commit_outcome(self.caller().begin_commit(Part { checks, changes }).expect("it is small").await);
-        let checker = &mut self.world.lock().checker;
+        let checker = &mut self.checkers().committed;
         if let Ok(CommitOutcome::ConditionFailed { condition }) = outcome {
             checker.on_condition_failed(since, &vec![reads.swap_remove(condition as usize)]);
         }
@@ -351,7 +356,7 @@ impl SimPort {
         }
     }
 
-    pub(super) async fn snapshot(&self, range: KeyRange) {
+    pub(crate) async fn snapshot(&self, range: KeyRange) {
         self.snapshot_for(range, 0).await;
     }
 
@@ -392,14 +397,14 @@ impl SimPort {
         for view in &views {
             self.send(Op::Holder(NodeId(view.node), HolderRequest::Release(id)), self.now() + SEC);
         }
-        let shared = &mut *self.world.lock();
-        shared.snapshots += u64::from(reads.len() > 1);
-        shared.checker.on_read("snapshot", since, &reads);
+        let checkers = &mut *self.checkers();
+        checkers.snapshots += u64::from(reads.len() > 1);
+        checkers.committed.on_read("snapshot", since, &reads);
         gone
     }
 
     /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.
-    async fn read_plainly(&self) {
+    pub(crate) async fn read_plainly(&self) {
         let key = self.key(self.any_place());
         let stale = Consistency::Stale { max: Duration::from_secs(1) };
         let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();
@@ -423,6 +428,6 @@ impl SimPort {
             Reply::Value(value) => found(key, value.map(|it| it.value)),
             _ => return,
         };
-        self.world.lock().checker.on_read("atomic visibility", since, &vec![read]);
+        self.checkers().committed.on_read("atomic visibility", since, &vec![read]);
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a batch of seeds, and prints its progress, its totals and optionally a JSON summary.
 
 use crate::Options;
-use crate::runs::{Finished, run_all};
+use crate::runs::{Work, run_all};
 use floe_sim::cluster::Found;
 use floe_sim::coverage;
 use floe_sim::coverage::{Coverage, Role};
@@ -34,15 +34,16 @@ impl Totals {
     fn run(&mut self, options: &Options, plans: Vec<Plan>, started: Instant) {
         let first = self.count + 1;
         self.count += plans.len() as u64;
+        let plans = plans.into_iter().map(|plan| Work::Cluster(plan.into()));
         for (done, finished) in (first..=self.count).zip(run_all(options.jobs, plans)) {
             let failure = finished.failure();
             if options.hashes {
-                println!("{}", hash_line(&finished));
+                println!("{}", finished.hash_line());
             } else if let Some((property, detail)) = &failure {
                 println!("seed {} FAILED: {property}: {detail}", finished.seed);
             }
             self.failures.extend(failure.map(|(property, _)| (finished.seed, property)));
-            if let Ok(report) = &finished.report {
+            if let Some(report) = finished.report() {
                 self.add(report);
             }
             if self.count > 1 && (done % 10 == 0 || done == self.count) {
@@ -163,13 +164,6 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
 /// Prints a batch's progress to standard error.
 pub fn progress(done: u64, count: u64, failed: usize, started: Instant) {
     eprint!("\r{done}/{count} seeds, {failed} failed, {} s ", started.elapsed().as_secs());
-}
-
-/// Formats a seed and its trace hash, or `panic`, followed by the violated property if there is one.
-fn hash_line(finished: &Finished) -> String {
-    let hash = finished.report.as_ref().map_or("panic", |report| &report.hash);
-    let failed = finished.failure().map(|(property, _)| format!(" FAILED {property}"));
-    format!("{} {hash}{}", finished.seed, failed.unwrap_or_default())
 }
 
 fn write_json(path: &Path, summary: &serde_json::Value) -> std::io::Result<()> {

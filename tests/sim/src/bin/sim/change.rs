@@ -1,12 +1,35 @@
 //! Command-line overrides of a seed's plan. They select a mode, or shrink a run and replay the smaller version.
 
+use crate::runs::Work;
 use clap::Args;
-use floe_sim::plan::{Bug, FaultKind, Meta, Plan};
+use floe_sim::explorer::Scenario;
+use floe_sim::plan::{Bug, FaultKind, Plan};
 use std::collections::BTreeSet;
+
+const CLUSTER_OPTIONS: [&str; 15] = [
+    "ops",
+    "clients",
+    "keys",
+    "shards",
+    "nodes",
+    "elastic",
+    "splits",
+    "transactions",
+    "merges",
+    "combined",
+    "support",
+    "spoil",
+    "shipped",
+    "json",
+    "coverage",
+];
 
 /// Overrides for the plan that the seed generates; see `--help`.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
+    /// Explore the protocols of transactions in small scenarios, instead of simulating a cluster.
+    #[arg(long, conflicts_with_all = CLUSTER_OPTIONS)]
+    pub explore: bool,
     /// Override the number of client operations per run.
     #[arg(long)]
     pub ops: Option<u64>,
@@ -22,7 +45,8 @@ pub struct Change {
     /// Override the number of nodes.
     #[arg(long)]
     pub nodes: Option<usize>,
-    /// Inject only these of the generated faults, numbered from 0: for example `3,7..9`, or `none`.
+    /// Inject only these of the generated faults, numbered from 0: for example `3,7..9`, or `none`. With
+    /// --explore, the numbers select both clients and disturbances.
     #[arg(long, value_parser = parse_faults)]
     pub only_faults: Option<FaultNumbers>,
     /// Let nodes join and leave, as every eleventh seed does by default.
@@ -46,12 +70,10 @@ pub struct Change {
     /// With each fault, also corrupt a replica, which must then be repaired.
     #[arg(long)]
     pub spoil: bool,
-    /// Give the cluster a meta shard, even if its seed has none.
+    /// Override whether the cluster is configured like a real one, with a meta shard and all shortcuts. By default, 16
+    /// seeds in 17 are.
     #[arg(long)]
-    pub meta: bool,
-    /// Override whether cores use the fast path, keep unread views, and trim the WAL at shutdown.
-    #[arg(long)]
-    pub shortcuts: Option<bool>,
+    pub shipped: Option<bool>,
     /// Plant this bug (requires the feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -62,6 +84,16 @@ pub struct Change {
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
 impl Change {
+    /// The run of a seed with these changes. `prints` turns its trace on.
+    pub fn work(&self, seed: u64, prints: bool) -> Work {
+        if self.explore {
+            let only = self.only_faults.as_ref().map(|numbers| numbers.0.clone());
+            Work::Explorer(Scenario { seed, only, bug: self.bug, prints })
+        } else {
+            Work::Cluster(Plan { prints, ..self.plan(seed) }.into())
+        }
+    }
+
     /// The plan of a seed with these changes.
     pub fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
@@ -84,9 +116,11 @@ impl Change {
             plan.combine();
         }
         plan.bug = self.bug;
-        plan.takes_shortcuts = self.shortcuts.unwrap_or(plan.takes_shortcuts);
-        if self.meta && plan.meta == Meta::Absent {
-            plan.meta = Meta::Idle;
+        // The remaining seeds cover the general paths, which a real cluster takes only when a shortcut does not apply.
+        if self.shipped.unwrap_or(seed % 17 != 16) {
+            plan.use_shipped_configuration();
+        } else {
+            plan.takes_shortcuts = false;
         }
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
@@ -103,6 +137,7 @@ impl Change {
     /// Returns the command-line flags that produce these changes.
     pub fn flags(&self) -> Vec<String> {
         let Self {
+            explore,
             ops,
             clients,
             keys,
@@ -116,8 +151,7 @@ impl Change {
             combined,
             support,
             spoil,
-            meta,
-            shortcuts,
+            shipped,
             bug,
         } = self;
         let pairs = [
@@ -127,14 +161,14 @@ impl Change {
             ("--shards", shards.map(|value| value.to_string())),
             ("--nodes", nodes.map(|value| value.to_string())),
             ("--only-faults", only_faults.as_ref().map(show_faults)),
-            ("--shortcuts", shortcuts.map(|value| value.to_string())),
+            ("--shipped", shipped.map(|value| value.to_string())),
             ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
         let switches = [
+            ("--explore", explore),
             ("--elastic", elastic),
             ("--spoil", spoil),
-            ("--meta", meta),
             ("--splits", splits),
             ("--transactions", transactions),
             ("--merges", merges),
@@ -200,8 +234,7 @@ mod tests {
                 elastic: true,
                 splits: true,
                 support: true,
-                meta: true,
-                shortcuts: Some(false),
+                shipped: Some(false),
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

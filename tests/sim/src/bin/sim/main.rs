@@ -4,6 +4,7 @@
 //!
 //! - `--seeds A..B --json FILE` writes a machine-readable summary, and `--hashes` prints one line per seed.
 //! - `--seeds A..B --twice` runs each seed in two processes, and compares the hashes of their traces.
+//! - `--explore` runs the explorer's small scenarios instead of clusters, with any of the options here but `--json`.
 //! - `--minimise N` shrinks a failing seed.
 //! - `--planted` plants each known bug in turn, and runs seeds until a checker finds it. It needs the Cargo feature
 //!   `planted`.
@@ -12,6 +13,7 @@
 
 mod batch;
 mod change;
+mod explore;
 mod judge;
 mod minimise;
 mod planted;
@@ -73,6 +75,9 @@ struct Options {
     /// Give up on a planted bug after this many seeds.
     #[arg(long, default_value_t = 500)]
     planted_seeds: u64,
+    /// Give up on a planted bug after this many of the explorer's scenarios.
+    #[arg(long, default_value_t = 100_000)]
+    planted_scenarios: u64,
     /// Output of an earlier --planted run; each bug is first tried with the seed that found it then.
     #[arg(long, value_name = "FILE")]
     planted_before: Option<std::path::PathBuf>,
@@ -122,6 +127,10 @@ To debug a failure:
   sim --seed 77 --ops 60 --only-faults 3,9 --trace
                                             print every event of that run, in order
 
+To explore transactions, splits, merges, snapshots and watches in small scenarios:
+  sim --explore --seeds 0..100000           find a scenario that fails
+  sim --explore --minimise 77               shrink it, and print its steps
+
 To check determinism:
   sim --seeds 0..1000 --twice               run each seed in two processes and compare the trace hashes
 
@@ -140,10 +149,10 @@ fn parse_range(text: &str) -> Result<(u64, u64), String> {
 
 fn run_seed(options: &Options, seed: u64) -> ExitCode {
     let started = Instant::now();
-    let mut plan = options.change.plan(seed);
-    plan.prints = options.trace;
-    let finished = runs::run_all(1, vec![plan]).recv().expect("a run ends");
-    if let Ok(report) = &finished.report {
+    let finished = runs::run_all(1, [options.change.work(seed, options.trace)]).recv().expect("a run ends");
+    if options.change.explore {
+        println!("seed {}", finished.hash_line());
+    } else if let Some(report) = finished.report() {
         println!("{}", serde_json::to_string_pretty(report).expect("a report is plain data"));
         let simulated = report.time_ns as f64 / 1e9;
         println!(
@@ -198,6 +207,7 @@ fn main() -> ExitCode {
         (_, Some(seed)) => minimise::run_minimise(&options, seed),
         (Some(seed), _) => run_seed(&options, seed),
         (None, None) if options.twice => twice::run_twice(&options, range),
+        (None, None) if options.change.explore => explore::run_scenarios(&options, range),
         (None, None) => batch::run_seeds(&options, range),
     }
 }

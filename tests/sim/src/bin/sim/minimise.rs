@@ -49,6 +49,7 @@ impl Case {
             shards: Some(self.shards),
             nodes: Some(self.nodes),
             only_faults: Some(FaultNumbers(self.faults.iter().copied().collect())),
+            explore: false,
             bug: base.bug,
             elastic: base.elastic,
             splits: base.splits,
@@ -57,8 +58,7 @@ impl Case {
             combined: base.combined,
             support: base.support,
             spoil: base.spoil,
-            meta: base.meta,
-            shortcuts: base.shortcuts,
+            shipped: base.shipped,
         }
     }
 
@@ -70,14 +70,12 @@ impl Case {
             change(&mut case);
             case
         };
-        let mut chunk = self.faults.len();
-        while chunk > 0 {
-            for from in (0..self.faults.len()).step_by(chunk) {
-                let to = (from + chunk).min(self.faults.len());
-                cases.push(with(&|case| drop(case.faults.drain(from..to))));
-            }
+        let fewer_faults = without_chunks(&self.faults);
+        let last = fewer_faults.len().saturating_sub(1);
+        for (at, faults) in fewer_faults.into_iter().enumerate() {
+            cases.push(Self { faults, ..self.clone() });
             // Try the other parameters after removing all faults, and again after removing single ones.
-            if chunk == self.faults.len() || chunk == 1 {
+            if at == 0 || at == last {
                 for (part, of) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
                     cases.push(with(&|case| case.operations = (case.operations * part / of).max(1)));
                     cases.push(with(&|case| case.clients = (case.clients * part as u32 / of as u32).max(1)));
@@ -87,7 +85,6 @@ impl Case {
                 cases.push(with(&|case| case.shards = (case.shards - 1).max(1)));
                 cases.push(with(&|case| case.nodes = case.nodes.min(3)));
             }
-            chunk /= 2;
         }
         if self.faults.is_empty() {
             for (part, of) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
@@ -100,21 +97,37 @@ impl Case {
     }
 }
 
-/// Returns the smallest failing case that is found in about `runs` runs. `first_failing` runs up to `at_once`
-/// cases, and returns the index of the first one that fails.
-fn minimise(
-    whole: Case,
+/// Returns the lists that lack one chunk of `numbers`: first everything, then each half, and so on to single numbers.
+pub fn without_chunks(numbers: &[u64]) -> Vec<Vec<u64>> {
+    let mut lists = Vec::new();
+    let mut chunk = numbers.len();
+    while chunk > 0 {
+        for from in (0..numbers.len()).step_by(chunk) {
+            let to = (from + chunk).min(numbers.len());
+            lists.push([&numbers[..from], &numbers[to..]].concat());
+        }
+        chunk /= 2;
+    }
+    lists
+}
+
+/// Returns the smallest failing case that is found in about `runs` runs. `smaller` lists the candidates for a case.
+/// `first_failing` runs up to `at_once` cases, and returns the index of the first one that fails.
+pub fn minimise<C: Clone + Ord>(
+    whole: C,
+    smaller: impl Fn(&C) -> Vec<C>,
     runs: usize,
     at_once: usize,
-    first_failing: &mut dyn FnMut(&[Case]) -> Option<usize>,
-) -> Case {
+    first_failing: &mut dyn FnMut(&[C]) -> Option<usize>,
+) -> C {
     let mut smallest = whole;
     let mut tried = BTreeSet::new();
     let mut left = runs;
     'smaller: loop {
-        let mut cases = smallest.smaller();
-        cases.retain(|case| tried.insert(case.clone()));
+        let mut cases = smaller(&smallest);
+        cases.retain(|case| !tried.contains(case));
         for some in cases.chunks(at_once) {
+            tried.extend(some.iter().cloned());
             if left == 0 {
                 return smallest;
             }
@@ -130,10 +143,16 @@ fn minimise(
 
 /// Runs a seed once with each of the changes, and returns the results in the same order.
 fn run_changed(options: &Options, seed: u64, changes: &[Change]) -> Vec<Finished> {
-    let plans: Vec<_> = changes.iter().map(|change| change.plan(seed)).collect();
+    let plans: Vec<_> = changes.iter().map(|change| change.work(seed, false)).collect();
     let mut finished: Vec<_> = run_all(options.jobs, plans).into_iter().take(changes.len()).collect();
     finished.sort_by_key(|finished| finished.number);
     finished
+}
+
+/// Returns the index of the first change with which the seed violates `property`.
+pub fn first_failing(options: &Options, seed: u64, property: &str, changes: &[Change]) -> Option<usize> {
+    let finished = run_changed(options, seed, changes);
+    finished.iter().position(|finished| finished.failure().is_some_and(|(which, _)| which == property))
 }
 
 /// Shrinks the failing run of a seed, and prints the command that replays it.
@@ -145,15 +164,18 @@ pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
         return ExitCode::FAILURE;
     };
     println!("seed {seed} FAILED: {property}: {detail}");
-    let whole = Case::whole(base, seed, first.report.as_ref().ok());
+    if base.explore {
+        return crate::explore::shrink(options, seed, &property);
+    }
+    let whole = Case::whole(base, seed, first.report());
     let mut runs = 0;
-    let smallest = minimise(whole.clone(), options.minimise_runs, options.jobs.max(1), &mut |cases| {
-        runs += cases.len();
-        let changes: Vec<_> = cases.iter().map(|case| case.change(base)).collect();
-        eprint!("\r{runs} runs, {} faults, {} operations ", cases[0].faults.len(), cases[0].operations);
-        let finished = run_changed(options, seed, &changes);
-        finished.iter().position(|finished| finished.failure().is_some_and(|(which, _)| which == property))
-    });
+    let smallest =
+        minimise(whole.clone(), Case::smaller, options.minimise_runs, options.jobs.max(1), &mut |cases| {
+            runs += cases.len();
+            let changes: Vec<_> = cases.iter().map(|case| case.change(base)).collect();
+            eprint!("\r{runs} runs, {} faults, {} operations ", cases[0].faults.len(), cases[0].operations);
+            first_failing(options, seed, &property, &changes)
+        });
     eprintln!();
     report(options, seed, &property, &whole, &smallest)
 }
@@ -162,12 +184,19 @@ pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
 fn report(options: &Options, seed: u64, property: &str, whole: &Case, smallest: &Case) -> ExitCode {
     let change = smallest.change(&options.change);
     let last = run_changed(options, seed, std::slice::from_ref(&change)).remove(0);
-    let detail = last.failure().filter(|(which, _)| which == property).map(|(_, detail)| detail);
     println!("\nfrom\n  {}\nto\n  {}", describe(whole), describe(smallest));
     println!("kinds of faults drawn from: {:?}", kinds(&change.plan(seed)));
-    if let Ok(report) = &last.report {
+    if let Some(report) = last.report() {
         println!("faults that struck: {:?}", report.faults);
     }
+    print_replay(&change, property, &last)
+}
+
+/// Prints the command that replays the smallest case, whose run was `last`. Fails if that run did not violate
+/// `property`.
+pub fn print_replay(change: &Change, property: &str, last: &Finished) -> ExitCode {
+    let seed = last.seed;
+    let detail = last.failure().filter(|(which, _)| which == property).map(|(_, detail)| detail);
     let planted = if change.bug.is_some() { " --features planted" } else { "" };
     let flags = change.flags().join(" ");
     println!("\nreplay: cargo run -p floe-sim{planted} --bin sim -- --seed {seed} {flags} --trace");
@@ -198,7 +227,7 @@ mod tests {
     }
 
     fn minimised(runs: usize, fails: &dyn Fn(&Case) -> bool) -> Case {
-        minimise(whole(), runs, 2, &mut |cases| cases.iter().position(fails))
+        minimise(whole(), Case::smaller, runs, 2, &mut |cases| cases.iter().position(fails))
     }
 
     #[test]
@@ -225,7 +254,7 @@ mod tests {
     #[test]
     fn the_number_of_runs_is_bounded() {
         let mut runs = 0;
-        minimise(whole(), 50, 2, &mut |cases| {
+        minimise(whole(), Case::smaller, 50, 2, &mut |cases| {
             runs += cases.len();
             None
         });

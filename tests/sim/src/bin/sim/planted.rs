@@ -54,17 +54,28 @@ const SPLITS: &[Bug] = &[
 /// Bugs that `--support` finds much sooner.
 const SUPPORT: &[Bug] = &[Bug::OldAnswerCounts, Bug::NoCall];
 /// Bugs that need `--transactions`.
-const TRANSACTIONS: [RangeInclusive<Bug>; 3] = [
-    Bug::LocksTestedOnEntry..=Bug::VouchAnyLock,
-    Bug::ResolveNotRecorded..=Bug::MarkDroppedEarly,
-    Bug::UndecidedPartRead..=Bug::AppendPassesLocks,
+const TRANSACTIONS: &[Bug] = &[
+    Bug::FollowerIgnoresLocks,
+    Bug::AgeOutlastsSnapshot,
+    Bug::OnlyLeaderRecords,
+    Bug::MarkStampedEarly,
+    Bug::LargestBufferEvicted,
+    Bug::IdlePollNotTold,
 ];
 /// Bugs that need `--merges`.
-const MERGES: [RangeInclusive<Bug>; 3] = [
-    Bug::FrozenShardThaws..=Bug::ParentKeepsRange,
-    Bug::PiecesShareVersion..=Bug::MarkKeptByShard,
-    Bug::RecordOmitsOwnSpan..=Bug::StatusIgnoresKey,
+const MERGES: &[Bug] = &[
+    Bug::FrozenShardRead,
+    Bug::VersionsNotRaised,
+    Bug::ShownBeforeApplied,
+    Bug::LostNodesNotBarred,
+    Bug::VersionsReused,
+    Bug::PlanNotAwaited,
+    Bug::LostNodeServesOn,
+    Bug::LongestLogChosen,
 ];
+/// The bugs of transactions, merges, watches and expiry. The explorer hunts those that are in no other list.
+const PROTOCOLS: [RangeInclusive<Bug>; 2] =
+    [Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard, Bug::UndecidedPartRead..=Bug::ParkAdvancesOlderPolls];
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
@@ -100,18 +111,22 @@ pub fn run_planted(options: &Options) -> ExitCode {
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Returns the mode in which a bug is hunted. Like a real cluster, it has a meta shard and takes the shortcuts.
+/// Returns the mode in which a bug is hunted. Like a real cluster, a simulated one has a meta shard and takes the
+/// shortcuts.
 fn change_for(bug: Bug, options: &Options) -> Change {
+    let needs_cluster = TRANSACTIONS.contains(&bug) || MERGES.contains(&bug);
+    if options.change.explore || !needs_cluster && PROTOCOLS.iter().any(|bugs| bugs.contains(&bug)) {
+        return Change { bug: Some(bug), explore: true, ..Change::default() };
+    }
     Change {
         bug: Some(bug),
         elastic: ELASTIC.contains(&bug),
         splits: SPLITS.contains(&bug),
-        transactions: TRANSACTIONS.iter().any(|bugs| bugs.contains(&bug)),
-        merges: MERGES.iter().any(|bugs| bugs.contains(&bug)),
+        transactions: TRANSACTIONS.contains(&bug),
+        merges: MERGES.contains(&bug),
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
-        meta: true,
-        shortcuts: options.change.shortcuts.or(Some(true)),
+        shipped: Some(true),
         ..options.change.clone()
     }
 }
@@ -155,7 +170,7 @@ fn find_again(options: &Options, bugs: &[Bug], before: &str) -> Vec<Option<Hunt>
     let work = || {
         while let Some((&bug, hunt)) = next() {
             let (change, Some(seed)) = (change_for(bug, options), seed_in(before, bug)) else { continue };
-            let runs = run_all(1, vec![change.plan(seed)]).into_iter().take(1);
+            let runs = run_all(1, [change.work(seed, false)]).into_iter().take(1);
             *hunt =
                 Some(Hunt::of(runs, |seed| passes_without(&change, seed))).filter(|it| it.found.is_some());
         }
@@ -165,9 +180,10 @@ fn find_again(options: &Options, bugs: &[Bug], before: &str) -> Vec<Option<Hunt>
 }
 
 fn search(options: &Options, change: &Change) -> Hunt {
-    let plans = Vec::from_iter((0..options.planted_seeds).map(|seed| change.plan(seed)));
-    let count = plans.len();
-    Hunt::of(run_all(options.jobs, plans).into_iter().take(count), |seed| passes_without(change, seed))
+    let count = if change.explore { options.planted_scenarios } else { options.planted_seeds };
+    let owned = change.clone();
+    let runs = run_all(options.jobs, (0..count).map(move |seed| owned.work(seed, false)));
+    Hunt::of(runs.into_iter().take(count as usize), |seed| passes_without(change, seed))
 }
 
 fn broken_in(finished: &Finished) -> Option<String> {
@@ -183,8 +199,8 @@ fn passes_without(change: &Change, seed: u64) -> bool {
     if passed().contains(&run) {
         return true;
     }
-    let plan = run.1.plan(seed);
-    let passes = run_all(1, vec![plan]).recv().is_ok_and(|finished| finished.failure().is_none());
+    let passes =
+        run_all(1, [run.1.work(seed, false)]).recv().is_ok_and(|finished| finished.failure().is_none());
     passed().extend(passes.then_some(run));
     passes
 }

@@ -1,5 +1,6 @@
-//! Runs plans on a pool of threads, and reports a panic as a failure of the plan that caused it.
+//! Runs plans and scenarios on a pool of threads, and reports a panic as a failure of the one that caused it.
 
+use floe_sim::explorer::{self, Scenario, explore};
 use floe_sim::plan::Plan;
 use floe_sim::run::{Report, run};
 use std::cell::Cell;
@@ -7,13 +8,25 @@ use std::panic;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
+/// One run of the cluster simulator or of the explorer.
+pub enum Work {
+    Cluster(Box<Plan>),
+    Explorer(Scenario),
+}
+
+/// How a run has ended.
+pub enum Outcome {
+    Cluster(Box<Report>),
+    Explorer(explorer::Report),
+    Panic(String),
+}
+
 /// A finished run.
 pub struct Finished {
     /// The index of its plan.
     pub number: usize,
     pub seed: u64,
-    /// Its report, or its panic message.
-    pub report: Result<Report, String>,
+    pub outcome: Outcome,
     /// Whether the run reached the line of its planted bug.
     pub has_reached_bug: bool,
     /// Whether the thread that ran it survives to run the next plan.
@@ -23,10 +36,27 @@ pub struct Finished {
 impl Finished {
     /// Returns the violated property and the details, if the run failed.
     pub fn failure(&self) -> Option<(String, String)> {
-        match &self.report {
-            Ok(report) => report.failure.clone(),
-            Err(panic) => Some(("panic".into(), panic.clone())),
+        match &self.outcome {
+            Outcome::Cluster(report) => report.failure.clone(),
+            Outcome::Explorer(report) => report.violation.clone().map(|it| (it.property.into(), it.detail)),
+            Outcome::Panic(message) => Some(("panic".into(), message.clone())),
         }
+    }
+
+    /// The report of a cluster's run that did not panic.
+    pub fn report(&self) -> Option<&Report> {
+        if let Outcome::Cluster(report) = &self.outcome { Some(report) } else { None }
+    }
+
+    /// Formats the seed and the hash of its trace, or `panic`, followed by the violated property if there is one.
+    pub fn hash_line(&self) -> String {
+        let hash = match &self.outcome {
+            Outcome::Cluster(report) => report.hash.clone(),
+            Outcome::Explorer(report) => format!("{:016x}", report.hash),
+            Outcome::Panic(_) => "panic".into(),
+        };
+        let failed = self.failure().map(|(property, _)| format!(" FAILED {property}"));
+        format!("{} {hash}{}", self.seed, failed.unwrap_or_default())
     }
 }
 
@@ -54,7 +84,7 @@ pub fn report_panics() {
             number,
             seed,
             has_reached_bug: take_reached(),
-            report: Err(format!("{info}\n{ours}")),
+            outcome: Outcome::Panic(format!("{info}\n{ours}")),
             lives,
         });
         if !lives {
@@ -67,7 +97,10 @@ pub fn report_panics() {
 
 /// Runs plans on `jobs` threads. Results arrive in the order of completion. Dropping the receiver stops the
 /// threads.
-pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
+pub fn run_all(
+    jobs: usize,
+    plans: impl IntoIterator<Item = Work, IntoIter: Send + 'static>,
+) -> Receiver<Finished> {
     let (results, receiver) = channel();
     let queue = Arc::new(Mutex::new(plans.into_iter().enumerate()));
     let (back, finished) = channel();
@@ -97,15 +130,20 @@ pub fn run_all(jobs: usize, plans: Vec<Plan>) -> Receiver<Finished> {
 }
 
 /// Runs one plan and sends its result. Returns false if the receiver is gone.
-fn run_one(number: usize, plan: Plan, back: &Sender<Finished>) -> bool {
-    let seed = plan.seed;
+fn run_one(number: usize, work: Work, back: &Sender<Finished>) -> bool {
+    let seed = match &work {
+        Work::Cluster(plan) => plan.seed,
+        Work::Explorer(scenario) => scenario.seed,
+    };
     RUNNING.set(Some((number, seed, back.clone())));
-    let outcome = panic::catch_unwind(|| run(plan));
+    let outcome = panic::catch_unwind(|| match work {
+        Work::Cluster(plan) => Outcome::Cluster(run(*plan).into()),
+        Work::Explorer(scenario) => Outcome::Explorer(explore(&scenario)),
+    });
     RUNNING.set(None);
     // The hook has already reported a panic.
-    outcome.map_or(true, |report| {
-        back.send(Finished { number, seed, has_reached_bug: take_reached(), report: Ok(report), lives: true })
-            .is_ok()
+    outcome.map_or(true, |outcome| {
+        back.send(Finished { number, seed, has_reached_bug: take_reached(), outcome, lives: true }).is_ok()
     })
 }
 

@@ -1,0 +1,350 @@
+//! The explorer runs transactions, splits, merges, snapshots, watches and expiry in thousands of small scenarios.
+//!
+//! Some bugs of these protocols need four rare events in order, and the cluster simulator commits too few transactions
+//! per second to get there. The explorer runs the same product code on both sides: clients, coordinators, resolvers and
+//! merge tasks, and each shard's leader with its locks and parked polls. It leaves out what lies between and below
+//! them, namely the WAL, the network, followers and the placement driver.
+//!
+//! A scenario has a few shards, keys and clients, and two nodes. It runs in two phases:
+//!
+//! 1. The calls run while the scheduler disturbs them. The invariants are checked after every turn of a leader. All
+//!    calls must end, and all locks and frozen shards must disappear without any help.
+//! 2. Without disturbances, a transaction must read the committed state and commit, and all watches must catch up.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `scenario` | what a seed decides before the run |
+//! | `scheduler` | orders all events, and draws the disturbances |
+//! | `calls` | the clients' operations |
+//! | `node`, `port` | a node's coordinator and routing table, and how futures reach the scheduler |
+//! | `requests` | carries requests and responses, and retries like a core's router |
+//! | `leader`, `log` | one shard, and what survives a change of its leader |
+//! | `operator` | splits, merges, and repetitions of background tasks |
+//! | `invariants` | the checks across shards |
+
+mod calls;
+mod invariants;
+mod leader;
+mod log;
+mod node;
+mod operator;
+mod port;
+mod requests;
+mod scenario;
+mod scheduler;
+#[cfg(test)]
+mod tests;
+
+pub use scenario::{NUMBERS, Scenario};
+
+use self::invariants::Invariants;
+use self::leader::{Input, Leader, Turn};
+use self::node::Node;
+use self::operator::{Goal, Operator, Task};
+use self::port::{Mail, Mailbox};
+use self::requests::{Message, Requests};
+use self::scenario::Features;
+use self::scheduler::{Disturbance, Lane, Scheduler, Target};
+use crate::checker::Violation;
+use crate::clock::SEC;
+use crate::machine::{Files, Shelf};
+use floe_core::op::Reply;
+use floe_core::routing::slot::Slot;
+use floe_core::worker::MachineFactory;
+use floe_raft::Nanos;
+use floe_shard::{Descriptor, NodeId, ShardId, SplitEvent, pre_split};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const NODES: usize = 2;
+/// How long a phase may last after its last disturbance. An optimistic lock whose release was lost stays for 30 s.
+const PATIENCE_NS: Nanos = 90 * SEC;
+
+/// The result of a scenario.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The hash of all events.
+    pub hash: u64,
+    /// What the scenario has exercised.
+    pub counts: Counts,
+    /// The first violation.
+    pub violation: Option<Violation>,
+}
+
+/// How often some things have happened, by name.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+enum Event {
+    /// The client with this number starts.
+    Client(u64),
+    /// A future's timer fires.
+    Wake(Arc<Slot>, Reply),
+    Message(Message),
+    /// A leader's write or job has completed, or the operator has an order for it. The number is the leader's
+    /// incarnation.
+    Input(ShardId, u64, Input),
+    /// A leader takes a turn.
+    Turn(ShardId),
+    /// A leader's timer fires.
+    Tick(ShardId),
+    /// A node hears of a shard's new range.
+    Learn(usize, Descriptor),
+    Task(usize, Task),
+    /// The operator works towards a goal, with this many tries left.
+    Goal(Goal, u32),
+    Disturbance(Disturbance),
+    /// Only advances the time, to the end of a disturbance.
+    Nothing,
+}
+
+struct Explorer {
+    features: Features,
+    scheduler: Scheduler,
+    mailbox: Arc<Mailbox>,
+    nodes: [Node; NODES],
+    leaders: BTreeMap<ShardId, Leader>,
+    requests: Requests,
+    operator: Operator,
+    invariants: Invariants,
+    files: Files,
+    machines: MachineFactory,
+    /// The number of clients that have not ended.
+    open_clients: u64,
+}
+
+/// Runs a scenario.
+pub fn explore(scenario: &Scenario) -> Report {
+    crate::run::plant(scenario.bug);
+    let mut explorer = Explorer::new(scenario);
+    let violation = explorer.run(scenario).err();
+    let mut counts = explorer.scheduler.counts.clone();
+    counts.insert("commits", explorer.mailbox.checkers().committed.moment() as u64);
+    counts.insert("snapshots", explorer.mailbox.checkers().snapshots);
+    counts.insert("watch events", explorer.mailbox.checkers().events);
+    let hash = explorer.scheduler.hash();
+    explorer.drop_futures();
+    Report { hash, counts, violation }
+}
+
+impl Explorer {
+    fn new(scenario: &Scenario) -> Self {
+        let features = Features::draw(scenario.seed);
+        let shards = pre_split(&[NodeId(1)], features.shards, 1);
+        let mailbox = Mailbox::new(&features);
+        let files = Files::default();
+        let mut explorer = Self {
+            scheduler: Scheduler::new(scenario, &features),
+            nodes: std::array::from_fn(|index| Node::new(index, &features, &shards, &mailbox)),
+            leaders: BTreeMap::new(),
+            requests: Requests::default(),
+            operator: Operator::new(&shards),
+            invariants: Invariants::default(),
+            machines: Shelf::factory(&files, u64::MAX),
+            open_clients: 0,
+            features,
+            mailbox,
+            files,
+        };
+        explorer.scheduler.print(|| explorer.features.to_string());
+        for descriptor in shards {
+            let shard = descriptor.shard;
+            let machine = (explorer.machines)(shard);
+            explorer.add_leader(shard, shard.0 as usize % NODES).bootstrap(descriptor, machine);
+            explorer.request_turn(shard);
+        }
+        explorer
+    }
+
+    fn run(&mut self, scenario: &Scenario) -> Result<(), Violation> {
+        for number in (0..self.features.clients).filter(|number| scenario.includes(*number)) {
+            self.open_clients += 1;
+            self.scheduler.at(self.features.start_of(number), Event::Client(number));
+        }
+        self.run_until_quiet()?;
+        self.scheduler.stop_disturbing();
+        self.begin_final_calls();
+        self.run_until_quiet()
+    }
+
+    fn run_until_quiet(&mut self) -> Result<(), Violation> {
+        let began_at = self.scheduler.now();
+        loop {
+            self.take_mail();
+            if let Some(violation) = self.mailbox.checkers().committed.violation.take() {
+                return Err(violation);
+            }
+            let Some(unfinished) = self.unfinished_work() else { return Ok(()) };
+            let is_late = self.scheduler.now() > began_at.max(self.scheduler.disturbed_until()) + PATIENCE_NS;
+            let Some(event) = self.scheduler.pop().filter(|_| !is_late) else {
+                return Err(Violation::new(unfinished, self.invariants.to_string()));
+            };
+            self.mailbox.set_time(self.scheduler.now());
+            self.handle(event)?;
+        }
+    }
+
+    /// Returns the property that would be violated if the scenario stayed in this state forever.
+    fn unfinished_work(&self) -> Option<&'static str> {
+        if self.open_clients > 0 || self.requests.has_open() {
+            Some("one answer")
+        } else if self.invariants.has_locks() {
+            Some("locks stay")
+        } else if self.invariants.has_frozen_shard() {
+            Some("frozen shard stays")
+        } else {
+            (self.operator.has_goals() || self.scheduler.is_disturbing()).then_some("liveness")
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), Violation> {
+        match event {
+            Event::Client(number) => self.start_client(number),
+            Event::Wake(slot, reply) => slot.answer(reply),
+            Event::Message(message) => self.on_message(message),
+            Event::Input(shard, incarnation, input) if self.leaders[&shard].incarnation == incarnation => {
+                self.deliver(shard, input)
+            }
+            Event::Input(..) | Event::Nothing => {}
+            Event::Turn(shard) => return self.turn(shard),
+            Event::Tick(shard) => {
+                let now = self.scheduler.now();
+                if self.leader(shard).take_timer(now) {
+                    self.request_turn(shard);
+                }
+            }
+            Event::Learn(node, descriptor) => self.learn(node, &descriptor),
+            Event::Task(node, task) => self.nodes[node].run(task),
+            Event::Goal(goal, tries) => self.pursue(goal, tries),
+            Event::Disturbance(disturbance) => self.disturb(disturbance),
+        }
+        Ok(())
+    }
+
+    /// Schedules what the futures have asked for since the last event.
+    fn take_mail(&mut self) {
+        while let Some(mail) = self.mailbox.pop() {
+            match mail {
+                Mail::Request(request) => self.send(request),
+                Mail::Served(id, node, reply) => self.respond(id, Target::Node(node), reply),
+                Mail::Sleep { node, until, slot, reply } => {
+                    self.scheduler.timer(Lane::of_node(node, "sleep"), until, Event::Wake(slot, reply))
+                }
+                Mail::SplitAt(key) => self.adopt_goal(Goal::Split(key)),
+                Mail::ClientEnded => self.open_clients -= 1,
+            }
+        }
+    }
+
+    fn add_leader(&mut self, shard: ShardId, node: usize) -> &mut Leader {
+        let leader = Leader::new(shard, &self.nodes[node], &self.features, self.scheduler.now());
+        // Observe it while it is empty, so that a split child's first snapshot does not excuse a gap in a watch.
+        leader.report_gap_causes(&mut self.mailbox.checkers().gap_causes);
+        self.leaders.entry(shard).or_insert(leader)
+    }
+
+    fn leader(&mut self, shard: ShardId) -> &mut Leader {
+        self.leaders.get_mut(&shard).expect("leaders are never removed")
+    }
+
+    /// Queues an input for a leader's next turn. Several inputs may share that turn.
+    fn deliver(&mut self, shard: ShardId, input: Input) {
+        self.leader(shard).inbox.push(input);
+        self.request_turn(shard);
+    }
+
+    fn request_turn(&mut self, shard: ShardId) {
+        if !std::mem::replace(&mut self.leader(shard).has_turn_scheduled, true) {
+            self.scheduler.soon(Lane::of_shard(shard, "turn"), Event::Turn(shard));
+        }
+    }
+
+    fn turn(&mut self, shard: ShardId) -> Result<(), Violation> {
+        let now = self.scheduler.now();
+        let leader = self.leader(shard);
+        let node = leader.node;
+        let incarnation = leader.incarnation;
+        let Turn { replies, completions, tasks, split_events, has_work, timer } = leader.turn(now);
+
+        for (id, reply) in replies {
+            self.respond(id, Target::Shard(shard), reply);
+        }
+        for (kind, input) in completions {
+            self.scheduler.soon(Lane::of_shard(shard, kind), Event::Input(shard, incarnation, input));
+        }
+        for task in tasks {
+            self.start_task(shard, node, task);
+        }
+        for event in split_events {
+            self.on_split_event(shard, node, event);
+        }
+        if has_work {
+            self.request_turn(shard);
+        }
+        if let Some(at) = timer {
+            self.scheduler.timer(Lane::of_shard(shard, "timer"), at, Event::Tick(shard));
+        }
+
+        let checkers = &mut *self.mailbox.checkers();
+        if self.features.has_watches() {
+            self.leaders[&shard].report_gap_causes(&mut checkers.gap_causes);
+        }
+        for applied in self.files.take_applied() {
+            self.invariants.on_applied(now, applied, self.mailbox.swept_through(), checkers);
+        }
+        self.invariants.observe(&self.leaders[&shard]);
+        self.invariants.check()
+    }
+
+    fn on_split_event(&mut self, shard: ShardId, node: usize, event: SplitEvent) {
+        match event {
+            SplitEvent::Range(descriptor) => {
+                self.learn(node, &descriptor);
+                let other = (node + 1) % NODES;
+                self.scheduler.soon(Lane::of_node(other, "ranges"), Event::Learn(other, descriptor.clone()));
+                self.on_range_applied(&descriptor);
+            }
+            SplitEvent::Half(half) => {
+                let child = half.shard();
+                if !self.leaders.contains_key(&child) {
+                    self.scheduler.count("splits");
+                    self.add_leader(child, node);
+                }
+                let now = self.scheduler.now();
+                self.leader(child).adopt(now, *half);
+                self.invariants.observe(&self.leaders[&child]);
+                self.request_turn(child);
+            }
+            SplitEvent::Finished { parent, child } => self.deliver(parent, Input::SplitFinished(child)),
+            SplitEvent::Missed { .. } => unreachable!("the only replica of {shard} misses no split"),
+        }
+    }
+
+    /// Updates a node's routing table, and has the node destroy the shards that a merge has ended.
+    fn learn(&mut self, node: usize, descriptor: &Descriptor) {
+        self.nodes[node].cells.routing_table.learn([descriptor]);
+        let is_ended = |leader: &&Leader| {
+            leader.node == node && leader.descriptor().is_some_and(|own| descriptor.supersedes(own))
+        };
+        for shard in Vec::from_iter(self.leaders.values().filter(is_ended).map(|leader| leader.shard)) {
+            self.request_turn(shard);
+        }
+    }
+
+    /// Drops the futures that are still waiting. Each of them owns the slot that owns its waker, so they would leak.
+    fn drop_futures(&mut self) {
+        let mut slots = self.requests.take_slots();
+        while let Some(event) = self.scheduler.pop() {
+            if let Event::Wake(slot, _) = event {
+                slots.push(slot);
+            }
+        }
+        loop {
+            // A future that is dropped may still send requests, for example to release its locks.
+            while let Some(mail) = self.mailbox.pop() {
+                slots.extend(mail.into_slot());
+            }
+            let Some(slot) = slots.pop() else { return };
+            slot.redirect(drop);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Checks the invariants that span shards, after every turn of a leader.
+//!
+//! A broken invariant rarely shows in a client's results, because that takes further rare events. For example, a part
+//! that has outlived its commit record is lost only if its own recovery then comes before the next `Resolve`. These
+//! checks fail at the moment when the rule is broken:
+//!
+//! - No part outlives its primary's commit record.
+//! - No receipt is removed while the primary's part is staged.
+//! - The abort watermark that applies to a key is never lowered, whichever shard has the key.
+//! - No two shards serve the same key, and a frozen shard has no parts or records.
+//! - A sweep deletes only the versions that have expired.
+//!
+//! This module also tells the checker of transactions when each write takes effect.
+
+use super::leader::Leader;
+use super::requests::step_of;
+use crate::checker::Violation;
+use crate::checker::transactions::{CommittedState, writer_of};
+use crate::machine::Applied;
+use crate::transactions::{Checkers, expiry};
+use floe_core::op::Op;
+use floe_raft::Nanos;
+use floe_shard::ownership::Service;
+use floe_shard::transaction::{Change, Cleanup, Holding, SmallBytes, Span, TransactionId, TransactionStep};
+use floe_shard::{Descriptor, LeaderRequest, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The newest state that any leader of a shard has applied. A new leader passes through older ones as it replays.
+struct Shard {
+    version: u64,
+    descriptor: Descriptor,
+    service: Service,
+    /// The parts and records.
+    holdings: Vec<(TransactionId, Holding)>,
+    watermarks: Vec<TransactionId>,
+}
+
+/// What was ever seen of a transaction that has had a part.
+struct Transaction {
+    primary: SmallBytes,
+    /// The keys at which it has had a record.
+    records: BTreeSet<SmallBytes>,
+}
+
+#[derive(Default)]
+pub(super) struct Invariants {
+    shards: BTreeMap<ShardId, Shard>,
+    has_changed: bool,
+    /// The shards whose leaders have optimistic locks or claims.
+    with_leader_locks: BTreeSet<ShardId>,
+    transactions: BTreeMap<TransactionId, Transaction>,
+    /// Every watermark that a shard has had, with that shard's range at the time.
+    watermarks: BTreeSet<(TransactionId, Span)>,
+    /// The checker's number for each transaction that was staged.
+    writers: BTreeMap<TransactionId, usize>,
+    /// The commands that some leader has applied, by shard and version.
+    applied: BTreeSet<(ShardId, u64)>,
+}
+
+impl Invariants {
+    /// The descriptors of the shards that serve their keys.
+    pub fn serving(&self) -> impl Iterator<Item = &Descriptor> {
+        self.shards.values().filter(|shard| shard.service == Service::Serving).map(|shard| &shard.descriptor)
+    }
+
+    pub fn has_locks(&self) -> bool {
+        !self.with_leader_locks.is_empty() || self.holdings().next().is_some()
+    }
+
+    pub fn has_frozen_shard(&self) -> bool {
+        self.shards.values().any(|shard| shard.service == Service::Frozen)
+    }
+
+    fn holdings(&self) -> impl Iterator<Item = &(TransactionId, Holding)> {
+        self.shards.values().flat_map(|shard| &shard.holdings)
+    }
+
+    /// Follows the commits in one round. Such a transaction takes effect as soon as anybody acts on its commit, which
+    /// is before any of its values is written.
+    pub fn on_sent(&mut self, op: &Op, committed: &mut CommittedState) {
+        if let Some(TransactionStep::Stage { id, part, .. }) = step_of(op) {
+            let writer_in =
+                |change: &Change| if let Change::Put(_, value) = change { writer_of(value) } else { None };
+            self.writers.extend(part.changes.iter().find_map(writer_in).map(|writer| (id, writer)));
+        } else if let Op::Leader(_, request) = op
+            && let LeaderRequest::Cleanup(cleanup) = &**request
+            && !matches!(cleanup, Cleanup::Decide { .. })
+            && let (ids, true) = cleanup.outcomes()
+        {
+            for &writer in ids.iter().filter_map(|id| self.writers.get(id)) {
+                committed.on_committed(writer);
+            }
+        }
+    }
+
+    /// Passes a command that has reached a state machine on to the checkers.
+    pub fn on_applied(&mut self, now: Nanos, applied: Applied, swept_through: u64, checkers: &mut Checkers) {
+        let Applied { shard, version, puts, range, rows } = applied;
+        if self.applied.insert((shard, version)) {
+            let deleted = checkers.history.on_written(now, version, &range, &expiry::rows_of(&*rows, &range));
+            for (key, _) in deleted.into_iter().filter(|(key, _)| key.starts_with(expiry::PREFIX)) {
+                if let Some(row) =
+                    checkers.history.row_at(&key, version - 1).filter(|it| it.version > swept_through)
+                {
+                    checkers.fail("never early", format!("{key:?} is swept at version {}", row.version));
+                }
+            }
+        }
+        for (writer, key) in puts {
+            checkers.committed.on_applied(writer, key, version);
+        }
+    }
+
+    /// Records a leader's state after its turn.
+    pub fn observe(&mut self, Leader { shard, multi, .. }: &Leader) {
+        if multi.lock_stats().optimistic_bytes > 0 {
+            self.with_leader_locks.insert(*shard);
+        } else {
+            self.with_leader_locks.remove(shard);
+        }
+        let (Some(descriptor), Some(version), Some(service)) =
+            (multi.descriptor(*shard), multi.version(*shard), multi.service(*shard))
+        else {
+            self.has_changed |= self.shards.remove(shard).is_some();
+            return;
+        };
+        if self.shards.get(shard).is_none_or(|known| known.version < version) {
+            let mut holdings = multi.holdings(*shard);
+            let watermarks = holdings.extract_if(.., |(_, holding)| *holding == Holding::Watermark);
+            let watermarks = Vec::from_iter(watermarks.map(|(id, _)| id));
+            self.watermarks.extend(watermarks.iter().map(|id| (*id, descriptor.range.clone().into())));
+            let descriptor = descriptor.clone();
+            self.shards.insert(*shard, Shard { version, descriptor, service, holdings, watermarks });
+            self.has_changed = true;
+        }
+    }
+
+    pub fn check(&mut self) -> Result<(), Violation> {
+        if !std::mem::take(&mut self.has_changed) {
+            return Ok(());
+        }
+        self.record_transactions();
+        match self.broken_ownership().or_else(|| self.broken_records()).or_else(|| self.broken_watermarks()) {
+            Some(property) => Err(Violation::new(property, self.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    fn record_transactions(&mut self) {
+        for (id, holding) in self.shards.values().flat_map(|shard| &shard.holdings) {
+            match (holding, self.transactions.get_mut(id)) {
+                (Holding::Record(key), Some(transaction)) => _ = transaction.records.insert(key.clone()),
+                (Holding::Part { primary, .. }, None) => {
+                    self.transactions
+                        .insert(*id, Transaction { primary: primary.clone(), records: BTreeSet::new() });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn broken_ownership(&self) -> Option<&'static str> {
+        let spans = Vec::from_iter(self.serving().map(|it| Span::from(it.range.clone())));
+        if spans.iter().enumerate().any(|(at, span)| spans[..at].iter().any(|other| other.overlaps(span))) {
+            return Some("one shard per key");
+        }
+        let is_stuck = |shard: &Shard| shard.service == Service::Frozen && !shard.holdings.is_empty();
+        self.shards.values().any(is_stuck).then_some("frozen with locks")
+    }
+
+    fn broken_watermarks(&self) -> Option<&'static str> {
+        let is_lowered = |(barred, span): &(TransactionId, Span)| {
+            let bars =
+                |own: &TransactionId| own.coordinator == barred.coordinator && own.serial >= barred.serial;
+            self.shards.values().any(|shard| {
+                shard.service == Service::Serving
+                    && span.overlaps(&Span::from(shard.descriptor.range.clone()))
+                    && !shard.watermarks.iter().any(bars)
+            })
+        };
+        self.watermarks.iter().any(is_lowered).then_some("watermark lowered")
+    }
+
+    fn broken_records(&self) -> Option<&'static str> {
+        self.holdings().find_map(|(id, holding)| {
+            let Holding::Part { witness, .. } = holding else { return None };
+            let Transaction { primary, records } = &self.transactions[id];
+            let is_gone =
+                |key: &SmallBytes| !self.holdings().any(|it| *it == (*id, Holding::Record(key.clone())));
+            if records.contains(primary) && is_gone(primary) {
+                return Some("part outlives record");
+            }
+            (witness.as_ref() == Some(primary) && records.iter().any(is_gone))
+                .then_some("receipt removed early")
+        })
+    }
+}
+
+impl fmt::Display for Invariants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (shard, Shard { descriptor, service, holdings, .. }) in &self.shards {
+            let leader_locks =
+                if self.with_leader_locks.contains(shard) { ", and its leader has locks" } else { "" };
+            write!(
+                f,
+                "\n  shard {} is {service:?} with {:?} and {holdings:?}{leader_locks}",
+                shard.0, descriptor.range
+            )?;
+        }
+        Ok(())
+    }
+}

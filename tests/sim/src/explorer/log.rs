@@ -1,0 +1,62 @@
+//! [`Log`] is what a shard's next leader starts from: the Raft log, and the snapshots that it refers to.
+
+use bytes::Bytes;
+use floe_raft::{Entries, Index, LentAppend, ReplicaId};
+use floe_shard::{CoreAddr, Epoch, LogWrite, PeerMessage, ShardId, ShardState, Sink};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(super) struct Log {
+    /// `None` before the shard's first record, and after its tombstone.
+    pub state: Option<ShardState>,
+    /// The snapshot files, by generation.
+    pub snapshots: BTreeMap<u64, Bytes>,
+}
+
+impl Log {
+    /// Drops the entries after this index.
+    pub fn truncate(&mut self, last: Index) {
+        self.existing().entries.retain(|entry| entry.mark.index <= last);
+    }
+
+    fn existing(&mut self) -> &mut ShardState {
+        self.state.as_mut().expect("a shard's first record is its whole state")
+    }
+}
+
+impl Sink for Log {
+    fn write(&mut self, write: LogWrite) {
+        match write {
+            LogWrite::Reset(state) => self.state = Some(*state),
+            LogWrite::Tombstone { .. } => self.state = None,
+            LogWrite::HardState { state, .. } => self.existing().hard_state = state,
+            LogWrite::Entries { entries, .. } => {
+                self.truncate(entries[0].mark.index - 1);
+                self.existing().entries.extend(entries);
+            }
+            LogWrite::TruncatePrefix { flushed, generation, .. } => {
+                let state = self.existing();
+                state.flushed = flushed;
+                state.generation = generation;
+                state.entries.retain(|entry| entry.mark.index > flushed.index);
+            }
+            LogWrite::SnapshotInstall { .. } => unreachable!("there are no followers"),
+        }
+    }
+
+    fn write_with_snapshot(&mut self, _: Box<ShardState>, _: Bytes) {
+        unreachable!("snapshots in the WAL are not enabled")
+    }
+
+    fn write_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+        self.write(LogWrite::Entries { shard, replica, entries: entries.to_vec() });
+    }
+
+    fn send(&mut self, _: CoreAddr, message: PeerMessage) {
+        unreachable!("there is no peer for {message:?}")
+    }
+
+    fn send_append(&mut self, _: CoreAddr, _: ShardId, _: Epoch, _: LentAppend<'_>) {
+        unreachable!("there are no followers")
+    }
+}

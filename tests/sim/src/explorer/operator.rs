@@ -1,0 +1,188 @@
+//! Carries out the disturbances that change who owns keys, and repeats background tasks.
+//!
+//! A task may be delayed for arbitrarily long, and a leader starts it again until it succeeds. So any task may run at
+//! any later time. That is most dangerous right after its keys have changed their owner, so the latest tasks are
+//! repeated after each split, merge and change of leader.
+
+use super::leader::Input;
+use super::requests::BROKEN;
+use super::scheduler::{Disturbance, DisturbanceKind, Lane, Target};
+use super::{Event, Explorer, NODES};
+use crate::clock::MS;
+use crate::transactions::{expiry, workload};
+use bytes::Bytes;
+use floe_checker::random::Random;
+use floe_shard::ownership::Frozen;
+use floe_shard::transaction::Recovery;
+use floe_shard::{Descriptor, ShardId, Split};
+use std::collections::BTreeMap;
+
+/// How many of the latest tasks are repeated.
+const REPEATED_MAX: usize = 6;
+/// How often a split or a merge is ordered before it is given up.
+const TRIES: u32 = 25;
+
+/// A background task of a node.
+#[derive(Clone)]
+pub(super) enum Task {
+    Recover(Vec<Recovery>),
+    /// Starts to merge these neighbors.
+    Freeze(Box<[Descriptor; 2]>),
+    Absorb(Box<Frozen>),
+}
+
+/// A boundary between shards that should appear or disappear.
+pub(super) enum Goal {
+    Split(Bytes),
+    Merge(Bytes),
+}
+
+pub(super) struct Operator {
+    last_shard: u64,
+    open_goals: u64,
+    /// All tasks so far, each with the shard and the node that started it.
+    tasks: Vec<(ShardId, usize, Task)>,
+    /// The highest range epoch that each shard has applied.
+    epochs: BTreeMap<ShardId, u64>,
+}
+
+impl Operator {
+    pub fn new(shards: &[Descriptor]) -> Self {
+        Self { last_shard: shards.len() as u64, open_goals: 0, tasks: Vec::new(), epochs: BTreeMap::new() }
+    }
+
+    pub fn has_goals(&self) -> bool {
+        self.open_goals > 0
+    }
+}
+
+impl Task {
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Recover(_) => "recovery task",
+            Self::Freeze(_) | Self::Absorb(_) => "merge task",
+        }
+    }
+}
+
+impl Explorer {
+    pub(super) fn disturb(&mut self, Disturbance { number, kind, target, mut random }: Disturbance) {
+        // Usually strike the shard whose event was the trigger, because something is going on there.
+        let shards = Vec::from_iter(self.invariants.serving());
+        let trigger = shards.iter().find(|it| Target::Shard(it.shard) == target && random.percent(70));
+        let Some(descriptor) = trigger.or(shards.get(random.index(shards.len().max(1)))).copied().cloned()
+        else {
+            return;
+        };
+        let shard = descriptor.shard;
+        let node = random.index(NODES);
+        match kind {
+            DisturbanceKind::LeaderChange if self.leaders[&shard].is_replaceable() => {
+                self.scheduler
+                    .announce(number, || format!("shard {} gets a new leader on node {}", shard.0, node + 1));
+                self.change_leader(shard, node, &mut random);
+            }
+            DisturbanceKind::Crash => {
+                self.scheduler.announce(number, || format!("the coordinator of node {} crashes", node + 1));
+                self.scheduler.count("crashes");
+                self.nodes[node].crash(random);
+            }
+            DisturbanceKind::Split => {
+                let count = self.features.keys;
+                let keys = (0..count).map(|at| workload::key(at, count));
+                let keys = keys.flat_map(|key| [key.to_bytes(), key.successor().to_bytes()]);
+                let keys = keys.chain(expiry::keys().nth(1));
+                let inside = Vec::from_iter(keys.filter(|key| descriptor.range.is_parted_by(key)));
+                if !inside.is_empty() {
+                    let key = random.pick(&inside).clone();
+                    self.scheduler.announce(number, || format!("split shard {} at {key:?}", shard.0));
+                    self.adopt_goal(Goal::Split(key));
+                }
+            }
+            DisturbanceKind::Merge => {
+                let range = descriptor.range;
+                let key = if range.start.is_empty() { range.end } else { range.start };
+                self.scheduler.announce(number, || format!("merge the shards that meet at {key:?}"));
+                self.adopt_goal(Goal::Merge(key));
+            }
+            DisturbanceKind::Repeat => {
+                self.scheduler.announce(number, || "repeat the latest tasks".into());
+                self.repeat_tasks();
+            }
+            DisturbanceKind::LeaderChange | DisturbanceKind::Stall | DisturbanceKind::Loss => {}
+        }
+    }
+
+    fn change_leader(&mut self, shard: ShardId, node: usize, random: &mut Random) {
+        self.scheduler.count("leader changes");
+        let machine = (self.machines)(shard);
+        let leader = self.leaders.get_mut(&shard).expect("leaders are never removed");
+        for id in leader.replace(self.scheduler.now(), &self.nodes[node], machine, random) {
+            self.respond(id, Target::Shard(shard), BROKEN);
+        }
+        self.request_turn(shard);
+        self.repeat_tasks();
+    }
+
+    pub(super) fn adopt_goal(&mut self, goal: Goal) {
+        self.operator.open_goals += 1;
+        self.pursue(goal, TRIES);
+    }
+
+    /// Gives the next order for a goal, as the placement driver would, unless the goal is reached or given up.
+    pub(super) fn pursue(&mut self, goal: Goal, tries: u32) {
+        let find = |is_wanted: &dyn Fn(&Descriptor) -> bool| {
+            self.invariants.serving().find(|it| is_wanted(it)).cloned()
+        };
+        let is_open = match &goal {
+            _ if tries == 0 => false,
+            Goal::Split(key) => find(&|it| it.range.is_parted_by(key)).is_some_and(|parent| {
+                self.operator.last_shard += 1;
+                let child = ShardId(self.operator.last_shard);
+                let split =
+                    Split { shard: parent.shard, range_epoch: parent.epoch.range, child, key: key.clone() };
+                self.deliver(parent.shard, Input::Split(split));
+                true
+            }),
+            Goal::Merge(key) => {
+                let pair = find(&|it| it.range.end == key).zip(find(&|it| it.range.start == key));
+                pair.filter(|_| !key.is_empty()).is_some_and(|(left, right)| {
+                    self.start_task(right.shard, 0, Task::Freeze([left, right].into()));
+                    true
+                })
+            }
+        };
+        if is_open {
+            self.scheduler.at(self.scheduler.now() + 200 * MS, Event::Goal(goal, tries - 1));
+        } else {
+            self.operator.open_goals -= 1;
+        }
+    }
+
+    pub(super) fn start_task(&mut self, shard: ShardId, node: usize, task: Task) {
+        self.scheduler.count(if let Task::Recover(_) = task { "recoveries" } else { "merge tasks" });
+        self.operator.tasks.push((shard, node, task.clone()));
+        self.scheduler.soon(Lane::of_shard(shard, task.kind()), Event::Task(node, task));
+    }
+
+    /// Repeats the latest tasks if the descriptor is new, and not just replayed by a new leader.
+    pub(super) fn on_range_applied(&mut self, descriptor: &Descriptor) {
+        let epoch = self.operator.epochs.entry(descriptor.shard).or_insert(1);
+        if descriptor.epoch.range > *epoch {
+            *epoch = descriptor.epoch.range;
+            self.scheduler.count("range changes");
+            self.scheduler.print(|| format!("shard {} now has {:?}", descriptor.shard.0, descriptor.range));
+            self.repeat_tasks();
+        }
+    }
+
+    /// Repeats the latest tasks of each kind, so that the retries of one merge do not displace all recoveries.
+    fn repeat_tasks(&mut self) {
+        for kind in ["recovery task", "merge task"] {
+            let latest = self.operator.tasks.iter().rev().filter(|(.., task)| task.kind() == kind);
+            for (shard, node, task) in latest.take(REPEATED_MAX) {
+                self.scheduler.soon(Lane::of_shard(*shard, kind), Event::Task(*node, task.clone()));
+            }
+        }
+    }
+}

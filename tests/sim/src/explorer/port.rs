@@ -1,0 +1,202 @@
+//! Connects the futures of clients, coordinators and background tasks to the explorer.
+//!
+//! A future cannot borrow the explorer, so its port leaves each request or sleep in the shared [`Mailbox`]. The
+//! explorer empties that after every event.
+
+use super::requests::Request;
+use super::scenario::Features;
+use crate::checker::gaps::GapCauses;
+use crate::clock::{MS, NodeClock};
+use crate::transactions::{Checkers, ClientPort, ClientState, expiry};
+use bytes::Bytes;
+use floe_checker::random::Random;
+use floe_core::op::{Op, Reply};
+use floe_core::routing::port::{DatedRow, Port};
+use floe_core::routing::routing_table::{Position, RoutingTable};
+use floe_core::routing::slot::{Slot, Wait};
+use floe_core::views::read_cell::ReadCells;
+use floe_raft::Nanos;
+use floe_shard::{Refusal, RequestId};
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// Something that a future wants from the explorer.
+pub(super) enum Mail {
+    Request(Request),
+    /// A node's coordinator has this reply to a request.
+    Served(RequestId, usize, Reply),
+    Sleep {
+        node: usize,
+        until: Nanos,
+        slot: Arc<Slot>,
+        reply: Reply,
+    },
+    SplitAt(Bytes),
+    ClientEnded,
+}
+
+impl Mail {
+    /// The slot on which the sender waits, if it does.
+    pub fn into_slot(self) -> Option<Arc<Slot>> {
+        match self {
+            Self::Request(Request { slot, .. }) | Self::Sleep { slot, .. } => Some(slot),
+            Self::Served(..) | Self::SplitAt(_) | Self::ClientEnded => None,
+        }
+    }
+}
+
+/// The state that the futures share with the explorer.
+pub(super) struct Mailbox {
+    /// The true time.
+    now: AtomicU64,
+    mail: Mutex<VecDeque<Mail>>,
+    checkers: Mutex<Checkers>,
+    /// The highest version that any sweep may delete.
+    swept_through: AtomicU64,
+}
+
+impl Mailbox {
+    pub fn new(features: &Features) -> Arc<Self> {
+        let checkers = Checkers {
+            keys: features.keys,
+            foreign_keys: expiry::keys().collect(),
+            long_percent: features.long_percent,
+            staging_percent: features.staging_percent,
+            gap_causes: GapCauses::new(features.watch_limits),
+            ..Checkers::default()
+        };
+        let mail = Mutex::default();
+        Arc::new(Self { now: 0.into(), mail, checkers: checkers.into(), swept_through: 0.into() })
+    }
+
+    pub fn set_time(&self, now: Nanos) {
+        self.now.store(now, Relaxed);
+    }
+
+    pub fn push(&self, mail: Mail) {
+        self.mail.lock().expect("nobody panics with it").push_back(mail);
+    }
+
+    pub fn pop(&self) -> Option<Mail> {
+        self.mail.lock().expect("nobody panics with it").pop_front()
+    }
+
+    pub fn checkers(&self) -> MutexGuard<'_, Checkers> {
+        self.checkers.lock().expect("nobody panics with it")
+    }
+
+    pub fn allow_sweep(&self, through: u64) {
+        self.swept_through.fetch_max(through, Relaxed);
+    }
+
+    pub fn swept_through(&self) -> u64 {
+        self.swept_through.load(Relaxed)
+    }
+}
+
+/// The port of a coordinator or of a client. It reads its node's clock.
+pub(super) struct ExplorerPort {
+    pub mailbox: Arc<Mailbox>,
+    node: usize,
+    clock: NodeClock,
+    cells: Arc<ReadCells>,
+    random: Mutex<Random>,
+    state: ClientState,
+}
+
+impl ExplorerPort {
+    pub fn new(
+        mailbox: Arc<Mailbox>,
+        node: usize,
+        clock: NodeClock,
+        cells: Arc<ReadCells>,
+        random: Random,
+    ) -> Arc<Self> {
+        Arc::new(Self { mailbox, node, clock, cells, random: random.into(), state: ClientState::default() })
+    }
+
+    /// Creates another port on the same node.
+    pub fn fork(&self, random: Random) -> Arc<Self> {
+        Self::new(self.mailbox.clone(), self.node, self.clock, self.cells.clone(), random)
+    }
+
+    pub fn is_dead(&self) -> bool {
+        self.state.is_dead.load(Relaxed)
+    }
+
+    fn reply_after(&self, ns: Nanos, reply: Reply) -> Wait {
+        let slot = Slot::new();
+        let deadline = self.now().saturating_add(ns);
+        let until = self.clock.true_time(deadline);
+        self.mailbox.push(Mail::Sleep { node: self.node, until, slot: slot.clone(), reply });
+        Wait { slot, deadline }
+    }
+}
+
+impl Port for ExplorerPort {
+    fn now(&self) -> Nanos {
+        self.clock.local(self.mailbox.now.load(Relaxed))
+    }
+
+    fn wall(&self) -> u64 {
+        self.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.random.lock().expect("nobody panics with it").next_u64()
+    }
+
+    fn sleep(&self, ns: Nanos) -> Wait {
+        self.reply_after(ns, Reply::Done)
+    }
+
+    fn routing_table(&self) -> &RoutingTable {
+        &self.cells.routing_table
+    }
+
+    /// A node's table fills its gaps automatically, so this only waits.
+    fn look_up(&self, _: Position, _: Nanos) -> Wait {
+        self.sleep(MS)
+    }
+
+    fn get_from_view(&self, key: &[u8]) -> Option<DatedRow> {
+        self.cells.get_dated(key, || self.now())
+    }
+
+    fn send(&self, op: Op, deadline: Nanos) -> Wait {
+        // The futures of a dead process run to their end, but have no effect.
+        if self.is_dead() {
+            let reason = "the process is dead".into();
+            return self.reply_after(0, Reply::Refused(Refusal::Unavailable { reason }));
+        }
+        if let Some(reply) = self.cells.page_now(&op, || self.now()) {
+            return self.reply_after(0, reply);
+        }
+        self.state.on_sent(&op);
+        let slot = Slot::new();
+        let true_deadline = self.clock.true_time(deadline);
+        self.mailbox.push(Mail::Request(Request::new(self.node, op, true_deadline, slot.clone())));
+        Wait { slot, deadline }
+    }
+}
+
+impl ClientPort for ExplorerPort {
+    fn checkers(&self) -> MutexGuard<'_, Checkers> {
+        self.mailbox.checkers()
+    }
+
+    fn state(&self) -> &ClientState {
+        &self.state
+    }
+
+    /// The lag is ignored, because only the scheduler delays requests.
+    fn sibling(&self, _: Nanos) -> Arc<dyn ClientPort> {
+        self.fork(Random::new(self.random()))
+    }
+
+    fn suggest_split(&self, key: Bytes) {
+        self.mailbox.push(Mail::SplitAt(key));
+    }
+}

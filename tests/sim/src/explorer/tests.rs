@@ -1,0 +1,46 @@
+//! Tests of the explorer itself. Its planted bugs are hunted by `sim --planted`.
+
+use super::*;
+use std::collections::BTreeSet;
+
+fn run(seed: u64, only: Option<BTreeSet<u64>>) -> Report {
+    explore(&Scenario { seed, only, ..Scenario::default() })
+}
+
+#[test]
+fn scenarios_pass_and_exercise_every_feature() {
+    let mut totals = Counts::new();
+    for seed in 0..2_000 {
+        let report = run(seed, None);
+        assert_eq!(report.violation, None, "seed {seed}");
+        for (name, count) in report.counts {
+            *totals.entry(name).or_default() += count;
+        }
+    }
+    let features = ["commits", "snapshots", "watch events", "recoveries", "splits", "merge tasks"];
+    for name in features.into_iter().chain(["stalls", "losses", "leader changes", "crashes"]) {
+        assert!(totals.get(name).is_some_and(|count| *count >= 100), "few {name}: {totals:?}");
+    }
+}
+
+#[test]
+fn a_seed_replays_exactly_also_with_all_its_numbers_listed() {
+    let mut hashes = BTreeSet::new();
+    for seed in 0..100 {
+        let report = run(seed, None);
+        assert_eq!(report, run(seed, Some((0..NUMBERS).collect())), "seed {seed}");
+        hashes.insert(report.hash);
+    }
+    assert_eq!(hashes.len(), 100);
+}
+
+#[test]
+fn a_scenario_without_numbers_runs_only_its_final_calls() {
+    for seed in 0..20 {
+        let counts = run(seed, Some(BTreeSet::new())).counts;
+        assert!(
+            counts["commits"] > 0 && !counts.contains_key("stalls") && counts["snapshots"] == 0,
+            "{counts:?}"
+        );
+    }
+}
