@@ -318,11 +318,11 @@ mod tests {
     fn passes(reads: &[[Option<usize>; 2]], commits_at: usize) -> bool {
         let mut checker = CommittedState::default();
         let keys = ["a", "b"];
-        let mut changes = keys.map(|key| Change::Put(key.into(), "".into()));
-        checker.begin(Reads::new(), &mut changes);
+        let changes = || keys.map(|key| Change::Put(key.into(), "".into()));
+        checker.begin(Reads::new(), &mut changes());
         checker.on_applied(0, "a".into(), 1);
         checker.on_loss(keys.into_iter().map(Bytes::from));
-        checker.begin(Reads::new(), &mut changes);
+        checker.begin(Reads::new(), &mut changes());
         for (at, writers) in reads.iter().enumerate() {
             if at == commits_at {
                 checker.on_applied(1, "a".into(), 2);
