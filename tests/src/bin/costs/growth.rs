@@ -1,0 +1,96 @@
+//! The table of how the cost of each operation may grow, and its check.
+
+use crate::Result;
+use crate::measure::Cost;
+use crate::operations as op;
+use Growth::{Constant, Linear};
+
+/// A cost may grow this many times faster than the table says. That covers logarithms, caches and noise, and is still
+/// far from the next power of the size.
+const TOLERANCE: f64 = 3.0;
+
+#[derive(Clone, Copy, Debug)]
+enum Growth {
+    Constant,
+    Linear,
+}
+
+/// An operation, the size that could affect its cost, the smaller value of that size, how the cost may grow, and the
+/// function that measures it at a given size.
+struct Line(&'static str, &'static str, usize, Growth, fn(usize) -> Result<Cost>);
+
+const TABLE: &[Line] = &[
+    Line("get", "rows", 20_000, Constant, op::get_among_rows),
+    Line("put", "rows", 20_000, Constant, op::put_among_rows),
+    Line("conditional write", "rows", 20_000, Constant, op::conditional_write_among_rows),
+    Line("scan of ten rows", "rows", 20_000, Constant, op::short_scan_among_rows),
+    Line("scan of all rows", "rows", 20_000, Linear, op::full_scan),
+    Line("size_of", "rows", 20_000, Constant, op::size_of_rows),
+    Line("count", "rows", 10_000, Linear, op::count_rows),
+    Line("get_many", "keys", 500, Linear, op::get_many),
+    Line("batch", "keys", 500, Linear, op::batch),
+    Line("scan of the first row", "deleted rows", 5_000, Linear, op::scan_past_deleted_rows),
+    Line("get", "range deletes", 1_000, Constant, op::get_among_range_deletes),
+    Line("delete_prefix", "range deletes", 1_000, Constant, op::delete_among_range_deletes),
+    Line("scan of all rows", "range deletes", 1_000, Linear, op::scan_among_range_deletes),
+    Line("transaction of gets", "keys", 500, Linear, op::transaction_of_gets),
+    Line("transaction of puts", "keys", 1_000, Linear, op::transaction_of_puts),
+    Line("transaction of appends", "keys", 100, Linear, op::transaction_of_appends),
+    Line("transaction of mutations of one key", "mutations", 100, Linear, op::transaction_of_mutations),
+    Line("transaction with savepoints", "keys", 1_000, Linear, op::transaction_with_savepoints),
+    Line("scan of a transaction's own puts", "keys", 1_000, Linear, op::scan_of_own_puts),
+    Line("scan in a transaction", "range deletes", 400, Linear, op::scan_among_own_range_deletes),
+    Line("add to one key", "waiting callers", 4, Constant, op::contended_add),
+    Line("transaction on one key", "waiting callers", 4, Constant, op::contended_transaction),
+    Line("transaction with a shared counter", "waiting callers", 4, Constant, op::counter_beside_first_key),
+    Line("get", "shards", 50, Constant, op::get_among_shards),
+    Line("put", "shards", 50, Constant, op::put_among_shards),
+    Line("transaction in two shards", "shards", 50, Constant, op::transfer_among_shards),
+    Line("write_across in all shards", "shards", 50, Linear, op::write_across_all_shards),
+    Line("scan of all rows", "shards", 50, Linear, op::scan_of_all_shards),
+    Line("snapshot", "shards", 50, Linear, op::snapshot_of_all_shards),
+    Line("put", "watches of other keys", 100, Constant, op::put_beside_watches),
+    Line("watch", "watches of other keys", 100, Constant, op::watch_beside_watches),
+    Line("put", "open snapshots", 100, Constant, op::put_beside_snapshots),
+    Line("snapshot", "open snapshots", 100, Constant, op::snapshot_beside_snapshots),
+];
+
+/// Measures and prints the lines that contain `filter`. Fails if a cost grows too fast.
+pub fn check(filter: &str) -> Result {
+    println!(
+        "{:<52} {:>6} {:<9} {:>10} {:>7} {:>9}",
+        "operation", "n", "growth", "CPU µs", "at 10 n", "entries"
+    );
+    let mut measured = 0;
+    let mut failed = Vec::new();
+    for &Line(operation, size, n, growth, measure) in TABLE {
+        let name = format!("{operation}, by {size}");
+        if !name.contains(filter) {
+            continue;
+        }
+        let measure = |size| measure(size).map_err(|error| format!("{name}, at {size}: {error}"));
+        let small = measure(n)?;
+        let large = measure(10 * n)?;
+        let cpu_ratio = large.cpu_ns / small.cpu_ns;
+        // Reads have no entries of their own, but may meet one of the placement driver's.
+        let entries_ratio = large.log_entries.max(1.0) / small.log_entries.max(1.0);
+        let is_too_fast =
+            cpu_ratio.max(entries_ratio) > TOLERANCE * if let Linear = growth { 10.0 } else { 1.0 };
+        println!(
+            "{name:<52} {n:>6} {:<9} {:>10.1} {cpu_ratio:>6.1}x {entries_ratio:>8.1}x{}",
+            format!("{growth:?}").to_lowercase(),
+            small.cpu_ns / 1e3,
+            if is_too_fast { "  TOO FAST" } else { "" }
+        );
+        measured += 1;
+        failed.extend(is_too_fast.then_some(name));
+    }
+    if measured == 0 {
+        return Err(format!("no line of the table contains {filter:?}").into());
+    }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("these costs grow too fast: {}", failed.join("; ")).into())
+    }
+}
