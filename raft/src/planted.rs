@@ -518,10 +518,40 @@ bugs! {
     ParkAdvancesOlderPolls,
 
     // --- the disk
-    /// A start treats a WAL stream that has lost its segments as a new one.
-    LostWalTakenForNew [hunted: false],
     /// A driver's cache of open files follows a rename even if it fails.
     FailedRenameFollowed [hunted: false],
+
+    // --- the durable store, and the start
+    /// An SSTable is not synced before a table list refers to it.
+    TableNotSynced,
+    /// The directory entries of new SSTables are not synced.
+    TableNameNotSynced,
+    /// A table list is not synced before its change is published.
+    ListNotSynced,
+    /// The directory entries of a new tree's table list are not synced.
+    ListNameNotSynced,
+    /// The SSTables of a table list whose write has failed are deleted, although a restart may find that list.
+    DoubtfulTablesDeleted,
+    /// The hard links of a tree's copy are not synced.
+    LinksNotSynced,
+    /// The directory entry of a new tree is not synced.
+    TreeNameNotSynced,
+    /// The directory entry of the store is not synced.
+    StoreNameNotSynced,
+    /// A downloaded SSTable is not synced before it is linked into a tree.
+    DownloadNotSynced,
+    /// A start deletes a tree that a replica has opened.
+    LiveTreeDeleted,
+    /// A compaction drops tombstones although an older run remains.
+    TombstoneDroppedEarly,
+    /// A flush writes no tombstones for the rows that a range delete covers.
+    CoveredRowsKept,
+    /// A checkpoint is taken although the memtable has range deletes, which it cannot store.
+    CheckpointLosesRanges,
+    /// A start loads a checkpoint's rows on top of a tree that is newer.
+    OldCheckpointLoaded,
+    /// A start treats a WAL stream that has lost its segments as a new one.
+    LostWalTakenForNew,
 }
 
 impl Bug {

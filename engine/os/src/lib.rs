@@ -9,6 +9,7 @@
 
 pub mod clock;
 pub mod counter;
+pub mod environment;
 pub mod latency;
 pub mod log_throttle;
 pub mod open_files;

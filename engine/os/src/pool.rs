@@ -12,7 +12,10 @@
 //! rate limited instead.
 //!
 //! The queue is unbounded, so each submitter must limit its own work.
+//!
+//! In a [simulation](crate::environment), a pool has no threads, and the simulator runs its tasks.
 
+use crate::environment::if_simulated;
 use crate::throttled;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::VecDeque;
@@ -31,6 +34,7 @@ type Task = Box<dyn FnOnce() + Send>;
 pub struct Pool {
     name: String,
     threads_max: usize,
+    is_simulated: bool,
     /// The CPU affinity of the thread that created the pool. New threads would otherwise inherit that of the pinned
     /// core that starts them.
     processors: Option<CpuSet>,
@@ -64,7 +68,18 @@ impl Pool {
     pub fn new(name: impl Into<String>, threads_max: usize) -> Arc<Self> {
         let name = name.into();
         let processors = sched_getaffinity(None).ok();
-        Arc::new(Self { name, threads_max, processors, state: Mutex::default(), changed: Condvar::new() })
+        let is_simulated = if_simulated(|_| ()).is_some();
+        let state = Mutex::default();
+        let pool =
+            Arc::new(Self { name, threads_max, is_simulated, processors, state, changed: Condvar::new() });
+        if_simulated(|simulation| simulation.adopt(&pool));
+        pool
+    }
+
+    /// Runs the oldest task of a simulated pool on the calling thread. Returns false if there is none.
+    pub fn run_next(&self) -> bool {
+        let task = self.lock().tasks.pop_front();
+        task.map(|task| task()).is_some()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -96,6 +111,10 @@ impl Pool {
         let mut state = self.lock();
         if state.is_closed {
             return Err((task, "the node has shut down".into()));
+        }
+        if self.is_simulated {
+            state.tasks.push_back(task);
+            return Ok(());
         }
 
         // A task may be queued only if a thread is certain to take it, so the first thread is started under the
@@ -195,6 +214,7 @@ impl Pool {
     pub fn finish(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
+        while self.is_simulated && self.run_next() {}
         loop {
             let mut state = self.lock();
             let thread = state.threads.pop();

@@ -22,6 +22,7 @@ use super::error::StoreError;
 use super::memtable::{Entry, Lent, Memtable, value};
 use super::snapshot_format::{split_row, write_row};
 use bytes::Bytes;
+use floe_os::environment;
 use floe_raft::Index;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
 use floe_shard::{Dump, KeyRange, StoredKey};
@@ -37,7 +38,7 @@ pub(super) const DELETED: u64 = 0;
 /// Whether a memtable of this size should be checkpointed instead of flushed. `applied_bytes` is the size of the
 /// commands since the last checkpoint or flush, so checkpoints never write much more than half as much as the WAL.
 pub(super) fn suits_checkpoint(memtable_bytes: u64, applied_bytes: u64) -> bool {
-    memtable_bytes <= (applied_bytes / 2).clamp(SMALL_BYTES, MEMTABLE_BYTES_MAX)
+    memtable_bytes <= (applied_bytes / 2).clamp(environment::limit(SMALL_BYTES), MEMTABLE_BYTES_MAX)
 }
 
 /// A checkpoint that is about to be written.

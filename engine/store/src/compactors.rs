@@ -10,6 +10,7 @@ mod tests;
 
 use super::stores::Home;
 use super::tree::CompactionStep;
+use floe_os::environment;
 use floe_os::pool::Pool;
 use floe_os::throttled;
 use parking_lot::{Condvar, Mutex};
@@ -96,6 +97,15 @@ impl Compactors {
             .for_each(|home| self.compact(home));
     }
 
+    /// Runs one step on the calling thread, for a store without compaction threads. Returns false if no tree waits.
+    pub(super) fn run_next(&self) -> bool {
+        let mut waiting = self.due.trees.lock();
+        waiting.ripen(environment::now());
+        let next = waiting.take();
+        drop(waiting);
+        next.map(|home| self.step(&home)).is_some()
+    }
+
     pub(super) fn have_stopped(&self) -> bool {
         self.due.trees.lock().stops
     }
@@ -123,7 +133,7 @@ impl Compactors {
 
     /// Runs one step and requeues the tree as needed. Returns whether a compaction ran.
     fn step(&self, home: &Arc<Home>) -> bool {
-        let begun = Instant::now();
+        let begun = environment::now();
         let step = home.compact();
         match &step {
             Ok(CompactionStep::Done) => self.due.add(home),
@@ -133,7 +143,7 @@ impl Compactors {
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 throttled!(ERROR, "a compaction failed; it will be retried", %error);
-                self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * begun.elapsed()));
+                self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * environment::since(begun)));
             }
         }
         step == Ok(CompactionStep::Done)
@@ -181,7 +191,7 @@ impl Due {
     fn add_later(&self, home: &Arc<Home>, pause: Duration) {
         let mut waiting = self.trees.lock();
         if waiting.put_off.insert(home.number()) {
-            waiting.later.insert((Instant::now() + pause, home.number()), Arc::downgrade(home));
+            waiting.later.insert((environment::now() + pause, home.number()), Arc::downgrade(home));
         }
         self.changed.notify_one();
     }
@@ -199,7 +209,7 @@ impl Due {
             if waiting.stops {
                 return None;
             }
-            waiting.ripen(Instant::now());
+            waiting.ripen(environment::now());
             if let Some(home) = waiting.take() {
                 return Some(home);
             }

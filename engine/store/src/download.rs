@@ -15,8 +15,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use floe_os::environment;
 use floe_os::vfs::{DataPath, OpenOptions};
-use floe_raft::Bug;
+use floe_raft::{Bug, if_planted};
 use floe_shard::{FilePlace, ShardId};
 use parking_lot::Mutex;
 
@@ -40,7 +41,7 @@ impl Folders {
         let mut used = BTreeMap::new();
         for entry in dir.list()? {
             let shard = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
-            used.extend(shard.map(|shard| (ShardId(shard), (Instant::now(), 0))));
+            used.extend(shard.map(|shard| (ShardId(shard), (environment::now(), 0))));
         }
         Ok(Arc::new(Self { dir: dir.clone(), used: used.into() }))
     }
@@ -53,7 +54,7 @@ impl Folders {
     /// delete.
     pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<DataPath> {
         let mut used = self.used.lock();
-        used.extract_if(.., |shard, (at, _)| goes(*shard, at.elapsed()))
+        used.extract_if(.., |shard, (at, _)| goes(*shard, environment::since(*at)))
             .map(|(it, _)| self.path(it))
             .collect()
     }
@@ -61,7 +62,7 @@ impl Folders {
     /// Records how many bytes a transfer still has to write. Returns the total over all transfers.
     fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
         let mut used = self.used.lock();
-        used.insert(shard, (Instant::now(), bytes));
+        used.insert(shard, (environment::now(), bytes));
         used.values().map(|(_, bytes)| bytes).sum()
     }
 }
@@ -174,7 +175,7 @@ impl Download {
             .used
             .lock()
             .entry(self.shard)
-            .and_modify(|it| *it = (Instant::now(), self.lacking_bytes));
+            .and_modify(|it| *it = (environment::now(), self.lacking_bytes));
         if open.len < content.len {
             self.open = Some(open);
             return Ok(());
@@ -188,6 +189,7 @@ impl Download {
                 content.checksum
             )));
         }
+        if_planted!(Bug::DownloadNotSynced => return part.rename(&self.path_of(content)));
         open.file.sync_all().inspect_err(discard)?;
         part.rename(&self.path_of(content))
     }

@@ -7,6 +7,7 @@
 //! Invariant: the last chunk of an SSTable is sent only if the whole file still matches its original checksum, so
 //! corruption does not spread to followers.
 
+use floe_os::environment;
 use std::io::{self, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -48,8 +49,9 @@ impl TreeExport {
     /// Starts an export. Returns `None` if sending rows is better, because the tree is small, is corrupt, or its
     /// files mostly hold rows that were cut away, as after a split.
     pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
+        let bytes_min = environment::limit(BYTES_MIN);
         let is_worth_it =
-            home.tables().is_some_and(|it| it.size.bytes >= BYTES_MIN.max(it.size_of_files.bytes / 3));
+            home.tables().is_some_and(|it| it.size.bytes >= bytes_min.max(it.size_of_files.bytes / 3));
         (is_worth_it && home.damage().is_none()).then(|| {
             home.exports.fetch_add(1, Relaxed);
             let home = home.clone();

@@ -21,11 +21,12 @@ use super::stores::{Home, Stores};
 use super::tree::{Cursor, Head, Reading, Rows, Tables, Tree};
 use crate::error::StoreError;
 use bytes::Bytes;
+use floe_os::environment;
+use floe_raft::Bug;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::cmp::Ordering;
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::Instant;
 
 /// A pending flush. Writing it as a `Dump` performs the flush and then outputs the snapshot's body.
 pub(super) struct TreeFlush {
@@ -46,7 +47,7 @@ pub(super) struct TreeFlush {
 
 impl TreeFlush {
     fn ingest(&self) -> Result<(), StoreError> {
-        let begun = Instant::now();
+        let begun = environment::now();
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
         let memtable = Sealed::merged(&self.sealed);
         let head = Head::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
@@ -56,7 +57,7 @@ impl TreeFlush {
         tracing::debug!(
             shard = self.head.shard.0, index = self.head.mark.index,
             dir = %self.stores.path(self.home.number()), bytes,
-            duration_ms = begun.elapsed().as_millis() as u64, "flush finished"
+            duration_ms = environment::since(begun).as_millis() as u64, "flush finished"
         );
         Ok(())
     }
@@ -140,6 +141,7 @@ impl Overlay<'_, '_> {
             {
                 match key.map_or(Ordering::Less, |key| next[..].cmp(key)) {
                     Ordering::Greater => return Ok(()),
+                    Ordering::Less if Bug::CoveredRowsKept.is_planted() => {}
                     Ordering::Less if !covered.is_deleted() => self.rows.delete(&next)?,
                     _ => {}
                 }

@@ -22,13 +22,14 @@ use super::tree::CompactionDebt;
 use crate::format::builder::TableFormat;
 use crate::format::filter::Layout;
 use crate::{Compaction, Compression, Formats};
+use floe_os::environment;
 use floe_os::space::{Measured, Needs};
 use floe_os::vfs::{DataPath, File};
 use floe_shard::Pressure;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 /// The approximate space that a compaction needs at most: one slice of output, and the inputs that it has partly read.
 pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
@@ -74,7 +75,7 @@ pub(super) struct Limiter {
 
 impl Limiter {
     pub(super) fn new(bytes_per_second: u64, memory: Arc<Budget>) -> Self {
-        let paid_until = Mutex::new(Instant::now());
+        let paid_until = Mutex::new(environment::now());
         let merged = AtomicU64::new(0);
         let Compaction { step_bytes, after_tables, table_bytes, .. } = Compaction::default();
         Self {
@@ -98,7 +99,7 @@ impl Limiter {
     pub(super) fn tune(&self, bytes_per_second: u64, compaction: Compaction) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
             // The reservations were made at the old rate, which may have been far lower.
-            *self.paid_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.paid_until.lock().unwrap_or_else(PoisonError::into_inner) = environment::now();
         }
         self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
@@ -223,14 +224,14 @@ impl Limiter {
         let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let due = {
             let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
-            let due = (*paid_until).max(Instant::now());
+            let due = (*paid_until).max(environment::now());
             *paid_until = due + price;
             due
         };
-        while let Some(left) = due.checked_duration_since(Instant::now())
+        while let Some(left) = due.checked_duration_since(environment::now())
             && must_wait()
         {
-            thread::sleep(left.min(SLEEP_MAX));
+            environment::sleep(left.min(SLEEP_MAX));
         }
     }
 }
@@ -310,6 +311,7 @@ impl<'a> Writing<'a> {
 mod tests {
     use super::super::memtable::Charge;
     use super::*;
+    use std::thread;
 
     const STEP_BYTES: u64 = 64 << 10;
 

@@ -30,7 +30,7 @@ use super::tree::{Tables, keys_in};
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
-use floe_raft::{Mark, Planted, is_planted};
+use floe_raft::{Bug, Mark, Planted, is_planted};
 use floe_shard::command::as_plain;
 use floe_shard::kinds::LSM_KIND;
 use floe_shard::{
@@ -393,7 +393,8 @@ impl StateMachine for LsmStore {
         let memtable = active.settled();
         self.charge.set(memtable.bytes());
 
-        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes) && memtable.ranges().is_empty();
+        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes)
+            && (memtable.ranges().is_empty() || Bug::CheckpointLosesRanges.is_planted());
         let is_settled = self.sealed.is_empty()
             && self.origin.is_none()
             && self.retired.is_empty()
@@ -510,7 +511,7 @@ impl StateMachine for LsmStore {
         let active = self.active.get_mut();
         let mut rows = snapshot_format::RowReader::default();
         // The SSTables may still hold rows of this range from before an earlier split, which must not reappear.
-        if !floe_raft::Bug::OldRowsNotDeleted.is_planted() {
+        if !Bug::OldRowsNotDeleted.is_planted() {
             active.delete_range(
                 StoredKey::new(&range.start),
                 (!range.end.is_empty()).then(|| StoredKey::new(&range.end)),

@@ -7,10 +7,10 @@
 //! of a split, a backup or a view may share it.
 
 use super::tree::TABLES;
+use floe_os::environment;
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, OpenOptions, if_found};
-use std::time::Instant;
-use std::{io, thread};
+use std::io;
 
 const STEP_BYTES: u64 = 1 << 20;
 /// The pause after a step is this many times as long as the step.
@@ -44,9 +44,9 @@ fn remove_table(path: &DataPath, mut has_time: impl FnMut() -> bool) -> io::Resu
     let unnamed = file.stat()?;
     if unnamed.links == 0 && file.is_only_opener() {
         for steps_left in (1..unnamed.len.div_ceil(STEP_BYTES)).rev().take_while(|_| has_time()) {
-            let began = Instant::now();
+            let began = environment::now();
             file.set_len(steps_left * STEP_BYTES)?;
-            thread::sleep(PAUSE_PART * began.elapsed());
+            environment::sleep(PAUSE_PART * environment::since(began));
         }
     }
     Ok(())

@@ -21,6 +21,7 @@ use super::stores::{Home, Stores};
 use super::tree::{Head, Rows};
 use super::unflushed::UnflushedFile;
 use bytes::Bytes;
+use floe_os::environment;
 use floe_os::vfs::DataPath;
 use floe_raft::if_planted;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump};
@@ -176,7 +177,8 @@ pub(super) struct Staging {
 
 impl Staging {
     pub(super) fn new(tree: Arc<StagedTree>) -> Self {
-        Self { tree, body: Arc::new(Mutex::new(Body::Unread(Vec::new()))), batch_bytes: BATCH_BYTES }
+        let batch_bytes = environment::limit(BATCH_BYTES as u64) as usize;
+        Self { tree, body: Arc::new(Mutex::new(Body::Unread(Vec::new()))), batch_bytes }
     }
 
     #[cfg(test)]

@@ -19,11 +19,12 @@ use super::memtable::Budget;
 use super::removal;
 use super::tree::{CompactionDebt, CompactionStep, Scrub, Tables, Tree, TreeResources};
 use crate::{Compaction, Formats, LsmSettings};
+use floe_os::environment;
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
 use floe_os::space::Needs;
 use floe_os::vfs::DataPath;
-use floe_raft::Bug;
+use floe_raft::{Bug, if_planted};
 use floe_shard::ShardId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +108,9 @@ impl Stores {
         let dir = dir.join(DIR);
         if !dir.is_dir() {
             dir.create_dir()?;
-            dir.parent().sync()?;
+            if !Bug::StoreNameNotSynced.is_planted() {
+                dir.parent().sync()?;
+            }
         }
 
         let mut strays = BTreeSet::new();
@@ -202,6 +205,7 @@ impl Stores {
         home.tree.get_or_init(|| Box::new(tree));
         take(Arc::new(home))?;
         claims.insert(number, shard);
+        if_planted!(Bug::LiveTreeDeleted => return Ok(()));
         self.strays.lock().remove(&number);
         Ok(())
     }
@@ -231,7 +235,7 @@ impl Stores {
         if self.shared.files.has_io_errors() && !self.is_probing.swap(true, Ordering::Relaxed) {
             let this = self.clone();
             let started = self.cleanup.run(move || {
-                this.probe_io_errors(Instant::now());
+                this.probe_io_errors(environment::now());
                 this.is_probing.store(false, Ordering::Relaxed);
             });
             if started.is_err() {
@@ -318,15 +322,15 @@ impl BackgroundGuard {
     /// the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
         let stores = self.stores.clone();
-        let last_use = Mutex::new((None, Instant::now()));
+        let last_use = Mutex::new((None, environment::now()));
         move || {
             let TreeResources { files, limiter, .. } = &stores.shared;
             let mut last_use = last_use.lock();
             let counts = Some((stores.budget.used(), limiter.written()[0], files.cache.lookups()));
             if counts != last_use.0 {
-                *last_use = (counts, Instant::now());
+                *last_use = (counts, environment::now());
             }
-            limiter.is_idle.store(last_use.1.elapsed() >= IDLE_AFTER, Ordering::Relaxed);
+            limiter.is_idle.store(environment::since(last_use.1) >= IDLE_AFTER, Ordering::Relaxed);
 
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
@@ -335,6 +339,12 @@ impl BackgroundGuard {
             stores.compactors.queue_overdue();
             stores.shared.needs()
         }
+    }
+
+    /// Runs the next compaction step on the calling thread. The simulator does this in place of the compaction threads.
+    /// Returns false if no tree is waiting for one.
+    pub fn compact_next(&self) -> bool {
+        self.stores.compactors.run_next()
     }
 
     /// Returns the store's metrics. Takes O(SSTables).

@@ -80,6 +80,7 @@ use bytes::Bytes;
 use choice::CompactionState;
 use extent::{Extent, Run, disk_bytes, overlapping_by, replaced};
 use files::Files;
+use floe_os::environment;
 use floe_os::space::Needs;
 use floe_shard::{KeyRange, StoredKey};
 use folder::Folder;
@@ -89,7 +90,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
-use std::time::Instant;
 
 /// A sentinel that sorts after every user key in its stored form.
 const END: [u8; 2] = [0xFF, 1];
@@ -221,7 +221,7 @@ impl Tree {
         drop(tables);
 
         if !is_same {
-            self.compactions.lock().garbage.on_cut(&deleted, Instant::now());
+            self.compactions.lock().garbage.on_cut(&deleted, environment::now());
         }
         let bytes_min = self.moved_bytes_min(&left);
 
@@ -354,7 +354,7 @@ pub(super) fn keys_in((low, high): &Range) -> Keys {
 
 /// Returns an identity for a new file, which is the current time in nanoseconds.
 fn new_identity() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64
+    floe_os::clock::wall()
 }
 
 /// Escapes a user key for storage. The encoding preserves the order of keys.

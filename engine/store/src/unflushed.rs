@@ -14,6 +14,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use bytes::Bytes;
+use floe_os::environment;
 use floe_os::vfs::{DataPath, File};
 use floe_shard::{KeyRange, StoredKey};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -56,7 +57,7 @@ impl Unflushed {
         let mut piece = head.clone();
         let mut bookmarks = Vec::new();
         memtable.visit(&range, &mut |key, entry| {
-            if bookmarks.is_empty() || piece.len() >= BOOKMARK_BYTES {
+            if bookmarks.is_empty() || piece.len() as u64 >= environment::limit(BOOKMARK_BYTES as u64) {
                 sum.update(&piece);
                 len += piece.drain(..).len() as u64;
                 bookmarks.push((len, Bytes::copy_from_slice(key)));

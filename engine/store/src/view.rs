@@ -16,6 +16,7 @@ use super::memtable::{Entry, Memtable, Range, Sealed, successor};
 use super::stores::Home;
 use super::tree::{Reach, Reading, Tables};
 use bytes::Bytes;
+use floe_os::environment;
 use floe_raft::Index;
 use floe_shard::{KeyRange, Query, QueryResult, Row, StoredKey, Versioned, View};
 use std::sync::{Arc, Weak};
@@ -334,7 +335,7 @@ impl<'a> Deleted<'a> {
     fn add(&mut self) -> u64 {
         self.count += 1;
         self.all += 1;
-        if self.count == GAP_MIN {
+        if u64::from(self.count) == environment::limit(GAP_MIN.into()) {
             self.search = self.view.empty_ranges.search(self.view.at);
         }
         self.all

@@ -32,6 +32,7 @@ use crate::plan::{FaultKind, Plan};
 use crate::routed_requests::RoutedRequests;
 use crate::run::FAULTS_MIN;
 use crate::splits::Splits;
+use crate::store::StoreWorld;
 use crate::trace::Trace;
 use crate::transactions::Transactions;
 use crate::upgrade::Upgrade;
@@ -110,6 +111,7 @@ pub struct Cluster {
     pub(crate) upgrade: Upgrade,
     pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
+    pub(crate) stores: StoreWorld,
     violation: Option<Violation>,
     /// Whether the last call of each probe or operator client was executed.
     pub(crate) probes: BTreeMap<ClientId, bool>,
@@ -177,6 +179,7 @@ impl Cluster {
             addresses: Addresses::default(),
             wipes: Wipes::default(),
             elastic: Elastic::default(),
+            stores: StoreWorld::new(plan.seed),
             violation: None,
             probes: BTreeMap::new(),
             steps: 0,
@@ -235,7 +238,10 @@ impl Cluster {
                 return Ok(false);
             }
             match self.queue.pop() {
-                Some(event) => self.handle(event),
+                Some(event) => {
+                    self.stores.advance_to(self.now());
+                    self.handle(event);
+                }
                 None => return Ok(false),
             }
         }
@@ -271,6 +277,7 @@ impl Cluster {
                     self.input(node, incarnation, core, Input::Disk { op, result });
                 }
             }
+            Event::Background(node, incarnation) => self.run_background(node, incarnation),
             Event::Run(node, incarnation, core) => self.run_core(node, incarnation, core),
             Event::Timer(node, incarnation, core, at) => {
                 if let Some(process) = self.nodes[node].process_of(incarnation) {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use floe_shard::state_machine::Dump;
-use floe_wal::disk::Recipe;
+use floe_wal::disk::{DiskError, DiskErrorKind, Recipe};
 use rkyv::util::AlignedVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,9 +81,11 @@ pub(super) fn encoded(recipe: &dyn Recipe) -> Bytes {
     buffer.into()
 }
 
-/// Serializes a file that is being saved.
-pub(super) fn written(snapshot: Box<dyn Dump>) -> Bytes {
+/// Serializes a file that is being saved. This fails if it is the flush of a store whose file calls fail.
+pub(super) fn written(snapshot: Box<dyn Dump>) -> Result<Bytes, DiskError> {
     let mut bytes = Vec::new();
-    snapshot.write(&mut bytes).expect("memory takes what it is given");
-    bytes.into()
+    snapshot
+        .write(&mut bytes)
+        .map_err(|it| DiskError { kind: DiskErrorKind::Io, message: it.to_string() })?;
+    Ok(bytes.into())
 }

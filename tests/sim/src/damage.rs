@@ -12,6 +12,7 @@
 use crate::content::{Content, SECTOR, SECTOR_U64, Sector};
 use crate::disk::{Disk, Inode};
 use floe_checker::random::Random;
+use floe_core::boot_record::BootRecord;
 use floe_wal::disk::{BLOCK, DiskPath};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -155,7 +156,18 @@ impl Disk {
 
     /// Whether the disk has been corrupted.
     pub fn is_damaged(&self) -> bool {
-        !self.damaged.is_empty()
+        !self.damaged.is_empty() || self.has_lost_files
+    }
+
+    /// Whether the simulator has caused the corruption that this message reports.
+    pub(crate) fn explains(&self, message: &str) -> bool {
+        self.has_lost_files || self.damaged_files().any(|path| message.contains(&**path))
+    }
+
+    /// Whether the boot record says that the node has created its WAL.
+    pub(crate) fn has_settled(&self) -> bool {
+        let record = self.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
+        record.is_some_and(|it| it.settled && it.has_frames && !it.stage.is_open())
     }
 
     /// Returns the corrupted files that still exist.

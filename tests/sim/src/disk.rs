@@ -14,10 +14,11 @@
 //!
 //! A call takes effect when it completes, not when it is issued. The disk panics if a caller breaks a contract of
 //! [`DiskCall`], such as by an unaligned write or by overlapping writes in flight, because that is a bug in the
-//! caller. The files of state machines are modeled separately, by [`Files`].
+//! caller. The files of state machines are modeled separately, by [`StoreFiles`] and [`Files`].
 
 mod copy;
 mod crash;
+mod loss;
 
 pub use copy::DiskCopy;
 pub use crash::Crash;
@@ -25,6 +26,7 @@ pub use crash::Crash;
 use crate::content::{Content, SECTOR, SECTOR_U64, encoded, written};
 use crate::damage::FrameLog;
 use crate::machine::Files;
+use crate::store::StoreFiles;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_shard::state_machine::{Dump, Job};
@@ -202,7 +204,11 @@ pub struct Disk {
     held: Vec<u64>,
     pub(super) frames: FrameLog,
     pub(super) damaged: BTreeSet<Inode>,
-    /// The files of the node's state machines.
+    /// Whether files have been deleted or emptied behind the back of its node.
+    pub(super) has_lost_files: bool,
+    /// The files of the real durable store.
+    pub store_files: StoreFiles,
+    /// The files of the node's other state machines.
     pub machine_files: Files,
     /// Every snapshot that was serialized in memory, by the name of its file. The checks use this for snapshots that
     /// are stored in a WAL.
@@ -231,6 +237,8 @@ impl Disk {
             held: Vec::new(),
             frames: FrameLog::default(),
             damaged: BTreeSet::new(),
+            has_lost_files: false,
+            store_files: StoreFiles::default(),
             machine_files: Files::default(),
             serialized: BTreeMap::new(),
             serialized_since_start: Vec::new(),
@@ -265,12 +273,23 @@ impl Disk {
             Some(kind) => {
                 self.errors += 1;
                 // A call that fails may still have had part of its effect.
-                self.land_partly(work, Crash::Process);
+                self.with_store_faults(|disk| {
+                    disk.store_files.fail_soon();
+                    disk.land_partly(work, Crash::Process);
+                });
                 Err(DiskError { kind, message: format!("injected {kind:?}") })
             }
-            None => self.perform(work),
+            None => self.with_store_faults(|disk| disk.perform(work)),
         };
         Some((core, op, result))
+    }
+
+    /// Runs work during which the store's file calls fail as the profile says.
+    pub(crate) fn with_store_faults<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        self.store_files.begin_faults(&self.profile);
+        let result = work(self);
+        self.errors += self.store_files.end_faults();
+        result
     }
 
     /// Cancels the planned error, and those that were drawn for calls in flight.
@@ -411,12 +430,12 @@ impl Disk {
             Work::Fail(error) => return Err(error),
             Work::Create { path, len } => self.replace(&path, Content::zeros(len)),
             Work::Save { path, data } => {
-                let data = written(data.0);
+                let data = written(data.0)?;
                 self.replace(&path, Content::of(&data));
                 return Ok(DiskDone::Saved(data.len() as u64));
             }
             Work::Serialize { path, data } => {
-                let snapshot = written(data.0);
+                let snapshot = written(data.0)?;
                 self.serialized.insert(path.clone(), snapshot.clone());
                 self.serialized_since_start.push(path);
                 return Ok(DiskDone::Read(snapshot));
@@ -450,6 +469,10 @@ impl Disk {
     }
 
     fn list(&self, dir: &str) -> Vec<DirEntry> {
+        if dir == "store" {
+            let entry = |tree| DirEntry { name: format!("t{tree}"), len: 0, is_dir: true };
+            return self.store_files.trees().into_iter().map(entry).collect();
+        }
         let files = self.names.iter().filter(|(path, _)| parent(path) == dir).map(|(path, inode)| DirEntry {
             name: name(path).into(),
             len: self.files[inode].live.len,

@@ -18,6 +18,8 @@ pub enum Event {
     Net(NetEvent),
     /// The disk call with this ticket completes on a node.
     Disk(usize, u64),
+    /// The background threads of a store take a step. The fields are the node and its incarnation.
+    Background(usize, u64),
     /// A core takes a step. The fields are the node, its incarnation and the core.
     Run(usize, u64, u16),
     /// A core's timer fires. The fields are the node, its incarnation, the core, and the deadline that it was set

@@ -10,6 +10,7 @@
 
 mod ambush;
 mod disks;
+mod lost_files;
 mod plot;
 mod spoil;
 mod support;
@@ -256,6 +257,7 @@ impl Cluster {
             FaultKind::NewAddress => self.change_addresses(node, lasts),
             FaultKind::Wipe => self.want_wipe(node, lasts),
             FaultKind::OlderCopy => self.copy_directory(node, lasts),
+            FaultKind::LostFiles => self.lose_files(node, lasts),
             FaultKind::BitRot if self.plan.seed % 8 >= 5 => self.damage(kind, node, Damage::SnapshotRot),
             FaultKind::BitRot => self.damage(kind, node, Damage::BitRot),
             FaultKind::LostWrite => self.damage(kind, node, Damage::LostWrite),

@@ -13,6 +13,8 @@ pub struct Found {
     pub installs: u64,
     /// Replicas that started from a checkpoint, on the disks that are left at the end.
     pub checkpoints: u64,
+    /// Bytes that compactions of the real store wrote.
+    pub compacted_bytes: u64,
     /// Cores that failed because of their disk.
     pub failed_cores: u64,
     /// Nodes that are permanently gone, because their disks were corrupt or they were lost or drained.
@@ -70,6 +72,7 @@ impl std::ops::AddAssign for Found {
         self.rehomed += other.rehomed;
         self.installs += other.installs;
         self.checkpoints += other.checkpoints;
+        self.compacted_bytes += other.compacted_bytes;
         self.failed_cores += other.failed_cores;
         self.condemned += other.condemned;
         self.reads_here += other.reads_here;

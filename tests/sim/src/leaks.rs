@@ -14,15 +14,17 @@
 //! be left behind only after disk errors, and only until the next start, so such a node is restarted once more.
 //!
 //! A leader also keeps the snapshot of an interrupted transfer, so that the follower can resume. If some member never
-//! returns, the check therefore waits until such snapshots have expired.
+//! returns, the check therefore waits until such snapshots have expired. Likewise, the view of an abandoned scan keeps
+//! a tree of the real store until that view expires.
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
 use crate::cluster::Cluster;
 use crate::disk::Crash;
-use crate::machine::tree_of;
+use crate::machine::{Machine, tree_of};
 use crate::node::{Node, Process};
 use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_core::views::held_views::HELD_NS_MAX;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_raft::Nanos;
 use std::collections::BTreeSet;
@@ -52,8 +54,8 @@ impl Cluster {
         }
         self.wait_until_started()?;
         let mut left = self.wait_for_no_leaks()?;
-        if !left.is_empty() && self.has_absent_member() {
-            self.run_for(RESUMABLE_NS)?;
+        if !left.is_empty() && (self.has_absent_member() || self.plan.machine == Machine::Store) {
+            self.run_for(if self.has_absent_member() { RESUMABLE_NS } else { HELD_NS_MAX })?;
             left = self.wait_for_no_leaks()?;
         }
         if left.is_empty() { Ok(()) } else { Err(Violation::new("leak", left.join("\n"))) }
@@ -99,7 +101,8 @@ fn left_on(node: &Node) -> Vec<String> {
     let is_old = |path: &String| old.iter().any(|dir| path.starts_with(dir));
     let files = node.disk.listing().into_iter().map(|(path, _)| path);
     let files = files.filter(|path| !named.contains(path) && !is_old(path));
-    let unnamed = node.disk.machine_files.trees().into_iter().filter(|tree| !trees.contains(tree));
+    let existing = node.disk.machine_files.trees().into_iter().chain(node.disk.store_files.trees());
+    let unnamed = existing.filter(|tree| !trees.contains(tree));
     let left = files.chain(unnamed.map(|tree| format!("tree {tree}")));
     left.map(|file| format!("{}: {file}", node.id)).collect()
 }

@@ -1,7 +1,7 @@
 //! Deterministic simulation testing: whole Floe clusters run in one thread, on a simulated disk, network and clock.
 //!
-//! The workers, replicas, codec, WAL and crash recovery are the production code. The simulator takes the place of
-//! the I/O driver, injects faults, and checks invariants after every step of a core. `tests/sim/README.md` lists
+//! The workers, replicas, codec, WAL, crash recovery and store are the production code. The simulator takes the place
+//! of the I/O driver, injects faults, and checks invariants after every step of a core. `tests/sim/README.md` lists
 //! the faults, the modes and the checks.
 //!
 //! A run is a pure function of its seed, so a failure can be replayed exactly at the same commit. To keep it that
@@ -22,6 +22,7 @@
 //! | | `disk`, `content`, `damage` | files with separate live and durable contents; corruption |
 //! | | `node`, `lifecycle` | nodes, and how their processes start, stop and fail |
 //! | | `addresses`, `hellos` | peer discovery and the connection handshake |
+//! | | `store` | the real durable store, on a simulated file system |
 //! | | `machine`, `counter` | a model of the durable store; a custom state machine |
 //! | clients | `client`, `calls` | plain operations, their history, and how they reach a node |
 //! | | `routed_requests` | routing across splits, and exactly-once writes |
@@ -82,6 +83,7 @@ mod routed_requests;
 pub mod run;
 mod splits;
 mod step_checks;
+pub mod store;
 pub mod support;
 #[cfg(test)]
 mod tests;

@@ -20,12 +20,15 @@ impl Cluster {
             return;
         }
         let now = self.now();
-        let process = Process::start(&mut self.nodes[node], now, &self.plan, &self.founded);
+        let process = Process::start(&mut self.nodes[node], now, &self.plan, &self.founded, &self.stores);
         let Node { id, incarnation, .. } = self.nodes[node];
         let cores = process.cores.len() as u16;
         self.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
             format!("start {id}, {cores} cores, incarnation {incarnation}")
         });
+        if process.store.is_some() {
+            self.queue.after(0, Event::Background(node, incarnation));
+        }
         self.nodes[node].process = Some(process);
         self.found.starts += 1;
         self.network.node_up(now, id, cores);
@@ -40,7 +43,7 @@ impl Cluster {
     /// Ends a node's process. Everything in memory is lost, and its clients get no responses.
     pub fn end_node(&mut self, node: usize, crash: Crash) {
         let now = self.now();
-        let Some(process) = self.nodes[node].process.take() else {
+        let Some(mut process) = self.nodes[node].process.take() else {
             if crash == Crash::Power {
                 self.nodes[node].disk.crash(crash);
             }
@@ -49,10 +52,14 @@ impl Cluster {
         let Node { id, incarnation, .. } = self.nodes[node];
         self.recovery.end(id, incarnation, |shard| process.has_destroyed(shard));
         self.trace.note(now, &[2, id.0, crash as u64], || format!("end {id} by {crash:?}"));
+        if let Some(store) = &mut process.store {
+            store.interrupt(&self.nodes[node].disk);
+        }
         self.nodes[node].disk.crash(crash);
         self.nodes[node].paused_until = 0;
         self.safety.forget(id);
         self.found.installs += process.installs();
+        self.found.compacted_bytes += process.compacted_bytes();
         for (client, _) in process.cores.into_iter().flat_map(|core| core.clients.into_values()) {
             let after = self.random.between(MS, 50 * MS);
             self.queue.after(after, Event::Answer(client, None));
@@ -71,6 +78,9 @@ impl Cluster {
         let incarnation = self.nodes[node].incarnation;
         let Some(process) = &mut self.nodes[node].process else { return };
         process.is_ending = true;
+        if let Some(store) = &process.store {
+            store.begin_stop();
+        }
         for core in 0..process.cores.len() as u16 {
             self.input(node, incarnation, core, Input::Shutdown);
         }
@@ -100,6 +110,7 @@ impl Cluster {
                 }
                 if self.nodes[node].is_started() {
                     self.nodes[node].disk.machine_files.remove_strays();
+                    self.remove_stray_trees(node);
                     self.check_started(node);
                     self.start_coordinator(node, &report);
                 }
@@ -150,7 +161,7 @@ impl Cluster {
     /// corrupt.
     fn on_failure(&mut self, node: usize, me: CoreAddr, failure: &Failure, saw_errors: bool) {
         let text = failure.to_string();
-        let names_damage = self.nodes[node].disk.damaged_files().any(|path| text.contains(&**path));
+        let names_damage = self.nodes[node].disk.explains(&text);
         match failure {
             Failure::Corrupt(_) | Failure::Boot(_) if names_damage => self.condemn(node, text),
             Failure::Disk(_) | Failure::Boot(_) if saw_errors => self.restart_later(node),

@@ -1,7 +1,8 @@
 //! The state machines of simulated nodes.
 //!
-//! The real durable store does its own file I/O, so it cannot run in the simulator. `Shelf` stands in for it: it
-//! keeps its rows in memory, but behaves towards the shard layer like a store with files.
+//! Most seeds run the real durable store (`store.rs`). `Shelf` is a model of it, which keeps its rows in memory but
+//! behaves towards the shard layer like a store with files. It takes the rare paths of that layer far more often, such
+//! as a command that waits for the disk, so the named scenarios and most planted bugs use it.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -19,24 +20,24 @@ mod stage;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use files::Applied;
 pub use files::Files;
+pub(crate) use files::{Applied, Opened};
 pub use shelf::Shelf;
 
 use crate::clock::MS;
 use crate::plan::{FaultKind, Plan};
 use bytes::Bytes;
-use floe_core::worker::MachineFactory;
-use floe_shard::{MemoryStore, open_dump};
-use std::sync::Arc;
+use floe_shard::open_dump;
 
 /// Which state machines the shards of a run have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Machine {
-    /// [`MemoryStore`].
+    /// [`floe_shard::MemoryStore`].
     Memory,
     /// [`Shelf`].
     Shelf,
+    /// The real durable store.
+    Store,
 }
 
 impl Machine {
@@ -66,22 +67,11 @@ impl Machine {
             }
         }
     }
-
-    /// Returns the factory for the state machines of a process that starts on a disk with these files.
-    pub(crate) fn factory(self, plan: &Plan, files: &Files) -> MachineFactory {
-        match self {
-            Self::Memory => Arc::new(|_| Box::new(MemoryStore::new())),
-            Self::Shelf => {
-                let written_max =
-                    (64 * plan.shard.flush_log_bytes).max(128 * plan.load.value_bytes_max as usize);
-                Shelf::factory(files, written_max as u64)
-            }
-        }
-    }
 }
 
 /// Returns the tree that a snapshot file names, if any.
 pub(crate) fn tree_of(snapshot: &Bytes) -> Option<u64> {
     let (_, body) = open_dump(snapshot).ok()?;
-    shelf::Name::decode(&body).map(|name| name.tree).or_else(|| checkpoint::Checkpoint::decode(&body)?.tree)
+    let of_shelf = shelf::Name::decode(&body).map(|name| name.tree);
+    of_shelf.or_else(|| checkpoint::Checkpoint::decode(&body)?.tree).or_else(|| crate::store::tree_of(&body))
 }

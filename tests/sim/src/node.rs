@@ -8,8 +8,9 @@ use crate::counter;
 use crate::disk::{Disk, DiskCopy};
 use crate::elastic::REPORT_EVERY_NS;
 use crate::hellos::Papers;
-use crate::machine::Machine;
+use crate::machine::{Machine, Shelf};
 use crate::plan::{Meta, Plan};
+use crate::store::{RunningStore, StoreWorld};
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
 use floe_core::metrics::CoreMetrics;
@@ -18,10 +19,10 @@ use floe_core::placement::{Balance, ClusterState, ClusterStateSetup, NodeInfo, P
 use floe_core::seam::{Effects, Input};
 use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
-use floe_core::worker::{Worker, WorkerConfig};
+use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
 use floe_os::space::DiskSpace;
 use floe_raft::Nanos;
-use floe_shard::{CoreAddr, Descriptor, NodeId, RequestId, ShardConfig, ShardId};
+use floe_shard::{CoreAddr, Descriptor, MemoryStore, NodeId, RequestId, ShardConfig, ShardId};
 use floe_wal::disk::DiskCall;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,6 +57,8 @@ pub struct Process {
     pub cells: Arc<ReadCells>,
     /// The process's knowledge of its cluster. `None` in a run without a meta shard.
     pub cluster_state: Option<Arc<ClusterState>>,
+    /// The real durable store, if the plan has it.
+    pub store: Option<RunningStore>,
     /// The number of cores that have started.
     pub started: usize,
     /// The number of cores that have stopped.
@@ -164,7 +167,7 @@ impl Node {
         match plan.seed % 5 {
             0 if plan.splits => {
                 policy.split_bytes = u64::from(plan.load.keys) * (128 + plan.load.value_bytes_max / 4)
-                    / if plan.machine == Machine::Shelf { 4 } else { 1 }
+                    / if plan.machine == Machine::Memory { 1 } else { 4 }
             }
             1 if plan.splits => policy.split_load = 20,
             _ => {}
@@ -231,6 +234,11 @@ impl Process {
         self.cores.iter().filter_map(|core| core.worker.multi()).map(|multi| multi.stats().installs).sum()
     }
 
+    /// Returns how many bytes its compactions have written.
+    pub fn compacted_bytes(&self) -> u64 {
+        self.store.as_ref().map_or(0, RunningStore::compacted_bytes)
+    }
+
     /// Whether the core that owns a shard is running and has no replica of it.
     pub fn has_destroyed(&self, shard: ShardId) -> bool {
         let core = &self.cores[usize::from(shard.core(self.cores.len() as u16))];
@@ -238,7 +246,13 @@ impl Process {
     }
 
     /// Creates a new process for a node. The caller must execute the initial effects of its cores.
-    pub fn start(node: &mut Node, now: Nanos, plan: &Plan, shards: &Arc<Vec<Descriptor>>) -> Self {
+    pub fn start(
+        node: &mut Node,
+        now: Nanos,
+        plan: &Plan,
+        shards: &Arc<Vec<Descriptor>>,
+        stores: &StoreWorld,
+    ) -> Self {
         node.incarnation += 1;
         node.papers.start(node.id, node.incarnation);
         node.installs_seen = 0;
@@ -253,11 +267,7 @@ impl Process {
         let node_budgets = Arc::default();
         let cluster_state = node.new_cluster_state(plan, &founding);
         let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
-        let machines = if plan.load.counts {
-            counter::factory()
-        } else {
-            plan.machine.factory(plan, &node.disk.machine_files)
-        };
+        let (machines, store) = open_machines(node, plan, stores, cluster_state.clone());
 
         let start = |core| {
             let metrics = Arc::new(CoreMetrics::default());
@@ -302,11 +312,29 @@ impl Process {
             cores,
             cells,
             cluster_state,
+            store,
             started: 0,
             stopped: 0,
             is_ending: false,
             has_broken: false,
             disk_errors_before: node.disk.errors,
+        }
+    }
+}
+
+fn open_machines(
+    node: &Node,
+    plan: &Plan,
+    stores: &StoreWorld,
+    cluster_state: Option<Arc<ClusterState>>,
+) -> (MachineFactory, Option<RunningStore>) {
+    match plan.machine {
+        _ if plan.load.counts => (counter::factory(), None),
+        Machine::Memory => (Arc::new(|_| Box::new(MemoryStore::new())), None),
+        Machine::Shelf => (Shelf::factory(&node.disk.machine_files, plan.write_buffer_bytes()), None),
+        Machine::Store => {
+            let store = RunningStore::open(stores, node, plan, cluster_state);
+            (store.machines.clone(), Some(store))
         }
     }
 }

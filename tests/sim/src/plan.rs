@@ -120,6 +120,8 @@ pub enum FaultKind {
     PutOff,
     /// A leader's replica fails, although its core keeps running. Its node is restarted later.
     BreakLeader,
+    /// While a node is down, a file or a subdirectory is deleted or emptied. Only runs with the real store have this.
+    LostFiles,
 }
 
 /// The role of the meta shard in a run.
@@ -190,7 +192,8 @@ impl FaultKind {
         let is_plot = matches!(self, Self::Rivals | Self::Replaced | Self::Outrun | Self::Unsettled);
         is_plot
             || Self::ELASTIC.contains(&self)
-            || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::Members | Self::Wipe)
+            || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::LostFiles)
+            || matches!(self, Self::Members | Self::Wipe)
     }
 
     /// Whether every batch of seeds with changing clusters or splits can be expected to draw this fault.
@@ -200,7 +203,7 @@ impl FaultKind {
 
     /// Whether this fault can destroy acknowledged data, and so take its node out permanently.
     pub(crate) fn damages(self) -> bool {
-        matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy)
+        matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy | Self::LostFiles)
     }
 
     pub(crate) fn takes_two_nodes(self) -> bool {
@@ -403,12 +406,47 @@ impl Plan {
         }
     }
 
-    /// Configures the cluster like a real one, which has a meta shard and takes all shortcuts.
-    pub fn use_shipped_configuration(&mut self) {
-        self.takes_shortcuts = true;
-        if self.meta == Meta::Absent {
+    /// Chooses whether the cluster is configured like a real one, with a meta shard and all shortcuts, and whether it
+    /// runs the real store. `None` leaves the choice to the seed. Named scenarios skip this, so that they keep the
+    /// plans with which they found their bugs.
+    pub fn configure(&mut self, is_shipped: Option<bool>, has_real_store: Option<bool>) {
+        // The remaining seeds cover the general paths, which a real cluster takes only when a shortcut does not apply.
+        self.takes_shortcuts = is_shipped.unwrap_or(self.seed % 17 != 16);
+        if self.takes_shortcuts && self.meta == Meta::Absent {
             self.meta = Meta::Idle;
         }
+        if has_real_store.unwrap_or(!self.seed.is_multiple_of(4)) {
+            self.use_real_store();
+        }
+    }
+
+    /// Runs the real durable store, unless the plan needs another state machine.
+    fn use_real_store(&mut self) {
+        if self.machine == Machine::Memory {
+            self.machine = Machine::Shelf;
+            Machine::Shelf.suit(self);
+        }
+        if self.machine != Machine::Shelf || self.load.counts {
+            return;
+        }
+        self.machine = Machine::Store;
+        if !self.stops_are_felt || self.faults.is_empty() {
+            return;
+        }
+        // What the store has failed to sync shows only after a power failure.
+        let mut random = Random::new(self.seed ^ 0x5708E);
+        let extra = [FaultKind::PowerCut, FaultKind::WriteErrors].into_iter().filter(|_| random.percent(50));
+        self.faults.extend(extra.map(|kind| (kind, 2)));
+        let has_wipes = self.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe);
+        let can_lose_a_node = self.replication >= 3 && self.meta != Meta::Elastic && !has_wipes;
+        if can_lose_a_node && random.percent(25) {
+            self.faults.push((FaultKind::LostFiles, 1));
+        }
+    }
+
+    /// Returns how much unflushed data fills the memory of a node whose state machines have files.
+    pub(crate) fn write_buffer_bytes(&self) -> u64 {
+        (64 * self.shard.flush_log_bytes as u64).max(128 * self.load.value_bytes_max)
     }
 
     /// Gives the cluster more nodes than most shards need, or many cores, with unequal core counts and a separate
@@ -529,7 +567,7 @@ impl Plan {
     /// Adds transactions and snapshots across shards that split and move.
     pub fn make_transacting(&mut self) {
         self.make_splitting();
-        // Only this state machine reports the commands that it applies to the checker.
+        // The memory store does not report the commands that it applies to the checker.
         self.load.transacts = true;
         self.load.counts = false;
         self.machine = Machine::Shelf;
@@ -624,7 +662,11 @@ impl Plan {
     /// Returns the kind of state machine that nodes report. Runs with expiry claim the durable store, because only
     /// a built-in store's rows expire.
     pub(crate) fn machine_kind(&self) -> String {
-        if self.watches() { floe_shard::kinds::LSM_KIND.into() } else { String::new() }
+        if self.watches() || self.machine == Machine::Store {
+            floe_shard::kinds::LSM_KIND.into()
+        } else {
+            String::new()
+        }
     }
 
     /// Returns the settings of a running core. Depending on the seed, watch buffers overflow often, rarely or

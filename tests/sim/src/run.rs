@@ -370,7 +370,8 @@ impl Cluster {
     pub fn found(&self) -> Found {
         let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
         Found {
-            installs: self.found.installs + running.map(Process::installs).sum::<u64>(),
+            installs: self.found.installs + running.clone().map(Process::installs).sum::<u64>(),
+            compacted_bytes: self.found.compacted_bytes + running.map(Process::compacted_bytes).sum::<u64>(),
             checkpoints: self.nodes.iter().map(|node| node.disk.machine_files.checkpoints_restored()).sum(),
             expiries: self.clients.durability.expiries.get(),
             refused_at_bound: self.clients.durability.refused_at_bound.get(),

@@ -14,7 +14,7 @@ use crate::checker::{Violation, recovery};
 use crate::cluster::{Cluster, Event, index};
 use crate::coverage::Role;
 use crate::node::{Node, Process};
-use crate::plan::Meta;
+use crate::plan::{FaultKind, Meta};
 use floe_raft::{Index, Mark, Raft};
 use floe_shard::{MultiRaft, ShardId};
 
@@ -76,7 +76,8 @@ impl Cluster {
         }
         self.maybe_strike_first_commit(node);
         let installs = self.nodes[node].process.as_ref().map_or(0, Process::installs)
-            + self.nodes[node].disk.machine_files.removed();
+            + self.nodes[node].disk.machine_files.removed()
+            + self.nodes[node].disk.store_files.removed_dirs();
         if installs > std::mem::replace(&mut self.nodes[node].installs_seen, installs) {
             self.maybe_strike_new_state(node);
         }
@@ -158,7 +159,7 @@ impl Cluster {
             let replica = raft.id();
             let leads = raft.is_leader().then(|| raft.membership());
             self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leads })?;
-            if !self.damaged.contains(&node) {
+            if !self.may_have_forgotten(node) {
                 let view = recovery::View {
                     replica,
                     incarnation,
@@ -225,11 +226,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether a node may start without some of what was durable in its WAL. Lost files are no excuse for that, because
+    /// the node must notice them.
+    fn may_have_forgotten(&self, node: usize) -> bool {
+        let corrupts = |(kind, _): &(FaultKind, u64)| kind.damages() && *kind != FaultKind::LostFiles;
+        self.damaged.contains(&node)
+            && (!self.nodes[node].disk.has_lost_files || self.plan.faults.iter().any(corrupts))
+    }
+
     /// Called when all cores of a node have started. Checks that every replica that was durable there is back,
     /// unless it was removed.
     pub(crate) fn check_started(&mut self, node: usize) {
         let Node { id, incarnation, .. } = self.nodes[node];
-        if self.damaged.contains(&node) || self.disaster.has_struck {
+        if self.may_have_forgotten(node) || self.disaster.has_struck {
             return self.recovery.forget(id);
         }
         let is_here =

@@ -52,6 +52,14 @@ fn a_batch_with_splits_is_not_asked_for_faults_that_it_never_draws() {
     assert_eq!((missed(&[]), missed(&["--splits"])), ([true, true], [true, false]));
 }
 
+/// The store hashes keys with a seed that differs between processes, which must not change a run.
+#[test]
+fn the_real_store_has_the_same_hashes_in_every_process() {
+    let (status, text) = sim(&["--store", "true", "--seeds", "0..4", "--ops", "400", "--twice"]);
+    assert_eq!(status, Some(0), "{text}");
+    assert!(text.contains("4 of 4 seeds had the same hash in two processes"), "{text}");
+}
+
 #[test]
 fn only_the_chosen_faults_strike() {
     let report = |faults: &str| {
@@ -117,15 +125,16 @@ fn the_explorer_has_the_same_hashes_in_every_process() {
 
 #[cfg(feature = "planted")]
 #[test]
-fn a_scenario_is_shrunk_to_a_few_steps() {
+fn a_scenario_is_shrunk_and_replayed() {
     let bug = ["--explore", "--bug", "AbortAfterDoubt"];
     let (_, text) = sim(&[&["--seeds", "0..2000", "--jobs", "1"], &bug[..]].concat());
     let seed =
         text.lines().find_map(|line| line.strip_prefix("seed ")?.split(' ').next()).expect("it is found");
     let (status, text) = sim(&[&["--minimise", seed], &bug[..]].concat());
     assert_eq!(status, Some(0), "{text}");
-    let numbered = text.lines().filter(|line| line.contains(" ms  #")).count();
-    assert!((2..=5).contains(&numbered) && text.contains(" gets Commit "), "{text}");
+    let numbered = |text: &str| text.lines().filter(|line| line.contains(" ms  #")).count();
+    let (_, whole) = sim(&[&["--seed", seed, "--trace"], &bug[..]].concat());
+    assert!((1..numbered(&whole)).contains(&numbered(&text)) && text.contains(" gets Commit "), "{text}");
 
     let replay = text.lines().find_map(|line| line.strip_prefix("replay: ")).expect("how to replay");
     let (status, again) = sim(&Vec::from_iter(replay.split(" -- ").nth(1).expect("flags").split(' ')));

@@ -16,6 +16,7 @@ use super::metadata::{Metadata, Size, Summary};
 use super::prefixes::Prefixes;
 use super::rows::RowsBuilder;
 use super::{FileSpan, listing, sections, shared_len};
+use floe_os::environment;
 
 /// A data block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = 4096;
@@ -88,6 +89,7 @@ pub(crate) struct Builder {
     pub(crate) buffers: Vec<Vec<u8>>,
     pub(crate) out: Vec<u8>,
     format: TableFormat,
+    block_bytes: usize,
     size: Size,
     blocks: u64,
     first: Vec<u8>,
@@ -114,6 +116,7 @@ impl Builder {
             buffers: Vec::new(),
             out: Vec::new(),
             format,
+            block_bytes: environment::limit(BLOCK_BYTES as u64) as usize,
             size: Size::default(),
             blocks: 0,
             first: first.into(),
@@ -135,7 +138,7 @@ impl Builder {
     pub(crate) fn add(&mut self, previous: &[u8], key: &[u8], value: Option<&[&[u8]]>) {
         let value_len: usize = value.map_or(0, |parts| parts.iter().map(|part| part.len()).sum());
         let is_long = value_len >= LONG_VALUE_BYTES;
-        if is_long || self.open.rows.entries.bytes.len() >= BLOCK_BYTES {
+        if is_long || self.open.rows.entries.bytes.len() >= self.block_bytes {
             self.maybe_end_block(previous, key, is_long);
         }
         if is_long {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use floe_raft::Bug;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
 use floe_shard::{Fetched, KeyRange, open_dump_with};
 use parking_lot::Mutex;
@@ -84,7 +85,7 @@ impl LsmStore {
         if let Some((number, needed)) = saved.tree {
             self.open_tree(number)?;
             let index = self.found.as_deref().map_or(0, |(head, _)| head.mark.index);
-            if index >= saved.index {
+            if index >= saved.index && !Bug::OldCheckpointLoaded.is_planted() {
                 return Ok(());
             }
             // The checkpoint holds only the changes since the flush at `needed`, so an older tree would lose rows.

@@ -12,6 +12,7 @@
 //! Scans could trigger a compaction after every flush, so they have a budget. They may have as many bytes rewritten as
 //! were flushed, which raises the write amplification by at most one, plus a small constant rate.
 
+use floe_os::environment;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -81,14 +82,14 @@ impl CompactionState {
     /// Accounts for the run that a flush has added to a tree of `tree_bytes`.
     pub(super) fn on_flushed(&mut self, run: Size, tree_bytes: u64, is_scanned: bool) {
         self.garbage.on_flushed(run.keys);
-        self.flushed_at = Some(Instant::now());
+        self.flushed_at = Some(environment::now());
         let bytes = if is_scanned { &mut self.scan_budget_bytes } else { &mut self.loaded_bytes };
         *bytes = tree_bytes.min(*bytes) + run.bytes;
     }
 
     /// Returns how many bytes scans may have compacted now. No more than the size of the tree can be saved up.
     fn scan_budget(&mut self, tables: &Tables) -> u64 {
-        let now = Instant::now();
+        let now = environment::now();
         let seconds = self.scan_budget_at.replace(now).map_or(0.0, |at| (now - at).as_secs_f64());
         let mut earned = (seconds * SCAN_BUDGET_BYTES_PER_SECOND as f64) as u64;
         if self.flushed_at.is_some_and(|at| now >= at + LOAD_ENDS_AFTER) {
@@ -148,7 +149,7 @@ impl Tree {
     /// Pretends that the last flush was long enough ago to end a bulk load.
     #[cfg(test)]
     pub(crate) fn end_load(&self) {
-        self.compactions.lock().flushed_at = Instant::now().checked_sub(LOAD_ENDS_AFTER);
+        self.compactions.lock().flushed_at = environment::now().checked_sub(LOAD_ENDS_AFTER);
     }
 
     /// Whether a tree that was just opened may need a compaction.
@@ -162,7 +163,7 @@ impl Tree {
         if !self.may_await_garbage.load(Relaxed) {
             return false;
         }
-        let now = Instant::now();
+        let now = environment::now();
         let garbage = &mut self.compactions.lock().garbage;
         let has_stopped_rolling = garbage.maybe_stop_rolling(now);
         let due = garbage.sample_due(&self.tables(), now);
@@ -242,7 +243,7 @@ impl Tree {
 
     /// Updates the estimate of the garbage. Returns false if a new sample is needed but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
-        let begun = Instant::now();
+        let begun = environment::now();
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
         let due = compactions.garbage.sample_due(&tables, begun);

@@ -23,9 +23,10 @@
 //! - A tombstone is dropped only if the compaction includes the tree's oldest run.
 //! - A key leaves a newer run only when it has left all older inputs too, because it may hide a row of theirs.
 
+use floe_os::environment;
+use floe_raft::Bug;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::cache::Use;
 use super::cursor::{Cursor, Reading, ScanSpec};
@@ -78,7 +79,7 @@ impl CompactionJob {
             .map_err(|error| StoreError::io(&tree.folder.path, &error))?;
         self.takes_cuts = tree.list.lock().takes_cuts(tree);
 
-        let begun = Instant::now();
+        let begun = environment::now();
         let runs = self.inputs.len();
         let input_bytes: u64 = self.inputs.iter().map(disk_bytes).sum();
         let mut output_bytes = 0;
@@ -95,7 +96,7 @@ impl CompactionJob {
         let is_complete = start == END;
         tracing::debug!(
             dir = %tree.folder.path, runs, input_bytes, output_bytes, complete = is_complete,
-            duration_ms = begun.elapsed().as_millis() as u64, "compaction finished"
+            duration_ms = environment::since(begun).as_millis() as u64, "compaction finished"
         );
         Ok(is_complete)
     }
@@ -134,7 +135,7 @@ impl CompactionJob {
                 }
             }
 
-            if !(self.is_deepest && cursor.is_deleted()) {
+            if !(cursor.is_deleted() && (self.is_deepest || Bug::TombstoneDroppedEarly.is_planted())) {
                 cursor.load_value()?;
                 let key = cursor.stored_key().expect("the cursor has not moved");
                 rows.add(key, cursor.value().as_ref().map(std::slice::from_ref))?;

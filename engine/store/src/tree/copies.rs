@@ -2,6 +2,7 @@
 //! follower. SSTables are immutable, so they are hard-linked instead of rewritten.
 
 use floe_os::vfs::{DataPath, OpenOptions};
+use floe_raft::if_planted;
 use std::io::{self, BufReader};
 use std::sync::Arc;
 
@@ -87,6 +88,8 @@ fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) ->
         from.hard_link(&to).or_else(copy)?;
     }
     list::lay_out(dir, &version.list)?;
+    if_planted!(Bug::LinksNotSynced => return dir.parent().sync());
     dir.join(TABLES).sync()?;
+    if_planted!(Bug::TreeNameNotSynced => return Ok(()));
     dir.parent().sync()
 }

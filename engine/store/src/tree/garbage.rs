@@ -10,6 +10,7 @@
 //! A sample costs reads, so it is drawn only if the number of keys that were flushed since the last one could have
 //! hidden enough bytes, assuming that each hides a row of the maximum size.
 
+use floe_os::environment;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -139,12 +140,12 @@ impl GarbageWatch {
         self.is_large = is_large;
         self.sampled_tombstones = Some(tables.size.deleted);
         self.suspected_since = None;
-        self.not_before = Some(begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * begun.elapsed()));
+        self.not_before = Some(begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * environment::since(begun)));
     }
 
     #[cfg(test)]
     pub(super) fn skip_pauses(&mut self) {
-        self.suspected_since = Instant::now().checked_sub(OVERWRITTEN_DELAY);
+        self.suspected_since = environment::now().checked_sub(OVERWRITTEN_DELAY);
         self.not_before = None;
     }
 

@@ -14,6 +14,7 @@ use std::io::{self, Write};
 use std::sync::atomic::Ordering::Release;
 use std::time::{Duration, Instant};
 
+use floe_os::environment;
 use floe_os::vfs::DataPath;
 use parking_lot::Mutex;
 
@@ -56,7 +57,7 @@ impl Files {
         if !matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadFailed) {
             return;
         }
-        let probe_at = Instant::now() + PROBE_AFTER;
+        let probe_at = environment::now() + PROBE_AFTER;
         let mut faults = self.io_faults.0.lock();
         let fault = faults.entry(dir.clone()).or_insert_with(|| {
             self.damage_count.fetch_add(1, Release);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use floe_raft::Index;
+use floe_raft::{Index, if_planted};
 use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::{DumpHead, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -203,6 +203,9 @@ impl List {
                 compat::write(&folder.path, *number, &runs)
             }
         };
+        if_planted!(Bug::DoubtfulTablesDeleted if written.is_err() => {
+            self.in_doubt.iter_mut().flat_map(std::mem::take).for_each(|table| table.set_listed(false))
+        });
         written.map_err(|error| StoreError::io(&folder.path, &error))?;
 
         // The new list is durable, so no restart can find an earlier one. SSTables that only earlier lists referred

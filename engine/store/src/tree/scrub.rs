@@ -11,9 +11,10 @@
 
 use floe_os::throttled;
 use floe_os::vfs::{Advice, DataPath, OpenOptions};
+use floe_os::{clock, environment};
 use std::io::{self};
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -54,9 +55,9 @@ struct Plan {
 impl Scrub {
     pub(crate) fn new(dir: &DataPath, files: &Arc<Files>) -> Arc<Self> {
         let path = dir.join(CURSOR);
-        let now = Instant::now();
+        let now = environment::now();
         let saved = path.read().ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-        let anywhere = || (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).reverse_bits();
+        let anywhere = || (clock::wall() / 1000).reverse_bits();
         let period = Duration::MAX;
         let cursor = saved.unwrap_or_else(anywhere);
         let plan = Plan { period, cursor, stepped_at: now, saved_at: now, is_stepping: false, stops: false };
@@ -68,14 +69,14 @@ impl Scrub {
         let mut plan = self.plan.lock();
         if plan.period != period {
             plan.period = period;
-            plan.stepped_at = Instant::now();
+            plan.stepped_at = environment::now();
         }
     }
 
     /// Starts the next step if it is due.
     pub(crate) fn maybe_step(self: &Arc<Self>) {
         let mut plan = self.plan.lock();
-        let passed = plan.stepped_at.elapsed();
+        let passed = environment::since(plan.stepped_at);
         let period = plan.period;
         if !plan.is_stepping && period < Duration::MAX && passed >= STEP_MAX.min(period / STEPS_MIN) {
             let span = (passed.div_duration_f64(period) * u64::MAX as f64) as u64;
@@ -116,8 +117,8 @@ impl Scrub {
         let cursor = from.wrapping_add(span);
         plan.cursor = cursor;
         plan.is_stepping = false;
-        if plan.saved_at.elapsed() >= SAVED_EVERY {
-            plan.saved_at = Instant::now();
+        if environment::since(plan.saved_at) >= SAVED_EVERY {
+            plan.saved_at = environment::now();
             drop(plan);
             // If this fails, the next startup merely continues from a different position.
             _ = self.path.write(&cursor.to_le_bytes());

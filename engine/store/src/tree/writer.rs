@@ -2,6 +2,7 @@
 //! Flushes, compactions and snapshot staging all use it.
 
 use floe_os::vfs::OpenOptions;
+use floe_raft::Bug;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -75,7 +76,7 @@ impl<'a> Draft<'a> {
     fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, StoreError> {
         self.builder.finish(last, self.number, new_identity());
         self.write(writing)
-            .and_then(|()| self.file.file.sync_all())
+            .and_then(|()| if Bug::TableNotSynced.is_planted() { Ok(()) } else { self.file.file.sync_all() })
             .map_err(|error| self.io_error(&error))?;
         let table = Table::open(self.folder, self.number, self.file.checksum())?;
         table.set_listed(false);
@@ -142,7 +143,7 @@ impl<'a> Rows<'a> {
     pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
         self.writing.end_step();
-        if !self.last_key.is_empty() {
+        if !self.last_key.is_empty() && !Bug::TableNameNotSynced.is_planted() {
             let dir = self.tree.folder.path.join(TABLES);
             dir.sync().map_err(|error| StoreError::io(&dir, &error))?;
         }

@@ -4,7 +4,7 @@
 //!
 //! The checker knows nothing about storage formats. It remembers what each replica last reported as durable, and
 //! compares that with its first observation in the next process. Nodes with corrupt disks are exempt, because only
-//! a quorum can restore what they lose.
+//! a quorum can restore what they lose. Nodes that have only lost files are not.
 
 use crate::checker::Violation;
 use floe_raft::{Index, Mark, ReplicaId, Term};

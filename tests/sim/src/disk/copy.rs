@@ -1,6 +1,6 @@
 //! Copies a whole disk and restores the copy, for the fault in `older_copy.rs`.
 
-use super::{BTreeMap, BTreeSet, Bytes, DirChange, Disk, DiskPath, File, Files, FrameLog, Inode};
+use super::{BTreeMap, BTreeSet, Bytes, DirChange, Disk, DiskPath, File, Files, FrameLog, Inode, StoreFiles};
 
 /// A copy of a disk, including the data that was not yet durable.
 #[derive(Debug)]
@@ -13,6 +13,8 @@ pub struct DiskCopy {
     files: BTreeMap<Inode, File>,
     inode_next: Inode,
     damaged: BTreeSet<Inode>,
+    has_lost_files: bool,
+    store_files: StoreFiles,
     machine_files: Files,
     serialized: BTreeMap<DiskPath, Bytes>,
 }
@@ -41,6 +43,8 @@ impl Disk {
             files: self.files.clone(),
             inode_next: self.inode_next,
             damaged: self.damaged.clone(),
+            has_lost_files: self.has_lost_files,
+            store_files: self.store_files.copy(),
             machine_files: self.machine_files.copy(),
             serialized: self.serialized.clone(),
         }
@@ -56,6 +60,8 @@ impl Disk {
             changes,
             files,
             damaged,
+            has_lost_files,
+            store_files,
             machine_files,
             serialized,
             change_next,
@@ -67,6 +73,8 @@ impl Disk {
         self.changes = changes;
         self.files = files;
         self.damaged = damaged;
+        self.has_lost_files = has_lost_files;
+        self.store_files = store_files;
         self.machine_files = machine_files;
         self.serialized = serialized;
         self.frames = FrameLog::default();

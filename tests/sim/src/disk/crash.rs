@@ -15,9 +15,12 @@ pub enum Crash {
 impl Disk {
     /// Aborts every call in flight. A power failure also loses some of the data that was not synced.
     pub fn crash(&mut self, crash: Crash) {
-        for (_, call) in std::mem::take(&mut self.in_flight) {
-            self.land_partly(call.work, crash);
-        }
+        self.store_files.clone().until_crash(|| {
+            for (_, call) in std::mem::take(&mut self.in_flight) {
+                self.land_partly(call.work, crash);
+            }
+        });
+        self.store_files.end(crash);
         self.serialized_since_start.clear();
         self.machine_files.end(&mut self.random);
         if crash == Crash::Power {
@@ -53,7 +56,7 @@ impl Disk {
             Work::Serialize { data, .. } => {
                 // The flush may have changed the state machine's files.
                 if self.random.percent(percent) {
-                    written(data.0);
+                    let _ = written(data.0);
                 }
             }
             Work::Create { path, len } => {
@@ -63,7 +66,7 @@ impl Disk {
             // A save changes the state machine's files first, and may not have got even that far.
             Work::Save { path, .. } if self.random.percent(25) => self.land_file(&path, None),
             Work::Save { path, data } => {
-                let data = written(data.0);
+                let data = written(data.0).unwrap_or_default();
                 let landed = self.random.between(0, data.len() as u64) as usize;
                 let mut content = Content::of(&data[..landed]);
                 content.sectors.retain(|_, _| self.random.percent(percent));

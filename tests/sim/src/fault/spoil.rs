@@ -107,7 +107,7 @@ impl Cluster {
     ) -> Result<(), Violation> {
         let fault = multi.is_damaged(shard).then(|| multi.status(shard)?.fault).flatten();
         let Some(fault) = fault.filter(|fault| !fault.contains(REASON)) else { return Ok(()) };
-        if self.nodes[node].disk.damaged_files().any(|path| fault.contains(&**path)) {
+        if self.nodes[node].disk.explains(&fault) {
             return Ok(());
         }
         Err(Violation::new("start", format!("{shard} of node {}: {fault}", node + 1)))

@@ -8,9 +8,11 @@
 //! Jobs and state machines of a process that has ended may still be referenced somewhere. `Opened` ensures that
 //! they can no longer change anything.
 
+use crate::checker::transactions::writer_of;
+use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_raft::Index;
-use floe_shard::{DumpHead, KeyRange, MemoryStore, Pressure, ShardId, View};
+use floe_raft::{Index, Mark};
+use floe_shard::{CommandResult, DumpHead, KeyRange, MemoryStore, Pressure, ShardId, StateMachine, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 #[derive(Clone)]
 pub(super) struct Flushed {
     pub(super) head: DumpHead,
-    pub(super) results: bytes::Bytes,
+    pub(super) results: Bytes,
     /// The hash of the commands that led to this state.
     pub(super) hash: u64,
     pub(super) rows: MemoryStore,
@@ -54,10 +56,40 @@ pub(crate) struct Applied {
     pub shard: ShardId,
     pub version: Index,
     /// The writer and the key of each put.
-    pub puts: Vec<(usize, bytes::Bytes)>,
+    pub puts: Vec<(usize, Bytes)>,
     pub range: KeyRange,
     /// The rows after the command.
     pub rows: Arc<dyn View>,
+}
+
+impl Applied {
+    pub(crate) fn new(
+        shard: ShardId,
+        at: Mark,
+        payload: &[u8],
+        result: CommandResult,
+        range: &KeyRange,
+        rows: &MemoryStore,
+    ) -> Self {
+        let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
+        let rows = rows.view().expect("a memory store has views");
+        Self { shard, version: at.index, puts, range: range.clone(), rows }
+    }
+}
+
+/// The writer and the key of each put that a transaction's client has made.
+fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
+    let mut puts = Vec::new();
+    _ = floe_shard::with_batch(payload, |batch| {
+        for effect in batch.command.effects.iter() {
+            if let floe_shard::EffectView::Put { key, value } = effect
+                && let Some(writer) = writer_of(value)
+            {
+                puts.push((writer, Bytes::copy_from_slice(key)));
+            }
+        }
+    });
+    puts
 }
 
 /// All files of a node's state machines.
@@ -80,7 +112,7 @@ impl Files {
     }
 
     /// Opens the files for a starting process. Its machines report full memory at `written_max` unflushed bytes.
-    pub(super) fn open(&self, written_max: u64) -> Arc<Opened> {
+    pub(crate) fn open(&self, written_max: u64) -> Arc<Opened> {
         let mut trees = self.lock();
         trees.process += 1;
         trees.strays = trees.trees.keys().copied().collect();
@@ -135,7 +167,7 @@ impl Files {
 }
 
 /// One process's handle to the files, which its state machines share.
-pub(super) struct Opened {
+pub(crate) struct Opened {
     trees: Arc<Mutex<Trees>>,
     process: u64,
     /// Bytes of commands that aren't flushed.
@@ -144,7 +176,7 @@ pub(super) struct Opened {
 }
 
 impl Opened {
-    pub(super) fn record_applied(&self, applied: Applied) {
+    pub(crate) fn record_applied(&self, applied: Applied) {
         if let Some(mut trees) = self.lock() {
             trees.applied.push(applied);
         }
@@ -194,7 +226,7 @@ impl Opened {
     }
 
     /// Counts a state machine that starts from a checkpoint.
-    pub(super) fn count_checkpoint(&self) {
+    pub(crate) fn count_checkpoint(&self) {
         for trees in self.lock().iter_mut() {
             trees.checkpoints_restored += 1;
         }

@@ -13,7 +13,6 @@
 use super::checkpoint::Checkpoint;
 use super::files::{Applied, Files, Flushed, Opened};
 use super::stage::{Staged, Staging};
-use crate::checker::transactions::writer_of;
 use bytes::Bytes;
 use floe_core::worker::MachineFactory;
 use floe_raft::{Index, Mark};
@@ -211,21 +210,6 @@ fn row(rows: &dyn View, key: &StoredKey) -> Result<Option<Versioned>, String> {
     rows.get(&key.to_bytes())
 }
 
-/// The writer and the key of each put that a transaction's client has made.
-fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
-    let mut puts = Vec::new();
-    _ = floe_shard::with_batch(payload, |batch| {
-        for effect in batch.command.effects.iter() {
-            if let floe_shard::EffectView::Put { key, value } = effect
-                && let Some(writer) = writer_of(value)
-            {
-                puts.push((writer, Bytes::copy_from_slice(key)));
-            }
-        }
-    });
-    puts
-}
-
 /// A view for which every read counts as a disk read.
 struct OnDisk(Arc<dyn View>);
 
@@ -260,10 +244,7 @@ impl StateMachine for Shelf {
             CommandResult::Written => self.rows.apply(at, payload, range),
             failed => failed,
         };
-        let puts = if result == CommandResult::Written { marked_puts(payload) } else { Vec::new() };
-        let range = range.clone();
-        let rows = rows_of(&self.rows);
-        self.files.record_applied(Applied { shard: self.shard, version: at.index, puts, range, rows });
+        self.files.record_applied(Applied::new(self.shard, at, payload, result, range, &self.rows));
         self.record_applied(at, payload, result);
         result
     }

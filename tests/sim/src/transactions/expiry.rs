@@ -25,7 +25,7 @@ pub(crate) fn keys() -> impl Iterator<Item = Bytes> {
 pub(crate) fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
     match view.read(&super::workload::scan(range.clone(), None), range) {
         Ok(QueryResult::Rows(rows, _)) => rows,
-        _ => unreachable!("the rows are in memory"),
+        failed => panic!("a scan fails although no fault is injected: {failed:?}"),
     }
 }
 

@@ -8,6 +8,7 @@ use floe_sim::run::{Report, run};
 /// long ones.
 fn run_seed(seed: u64) -> Report {
     let mut plan = Plan::draw(seed);
+    plan.configure(None, None);
     plan.load.operations = 500;
     run(plan)
 }
@@ -49,6 +50,7 @@ fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
     for seed in 0..20 {
         let mut plan = Plan::draw(seed);
         plan.make_splitting();
+        plan.configure(None, None);
         plan.load.operations = 500;
         let report = run(plan);
         assert_eq!(report.failure, None, "replay with `sim --splits --ops 500 --seed {seed}`");
@@ -68,6 +70,7 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
         let [first, second] = [(); 2].map(|()| {
             let mut plan = Plan::draw(seed);
             plan.make_transacting();
+            plan.configure(None, None);
             run(plan)
         });
         assert_eq!(
@@ -84,7 +87,9 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
 #[test]
 fn some_seeds_start_replicas_from_checkpoints() {
     let restores = |seed| {
-        let report = run(Plan::draw(seed));
+        let mut plan = Plan::draw(seed);
+        plan.configure(None, None);
+        let report = run(plan);
         assert_eq!(report.failure, None, "replay with `sim --seed {seed}`");
         report.found.checkpoints > 0
     };
@@ -104,6 +109,7 @@ fn fresh_seeds_pass() {
 fn spoiled_replicas_are_repaired_amid_other_faults() {
     for seed in 0..budget() {
         let mut plan = Plan::draw(seed);
+        plan.configure(None, None);
         plan.load.operations = 700;
         plan.spoils_states = true;
         passes(plan);

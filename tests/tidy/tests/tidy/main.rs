@@ -237,7 +237,14 @@ fn raft_and_shard_are_deterministic() {
 #[test]
 fn nodes_read_one_clock() {
     // This code uses clocks only for its own waits and measurements, and never passes the time to a core.
-    let others = ["src/bin/", "src/client/remote/link.rs", "src/transport", "store/", "examples/"];
+    let others = [
+        "src/bin/",
+        "src/client/remote/link.rs",
+        "src/transport",
+        "store/",
+        "os/src/environment.rs",
+        "examples/",
+    ];
     let found = offenders(|source, code| {
         let Some(path) = source.path.strip_prefix("engine/").filter(|_| !source.is_test) else {
             return false;
@@ -247,6 +254,17 @@ fn nodes_read_one_clock() {
         names_one || !is_free && ["Instant", "SystemTime"].iter().any(|clock| code.contains(clock))
     });
     assert!(found.is_empty(), "only `clock::now` tells a core the time: {found:#?}");
+}
+
+/// Otherwise a seed that runs the store would not replay exactly.
+#[test]
+fn the_store_takes_its_time_from_the_environment() {
+    let found = offenders(|source, code| {
+        let calls = ["Instant::now", ".elapsed()", "UNIX_EPOCH", "thread::sleep", "thread::spawn"];
+        let is_store = source.path.starts_with("engine/store/") && !source.is_test;
+        is_store && calls.iter().any(|call| code.contains(call))
+    });
+    assert!(found.is_empty(), "use `floe_os::environment`: {found:#?}");
 }
 
 #[test]

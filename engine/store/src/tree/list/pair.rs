@@ -18,7 +18,9 @@ use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use floe_os::environment;
 use floe_os::vfs::{DataPath, File, OpenOptions};
+use floe_raft::Bug;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{ErrorKind, StoreError};
@@ -67,8 +69,11 @@ impl Pair {
 
         self.sequence += 1;
         let bytes = self.encode(content);
-        overwrite(&first, &bytes)?.sync_data()?;
-        if !self.is_settled {
+        let file = overwrite(&first, &bytes)?;
+        if !Bug::ListNotSynced.is_planted() {
+            file.sync_data()?;
+        }
+        if !self.is_settled && !Bug::ListNameNotSynced.is_planted() {
             dir.sync()?;
         }
 
@@ -151,7 +156,7 @@ impl Found {
 fn read_with_retries(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
     for _ in 0..READ_RETRIES {
         match read_one(dir, file) {
-            Err(error) if error.kind() == ErrorKind::ReadFailed => std::thread::sleep(RETRY_PAUSE),
+            Err(error) if error.kind() == ErrorKind::ReadFailed => environment::sleep(RETRY_PAUSE),
             read => return read,
         }
     }

@@ -6,7 +6,7 @@ use floe_sim::explorer::Scenario;
 use floe_sim::plan::{Bug, FaultKind, Plan};
 use std::collections::BTreeSet;
 
-const CLUSTER_OPTIONS: [&str; 15] = [
+const CLUSTER_OPTIONS: [&str; 14] = [
     "ops",
     "clients",
     "keys",
@@ -20,8 +20,7 @@ const CLUSTER_OPTIONS: [&str; 15] = [
     "support",
     "spoil",
     "shipped",
-    "json",
-    "coverage",
+    "store",
 ];
 
 /// Overrides for the plan that the seed generates; see `--help`.
@@ -74,6 +73,10 @@ pub struct Change {
     /// seeds in 17 are.
     #[arg(long)]
     pub shipped: Option<bool>,
+    /// Override whether the shards have the real durable store. By default, three seeds in four do, unless they need
+    /// another state machine.
+    #[arg(long)]
+    pub store: Option<bool>,
     /// Plant this bug (requires the feature `planted`).
     #[arg(long, value_parser = parse_bug)]
     pub bug: Option<Bug>,
@@ -116,12 +119,7 @@ impl Change {
             plan.combine();
         }
         plan.bug = self.bug;
-        // The remaining seeds cover the general paths, which a real cluster takes only when a shortcut does not apply.
-        if self.shipped.unwrap_or(seed % 17 != 16) {
-            plan.use_shipped_configuration();
-        } else {
-            plan.takes_shortcuts = false;
-        }
+        plan.configure(self.shipped, self.store);
         plan.load.operations = self.ops.unwrap_or(plan.load.operations);
         plan.load.clients = self.clients.unwrap_or(plan.load.clients);
         plan.load.keys = self.keys.unwrap_or(plan.load.keys);
@@ -152,6 +150,7 @@ impl Change {
             support,
             spoil,
             shipped,
+            store,
             bug,
         } = self;
         let pairs = [
@@ -162,6 +161,7 @@ impl Change {
             ("--nodes", nodes.map(|value| value.to_string())),
             ("--only-faults", only_faults.as_ref().map(show_faults)),
             ("--shipped", shipped.map(|value| value.to_string())),
+            ("--store", store.map(|value| value.to_string())),
             ("--bug", bug.map(Bug::name)),
         ];
         let valued = pairs.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
@@ -235,6 +235,7 @@ mod tests {
                 splits: true,
                 support: true,
                 shipped: Some(false),
+                store: Some(true),
                 keys: Some(2),
                 shards: Some(1),
                 nodes: Some(3),

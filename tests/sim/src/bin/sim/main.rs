@@ -56,7 +56,7 @@ struct Options {
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Write a summary of all runs to this file (with --seeds).
-    #[arg(long)]
+    #[arg(long, conflicts_with = "explore")]
     json: Option<PathBuf>,
     /// Print only the hash of each seed's trace, one per line (with --seeds).
     #[arg(long)]
@@ -67,7 +67,7 @@ struct Options {
     /// Fail if a kind of fault hit a role that it can hit (leader, follower, candidate, learner) fewer than this many
     /// times. The default is 1 for a batch of 200 seeds or more. Before failing, up to as many later seeds with the
     /// missing faults are run.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "explore")]
     coverage: Option<u64>,
     /// Plant each known bug and report how many seeds it takes to find it (requires the feature `planted`).
     #[arg(long)]

@@ -59,6 +59,7 @@ impl Case {
             support: base.support,
             spoil: base.spoil,
             shipped: base.shipped,
+            store: base.store,
         }
     }
 

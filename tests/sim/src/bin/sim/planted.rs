@@ -76,6 +76,8 @@ const MERGES: &[Bug] = &[
 /// The bugs of transactions, merges, watches and expiry. The explorer hunts those that are in no other list.
 const PROTOCOLS: [RangeInclusive<Bug>; 2] =
     [Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard, Bug::UndecidedPartRead..=Bug::ParkAdvancesOlderPolls];
+/// Bugs that need the real store or its faults. The others are hunted with its model, which is faster.
+const STORE: RangeInclusive<Bug> = Bug::TableNotSynced..=Bug::LostWalTakenForNew;
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
@@ -127,6 +129,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
         shipped: Some(true),
+        store: Some(STORE.contains(&bug)),
         ..options.change.clone()
     }
 }

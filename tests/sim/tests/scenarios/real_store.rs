@@ -1,0 +1,20 @@
+//! Seeds that run the real durable store.
+
+use floe_sim::cluster::Found;
+use floe_sim::machine::Machine;
+use floe_sim::plan::Plan;
+use floe_sim::run::run;
+
+#[test]
+fn seeds_compact_transfer_and_restore_trees() {
+    let mut found = Found::default();
+    for seed in [1, 5, 13, 21] {
+        let mut plan = Plan::draw(seed);
+        plan.configure(Some(true), Some(true));
+        assert_eq!(plan.machine, Machine::Store, "seed {seed}");
+        let report = run(plan);
+        assert_eq!(report.failure, None, "seed {seed}");
+        found += report.found;
+    }
+    assert!(found.compacted_bytes > 0 && found.installs > 0 && found.checkpoints > 0, "{found:?}");
+}
