@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::measure::Cost;
 use crate::operations as op;
-use Growth::{Constant, Linear};
+use Growth::{Constant, Falling, Linear, Quadratic};
 
 /// A cost may grow this many times faster than the table says. That covers logarithms, caches and noise, and is still
 /// far from the next power of the size.
@@ -11,8 +11,23 @@ const TOLERANCE: f64 = 3.0;
 
 #[derive(Clone, Copy, Debug)]
 enum Growth {
+    /// Concurrent callers share rounds of consensus, so each costs less when there are more of them.
+    Falling,
     Constant,
     Linear,
+    Quadratic,
+}
+
+impl Growth {
+    /// Returns the factors by which the CPU time and the log entries may grow at ten times the size.
+    fn limits(self) -> (f64, f64) {
+        match self {
+            Falling => (0.6, TOLERANCE),
+            Constant => (TOLERANCE, TOLERANCE),
+            Linear => (10.0 * TOLERANCE, 10.0 * TOLERANCE),
+            Quadratic => (100.0 * TOLERANCE, 100.0 * TOLERANCE),
+        }
+    }
 }
 
 /// An operation, the size that could affect its cost, the smaller value of that size, how the cost may grow, and the
@@ -36,13 +51,14 @@ const TABLE: &[Line] = &[
     Line("transaction of gets", "keys", 500, Linear, op::transaction_of_gets),
     Line("transaction of puts", "keys", 1_000, Linear, op::transaction_of_puts),
     Line("transaction of appends", "keys", 100, Linear, op::transaction_of_appends),
-    Line("transaction of mutations of one key", "mutations", 100, Linear, op::transaction_of_mutations),
+    // Each mutation copies the key's earlier ones, of which there are at most 1,024.
+    Line("transaction of mutations of one key", "mutations", 100, Quadratic, op::transaction_of_mutations),
     Line("transaction with savepoints", "keys", 1_000, Linear, op::transaction_with_savepoints),
     Line("scan of a transaction's own puts", "keys", 1_000, Linear, op::scan_of_own_puts),
     Line("scan in a transaction", "range deletes", 400, Linear, op::scan_among_own_range_deletes),
-    Line("add to one key", "waiting callers", 4, Constant, op::contended_add),
+    Line("add to one key", "waiting callers", 4, Falling, op::contended_add),
     Line("transaction on one key", "waiting callers", 4, Constant, op::contended_transaction),
-    Line("transaction with a shared counter", "waiting callers", 4, Constant, op::counter_beside_first_key),
+    Line("transaction with a shared counter", "waiting callers", 4, Falling, op::counter_beside_first_key),
     Line("get", "shards", 50, Constant, op::get_among_shards),
     Line("put", "shards", 50, Constant, op::put_among_shards),
     Line("transaction in two shards", "shards", 50, Constant, op::transfer_among_shards),
@@ -74,8 +90,8 @@ pub fn check(filter: &str) -> Result {
         let cpu_ratio = large.cpu_ns / small.cpu_ns;
         // Reads have no entries of their own, but may meet one of the placement driver's.
         let entries_ratio = large.log_entries.max(1.0) / small.log_entries.max(1.0);
-        let is_too_fast =
-            cpu_ratio.max(entries_ratio) > TOLERANCE * if let Linear = growth { 10.0 } else { 1.0 };
+        let (cpu_ratio_max, entries_ratio_max) = growth.limits();
+        let is_too_fast = cpu_ratio > cpu_ratio_max || entries_ratio > entries_ratio_max;
         println!(
             "{name:<52} {n:>6} {:<9} {:>10.1} {cpu_ratio:>6.1}x {entries_ratio:>8.1}x{}",
             format!("{growth:?}").to_lowercase(),
