@@ -1,6 +1,7 @@
 use super::*;
 use crate::Results;
 use crate::query::Versioned;
+use floe_checker::random::Random;
 
 const WRITTEN: Answer = Answer::Written { version: 7 };
 
@@ -74,6 +75,32 @@ fn no_write_of_an_expired_session_is_executed_again() {
     table.expire(10, Expiry::new(9, 1 << 20));
     assert_eq!(table.memory_bytes(), 0);
     assert!(!write(&mut table, 11, stamp(1, 901, 900)) && !write(&mut table, 12, stamp(2, 11, 10)));
+}
+
+/// Two shards get late, repeated and reordered writes of the same clients, and end some sessions, before they merge.
+#[test]
+fn no_write_is_executed_twice_across_expiries_and_a_merge() {
+    for seed in 0..500 {
+        let mut random = Random::new(seed);
+        let mut tables = [Results::default(), Results::default()];
+        let mut executed = BTreeSet::new();
+        for index in 1..40 {
+            let side = random.index(2);
+            let number = 1 + random.below(index);
+            let stamp = stamp(random.below(3).into(), number, random.between(1, number));
+            if random.one_in(8) {
+                tables[side].expire(index, Expiry::new(random.below(index), 1 << 20));
+            } else if write(&mut tables[side], index, stamp) {
+                assert!(executed.insert((side, stamp.handle, number)), "seed {seed}: {stamp:?}");
+            }
+        }
+
+        let [mut merged, right] = tables;
+        merged.0.sessions.absorb(40, right.0.sessions);
+        for (_, handle, number) in executed {
+            assert!(merged.recall(stamp(handle, number, 1)).is_some(), "seed {seed}: {handle}, {number}");
+        }
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A shard splits while it has a prepared part.
 
 use super::*;
+use crate::transaction::lock_table::{LockTable, Prepared, Record, Status};
 
 /// Clipped one by one, these ranges would take 20 MB, which is more than a command may have.
 #[test]
@@ -29,4 +30,32 @@ fn a_part_with_many_range_deletes_is_written_after_a_split_at_a_long_key() {
         ["a", "n1", "n2", "o"].map(|key| leader.value(key)),
         [Some("old".into()), None, Some("new".into()), None]
     );
+}
+
+/// Tries every span over a few keys as a read and as a write, with a split at each of those keys.
+#[test]
+fn a_split_keeps_every_lock_record_and_watermark_on_the_side_of_its_key() {
+    let keys = ["a", "b", "c", "d", "e"];
+    let ranges = keys.into_iter().flat_map(|start| keys.map(|end| (start, end))).filter(|it| it.0 < it.1);
+    let ranges = ranges.map(|(start, end)| Change::DeleteRange(start.into(), end.into()));
+    for change in ranges.chain(keys.map(|key| Change::Delete(key.into()))) {
+        let span = change.span().cloned();
+        for (reads, changes) in [(vec![span.clone()], vec![]), (vec![], vec![change])] {
+            let mut table = LockTable::default();
+            table.add_part(id(1, 2), Prepared { primary: "p".into(), time_to_live_ms: 1, reads, changes });
+            table.add_record(id(1, 3), Record { key: span.start().into(), others: Vec::new() });
+            table.bar(id(1, 1));
+
+            for (split_key, key) in keys.into_iter().flat_map(|split_key| keys.map(|key| (split_key, key))) {
+                let (start, end) = if key < split_key { ("", split_key) } else { (split_key, "") };
+                let side = table.within(&KeyRange { start: start.into(), end: end.into() });
+                let state = |table: &LockTable| {
+                    let holder = |access| table.holder(Span::Key(key.as_bytes()), access);
+                    let has_record = matches!(table.status(id(1, 3), &key.into()), Status::Committed);
+                    (holder(Access::Read), holder(Access::Write), has_record, table.is_barred(id(1, 1)))
+                };
+                assert_eq!(state(&side), state(&table), "{span:?} at {key} after a split at {split_key}");
+            }
+        }
+    }
 }
