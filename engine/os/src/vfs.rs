@@ -300,11 +300,12 @@ impl DataPath {
 
     /// Creates a directory and its missing ancestors below the top directory, without syncing them.
     pub fn create_dir_all(&self) -> io::Result<()> {
-        let created = match self.create_dir() {
-            Err(error) if error.kind() == ErrorKind::NotFound && !self.parent().is_root() => {
-                self.parent().create_dir_all().and_then(|()| self.create_dir())
-            }
-            created => created,
+        self.root.check_writable()?;
+        // A missing parent is expected here, so the monitor must not count it as a failure of the disk.
+        let created = match self.call(Action::Create, |disk, path| if_found(disk.create_dir(path))) {
+            Ok(None) if self.parent().is_root() => self.create_dir(),
+            Ok(None) => self.parent().create_dir_all().and_then(|()| self.create_dir()),
+            created => created.map(drop),
         };
         created.or_else(|error| if self.is_dir() { Ok(()) } else { Err(error) })
     }

@@ -320,12 +320,9 @@ fn write(path: &DataPath, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
 }
 
 fn create_empty(path: &DataPath) -> Result<File, DiskError> {
-    let mut file = path.create();
-    if file.is_err() {
-        make_dirs(&path.parent())?;
-        file = path.create();
-    }
-    file.map_err(|error| disk_error("creating", path, &error))
+    // Trying the file first would save a call, but its error would count against the node's health.
+    make_dirs(&path.parent())?;
+    path.create().map_err(|error| disk_error("creating", path, &error))
 }
 
 fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {

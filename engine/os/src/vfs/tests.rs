@@ -18,6 +18,18 @@ fn paths_follow_a_directory_that_is_renamed() {
     assert!(!parent.path().join("new").exists());
 }
 
+/// Each split and each received snapshot does this, which must not make a node look unhealthy.
+#[test]
+fn creating_missing_parents_is_not_a_failure_of_the_disk() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = root_in(&parent);
+    for _ in 0..2 {
+        dir.join("store/t1/tables").create_dir_all().unwrap();
+    }
+    assert!(dir.join("store/t1/tables").is_dir());
+    assert_eq!(dir.monitor().failures(crate::clock::now()), []);
+}
+
 #[test]
 fn a_removed_directory_is_not_created_again_and_accepts_no_writes() {
     let parent = tempfile::tempdir().unwrap();
