@@ -206,9 +206,12 @@ impl Client {
     /// request.
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
         let cells = &self.node_for(key)?.cells;
-        let row = cells.get_now(self.locate(key), key, self.consistency, clock::now)?;
-        cells.served.count(self.consistency);
-        Some(row)
+        // Unwrapping the row and wrapping it again would copy it, which shows in the profile of gets from memory.
+        let row = cells.get_now(self.locate(key), key, self.consistency, clock::now);
+        if row.is_some() {
+            cells.served.count(self.consistency);
+        }
+        row
     }
 
     /// The node in this process, if there is one and the key may be looked up in its published views.
