@@ -75,14 +75,21 @@ fn writers_are_slowed_and_not_refused_while_scans_hold_most_of_the_write_buffer(
     let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();
     let client = engine.client();
     let mut held = Vec::new();
+    let mut puts = 0;
     await_that("a writer is slowed", || {
-        client.put_blocking(held.len().to_string(), [7; 100_000]).unwrap();
+        client.put_blocking(puts.to_string(), [7; 100_000]).unwrap();
+        puts += 1;
         let mut pages = client.pages(ScanOptions::default());
         pages.next_blocking().unwrap().unwrap();
+        // A scan holds a part of the write buffer only if it begins during a flush, which is a matter of chance. So
+        // this may take more scans than a node has views for.
+        if held.len() == 200 {
+            held.clear();
+        }
         held.push(pages);
         metric(&engine, "writes_slowed") > 0
     });
-    assert!(held.len() > 25 && metric(&engine, "busy") == 0, "after {} puts", held.len());
+    assert!(puts > 25 && metric(&engine, "busy") == 0, "after {puts} puts");
 }
 
 #[test]
