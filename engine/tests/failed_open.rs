@@ -32,7 +32,9 @@ fn use_up_descriptors(spare: usize) -> Vec<File> {
 fn running_out_of_descriptors_at_any_step_leaves_no_core_running() {
     setrlimit(Resource::Nofile, Rlimit { current: Some(512), ..getrlimit(Resource::Nofile) }).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let open = || Engine::builder(dir.path()).set("cores", 3).open();
+    // Which step fails depends on timing, because a core's first steps need a descriptor only briefly. But each core
+    // keeps at least one, so with many cores, several attempts must fail between the first core and the last.
+    let open = || Engine::builder(dir.path()).set("cores", 10).open();
     open().unwrap().shutdown();
 
     let mut failed_spawns = 0;

@@ -3,6 +3,7 @@
 use super::file_calls::{Call, watch};
 use super::*;
 use std::fs;
+use std::time::{Duration, Instant};
 
 /// A store that flushes and compacts only on the test's thread, so that this thread's I/O counters include all of it.
 struct Shard {
@@ -39,9 +40,22 @@ impl Shard {
         self.store.flush_ended();
     }
 
+    /// Returns the size of the SSTables on disk, once the background thread has removed those that were replaced.
     fn file_bytes(&self) -> u64 {
-        let files = fs::read_dir(self.dir.path().join("store/t1/tables")).unwrap();
-        files.flat_map(|file| file.unwrap().metadata()).map(|file| file.len()).sum()
+        let listed_bytes = self.store.current_view().tables.unwrap().file_bytes;
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let files = fs::read_dir(self.dir.path().join("store/t1/tables")).unwrap();
+            let bytes = files.flat_map(|file| file.unwrap().metadata()).map(|file| file.len()).sum();
+            if bytes <= listed_bytes {
+                return bytes;
+            }
+            assert!(
+                Instant::now() < deadline,
+                "{bytes} bytes stay on disk, but only {listed_bytes} are listed"
+            );
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     fn estimated_bytes(&self) -> u64 {
