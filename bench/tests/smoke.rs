@@ -7,6 +7,11 @@ fn run(arguments: &[&str]) -> (bool, String) {
     // Run one benchmark at a time, because concurrent runs could starve each other of disk I/O for a whole phase.
     static DISK: Mutex<()> = Mutex::new(());
     let _alone = DISK.lock();
+    run_beside_others(arguments)
+}
+
+/// Like `run`, for a benchmark that mostly waits.
+fn run_beside_others(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_floe-bench"))
         .args(arguments)
         .args(["--dir", env!("CARGO_TARGET_TMPDIR")])
@@ -347,7 +352,9 @@ fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
     let json = file("elastic.json");
     let html = file("elastic.html");
     let line = "elastic --megabytes 2 --move-megabytes 2 --shards 5 --rate 200 --quiet 0";
-    let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
+    let (ok, text) = run_beside_others(
+        &[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat(),
+    );
     assert!(ok, "{text}");
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(json).unwrap()).unwrap();
     for (step, nodes) in report["steps"].as_array().unwrap().iter().zip([5, 5, 3, 3]) {

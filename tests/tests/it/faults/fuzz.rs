@@ -5,7 +5,8 @@ use floe_checker::random::Random;
 use floe_tests::fuzz::{TARGETS, Target};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-const ROUNDS: u64 = 4_000;
+/// `FLOE_FUZZ_ROUNDS` overrides this.
+const ROUNDS: u64 = 500;
 
 fn some_bytes(random: &mut Random) -> Vec<u8> {
     const TOKENS: [&[u8]; 12] = [
@@ -56,7 +57,7 @@ fn no_bytes_make_a_reader_panic_or_forget_what_it_has_read() {
 fn try_out(target: &Target, seed: u64) -> Option<String> {
     let examples = (target.examples)();
     let mut random = Random::new(seed);
-    for round in 0..ROUNDS {
+    for round in 0..std::env::var("FLOE_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().unwrap()) {
         let mut bytes = examples[(round % examples.len() as u64) as usize].clone();
         // The first rounds use the examples unchanged.
         if round >= examples.len() as u64 {

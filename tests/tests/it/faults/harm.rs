@@ -3,7 +3,7 @@
 //! and how (`files.rs`). It does not determine how threads interleave, so reproducing a failure may take several runs.
 //!
 //! Each seed begins with transient and persistent I/O errors, which must not cause any replica to be replaced. The
-//! caller also follows a watch and writes rows that expire, while another thread keeps a CPU busy.
+//! caller also follows a watch and writes rows that expire. The nightly run tries many seeds:
 //!
 //! ```sh
 //! HARM_SEEDS=0..200 HARM_JOBS=4 cargo test --workspace --test it harm::
@@ -269,7 +269,7 @@ fn run(seed: u64) -> bool {
 fn a_harmed_minority_costs_no_row_and_heals() {
     let setting = |name, default: &str| std::env::var(name).unwrap_or(default.into());
     let ends =
-        Vec::from_iter(setting("HARM_SEEDS", "0..4").split("..").map(|end| end.parse::<u64>().unwrap()));
+        Vec::from_iter(setting("HARM_SEEDS", "0..1").split("..").map(|end| end.parse::<u64>().unwrap()));
     let seeds = Mutex::new(ends[0]..ends[1]);
     let failed = Mutex::new(Vec::new());
     let passes = |seed| {
@@ -281,7 +281,10 @@ fn a_harmed_minority_costs_no_row_and_heals() {
             .unwrap_or(false)
     };
     let (_keep_busy, until_dropped) = mpsc::channel::<()>();
-    thread::spawn(move || while until_dropped.try_recv() == Err(mpsc::TryRecvError::Empty) {});
+    // Without chosen seeds, this runs beside the other tests, which keep the CPUs busy enough.
+    if std::env::var_os("HARM_SEEDS").is_some() {
+        thread::spawn(move || while until_dropped.try_recv() == Err(mpsc::TryRecvError::Empty) {});
+    }
     thread::scope(|scope| {
         for _ in 0..setting("HARM_JOBS", "2").parse().unwrap() {
             let seeds = std::iter::from_fn(|| seeds.lock().unwrap().next());

@@ -1,10 +1,8 @@
 //! What a quiesced leader remembers about its followers, and how it uses that when it wakes up.
 
+use crate::group::{led_by_the_first, replica, settle};
 use bytes::Bytes;
 use floe_raft::{Body, Change, EntryKind, FeedState, FollowerStamp, Index, MembershipChange, Message, Raft};
-use group::{led_by_the_first, replica, settle};
-
-mod group;
 
 /// Returns the leader's replication state and match index for each follower.
 fn fed(group: &[Raft]) -> Vec<(FeedState, Index)> {

@@ -1,11 +1,9 @@
 //! `Raft::held_by_all`, the index up to which every replica is known to hold the log. Leaders send it to their
 //! followers, which keep it through elections.
 
+use crate::group::{led_by_the_first, replica, settle};
 use bytes::Bytes;
 use floe_raft::{Body, EntryKind, Index, Message, Nanos, Raft};
-use group::{led_by_the_first, replica, settle};
-
-mod group;
 
 /// A time at which all promises to a leader have expired.
 const LATER: Nanos = 10_000_000_000;

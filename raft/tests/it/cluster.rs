@@ -2,15 +2,13 @@
 //!
 //! It continuously checks the safety properties of the Raft paper's Figure 3: each term has at most one leader, a
 //! leader holds every entry that was committed earlier, and all replicas apply the same entry at each index.
-#![allow(dead_code, unused_imports, reason = "each test binary uses its own part")]
-
 mod describe;
 
 use bytes::Bytes;
 pub use describe::{describe, describe_entry, describe_membership, describe_role};
 use floe_raft::{
     Body, Config, Entry, EntryKind, HardState, Index, LeaderStamp, Mark, Membership, Message, Nanos, Raft,
-    Ready, ReplicaId, Restored, RoleKind, SnapshotInstall, Term, WriteId,
+    Ready, ReplicaId, Restored, SnapshotInstall, Term, WriteId,
 };
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,9 +1,7 @@
 //! Elapsed time is measured by the clock, not by counting ticks (lease rule 5). Time also passes for a replica while it
 //! is stalled, and the late ticks that it receives afterwards add no further time.
 
-mod cluster;
-
-use cluster::{Cluster, replica};
+use crate::cluster::{Cluster, replica};
 use floe_raft::{Config, Message, Nanos, RoleKind};
 use std::collections::VecDeque;
 

@@ -1,10 +1,8 @@
 //! Runs the golden scripts in `testscripts/`, whose README describes the script language. With `FLOE_REWRITE=1`, it
 //! regenerates the expected outputs instead, so review the diff afterwards.
 
-mod cluster;
-
+use crate::cluster::{Cluster, describe_entry, describe_role, replica};
 use bytes::Bytes;
-use cluster::{Cluster, describe_entry, describe_role, replica};
 use floe_raft::{Change, Config, EntryKind, FeedState, MembershipChange, Nanos, ReplicaId};
 use std::path::{Path, PathBuf};
 
@@ -189,7 +187,7 @@ impl Script {
                 }
             }
             "net" => {
-                let lines: Vec<_> = self.cluster.net.iter().map(cluster::describe).collect();
+                let lines: Vec<_> = self.cluster.net.iter().map(crate::cluster::describe).collect();
                 for line in lines {
                     self.cluster.say(line);
                 }
@@ -338,7 +336,7 @@ impl Script {
                 )],
                 "members" => vec![format!(
                     "r{node} {} since {}",
-                    cluster::describe_membership(&status.membership),
+                    crate::cluster::describe_membership(&status.membership),
                     status.membership_index
                 )],
                 "log" => {

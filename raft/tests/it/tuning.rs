@@ -1,10 +1,8 @@
 //! Changing the configuration of a running replica.
 
+use crate::group::{led_by_the_first, replica, said};
 use bytes::Bytes;
 use floe_raft::{Body, Config, EntryKind, Message, Nanos, Raft};
-use group::{led_by_the_first, replica, said};
-
-mod group;
 
 const MS: Nanos = 1_000_000;
 

@@ -1,10 +1,8 @@
 //! Under memory pressure, a leader throttles replication only to the followers that the quorum does not need.
 
+use crate::group::{led_by_the_first, settle};
 use bytes::Bytes;
 use floe_raft::{EntryKind, PeerStatus, Raft};
-use group::{led_by_the_first, settle};
-
-mod group;
 
 fn propose(group: &mut [Raft], entries: u64) {
     for _ in 0..entries {

@@ -1,10 +1,8 @@
 //! Randomized tests of Raft's safety and liveness. The paper's safety properties must hold under any network and disk
 //! faults. Once the faults stop, the group must elect a leader and commit.
 
-mod cluster;
-
+use crate::cluster::{Cluster, replica};
 use bytes::Bytes;
-use cluster::{Cluster, replica};
 use floe_checker::random::Random;
 use floe_raft::quorum::{VoteResult, committed_index, committed_index_joint, vote_result, vote_result_joint};
 use floe_raft::{Change, Config, EntryKind, FeedState, Membership, MembershipChange, ReplicaId};
@@ -98,7 +96,8 @@ impl Run {
         }
         self.check_reads();
         self.cluster.check_leases();
-        let leased = |node: &cluster::Node| node.raft.as_ref().is_some_and(|raft| raft.lease().is_some());
+        let leased =
+            |node: &crate::cluster::Node| node.raft.as_ref().is_some_and(|raft| raft.lease().is_some());
         self.stats.leased += usize::from(self.cluster.nodes.iter().any(leased));
     }
 
@@ -293,9 +292,9 @@ impl Run {
 
     /// Describes the state of the group, with one line per replica.
     fn describe(&self) -> String {
-        let line = |node: &cluster::Node| {
+        let line = |node: &crate::cluster::Node| {
             let status = node.raft().status();
-            let members = cluster::describe_membership(&status.membership);
+            let members = crate::cluster::describe_membership(&status.membership);
             let role = status.role;
             let term = status.term;
             let last = status.last;

@@ -1,9 +1,7 @@
 //! Committed entries that are handed out to be applied: how the caller reads them from the log, and how they affect the
 //! lease.
 
-mod cluster;
-
-use cluster::{Cluster, replica};
+use crate::cluster::{Cluster, replica};
 use floe_raft::{Config, Entry, EntryKind, Index, NotHeld, Raft, Ready};
 use std::ops::Range;
 

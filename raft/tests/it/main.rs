@@ -1,0 +1,17 @@
+//! The integration tests of Raft, which are built as one binary. `cluster` and `group` are their fixtures.
+
+mod applying;
+mod cluster;
+mod conflict;
+mod elapsed;
+mod freshness;
+mod group;
+mod held_by_all;
+mod membership;
+mod nonsense;
+mod pressed;
+mod quiescence;
+mod safety;
+mod scripts;
+mod support;
+mod tuning;
