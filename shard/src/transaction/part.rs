@@ -6,6 +6,7 @@ use super::mutation::{Append, Mutation};
 use super::request::Token;
 use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, hull};
+use crate::changes::separate_range_deletes;
 use crate::command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Command, CommandError, Condition, Effect, FIXED_BYTES, KEY_BYTES_MAX,
     check_bounds, check_key, check_pair, encode_command, encode_put,
@@ -193,6 +194,18 @@ impl Part {
     /// The limit that is exceeded.
     pub fn check(&self) -> Result<(), CommandError> {
         check_limits(self.checks.iter().map(CheckRef::from), &self.changes)
+    }
+
+    /// Replaces the range deletes with their union. This keeps the keys that the part touches, but not the order of its
+    /// writes, so the result must not be applied.
+    pub fn merge_range_deletes(&mut self) {
+        let deletes = Vec::from_iter(self.changes.extract_if(.., |it| matches!(it, Change::DeleteRange(..))));
+        let (union, _) = separate_range_deletes(deletes.iter(), |change| change.span().slices());
+        self.changes.extend(
+            union
+                .map(|span| span.copied().to_range())
+                .map(|it| Change::DeleteRange(it.start.into(), it.end.into())),
+        );
     }
 
     /// Whether the part uses features that release 0.3 cannot apply.

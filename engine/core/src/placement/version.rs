@@ -215,7 +215,7 @@ impl Registry {
     }
 
     /// Raises the version to 0.3 or later. The caller must have checked the nodes' releases.
-    pub(super) fn raise_to(&mut self, version: ClusterVersion) {
+    pub(crate) fn raise_to(&mut self, version: ClusterVersion) {
         self.transactions = Transactions::On;
         if version > ClusterVersion::V0_3 {
             self.finished = self.finished.max(version);

@@ -32,6 +32,11 @@ pub struct Service {
 }
 
 impl Service {
+    /// The coordinator behind the service, for the simulator's faults.
+    pub fn coordinator(&self) -> &Arc<Coordinator> {
+        &self.coordinator
+    }
+
     pub fn new(
         cores: Arc<dyn Port>,
         cluster_state: Arc<ClusterState>,
@@ -134,7 +139,13 @@ impl Service {
             self.cluster_state.check_none_is_outdated().map_err(|error| disabled(error.to_string()))?;
             let enable = Op::Meta(MetaRequest::Change(Change::EnableTransactions(false)).into());
             let failure = match self.cores.send(enable, deadline).await.into_meta() {
-                Ok(_) => break,
+                // The local registry is still behind. Without the version from the response, the first requests would
+                // be restricted to the features of release 0.3.
+                Ok(MetaReply::Changed(registry)) => {
+                    self.coordinator.on_cluster_version(registry.cluster_version());
+                    break;
+                }
+                Ok(_) => return Err(Reply::MISFIT),
                 Err(ControlError::Refused(why)) if state() == Some(Transactions::Off) => {
                     return Err(disabled(why));
                 }
@@ -144,13 +155,7 @@ impl Service {
             };
             backoff.wait(&*self.cores, deadline).await.map_err(|_| failure)?;
         }
-
-        // If the local registry is still behind, ask for the cluster version too. Otherwise the first requests
-        // would be restricted to the features of release 0.3.
         self.look_for_upgrade();
-        if state() != Some(Transactions::On) {
-            self.learn_of(ClusterFeature::ExtendedTransactions, deadline).await;
-        }
         self.is_enabled.store(true, Relaxed);
         Ok(())
     }
@@ -158,4 +163,81 @@ impl Service {
 
 fn disabled(reason: String) -> Reply {
     Reply::Refused(Refusal::Disabled { reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boot_record::Founding;
+    use crate::placement::{Balance, ClusterStateSetup, Policy, Registry};
+    use crate::routing::routing_table::{Position, RoutingTable};
+    use crate::routing::slot::Wait;
+    use crate::transaction::tests::{finish, ready};
+    use floe_shard::{MEMORY_KIND, NodeId};
+
+    /// A placement driver that enables transactions, and then responds to nothing else.
+    struct DyingDriver(Registry);
+
+    impl Port for DyingDriver {
+        fn now(&self) -> Nanos {
+            0
+        }
+        fn wall(&self) -> u64 {
+            0
+        }
+        fn random(&self) -> u64 {
+            0
+        }
+        fn sleep(&self, _: Nanos) -> Wait {
+            ready(Reply::Done)
+        }
+        fn routing_table(&self) -> &RoutingTable {
+            unreachable!("no shard is asked")
+        }
+        fn look_up(&self, _: Position, _: Nanos) -> Wait {
+            unreachable!("no shard is asked")
+        }
+        fn send(&self, op: Op, _: Nanos) -> Wait {
+            ready(match op {
+                Op::Meta(request) if matches!(*request, MetaRequest::Change(_)) => {
+                    Reply::Meta(Ok(MetaReply::Changed(self.0.clone())).into())
+                }
+                _ => Reply::Refused(Refusal::DeadlinePassed),
+            })
+        }
+    }
+
+    /// `sim --transactions --seed 4` found this.
+    #[test]
+    fn a_new_cluster_has_all_features_even_if_its_placement_driver_dies_after_enabling_transactions() {
+        let setup = ClusterStateSetup {
+            cluster: 1,
+            founding: Founding {
+                members: vec![NodeId(1)],
+                shards: 1,
+                replication: 1,
+                boundaries: Vec::new(),
+            },
+            node_info: Default::default(),
+            listed: Default::default(),
+            machine: MEMORY_KIND.into(),
+            can_split: true,
+            can_merge: true,
+            has_files: false,
+            release: ClusterVersion::NEWEST,
+            finishes_alone: false,
+            policy: Policy::new(Balance::Off, 1),
+            interval_ns: 1,
+        };
+        let cluster_state = ClusterState::new(setup, None);
+        let mut registry = cluster_state.first_registry();
+        registry.raise_to(ClusterVersion::NEWEST);
+        let service = Service::new(
+            Arc::new(DyingDriver(registry)),
+            cluster_state,
+            &StartReport::default(),
+            Arc::default(),
+        );
+        assert_eq!(finish(service.check_mutations(1)), Ok(()));
+    }
 }

@@ -32,14 +32,14 @@ impl EmptyShards {
     }
 }
 
-fn ready(reply: Reply) -> Wait {
+pub(super) fn ready(reply: Reply) -> Wait {
     let slot = Slot::new();
     slot.answer(reply);
     Wait { slot, deadline: 0 }
 }
 
-/// Polls a future to completion. It must not wait for anything other than [`EmptyShards`].
-fn finish<T>(future: impl Future<Output = T>) -> T {
+/// Polls a future to completion. It must not wait for anything other than a port that responds immediately.
+pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -122,4 +122,20 @@ fn a_large_commit_that_waits_claims_only_its_own_keys() {
     let (.., LeaderRequest::Claim(claim)) = port.asked.lock().remove(0) else { panic!("it is no claim") };
     let is_claimed = |key: &str| claim.spans.iter().any(|(span, _)| span.overlaps(&Span::Key(key)));
     assert_eq!(["a/0", "b/0", "c/4999"].map(is_claimed), [true, false, true]);
+}
+
+#[test]
+fn a_commit_that_waits_claims_overlapping_range_deletes_as_one_range() {
+    let port = EmptyShards::new();
+    let mut batch = WriteBatch::new();
+    for at in 0..4_000 {
+        batch.delete_range(format!("a/{at:04}"), format!("c/{at:04}"));
+    }
+    let transact = Transact { batch: (&batch).into(), primary: "a/0000".into(), stamp: None };
+    let mut turn = Turn::new(&*port, false, ClusterVersion::NEWEST);
+    let plan = Plan::new(&transact, &port.table.map()).unwrap();
+    finish(turn.wait(plan, Ticket { number: 1, call: 1 }, false, Nanos::MAX)).unwrap();
+    let (.., LeaderRequest::Claim(claim)) = port.asked.lock().remove(0) else { panic!("it is no claim") };
+    assert_eq!(claim.spans.len(), 1);
+    assert_eq!(claim.spans[0].0, Span::Range("a/0000".into(), "c/3999".into()));
 }

@@ -93,6 +93,8 @@ impl<'a> Turn<'a> {
                 *change = Change::Put(append.routing_key(), append.value.clone());
             }
         }
+        // The leader would compare each of thousands of overlapping ranges with all the others.
+        part.merge_range_deletes();
         // Write claims do not conflict with each other, but write locks do. Keys that will be locked are therefore
         // claimed for reading too, which makes the claim exclusive.
         let locked = part.changes.iter().filter(|_| is_locked).map(|it| (it.span(), Access::Read));
