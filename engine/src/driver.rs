@@ -39,7 +39,6 @@ mod requests;
 pub mod ring;
 mod rounds;
 mod send_queue;
-mod zeros;
 
 use self::background::Background;
 use self::choice::choose;

@@ -13,17 +13,14 @@
 //! next process cannot open the directory while this one still writes to it.
 
 mod builder;
-mod checkpoint_files;
 mod entry;
-mod notes;
+mod gossip;
 mod opening;
 mod parts;
-mod recoveries;
 mod registry_watcher;
 mod row_scrub;
 
 pub use self::builder::EngineBuilder;
-use self::checkpoint_files::CheckpointFiles;
 pub use self::opening::Opening;
 use self::parts::Parts;
 use self::registry_watcher::RegistryWatcher;
@@ -31,11 +28,10 @@ use self::row_scrub::RowScrub;
 use crate::client::remote::Connector;
 use crate::client::{Client, LocalNode};
 use crate::config::{Config, Driver, DriverKind, Settings, Store};
-use crate::dir_lock::{DirLock, lock_dir};
 use crate::driver::{self, probe, spawn};
 use crate::error::OpenError;
 use crate::fit;
-use crate::machine_kind::{self, Noted};
+use crate::machine::check_files;
 use crate::mailbox::{Control, Mailbox};
 use crate::node_handle::NodeHandle;
 use crate::open_files;
@@ -50,11 +46,16 @@ use floe_core::protocol::codec::NodeStatus;
 use floe_core::protocol::control::Notice;
 use floe_core::seam::{Event, Failure, StartReport};
 use floe_core::worker::MachineFactory;
+use floe_directory::checkpoint_files::CheckpointFiles;
+use floe_directory::lock::LockError;
+use floe_directory::notes;
+use floe_directory::startup::{OpenDirectory, upgrade_store_formats};
 use floe_os::clock::random;
 use floe_os::space::Needs;
 use floe_os::vfs::DataPath;
 use floe_os::{clock, log_throttle, space};
 use floe_raft::{ConfigError, Nanos};
+use floe_shard::kinds::is_built_in;
 use floe_shard::{MemoryStore, NodeId, ShardId};
 use floe_store::{BackgroundGuard, LsmStore, StoreMetrics, Stores};
 use parking_lot::Mutex;
@@ -101,8 +102,7 @@ struct Running {
     /// Monitors free disk space.
     space_monitor: Option<space::SpaceMonitor>,
     /// Held until the cores have exited.
-    spare: Option<space::Spare>,
-    lock: Option<DirLock>,
+    directory: Option<OpenDirectory>,
 }
 
 impl Engine {
@@ -161,7 +161,7 @@ impl Engine {
     /// Fails if a node is running on the directory, or if `peers.floe` cannot be read or written.
     pub fn recheck_directory(dir: impl AsRef<Path>) -> Result<bool, OpenError> {
         let dir = Opening::default().open_directory(dir.as_ref())?;
-        let _lock = lock_dir(&dir)?;
+        let _lock = lock(&dir)?;
         Ok(PeerStores::recheck(&dir).map_err(Failure::from)?)
     }
 
@@ -193,9 +193,7 @@ impl Engine {
         let keyring = settings.keyring()?;
         opening.set_keyring(keyring.clone());
         let dir = opening.open_directory(&config.dir)?;
-        let lock = lock_dir(&dir)?;
-        // Free the space that the previous start reserved, so that this start succeeds even on a full disk.
-        let spare = space::Spare::release(&dir);
+        let mut directory = lock(&dir)?;
         let listener = listen(config, keyring.as_deref())?;
         let (machines, background) = match machines {
             Some(machines) => (machines, None),
@@ -205,8 +203,10 @@ impl Engine {
         let stores = PeerStores::open_in(&dir).map_err(Failure::from)?;
         // A throwaway instance tells us the state machine's kind and capabilities.
         let empty = machines(ShardId(1));
-        let kind = empty.kind_name();
-        let noted = machine_kind::check_machine(&dir, &*empty).map_err(Failure::Boot)?;
+        directory.check_machine(empty.kind_name())?;
+        if !is_built_in(empty.kind_name()) {
+            check_files(&dir, empty.has_files()).map_err(|error| Failure::Boot(error.to_string()))?;
+        }
         let entry = entry::enter(&mut settings, opening, &dir, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
@@ -220,12 +220,14 @@ impl Engine {
             background.as_ref().map(BackgroundGuard::stores),
         ));
         let mut needs: Box<dyn Fn() -> Needs + Send> = Box::new(Needs::default);
-        if let Some(background) = &background {
-            parts.upgrade_store_formats(background);
+        if let Some(background) = &background
+            && let Some(stores) = background.stores().upgrade()
+        {
+            upgrade_store_formats(&stores, parts.entry.cluster_state.clone());
             needs = Box::new(background.needs());
         }
-        let space_monitor =
-            space::SpaceMonitor::start(&dir, &parts.disk, &spare, needs).map_err(OpenError::Spawn)?;
+        let space_monitor = space::SpaceMonitor::start(&dir, &parts.disk, directory.spare(), needs)
+            .map_err(OpenError::Spawn)?;
 
         opening.begin_step("reading its WAL and restoring its replicas");
         let recovery_begun = clock::now();
@@ -236,8 +238,7 @@ impl Engine {
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
         let space_monitor = Some(space_monitor);
-        let lock = Some(lock);
-        let running = Running { threads, space_monitor, spare: Some(spare), lock, ..Running::default() };
+        let running = Running { threads, space_monitor, directory: Some(directory), ..Running::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
             dir,
@@ -257,27 +258,12 @@ impl Engine {
         spawned.map_err(OpenError::Spawn)?;
         engine.report = engine.await_start(&arrived)?;
         let recovery_ms = ms_since(recovery_begun);
-        engine.finish_recovery(&parts, (noted == Noted::AfterStart).then_some(kind))?;
+        let directory = engine.running.get_mut().directory.as_ref().expect("the node has not been stopped");
+        directory.finish_start(engine.background.get_mut().as_ref(), &engine.metrics)?;
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
         engine.log_started(recovery_ms, ms_since(begun));
         Ok(engine)
-    }
-
-    /// Makes the changes to the directory that had to wait until all replicas were restored.
-    fn finish_recovery(&mut self, parts: &Parts, unrecorded_kind: Option<&str>) -> Result<(), OpenError> {
-        if let Some(spare) = &self.running.get_mut().spare {
-            spare.renew();
-        }
-        // The snapshots were restored successfully, which shows that this kind of state machine wrote them.
-        if let Some(kind) = unrecorded_kind {
-            machine_kind::note(&self.dir, kind).map_err(Failure::Boot)?;
-        }
-        // Only now is it known which store files are unused.
-        if let Some(background) = self.background.get_mut() {
-            parts.remove_strays(background);
-        }
-        Ok(())
     }
 
     /// Shuts the cores down, and waits for their threads.
@@ -564,7 +550,7 @@ impl Engine {
             return;
         }
         let mut running = self.running.lock();
-        if running.lock.is_none() {
+        if running.directory.is_none() {
             // An earlier call has already stopped the node.
             return;
         }
@@ -593,8 +579,7 @@ impl Engine {
 
         // The registry watcher writes to the directory, so it must exit before the lock is released.
         running.registry_watcher = None;
-        running.spare = None;
-        running.lock = None;
+        running.directory = None;
         self.dir.close_root();
         log_throttle::flush();
         tracing::info!(node, duration_ms = ms_since(begun), "node stopped");
@@ -670,6 +655,13 @@ fn spawn_cores(
         threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
     }
     Ok(())
+}
+
+fn lock(dir: &DataPath) -> Result<OpenDirectory, OpenError> {
+    OpenDirectory::lock(dir).map_err(|error| match error {
+        LockError::Held(holder) => OpenError::Locked { dir: dir.to_path_buf(), holder },
+        LockError::Io(source) => OpenError::Dir { dir: dir.to_path_buf(), source },
+    })
 }
 
 fn log_starting(config: &Config, driver: DriverKind) {

@@ -81,7 +81,6 @@ pub mod client;
 mod compat;
 #[doc(hidden)]
 pub mod config;
-mod dir_lock;
 mod dispatch;
 #[doc(hidden)]
 pub mod driver;
@@ -89,10 +88,8 @@ pub mod driver;
 pub mod engine;
 #[doc(hidden)]
 pub mod error;
-mod files;
 mod fit;
 pub mod machine;
-mod machine_kind;
 #[doc(hidden)]
 pub mod mailbox;
 mod node_handle;

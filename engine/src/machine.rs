@@ -49,7 +49,6 @@ mod files_guard;
 mod files_root;
 
 pub(crate) use files_guard::check_files;
-pub(crate) use files_root::FlushError;
 
 use adapter::{Adapter, Kind, SplitMethods};
 use bytes::Bytes;

@@ -8,9 +8,9 @@ pub mod salvage;
 mod wal_patches;
 
 use self::wal_patches::Patch;
-use crate::dir_lock::{LOCK, lock_or_holder};
-use crate::files;
 use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_directory::lock::{LOCK, lock_or_holder};
+use floe_directory::reads;
 use floe_os::vfs::{DataPath, File};
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
 use floe_wal::{Finding, Survey, survey};
@@ -154,10 +154,10 @@ fn read_only(root: &DataPath, patches: &[Patch], call: &DiskCall) -> DiskResult 
     };
     match call {
         DiskCall::List { dir } => {
-            files::list(&root.join(&**dir)).map(DiskDone::Listed).map_err(|error| fail(dir, &error))
+            reads::list(&root.join(&**dir)).map(DiskDone::Listed).map_err(|error| fail(dir, &error))
         }
         DiskCall::Read { path, offset, len } => {
-            let bytes = files::read(&root.join(&**path), *offset, *len);
+            let bytes = reads::read(&root.join(&**path), *offset, *len);
             let patched =
                 |bytes| patches.iter().fold(bytes, |bytes, patch| patch.overlay(path, *offset, bytes));
             bytes.map(patched).map(DiskDone::Read).map_err(|error| fail(path, &error))

@@ -53,8 +53,9 @@ pub use dialer::{DialError, DialSetup};
 pub use floe_core::protocol::hello::{
     HELLO_LEN, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, REPLY_LEN, RefusalCode,
 };
+pub use floe_directory::peers::PeerStoresError;
 pub use peer_prober::PeerProber;
-pub use peer_stores::{PeerStores, PeerStoresError};
+pub use peer_stores::PeerStores;
 
 use crate::mailbox::PeerSocket;
 use floe_shard::CoreAddr;

@@ -514,14 +514,12 @@ bugs! {
     SilentWitnessCounted,
     /// A get of a decided part whose value is long reads the stored row instead of waiting.
     LongDecidedValueSkipped,
+    /// The range deletes of a prepared part are clipped one by one after a split, which can make its command too large.
+    RangesClippedSingly,
     /// A watch poll that parks in the same turn as a write advances the older polls past that write.
     ParkAdvancesOlderPolls,
 
-    // --- the disk
-    /// A driver's cache of open files follows a rename even if it fails.
-    FailedRenameFollowed [hunted: false],
-
-    // --- the durable store, and the start
+    // --- the durable store, the disk calls and the start
     /// An SSTable is not synced before a table list refers to it.
     TableNotSynced,
     /// The directory entries of new SSTables are not synced.
@@ -550,6 +548,16 @@ bugs! {
     CheckpointLosesRanges,
     /// A start loads a checkpoint's rows on top of a tree that is newer.
     OldCheckpointLoaded,
+    /// A driver's cache of open files follows a rename even if it fails.
+    FailedRenameFollowed,
+    /// A snapshot or a boot record is not synced before it is renamed.
+    SavedFileNotSynced,
+    /// The directory entry of a new subdirectory is not synced.
+    DirectoryNotSynced,
+    /// A WAL write through the page cache is not synced.
+    BufferedWriteNotSynced,
+    /// The file of a backup's checkpoint is not synced.
+    CheckpointNotSynced,
     /// A start treats a WAL stream that has lost its segments as a new one.
     LostWalTakenForNew,
 }

@@ -1,10 +1,11 @@
 //! The deliberately wrong logic of planted bugs, which check that the simulator finds such bugs.
 //! `raft/src/planted.rs` lists them.
 
-use crate::QueryResult;
 use crate::group::Replica;
 use crate::split::SavedState;
 use crate::table::ReplicaTable;
+use crate::transaction::Change;
+use crate::{KeyRange, QueryResult};
 use floe_raft::Mark;
 
 /// Omits a row from a page.
@@ -25,4 +26,15 @@ pub(crate) fn replace(child: SavedState, table: &mut ReplicaTable) -> Option<Sav
     let Some(slot) = table.running(child.descriptor.shard) else { return Some(child) };
     table[slot].machine = child.machine.into_inner().expect("nobody has locked it");
     None
+}
+
+/// Clips each range delete to a shard's range, without merging those that overlap.
+pub(crate) fn clip_singly(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
+    let clip = |change: Change| match change.span().copied().clip(range) {
+        Some(own) if matches!(change, Change::DeleteRange(..)) => {
+            Change::DeleteRange(own.start.into(), own.end.into())
+        }
+        _ => change,
+    };
+    changes.into_iter().map(clip).collect()
 }

@@ -6,7 +6,7 @@
 //! | in production | while a [`Simulation`] is installed |
 //! |---|---|
 //! | [`now`], [`since`] and [`crate::clock`] read the system's clocks | they return the simulated time |
-//! | [`sleep`] blocks | it advances the simulated time |
+//! | [`sleep`] and [`wait`] block | they advance the simulated time |
 //! | a [`Pool`] starts threads | it only queues tasks, which the simulator runs one by one |
 //! | [`limit`] returns its argument | it may return less, so that small inputs reach the limit |
 //!
@@ -14,6 +14,7 @@
 
 use crate::pool::Pool;
 use floe_raft::Nanos;
+use parking_lot::{Condvar, MutexGuard};
 use std::cell::{Cell, RefCell};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -35,10 +36,10 @@ thread_local! {
     static SIMULATION: RefCell<Option<Arc<dyn Simulation>>> = const { RefCell::new(None) };
 }
 
-/// Installs a simulation for all code that runs on this thread from now on.
-pub fn simulate(simulation: Arc<dyn Simulation>) {
-    SIMULATION.set(Some(simulation));
-    IS_SIMULATED.set(true);
+/// Installs a simulation for all code that runs on this thread from now on. `None` removes it.
+pub fn simulate(simulation: Option<Arc<dyn Simulation>>) {
+    IS_SIMULATED.set(simulation.is_some());
+    SIMULATION.set(simulation);
 }
 
 /// Calls `call` with this thread's simulation, if it has one.
@@ -65,8 +66,21 @@ pub fn sleep(duration: Duration) {
     }
 }
 
+/// Like [`sleep`], but releases a lock meanwhile, and ends early if `condition` is notified.
+pub fn wait<T>(condition: &Condvar, guard: &mut MutexGuard<'_, T>, duration: Duration) {
+    if if_simulated(|it| it.sleep(duration)).is_none() {
+        condition.wait_for(guard, duration);
+    }
+}
+
 /// Returns the value of a size limit that is not part of any format, so that every value from 1 to `usual` is correct.
 #[inline]
 pub fn limit(usual: u64) -> u64 {
     if_simulated(|it| it.limit(usual)).unwrap_or(usual)
+}
+
+/// Like [`limit`], for a length or a count.
+#[inline]
+pub fn len_limit(usual: usize) -> usize {
+    limit(usual as u64) as usize
 }

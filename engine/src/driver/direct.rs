@@ -1,7 +1,7 @@
 //! Direct I/O for the WAL: the limits that all drivers share, and a probe that tests whether the data directory
 //! supports it.
 
-use super::background::{disk_error, remove};
+use floe_directory::calls::{disk_error, is_direct_refused, remove};
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, File, OpenOptions};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
@@ -9,9 +9,6 @@ use rkyv::util::AlignedVec;
 use std::io;
 use std::sync::Arc;
 
-/// The number of WAL files that are kept open. The newest are kept, because full segments are no longer written. An
-/// evicted file stays open until its last write completes.
-pub(super) const OPEN_MAX: usize = 8;
 /// A write fails after more than this many consecutive short writes that do not complete a block.
 pub(super) const STUCK_MAX: usize = 8;
 /// The size of the probe file.
@@ -45,7 +42,7 @@ pub(super) fn probe_path(root: &DataPath, core: u16) -> DataPath {
 pub(super) fn probe(path: &DataPath) -> Result<Verdict, DiskError> {
     let verdict = match write(path) {
         Ok(()) => Verdict::Works,
-        Err(error) if is_refusal(&error) => Verdict::Refused,
+        Err(error) if is_direct_refused(&error) => Verdict::Refused,
         Err(error) => {
             let error = disk_error("writing", path, &error);
             if error.kind != DiskErrorKind::Full {
@@ -61,11 +58,6 @@ pub(super) fn probe(path: &DataPath) -> Result<Verdict, DiskError> {
     Ok(verdict)
 }
 
-/// Whether the error means that the file system does not support direct writes.
-pub(super) fn is_refusal(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
-}
-
 fn write(path: &DataPath) -> io::Result<()> {
     path.write_synced(&[0; PROBE_LEN])?;
     let file = open(path)?;
@@ -79,7 +71,7 @@ fn write(path: &DataPath) -> io::Result<()> {
 fn is_refused_without_writing(path: &DataPath) -> bool {
     match open(path) {
         Ok(file) => file.direct_io_alignment().is_some_and(|bytes| bytes > BLOCK as u64),
-        Err(error) => is_refusal(&error),
+        Err(error) => is_direct_refused(&error),
     }
 }
 

@@ -11,7 +11,6 @@
 //! Joining is idempotent: after a crash, the node repeats the request with the saved store id and gets the same
 //! node id.
 
-use super::notes::{self, COPY, JOIN};
 use super::opening::Opening;
 use super::random;
 use crate::client::remote::Connector;
@@ -24,6 +23,8 @@ use floe_core::placement::{
     Policy, Registry,
 };
 use floe_core::seam::Failure;
+use floe_directory::cluster_notes;
+use floe_directory::notes::{self, COPY, JOIN};
 use floe_os::clock;
 use floe_os::vfs::DataPath;
 use floe_raft::ConfigError;
@@ -105,7 +106,7 @@ pub(super) fn enter(
     };
 
     let cluster_state = ClusterState::new(setup, copy);
-    super::recoveries::load(&cluster_state, dir).map_err(Failure::from)?;
+    cluster_notes::load_recovery(&cluster_state, dir).map_err(Failure::from)?;
     Ok(Entry { cluster_state, keyring })
 }
 

@@ -1,7 +1,6 @@
 //! Builds the state that a node's cores share, and the setup that each core starts with. `Parts` exists only while
 //! `Engine` is opening.
 
-use super::checkpoint_files::CheckpointFiles;
 use super::entry::Entry;
 use super::random;
 use crate::config::{Config, DriverKind, Settings, Store};
@@ -13,7 +12,6 @@ use crate::node_handle::{Cores, NodeHandle};
 use crate::transport::{DialPool, HelloIdentity, PeerStores};
 use floe_core::merge;
 use floe_core::metrics::CoreMetrics;
-use floe_core::placement::ClusterFeature;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, Event, StartReport};
 use floe_core::transaction::Service;
@@ -21,11 +19,10 @@ use floe_core::tuning::CoreTuning;
 use floe_core::views::read_cell::ReadCells;
 use floe_core::worker::node_budgets::NodeBudgets;
 use floe_core::worker::{MachineFactory, Worker, WorkerConfig};
+use floe_directory::checkpoint_files::CheckpointFiles;
 use floe_os::space::DiskSpace;
 use floe_os::vfs::DataPath;
 use floe_shard::{CoreAddr, Descriptor};
-use floe_store::{BackgroundGuard, Formats};
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
@@ -120,29 +117,6 @@ impl Parts {
         for mailbox in self.mailboxes.iter() {
             mailbox.control(Control::RunTasks(runner.clone()));
         }
-    }
-
-    /// Removes store files that no replica needs. A replica that has lost its snapshot cannot tell which LSM tree
-    /// is its own, so no tree is removed while any replica is awaiting repair.
-    pub fn remove_strays(&self, background: &BackgroundGuard) {
-        let cores = self.metrics.clone();
-        background.remove_strays_once(move || {
-            cores.iter().all(|core| core.replicas_damaged.load(Ordering::Relaxed) == 0)
-        });
-        background
-            .keep_staged(|shard| self.metrics.iter().any(|core| core.leaders.lock().contains_key(&shard)));
-    }
-
-    /// Lets the store write newer file formats as soon as the cluster version allows them.
-    pub fn upgrade_store_formats(&self, background: &BackgroundGuard) {
-        let cluster_state = self.entry.cluster_state.clone();
-        let Some(stores) = background.stores().upgrade() else { return };
-        stores.upgrade_when(move || match cluster_state.cluster_version() {
-            version if version.has(ClusterFeature::PrefixMarkers) => Formats::V0_6,
-            version if version.has(ClusterFeature::CompactIndexes) => Formats::V0_5,
-            version if version.has(ClusterFeature::NewStoreFormats) => Formats::V0_4,
-            _ => Formats::V0_3,
-        });
     }
 
     fn worker(&self, config: &Config, me: CoreAddr) -> WorkerConfig {

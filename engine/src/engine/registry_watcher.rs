@@ -12,13 +12,13 @@
 //! a warning if a different cluster responds at one of them.
 
 use super::entry::addresses_of;
-use super::notes::{self, COPY};
-use super::recoveries::{Gossip, RecoveryNotes};
+use super::gossip::Gossip;
 use crate::client::remote::Connector;
 use crate::config::Config;
 use crate::dispatch::RequestSink;
 use crate::transport::gateway::Gateway;
-use floe_core::placement::{ClusterState, ClusterVersion, MetaReply, MetaRequest, NodeRecord};
+use floe_core::placement::{ClusterState, MetaReply, MetaRequest};
+use floe_directory::cluster_notes::ClusterNotes;
 use floe_os::clock;
 use floe_os::vfs::DataPath;
 use std::io;
@@ -95,8 +95,7 @@ fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until
     let mut told = None;
     let mut learned = 0;
     let mut told_at = 0;
-    let mut saved = Saved { nodes: Vec::new(), version: ClusterVersion::UNKNOWN, has_failed: false };
-    let mut recovery_notes = RecoveryNotes::default();
+    let mut notes = ClusterNotes::default();
     loop {
         let members = cluster_state.members();
         let has_split =
@@ -112,37 +111,12 @@ fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until
 
         // Save after the wait even when stopping, so that the latest state reaches the disk.
         let goes_on = goes_on(until_dropped, LOOK_EVERY);
-        recovery_notes.maybe_save(cluster_state, dir);
-        match cluster_state.why_lost() {
-            Some(_) => gateway.dismiss_clients(),
-            None => saved.maybe_save(cluster_state, dir),
+        notes.maybe_save(cluster_state, dir);
+        if cluster_state.why_lost().is_some() {
+            gateway.dismiss_clients();
         }
         if !goes_on {
             return;
-        }
-    }
-}
-
-/// The parts of the registry that were last saved. Only changes to the nodes or the cluster version cause a save,
-/// because the copy on disk serves to decide which nodes may connect. Moves arrive with the response to the first
-/// report after a restart.
-struct Saved {
-    nodes: Vec<NodeRecord>,
-    version: ClusterVersion,
-    has_failed: bool,
-}
-
-impl Saved {
-    fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &DataPath) {
-        let Some(registry) = cluster_state.registry() else { return };
-        let version = registry.cluster_version();
-        if registry.nodes == self.nodes && version == self.version {
-            return;
-        }
-        match notes::write(dir, COPY, &registry.encode()) {
-            Ok(()) => *self = Self { nodes: registry.nodes.clone(), version, has_failed: false },
-            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
-            Err(error) => tracing::warn!(%error, "can't write {}; will retry", COPY.0),
         }
     }
 }

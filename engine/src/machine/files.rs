@@ -20,9 +20,10 @@
 //! - Cores do no I/O in this module, except to open the root directory, and the files at startup.
 
 use super::adapter::Make;
-use super::files_root::{FlushError, OpenRoot, Root};
+use super::files_root::{OpenRoot, Root};
 use super::{Files, Machine, Result, Task};
 use bytes::Bytes;
+use floe_directory::calls::FlushError;
 use floe_os::clock::random;
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, OpenOptions, if_found};

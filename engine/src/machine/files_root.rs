@@ -4,23 +4,13 @@
 //! therefore kept open while any replica uses it, and each flush checks that the path still leads to it. If not, the
 //! node stops instead of spreading its state over two directories.
 
+use floe_directory::calls::FlushError;
 use floe_os::pool::Pool;
 use floe_os::vfs::DataPath;
 use parking_lot::Mutex;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
-
-/// Why a machine's flush has failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum FlushError {
-    /// The machines' path no longer names their directory, so the node has to stop.
-    #[error("{0}")]
-    Lost(String),
-    /// Any other reason. The flush is retried.
-    #[error("{0}")]
-    Failed(String),
-}
 
 /// The machines' directory, which may be used by one node after another.
 pub(super) struct Root {

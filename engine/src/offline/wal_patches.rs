@@ -1,7 +1,7 @@
 //! The changes with which `floe salvage` makes a WAL readable in spite of corrupt snapshots (`floe_wal::reseal`).
 
-use crate::files;
 use bytes::Bytes;
+use floe_directory::reads;
 use floe_os::vfs::{DataPath, OpenOptions};
 use floe_wal::disk::DiskPath;
 use floe_wal::frame::FRAME_HEAD;
@@ -21,7 +21,7 @@ impl Patch {
     pub(super) fn of(dir: &DataPath, store_uuid: u128, stream: &Survey, finding: &Finding) -> Option<Self> {
         let Finding { file, offset, .. } = finding;
         let segment = stream.segments.iter().find(|segment| segment.file.path == *file)?;
-        let bytes = files::read(&dir.join(&**file), *offset, usize::MAX).ok()?;
+        let bytes = reads::read(&dir.join(&**file), *offset, usize::MAX).ok()?;
         let frame = reseal(store_uuid, stream.stream, segment.file.id, *offset, &bytes)?;
         Some(Self { file: file.clone(), offset: *offset, frame })
     }

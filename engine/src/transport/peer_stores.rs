@@ -24,11 +24,8 @@
 
 use super::{Hello, RefusalCode};
 use floe_core::placement::{ClusterState, NodeRecord};
-use floe_core::protocol::codec::is_sealed;
-use floe_core::protocol::incarnations::{
-    IncarnationsError, MAGIC, Objection, PeerIncarnations, judge_by_registry,
-};
-use floe_core::seam::Failure;
+use floe_core::protocol::incarnations::{Objection, PeerIncarnations, judge_by_registry};
+use floe_directory::peers::{self, FILE, PeerStoresError};
 use floe_os::throttled;
 use floe_os::vfs::DataPath;
 use floe_shard::NodeId;
@@ -42,30 +39,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const FILE: &str = "peers.floe";
 /// How long a hello waits for a newer copy of the registry.
 const NEWS_LIMIT: Duration = Duration::from_millis(300);
-const REMEDY: &str = "Restore it; or, if no node has lost its disk, remove it and it will be recreated";
-
-/// Why the record of peers cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum PeerStoresError {
-    /// The file cannot be read.
-    #[error("{FILE} can't be used: {0}. {REMEDY}")]
-    Read(io::Error),
-    /// The file's checksum is correct, but this build cannot decode it.
-    #[error("{FILE} can't be used: {0}. {REMEDY}")]
-    Decode(IncarnationsError),
-    /// The file cannot be replaced.
-    #[error("{FILE} can't be written: {0}")]
-    Write(io::Error),
-}
-
-impl From<PeerStoresError> for Failure {
-    fn from(error: PeerStoresError) -> Self {
-        Self::Boot(error.to_string())
-    }
-}
 
 /// The durable record of the data directory ids and boots of a node's peers.
 #[derive(Debug)]
@@ -91,8 +66,7 @@ pub struct PeerStores {
 }
 
 impl PeerStores {
-    /// Opens the record in the data directory `dir`. A corrupt file is recreated, because the registry also has
-    /// each node's directory id and boot epoch, and the peers have their own records.
+    /// Opens the record in the data directory `dir`. A corrupt file is recreated.
     ///
     /// # Errors
     /// Fails if the file cannot be read or was written by a later release. The message says why and what to do.
@@ -102,15 +76,7 @@ impl PeerStores {
 
     /// Like [`PeerStores::open`], in a directory that is already open.
     pub(crate) fn open_in(dir: &DataPath) -> Result<Self, PeerStoresError> {
-        let incarnations = match dir.join(FILE).read() {
-            Ok(bytes) if !is_sealed(MAGIC, &bytes) => {
-                tracing::warn!("{FILE} is damaged, so it is recreated");
-                PeerIncarnations::default()
-            }
-            Ok(bytes) => PeerIncarnations::decode(&bytes).map_err(PeerStoresError::Decode)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => PeerIncarnations::default(),
-            Err(error) => return Err(PeerStoresError::Read(error)),
-        };
+        let incarnations = peers::read(dir)?;
         Ok(Self {
             dir: dir.clone(),
             is_older_copy: AtomicBool::new(incarnations.is_older_copy()),
@@ -147,7 +113,7 @@ impl PeerStores {
         let mut incarnations = Self::open_in(dir)?.incarnations.into_inner();
         let was_barred = incarnations.recheck();
         if was_barred {
-            dir.join(FILE).replace(&incarnations.encode()).map_err(PeerStoresError::Write)?;
+            peers::write(dir, &incarnations).map_err(PeerStoresError::Write)?;
         }
         Ok(was_barred)
     }
@@ -366,7 +332,7 @@ impl PeerStores {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("this node has stopped"));
         }
-        self.dir.join(FILE).replace(&next.encode())?;
+        peers::write(&self.dir, &next)?;
         *incarnations = next;
         Ok(())
     }
@@ -376,6 +342,7 @@ impl PeerStores {
 mod tests {
     use super::super::HelloIdentity;
     use super::*;
+    use floe_core::protocol::incarnations::MAGIC;
     use std::fs;
 
     fn hello(node: u64, store_uuid: u128) -> Hello {

@@ -374,6 +374,7 @@ fn clipped(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
     if !changes.iter().any(is_outside) {
         return changes;
     }
+    if_planted!(Bug::RangesClippedSingly => return crate::planted::clip_singly(changes, range));
     let (deleted, others) = separate_range_deletes(changes.iter(), |change| change.span().slices());
     let deleted = deleted.filter_map(|span| span.copied().clip(range));
     let deleted = deleted.map(|own| Change::DeleteRange(own.start.into(), own.end.into()));

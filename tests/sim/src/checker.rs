@@ -10,6 +10,7 @@ pub mod gaps;
 pub mod intent;
 pub mod mirrors;
 pub mod moves;
+pub(crate) mod protocol;
 pub mod raft_safety;
 pub mod ranges;
 pub mod recovery;

@@ -14,6 +14,7 @@
 use crate::addresses::Addresses;
 use crate::checker::Violation;
 use crate::checker::ages::Ages;
+use crate::checker::protocol::Invariants;
 use crate::checker::raft_safety::RaftSafety;
 use crate::checker::ranges::Ranges;
 use crate::checker::recovery::Recovery;
@@ -34,7 +35,7 @@ use crate::run::FAULTS_MIN;
 use crate::splits::Splits;
 use crate::store::StoreWorld;
 use crate::trace::Trace;
-use crate::transactions::Transactions;
+use crate::transactions::{TRANSACTIONS, Transactions};
 use crate::upgrade::Upgrade;
 use crate::wipe::Wipes;
 use floe_checker::random::Random;
@@ -74,6 +75,7 @@ pub struct Cluster {
     pub(crate) ages: Ages,
     pub(crate) recovery: Recovery,
     pub(crate) ranges: Ranges,
+    pub(crate) protocol: Invariants,
     /// The trace of the run.
     pub trace: Trace,
     /// The current data shards, updated as splits and merges take effect.
@@ -156,6 +158,7 @@ impl Cluster {
             ages: Ages::default(),
             recovery: Recovery::default(),
             ranges: Ranges::default(),
+            protocol: Invariants::default(),
             trace: Trace::new(plan.prints),
             founded: shards.clone(),
             splits: Splits::default(),
@@ -179,7 +182,7 @@ impl Cluster {
             addresses: Addresses::default(),
             wipes: Wipes::default(),
             elastic: Elastic::default(),
-            stores: StoreWorld::new(plan.seed),
+            stores: StoreWorld::new(&plan),
             violation: None,
             probes: BTreeMap::new(),
             steps: 0,
@@ -495,6 +498,7 @@ impl Cluster {
                 let event = match class {
                     OpClass::Shard => Event::Answer(client, Some(answer)),
                     OpClass::Coordination => Event::Result(client, answer),
+                    OpClass::Meta if TRANSACTIONS.contains(&client) => Event::Result(client, answer),
                     OpClass::Meta => Event::Reply(client, answer.into_meta().into()),
                 };
                 let after = self.random.skewed(10 * US);

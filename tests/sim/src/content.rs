@@ -64,13 +64,21 @@ impl Content {
         let len = self.len.saturating_sub(offset).min(len as u64) as usize;
         let mut buffer = AlignedVec::<16>::with_capacity(len);
         buffer.resize(len, 0);
+        self.read_into(offset, &mut buffer);
+        Bytes::from_owner(buffer)
+    }
+
+    /// Fills as much of `buffer` as the file has bytes for, and returns that number. `offset` is a sector's start.
+    pub(super) fn read_into(&self, offset: u64, buffer: &mut [u8]) -> usize {
+        let len = self.len.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        buffer[..len].fill(0);
         let sectors = offset / SECTOR_U64..(offset + len as u64).div_ceil(SECTOR_U64);
-        for (&number, bytes) in self.sectors.range(sectors) {
+        for (&number, bytes) in self.sectors.range(sectors).filter(|_| len > 0) {
             let at = (number * SECTOR_U64 - offset) as usize;
             let part = SECTOR.min(len - at);
             buffer[at..at + part].copy_from_slice(&bytes[..part]);
         }
-        Bytes::from_owner(buffer)
+        len
     }
 }
 

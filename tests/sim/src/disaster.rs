@@ -339,7 +339,9 @@ impl Cluster {
                 let cores = self.nodes[node].process.as_ref().map_or(0, |it| it.cores.len() as u16);
                 let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
                 // Save a pending plan, as a real node's background thread would.
-                if let Some(plan) = state.unsaved_plan() {
+                if !self.nodes[node].save_cluster_notes()
+                    && let Some(plan) = state.unsaved_plan()
+                {
                     self.nodes[node].papers.recovery = Some(plan.clone());
                     state.on_plan_saved(plan, self.now());
                 }

@@ -8,33 +8,38 @@
 //! - If only the *process* is killed, the sectors that have landed are visible to the next process, but may not be
 //!   durable. A later power failure can still take them away, sector by sector. This models a device's volatile
 //!   cache.
-//! - A `Create` or `Save` syncs the file's contents, but not its directory entry.
-//! - Changes to directory entries (creations, renames and removals) are durable after a `SyncDir` that was issued
-//!   after they completed. Until then, any subset of them may survive. A rename is atomic.
+//! - Data that is written through the page cache is durable after its file is synced.
+//! - Changes to directory entries (creations, renames and removals) are durable after a sync of the directory that
+//!   was issued after they completed. Until then, any subset of them may survive. A rename is atomic.
 //!
-//! A call takes effect when it completes, not when it is issued. The disk panics if a caller breaks a contract of
+//! A call takes effect when it completes, not when it is issued. The product's code then carries it out, with system
+//! calls on `volume.rs`. Direct writes are the exception, because a driver passes those to the kernel. They go to the
+//! file that the product's cache of open files has for their path.
+//!
+//! The disk panics if a caller breaks a contract of
 //! [`DiskCall`], such as by an unaligned write or by overlapping writes in flight, because that is a bug in the
 //! caller. The files of state machines are modeled separately, by [`StoreFiles`] and [`Files`].
 
 mod copy;
 mod crash;
 mod loss;
+mod volume;
 
 pub use copy::DiskCopy;
 pub use crash::Crash;
 
-use crate::content::{Content, SECTOR, SECTOR_U64, encoded, written};
+use crate::content::{Content, SECTOR, SECTOR_U64, encoded};
 use crate::damage::FrameLog;
 use crate::machine::Files;
 use crate::store::StoreFiles;
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_shard::state_machine::{Dump, Job};
+use floe_directory::open_segments::OpenSegments;
 use floe_wal::disk::{
-    BLOCK, DirEntry, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, OpOwner,
+    BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, OpId, OpOwner,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use volume::Mounted;
 
 /// A disk's behavior. Faults change it during a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,6 +117,15 @@ pub(super) struct File {
     unsynced: BTreeSet<u64>,
 }
 
+impl File {
+    fn sync(&mut self) {
+        for sector in std::mem::take(&mut self.unsynced) {
+            self.durable.copy_sector(&self.live, sector);
+        }
+        self.durable.len = self.live.len;
+    }
+}
+
 /// A change of one directory that isn't durable yet.
 #[derive(Clone, Debug)]
 enum DirChange {
@@ -146,29 +160,19 @@ impl DirChange {
     }
 }
 
-/// The work of a call in flight. The paths of reads and writes were resolved to inodes when it was issued.
+/// The work of a call in flight.
 #[derive(Debug)]
 enum Work {
-    List { dir: DiskPath },
-    Create { path: DiskPath, len: u64 },
-    Rename { from: DiskPath, to: DiskPath },
-    Remove { path: DiskPath },
-    SyncDir { dir: DiskPath, changes: u64 },
-    Read { inode: Inode, offset: u64, len: usize },
-    Write { path: DiskPath, inode: Inode, offset: u64, data: Bytes },
-    Save { path: DiskPath, data: Later<Box<dyn Dump>> },
-    Serialize { path: DiskPath, data: Later<Box<dyn Dump>> },
-    Run(Later<Job>),
+    /// Its file was opened when it was issued.
+    Write {
+        path: DiskPath,
+        inode: Inode,
+        offset: u64,
+        data: Bytes,
+    },
+    /// Any other call, and the number of directory changes that were made before it was issued.
+    Other(DiskCall, u64),
     Fail(DiskError),
-}
-
-/// Wraps work that runs when its call completes, and gives it a `Debug` implementation.
-struct Later<T>(T);
-
-impl<T> fmt::Debug for Later<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("later")
-    }
 }
 
 /// A call in flight, with the error that was drawn for it.
@@ -191,23 +195,36 @@ pub struct Disk {
     pub(super) names: BTreeMap<DiskPath, Inode>,
     durable_names: BTreeMap<DiskPath, Inode>,
     dirs: BTreeSet<DiskPath>,
+    /// The directories that a power failure would remove.
+    unsynced_dirs: BTreeSet<DiskPath>,
     /// Changes of directories that aren't durable, numbered in order.
     changes: BTreeMap<u64, DirChange>,
     change_next: u64,
+    /// A sync by the running call covers the changes with lower numbers.
+    changes_before_call: u64,
     pub(super) files: BTreeMap<Inode, File>,
     inode_next: Inode,
     /// Errors injected so far.
     pub errors: u64,
     in_flight: BTreeMap<u64, InFlight>,
     pub(super) ticket_next: u64,
+    mounted: Option<Mounted>,
+    /// If not, WAL writes go through the page cache.
+    has_direct_io: bool,
+    /// How often creations and renames fail for lack of space, as on a copy-on-write file system that is nearly full.
+    no_room_percent: u64,
+    /// The files that each core has open for direct writes.
+    open_segments: BTreeMap<u16, OpenSegments<Inode>>,
     /// The calls that would have completed if the disk were not stuck.
     held: Vec<u64>,
     pub(super) frames: FrameLog,
     pub(super) damaged: BTreeSet<Inode>,
     /// Whether files have been deleted or emptied behind the back of its node.
     pub(super) has_lost_files: bool,
-    /// The files of the real durable store.
+    /// The files of the real durable store, and those that a real start keeps.
     pub store_files: StoreFiles,
+    /// What those were at an earlier start.
+    pub(crate) older_store_files: Option<StoreFiles>,
     /// The files of the node's other state machines.
     pub machine_files: Files,
     /// Every snapshot that was serialized in memory, by the name of its file. The checks use this for snapshots that
@@ -227,18 +244,25 @@ impl Disk {
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             dirs: BTreeSet::from(["".into()]),
+            unsynced_dirs: BTreeSet::new(),
             changes: BTreeMap::new(),
             change_next: 0,
+            changes_before_call: 0,
             files: BTreeMap::new(),
             inode_next: 1,
             errors: 0,
             in_flight: BTreeMap::new(),
             ticket_next: 0,
+            mounted: None,
+            has_direct_io: true,
+            no_room_percent: 0,
+            open_segments: BTreeMap::new(),
             held: Vec::new(),
             frames: FrameLog::default(),
             damaged: BTreeSet::new(),
             has_lost_files: false,
             store_files: StoreFiles::default(),
+            older_store_files: None,
             machine_files: Files::default(),
             serialized: BTreeMap::new(),
             serialized_since_start: Vec::new(),
@@ -249,7 +273,7 @@ impl Disk {
     pub fn issue(&mut self, core: u16, op: OpId, call: DiskCall) -> (u64, u64) {
         let latency = self.latency(&call);
         let fault = self.draw_fault(&call);
-        let work = self.resolve(call);
+        let work = self.resolve(core, call);
         self.assert_no_overlap(&work);
         let ticket = self.ticket_next;
         self.ticket_next += 1;
@@ -272,11 +296,13 @@ impl Disk {
         let result = match fault {
             Some(kind) => {
                 self.errors += 1;
-                // A call that fails may still have had part of its effect.
-                self.with_store_faults(|disk| {
-                    disk.store_files.fail_soon();
-                    disk.land_partly(work, Crash::Process);
-                });
+                // A call that fails may still have had part of its effect, unless it is a rename that had no room.
+                if kind != DiskErrorKind::Full || !matches!(work, Work::Other(DiskCall::Rename { .. }, _)) {
+                    self.with_store_faults(|disk| {
+                        disk.store_files.fail_soon();
+                        disk.land_partly(work, Crash::Process);
+                    });
+                }
                 Err(DiskError { kind, message: format!("injected {kind:?}") })
             }
             None => self.with_store_faults(|disk| disk.perform(work)),
@@ -295,6 +321,7 @@ impl Disk {
     /// Cancels the planned error, and those that were drawn for calls in flight.
     pub(crate) fn cancel_errors(&mut self) {
         self.fails_at = None;
+        self.no_room_percent = 0;
         for call in self.in_flight.values_mut() {
             call.fault = None;
         }
@@ -310,7 +337,7 @@ impl Disk {
         let names = self.names.values().chain(self.durable_names.values()).copied();
         let changes = self.changes.values().filter_map(inode_of);
         let calls = self.in_flight.values().filter_map(|call| match call.work {
-            Work::Read { inode, .. } | Work::Write { inode, .. } => Some(inode),
+            Work::Write { inode, .. } => Some(inode),
             _ => None,
         });
         let reachable: BTreeSet<Inode> = names.chain(changes).chain(calls).collect();
@@ -357,47 +384,39 @@ impl Disk {
         let grows = CallKind::of(call) == CallKind::Create;
         let writes =
             grows || matches!(call, DiskCall::Write { .. } | DiskCall::SyncDir { .. } | DiskCall::Run { .. });
-        if grows && self.profile.full {
+        let needs_room = matches!(call, DiskCall::Create { .. } | DiskCall::Rename { .. });
+        let lacks_room = needs_room && self.no_room_percent > 0 && self.random.percent(self.no_room_percent);
+        if grows && self.profile.full || lacks_room {
             return Some(DiskErrorKind::Full);
         }
         (writes && self.random.chance_ppm(self.profile.write_error_ppm)).then_some(DiskErrorKind::Io)
     }
 
-    fn resolve(&self, call: DiskCall) -> Work {
-        let inode_of = |path: &DiskPath| self.names.get(path).copied();
-        let missing = |path: &DiskPath| Work::Fail(not_found(path));
-        match call {
-            DiskCall::List { dir } => Work::List { dir },
-            DiskCall::Create { path, len } => {
-                assert!(
-                    len.is_multiple_of(BLOCK as u64),
-                    "creating {path} with {len} bytes, not whole blocks"
-                );
-                Work::Create { path, len }
+    fn resolve(&mut self, core: u16, call: DiskCall) -> Work {
+        let is_aligned = |number: u64| number.is_multiple_of(BLOCK as u64);
+        let keeps_contract = match &call {
+            DiskCall::Create { len, .. } => is_aligned(*len),
+            DiskCall::Read { offset, .. } => is_aligned(*offset),
+            DiskCall::Write { offset, data, .. } => is_aligned(*offset) && is_aligned(data.len() as u64),
+            _ => true,
+        };
+        assert!(keeps_contract, "{call:?} is not in whole blocks");
+
+        let open = self.open_segments.entry(core).or_default();
+        open.close_affected(&call);
+        let DiskCall::Write { path, offset, data } = call else { return Work::Other(call, self.change_next) };
+        let inode = match (open.get(&path), self.names.get(&path)) {
+            (Some(inode), _) => inode,
+            (None, Some(&inode)) => {
+                open.insert(path.clone(), inode);
+                inode
             }
-            DiskCall::Rename { from, to } => Work::Rename { from, to },
-            DiskCall::Remove { path } => Work::Remove { path },
-            DiskCall::SyncDir { dir } => Work::SyncDir { dir, changes: self.change_next },
-            DiskCall::Read { path, offset, len } => {
-                assert!(
-                    offset.is_multiple_of(BLOCK as u64),
-                    "reading {path} at {offset}, not a block's start"
-                );
-                inode_of(&path).map_or_else(|| missing(&path), |inode| Work::Read { inode, offset, len })
+            (None, None) => {
+                let message = format!("{path}: no such file or directory");
+                return Work::Fail(DiskError { kind: DiskErrorKind::NotFound, message });
             }
-            DiskCall::Write { path, offset, data } => {
-                let aligned = offset.is_multiple_of(BLOCK as u64) && data.len().is_multiple_of(BLOCK);
-                assert!(aligned, "writing {path} at {offset}+{}, not whole blocks", data.len());
-                let data = encoded(&*data);
-                match inode_of(&path) {
-                    Some(inode) => Work::Write { path, inode, offset, data },
-                    None => missing(&path),
-                }
-            }
-            DiskCall::Save { path, data, .. } => Work::Save { path, data: Later(data) },
-            DiskCall::Serialize { path, data } => Work::Serialize { path, data: Later(data) },
-            DiskCall::Run { job, .. } => Work::Run(Later(job)),
-        }
+        };
+        Work::Write { path, inode, offset, data: encoded(&*data) }
     }
 
     /// Panics if two writes in flight put different data into the same bytes. Either could win, so no caller may do
@@ -422,71 +441,30 @@ impl Disk {
     }
 
     fn perform(&mut self, work: Work) -> DiskResult {
-        match work {
-            Work::List { dir } => return Ok(DiskDone::Listed(self.list(&dir))),
-            Work::Read { inode, offset, len } => {
-                return Ok(DiskDone::Read(self.files[&inode].live.read(offset, len)));
-            }
+        let call = match work {
             Work::Fail(error) => return Err(error),
-            Work::Create { path, len } => self.replace(&path, Content::zeros(len)),
-            Work::Save { path, data } => {
-                let data = written(data.0)?;
-                self.replace(&path, Content::of(&data));
-                return Ok(DiskDone::Saved(data.len() as u64));
-            }
-            Work::Serialize { path, data } => {
-                let snapshot = written(data.0)?;
-                self.serialized.insert(path.clone(), snapshot.clone());
-                self.serialized_since_start.push(path);
-                return Ok(DiskDone::Read(snapshot));
-            }
-            Work::Run(Later(job)) => {
-                let failed = |message| DiskError { kind: DiskErrorKind::Io, message };
-                return job().map(DiskDone::Ran).map_err(failed);
-            }
-            Work::Rename { from, to } => {
-                let inode = *self.names.get(&from).ok_or_else(|| not_found(&from))?;
-                self.existing_dir(parent(&to))?;
-                self.change(DirChange::Rename { from, to, inode });
-            }
-            Work::Remove { path } => {
-                if self.names.contains_key(&path) {
-                    self.change(DirChange::Unlink { path });
-                }
-            }
-            Work::SyncDir { dir, changes } => {
-                self.existing_dir(&dir)?;
-                self.sync_dir(&dir, changes);
+            Work::Other(call, changes) => {
+                self.changes_before_call = changes;
+                call
             }
             Work::Write { path, inode, offset, data } => {
                 if let Some(file) = self.files.get(&inode) {
                     self.frames.written(parent(&path), inode, offset, &data, &file.live);
                 }
-                self.write(inode, offset, &data, |_| (true, true));
+                if self.has_direct_io {
+                    self.write(inode, offset, &data, |_| (true, true));
+                    return Ok(DiskDone::Done);
+                }
+                DiskCall::Write { path, offset, data: Box::new(data) }
             }
+        };
+        let serialized = if let DiskCall::Serialize { path, .. } = &call { Some(path.clone()) } else { None };
+        let done = self.lend(|_, executor| executor.carry_out(call))?;
+        if let (Some(path), DiskDone::Read(snapshot)) = (serialized, &done) {
+            self.serialized.insert(path.clone(), snapshot.clone());
+            self.serialized_since_start.push(path);
         }
-        Ok(DiskDone::Done)
-    }
-
-    fn list(&self, dir: &str) -> Vec<DirEntry> {
-        if dir == "store" {
-            let entry = |tree| DirEntry { name: format!("t{tree}"), len: 0, is_dir: true };
-            return self.store_files.trees().into_iter().map(entry).collect();
-        }
-        let files = self.names.iter().filter(|(path, _)| parent(path) == dir).map(|(path, inode)| DirEntry {
-            name: name(path).into(),
-            len: self.files[inode].live.len,
-            is_dir: false,
-        });
-        let dirs = self.dirs.iter().filter(|path| !path.is_empty() && parent(path) == dir);
-        let dirs = dirs.map(|path| DirEntry { name: name(path).into(), len: 0, is_dir: true });
-        let mut entries: Vec<DirEntry> = files.chain(dirs).collect();
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
-        entries
-    }
-
-    fn existing_dir(&self, dir: &str) -> Result<(), DiskError> {
-        if self.dirs.contains(dir) { Ok(()) } else { Err(not_found(dir)) }
+        Ok(done)
     }
 
     fn make_dirs(&mut self, path: &str) {
@@ -525,16 +503,19 @@ impl Disk {
         self.change_next += 1;
     }
 
-    fn replace(&mut self, path: &DiskPath, content: Content) {
+    /// Durably replaces a file's contents.
+    fn replace(&mut self, path: &DiskPath, content: Content) -> Inode {
         let inode = self.open(path);
         self.frames.forget(inode);
         self.damaged.remove(&inode);
         let file = File { live: content.clone(), durable: content, unsynced: BTreeSet::new() };
         self.files.insert(inode, file);
+        inode
     }
 
     /// Makes the changes of a directory durable whose numbers are below `changes`.
     fn sync_dir(&mut self, dir: &str, changes: u64) {
+        self.unsynced_dirs.retain(|child| parent(child) != dir);
         let synced: Vec<u64> = self
             .changes
             .range(..changes)
@@ -584,14 +565,6 @@ fn inode_of(change: &DirChange) -> Option<Inode> {
 
 fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(dir, _)| dir)
-}
-
-fn name(path: &str) -> &str {
-    path.rsplit_once('/').map_or(path, |(_, name)| name)
-}
-
-fn not_found(path: &str) -> DiskError {
-    DiskError { kind: DiskErrorKind::NotFound, message: format!("{path}: no such file or directory") }
 }
 
 /// Converts an op id into a number for the trace hash.

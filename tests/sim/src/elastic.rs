@@ -253,7 +253,7 @@ impl Cluster {
         else {
             return Ok(());
         };
-        if self.steps.is_multiple_of(8) {
+        if self.steps.is_multiple_of(8) && !self.nodes[node].save_cluster_notes() {
             self.nodes[node].papers.copy = Some(registry.clone());
         }
         for order in registry.moves() {

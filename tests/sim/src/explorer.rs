@@ -20,10 +20,10 @@
 //! | `requests` | carries requests and responses, and retries like a core's router |
 //! | `leader`, `log` | one shard, and what survives a change of its leader |
 //! | `operator` | splits, merges, and repetitions of background tasks |
-//! | `invariants` | the checks across shards |
+//! | `effects` | tells the checkers when each write takes effect |
 
 mod calls;
-mod invariants;
+mod effects;
 mod leader;
 mod log;
 mod node;
@@ -37,7 +37,7 @@ mod tests;
 
 pub use scenario::{NUMBERS, Scenario};
 
-use self::invariants::Invariants;
+use self::effects::Effects;
 use self::leader::{Input, Leader, Turn};
 use self::node::Node;
 use self::operator::{Goal, Operator, Task};
@@ -46,7 +46,9 @@ use self::requests::{Message, Requests};
 use self::scenario::Features;
 use self::scheduler::{Disturbance, Lane, Scheduler, Target};
 use crate::checker::Violation;
+use crate::checker::protocol::Invariants;
 use crate::clock::SEC;
+use crate::environment::Environment;
 use crate::machine::{Files, Shelf};
 use floe_core::op::Reply;
 use floe_core::routing::slot::Slot;
@@ -106,6 +108,7 @@ struct Explorer {
     requests: Requests,
     operator: Operator,
     invariants: Invariants,
+    effects: Effects,
     files: Files,
     machines: MachineFactory,
     /// The number of clients that have not ended.
@@ -115,6 +118,7 @@ struct Explorer {
 /// Runs a scenario.
 pub fn explore(scenario: &Scenario) -> Report {
     crate::run::plant(scenario.bug);
+    Environment::install(scenario.seed, Features::draw(scenario.seed).has_small_limits);
     let mut explorer = Explorer::new(scenario);
     let violation = explorer.run(scenario).err();
     let mut counts = explorer.scheduler.counts.clone();
@@ -139,6 +143,7 @@ impl Explorer {
             requests: Requests::default(),
             operator: Operator::new(&shards),
             invariants: Invariants::default(),
+            effects: Effects::default(),
             machines: Shelf::factory(&files, u64::MAX),
             open_clients: 0,
             features,
@@ -229,6 +234,8 @@ impl Explorer {
                 Mail::Sleep { node, until, slot, reply } => {
                     self.scheduler.timer(Lane::of_node(node, "sleep"), until, Event::Wake(slot, reply))
                 }
+                // The placement driver rejects such a boundary.
+                Mail::SplitAt(key) if key.len() > floe_shard::KEY_BYTES_MAX => {}
                 Mail::SplitAt(key) => self.adopt_goal(Goal::Split(key)),
                 Mail::ClientEnded => self.open_clients -= 1,
             }
@@ -289,9 +296,9 @@ impl Explorer {
             self.leaders[&shard].report_gap_causes(&mut checkers.gap_causes);
         }
         for applied in self.files.take_applied() {
-            self.invariants.on_applied(now, applied, self.mailbox.swept_through(), checkers);
+            self.effects.on_applied(now, applied, self.mailbox.swept_through(), checkers);
         }
-        self.invariants.observe(&self.leaders[&shard]);
+        self.invariants.observe_leader(shard, &self.leaders[&shard].multi);
         self.invariants.check()
     }
 
@@ -311,7 +318,7 @@ impl Explorer {
                 }
                 let now = self.scheduler.now();
                 self.leader(child).adopt(now, *half);
-                self.invariants.observe(&self.leaders[&child]);
+                self.invariants.observe_leader(child, &self.leaders[&child].multi);
                 self.request_turn(child);
             }
             SplitEvent::Finished { parent, child } => self.deliver(parent, Input::SplitFinished(child)),

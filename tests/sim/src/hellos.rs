@@ -15,8 +15,9 @@ use floe_shard::{CoreAddr, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The files in a node's directory that concern its identity and its cluster. The simulator keeps them in memory.
-/// Handshakes need the contents of `peers.floe` and of the boot record.
+/// The files in a node's directory that concern its identity and its cluster. With the real store, they are
+/// saved and loaded by the product's code (`directory.rs`). Handshakes need the contents of `peers.floe` and of the
+/// boot record.
 #[derive(Clone, Debug, Default)]
 pub struct Papers {
     pub(crate) incarnations: PeerIncarnations,
@@ -74,6 +75,7 @@ impl Cluster {
             if let Some(last) = other.papers.met.get(&node) {
                 other.papers.incarnations.record_again(last, store_uuid, boot_epoch);
             }
+            other.save_peers();
         }
     }
 
@@ -190,6 +192,7 @@ impl Cluster {
         for (end, hello) in [(ends[0], hellos[1]), (ends[1], hellos[0])] {
             self.nodes[end].papers.incarnations.record(&hello);
             self.nodes[end].papers.met.insert(hello.node, hello);
+            self.nodes[end].save_peers();
         }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
             let Some(cluster_state) = self.nodes[end].cluster_state() else { continue };

@@ -75,6 +75,7 @@ impl Cluster {
     fn wait_for_no_leaks(&mut self) -> Result<Vec<String>, Violation> {
         let end = self.now() + PATIENCE_NS;
         loop {
+            self.drop_checkpoints();
             let left: Vec<String> = self.nodes.iter().flat_map(left_on).collect();
             if left.is_empty() || self.now() >= end {
                 return Ok(left);

@@ -22,7 +22,7 @@
 //! | | `disk`, `content`, `damage` | files with separate live and durable contents; corruption |
 //! | | `node`, `lifecycle` | nodes, and how their processes start, stop and fail |
 //! | | `addresses`, `hellos` | peer discovery and the connection handshake |
-//! | | `store` | the real durable store, on a simulated file system |
+//! | | `store`, `directory`, `environment` | the real store and start, on a simulated file system |
 //! | | `machine`, `counter` | a model of the durable store; a custom state machine |
 //! | clients | `client`, `calls` | plain operations, their history, and how they reach a node |
 //! | | `routed_requests` | routing across splits, and exactly-once writes |
@@ -34,6 +34,7 @@
 //! | checks | `checker`, `step_checks` | the checkers, and the code that feeds them after each step |
 //! | | `support`, `idle`, `trial` | leases, and the behavior of idle Raft groups |
 //! | | `leaks` | no orphaned file is left at the end |
+//! | | `offline` | the offline checks of the WAL and the SSTables raise no false alarm |
 //! | second harness | `explorer` | the protocols of transactions in small scenarios, without a cluster |
 //!
 //! # Terms
@@ -59,9 +60,11 @@ mod content;
 mod counter;
 pub mod coverage;
 pub mod damage;
+mod directory;
 mod disaster;
 pub mod disk;
 mod elastic;
+mod environment;
 mod event;
 pub mod explorer;
 pub mod fault;
@@ -77,6 +80,7 @@ mod members;
 mod merges;
 pub mod network;
 pub mod node;
+mod offline;
 mod older_copy;
 pub mod plan;
 mod routed_requests;

@@ -20,7 +20,22 @@ impl Cluster {
             return;
         }
         let now = self.now();
-        let process = Process::start(&mut self.nodes[node], now, &self.plan, &self.founded, &self.stores);
+        self.inspect_offline(node);
+        let errors_before = self.nodes[node].disk.errors;
+        let has_faults = self.faults_on && self.nodes[node].incarnation > 0;
+        let process = match Process::start(
+            &mut self.nodes[node],
+            now,
+            &self.plan,
+            &self.founded,
+            &self.stores,
+            has_faults,
+        ) {
+            Ok(process) => process,
+            Err(error) => {
+                return self.on_start_failed(node, &error, self.nodes[node].disk.errors > errors_before);
+            }
+        };
         let Node { id, incarnation, .. } = self.nodes[node];
         let cores = process.cores.len() as u16;
         self.trace.note(now, &[1, id.0, incarnation, u64::from(cores)], || {
@@ -30,6 +45,7 @@ impl Cluster {
             self.queue.after(0, Event::Background(node, incarnation));
         }
         self.nodes[node].process = Some(process);
+        self.nodes[node].save_peers();
         self.found.starts += 1;
         self.network.node_up(now, id, cores);
         self.queue.after(20 * MS, Event::Round(node, incarnation, 0));
@@ -110,7 +126,7 @@ impl Cluster {
                 }
                 if self.nodes[node].is_started() {
                     self.nodes[node].disk.machine_files.remove_strays();
-                    self.remove_stray_trees(node);
+                    self.finish_start(node);
                     self.check_started(node);
                     self.start_coordinator(node, &report);
                 }

@@ -5,6 +5,7 @@ use crate::addresses::first_address;
 use crate::client::ClientId;
 use crate::clock::{NodeClock, SEC};
 use crate::counter;
+use crate::directory::{self, Opened, RunningDirectory, StartError};
 use crate::disk::{Disk, DiskCopy};
 use crate::elastic::REPORT_EVERY_NS;
 use crate::hellos::Papers;
@@ -49,6 +50,28 @@ pub struct Core {
     pub request_next: u64,
 }
 
+impl Core {
+    fn new(
+        worker: Worker,
+        metrics: Arc<CoreMetrics>,
+        inbox: Vec<Input>,
+        effects: Effects,
+        now: Nanos,
+    ) -> Self {
+        Self {
+            worker,
+            metrics,
+            inbox,
+            effects,
+            is_scheduled: false,
+            timer_at: Nanos::MAX,
+            free_at: now,
+            clients: BTreeMap::new(),
+            request_next: 0,
+        }
+    }
+}
+
 /// A running process.
 pub struct Process {
     /// Its cores.
@@ -59,6 +82,8 @@ pub struct Process {
     pub cluster_state: Option<Arc<ClusterState>>,
     /// The real durable store, if the plan has it.
     pub store: Option<RunningStore>,
+    /// Its data directory, if it has the real store.
+    pub directory: Option<RunningDirectory>,
     /// The number of cores that have started.
     pub started: usize,
     /// The number of cores that have stopped.
@@ -157,7 +182,7 @@ impl Node {
         self.process.as_ref()?.cluster_state.as_ref()
     }
 
-    fn new_cluster_state(&self, plan: &Plan, founding: &Founding) -> Option<Arc<ClusterState>> {
+    fn cluster_state_setup(&self, plan: &Plan, founding: &Founding) -> Option<ClusterStateSetup> {
         let mut policy = match plan.meta {
             Meta::Absent => return None,
             Meta::Idle => Policy::new(Balance::Off, founding.replication),
@@ -178,7 +203,7 @@ impl Node {
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
         let listed = founding.members.iter().filter(|_| plan.lists(self.id));
-        let setup = ClusterStateSetup {
+        Some(ClusterStateSetup {
             cluster: 0xF10E,
             founding: founding.clone(),
             node_info: NodeInfo {
@@ -196,12 +221,16 @@ impl Node {
             finishes_alone: false,
             policy,
             interval_ns: REPORT_EVERY_NS,
-        };
+        })
+    }
+
+    /// Restores the cluster state of a node whose directory is only modeled.
+    fn restore_cluster_state(&self, setup: ClusterStateSetup) -> Arc<ClusterState> {
         let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
         if let Some(plan) = self.papers.recovery.clone() {
             state.on_plan_saved(plan, 0);
         }
-        Some(state)
+        state
     }
 
     /// Draws a clock drift. Two times in three, it is one of the extremes.
@@ -246,15 +275,15 @@ impl Process {
     }
 
     /// Creates a new process for a node. The caller must execute the initial effects of its cores.
-    pub fn start(
+    pub(crate) fn start(
         node: &mut Node,
         now: Nanos,
         plan: &Plan,
         shards: &Arc<Vec<Descriptor>>,
         stores: &StoreWorld,
-    ) -> Self {
+        has_faults: bool,
+    ) -> Result<Self, StartError> {
         node.incarnation += 1;
-        node.papers.start(node.id, node.incarnation);
         node.installs_seen = 0;
         let drift = node.draw_drift(plan.drift_ppm_max);
         node.clock = NodeClock::new(now, node.random.between(1, 1_000) * SEC, drift);
@@ -265,9 +294,18 @@ impl Process {
         let cells = ReadCells::new(node.id, node.incarnation, shards);
         let founding = plan.founding();
         let node_budgets = Arc::default();
-        let cluster_state = node.new_cluster_state(plan, &founding);
+        let setup = node.cluster_state_setup(plan, &founding);
+        let (machines, store, directory, cluster_state) = match model_of(node, plan) {
+            Some(machines) => (machines, None, None, setup.map(|setup| node.restore_cluster_state(setup))),
+            None => {
+                let restore = |copy| setup.map(|setup| ClusterState::new(setup, copy));
+                let Opened { directory, store, cluster_state } =
+                    directory::open(node, plan, stores, &cells, has_faults, restore)?;
+                (store.machines.clone(), Some(store), Some(directory), cluster_state)
+            }
+        };
+        node.papers.start(node.id, node.incarnation);
         let uuid = if cluster_state.is_some() { node.papers.store(node.id) } else { uuid };
-        let (machines, store) = open_machines(node, plan, stores, cluster_state.clone());
 
         let start = |core| {
             let metrics = Arc::new(CoreMetrics::default());
@@ -295,47 +333,32 @@ impl Process {
             let tuning = CoreTuning { frame_gap_ns: 0, ..plan.tuning(config.shard.clone()) };
             let mut effects = Effects::default();
             let worker = Worker::new(config, node.random.next_u64(), node.clock.local(now), &mut effects);
-            Core {
-                worker,
-                metrics,
-                inbox: Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning)))),
-                effects,
-                is_scheduled: false,
-                timer_at: Nanos::MAX,
-                free_at: now,
-                clients: BTreeMap::new(),
-                request_next: 0,
-            }
+            let inbox = Vec::from_iter(plan.splits.then(|| Input::Tune(Arc::new(tuning))));
+            Core::new(worker, metrics, inbox, effects, now)
         };
         let cores = (0..cores).map(start).collect();
-        Self {
+        Ok(Self {
             cores,
             cells,
             cluster_state,
             store,
+            directory,
             started: 0,
             stopped: 0,
             is_ending: false,
             has_broken: false,
             disk_errors_before: node.disk.errors,
-        }
+        })
     }
 }
 
-fn open_machines(
-    node: &Node,
-    plan: &Plan,
-    stores: &StoreWorld,
-    cluster_state: Option<Arc<ClusterState>>,
-) -> (MachineFactory, Option<RunningStore>) {
+/// Returns the plan's state machine, unless that is the real store.
+fn model_of(node: &Node, plan: &Plan) -> Option<MachineFactory> {
     match plan.machine {
-        _ if plan.load.counts => (counter::factory(), None),
-        Machine::Memory => (Arc::new(|_| Box::new(MemoryStore::new())), None),
-        Machine::Shelf => (Shelf::factory(&node.disk.machine_files, plan.write_buffer_bytes()), None),
-        Machine::Store => {
-            let store = RunningStore::open(stores, node, plan, cluster_state);
-            (store.machines.clone(), Some(store))
-        }
+        _ if plan.load.counts => Some(counter::factory()),
+        Machine::Memory => Some(Arc::new(|_| Box::new(MemoryStore::new()))),
+        Machine::Shelf => Some(Shelf::factory(&node.disk.machine_files, plan.write_buffer_bytes())),
+        Machine::Store => None,
     }
 }
 

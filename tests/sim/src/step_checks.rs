@@ -60,6 +60,7 @@ impl Cluster {
             .and_then(|()| self.follow_upgrade(node))
             .and_then(|()| self.log_losses_have_a_cause(node, core))
             .and_then(|()| self.look_at_core(node, core, looks_at_all))
+            .and_then(|()| self.protocol.check_if_complete())
         {
             self.break_promise(violation);
         }
@@ -121,6 +122,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// A lost replica must never be recreated. An older copy of the directory does bring it back, but peers reject
+    /// that.
+    fn is_not_recreated(&self, node: usize, shard: ShardId, raft: &Raft) -> Result<(), Violation> {
+        let Node { id, papers, .. } = &self.nodes[node];
+        if self.is_lost(shard, raft.id()) && !papers.is_copy {
+            let detail =
+                format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
+            return Err(Violation::new("founded once", detail));
+        }
+        Ok(())
+    }
+
     fn look_at_core(&mut self, node: usize, core: u16, looks_at_all: bool) -> Result<(), Violation> {
         self.maybe_give_up_on(node);
         let Node { id, incarnation, ref process, .. } = self.nodes[node];
@@ -141,14 +154,11 @@ impl Cluster {
             {
                 continue;
             }
-            // A lost replica must never be recreated. An older copy of the directory does bring it back, but peers
-            // reject that.
-            if self.is_lost(shard, raft.id()) && !self.nodes[node].papers.is_copy {
-                let detail =
-                    format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
-                return Err(Violation::new("founded once", detail));
-            }
+            self.is_not_recreated(node, shard, raft)?;
 
+            if self.plan.load.transacts && shard != ShardId(0) && state.1.is_some() {
+                self.protocol.observe(shard, multi);
+            }
             self.safety.observe_raft(id, shard, raft, state)?;
             one_change_at_a_time(shard, raft)?;
             if let Some(published_by) = multi.published_by(shard) {

@@ -1,12 +1,13 @@
 //! Runs the real durable store on a simulated node.
 //!
-//! The store's code is unchanged. Only what it gets from the operating system is replaced:
+//! The store's code is unchanged. Its clock and its thread pools come from `environment.rs`, and these
+//! modules provide and check its files:
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `file_system` | its file calls, which fail when the node's disk does |
 //! | `inodes` | what those calls have written, and how much of it survives a power failure |
-//! | `environment` | its clock, its thread pools and its internal limits |
+//! | `tampering` | deletes, corrupts and replaces its files while it is down |
 //! | `checked` | compares each replica's results and rows with those of a memory store |
 //!
 //! The store's threads become events. Each [`Event::Background`] runs one queued task or one compaction step, chosen at
@@ -15,9 +16,9 @@
 //! Each process draws tiny sizes for its SSTables and caches, so that a few hundred writes cause many compactions.
 
 mod checked;
-mod environment;
 mod file_system;
 mod inodes;
+mod tampering;
 #[cfg(test)]
 mod tests;
 
@@ -27,19 +28,21 @@ pub use file_system::StoreFiles;
 use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
 use crate::disk::Disk;
+use crate::environment::Environment;
+use crate::machine::{Files, Machine};
 use crate::node::{Node, Process};
 use crate::plan::Plan;
 use checked::{CheckedStore, Models};
-use environment::Environment;
 use floe_checker::random::Random;
-use floe_core::placement::{ClusterFeature, ClusterState};
 use floe_core::worker::MachineFactory;
 use floe_os::pool::Pool;
 use floe_os::space::Needs;
+use floe_os::vfs::DataPath;
 use floe_raft::Nanos;
-use floe_store::{BackgroundGuard, Compaction, Compression, Formats, LsmSettings, Stores};
+use floe_store::{BackgroundGuard, Compaction, Compression, LsmSettings, Stores};
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 /// The longest time between two background events of an idle store.
 const IDLE_NS_MAX: Nanos = 100 * MS;
@@ -51,8 +54,21 @@ pub struct StoreWorld {
 }
 
 impl StoreWorld {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { environment: Arc::new(Environment::new(seed)), models: Models::default() }
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self {
+            environment: Environment::install(plan.seed, plan.machine == Machine::Store),
+            models: Models::default(),
+        }
+    }
+
+    /// Drops the pools of a store that was opened only briefly.
+    pub(crate) fn forget_pools(&self) {
+        self.environment.take_pools();
+    }
+
+    /// Tells the checks that a fault has corrupted an SSTable, so that a read of it may fail.
+    pub(crate) fn on_corrupted(&self) {
+        self.models.allow_failed_reads();
     }
 
     pub(crate) fn advance_to(&self, now: Nanos) {
@@ -63,7 +79,7 @@ impl StoreWorld {
 /// The store of a running process.
 pub struct RunningStore {
     pub(crate) machines: MachineFactory,
-    background: BackgroundGuard,
+    pub(crate) background: BackgroundGuard,
     periodic_check: Box<dyn Fn() -> Needs>,
     pools: Vec<Arc<Pool>>,
     random: Random,
@@ -72,31 +88,30 @@ pub struct RunningStore {
 impl RunningStore {
     /// Opens the store for a node's next process.
     pub(crate) fn open(
+        dir: &DataPath,
         world: &StoreWorld,
-        node: &Node,
         plan: &Plan,
-        cluster_state: Option<Arc<ClusterState>>,
-    ) -> Self {
-        let mut random = Random::new(plan.seed ^ node.id.0 << 48 ^ node.incarnation << 32);
+        reports: &Files,
+        mut random: Random,
+    ) -> io::Result<Self> {
         let (settings, compaction) = draw_settings(plan, &mut random);
-        floe_os::environment::simulate(world.environment.clone());
-        let dir = node.disk.store_files.mount(random.fork());
-        let (stores, background) =
-            Stores::open_with(&dir, &settings, 0).expect("no file call fails while a process starts");
+        let opened = Stores::open_with(dir, &settings, 0);
+        let pools = world.environment.take_pools();
+        let (stores, background) = opened?;
         stores.tune(&settings, compaction);
-        stores.upgrade_when(move || match cluster_state.as_ref().map(|it| it.cluster_version()) {
-            Some(version) if !version.has(ClusterFeature::NewStoreFormats) => Formats::V0_3,
-            Some(version) if !version.has(ClusterFeature::CompactIndexes) => Formats::V0_4,
-            Some(version) if !version.has(ClusterFeature::PrefixMarkers) => Formats::V0_5,
-            _ => Formats::V0_6,
-        });
-        Self {
-            machines: CheckedStore::factory(stores, &world.models, &node.disk.machine_files),
+        stores.scrub_every(Duration::from_secs(*random.pick(&[2, 20])));
+        Ok(Self {
+            machines: CheckedStore::factory(stores, &world.models, reports),
             periodic_check: Box::new(background.needs()),
             background,
-            pools: world.environment.take_pools(),
+            pools,
             random,
-        }
+        })
+    }
+
+    /// Also runs the tasks of the pools that have been created since the store was opened.
+    pub(crate) fn adopt_pools(&mut self, world: &StoreWorld) {
+        self.pools.extend(world.environment.take_pools());
     }
 
     /// Runs one waiting task or compaction step. Returns false if there is none.
@@ -160,14 +175,5 @@ impl Cluster {
         let busy_ns = store.random.skewed(4 * disk.profile.latency_ns) * disk.profile.slowness;
         let delay = if has_worked { busy_ns.min(10 * IDLE_NS_MAX) } else { store.random.below(IDLE_NS_MAX) };
         self.queue.after(delay, Event::Background(node, incarnation));
-    }
-
-    /// Lets a node's store delete the files that no replica needs, as the engine does once all cores have started.
-    pub(crate) fn remove_stray_trees(&self, node: usize) {
-        let Some(process) = &self.nodes[node].process else { return };
-        let Some(RunningStore { background, .. }) = &process.store else { return };
-        let cores = Vec::from_iter(process.cores.iter().map(|core| core.metrics.clone()));
-        background.keep_staged(|shard| cores.iter().any(|core| core.leaders.lock().contains_key(&shard)));
-        background.remove_strays_once(move || cores.iter().all(|it| it.replicas_damaged.load(Relaxed) == 0));
     }
 }

@@ -9,12 +9,17 @@
 //! | `client_port.rs` | what the operations need from a harness; the explorer runs most of them too |
 //! | `workload.rs` | the random mix of operations |
 //! | `calls.rs` | whole `transact` calls, which retry and queue for contended keys |
+//! | `buffering.rs` | transactions that read their own writes, and undo some |
+//! | `rare.rs` | transactions on snapshots, batches with mutations, and thousands of range deletes |
+//! | `backups.rs` | a backup's checkpoints, which must outlast restarts |
 //! | `races.rs` | interleavings that each target one rule |
 //! | `staging.rs` | follows commits in one round, and disturbs some of them |
 //! | `queue.rs` | appends with versionstamped keys |
 //! | `consumers.rs`, `keeping_up.rs` | consumers of watches |
 //! | `expiry.rs` | rows with a TTL |
 
+mod backups;
+pub(crate) mod buffering;
 pub(crate) mod calls;
 mod client_port;
 pub(crate) mod consumers;
@@ -23,6 +28,7 @@ mod keeping_up;
 mod port;
 pub(crate) mod queue;
 mod races;
+pub(crate) mod rare;
 mod staging;
 pub(crate) mod workload;
 
@@ -32,7 +38,7 @@ use crate::checker::Violation;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
-use crate::machine::Applied;
+use crate::machine::{Applied, Machine};
 use crate::plan::Plan;
 use bytes::Bytes;
 use floe_core::merge;
@@ -42,7 +48,7 @@ use floe_core::routing::port::Port;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
 use floe_core::seam::{BackgroundTask, StartReport};
-use floe_core::transaction::Coordinator;
+use floe_core::transaction::{Coordinator, Service};
 use floe_shard::transaction::RecoveryKind;
 use floe_shard::{Descriptor, LeaderRequest, UnknownReason};
 use std::collections::BTreeMap;
@@ -62,6 +68,8 @@ pub(crate) struct Transactions {
     numbers: ClientId,
     /// The coordinator of each node's most recently started process, with its incarnation and port.
     coordinators: BTreeMap<usize, (u64, Arc<Coordinator>, Arc<SimPort>)>,
+    /// The entry point in front of that coordinator, on nodes that learn the cluster version as real ones do.
+    services: BTreeMap<usize, Arc<Service>>,
     /// The number of client operations in flight.
     under_way: u64,
 }
@@ -116,10 +124,24 @@ impl Cluster {
         self.with_world(|cluster, world| {
             let incarnation = cluster.nodes[node].incarnation;
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
+            let is_mixed = world.checkers().is_mixed;
+            // The service would reject many calls until an upgrade is finished, which the workloads do not expect.
+            let is_new = !is_mixed && !cluster.plan.combines && !cluster.has_older();
+            let has_service =
+                is_new && cluster.plan.machine == Machine::Store && cluster.plan.takes_shortcuts;
+            if let Some(state) = cluster.nodes[node].cluster_state().filter(|_| has_service) {
+                let service = Arc::new(Service::new(port.clone(), state.clone(), start, Arc::default()));
+                cluster
+                    .transactions
+                    .coordinators
+                    .insert(node, (incarnation, service.coordinator().clone(), port));
+                cluster.transactions.services.insert(node, service);
+                return;
+            }
+
             let coordinator =
                 Coordinator::new(port.clone(), start.store_uuid, start.boot_epoch, Arc::default());
             let upgraded = coordinator.clone();
-            let is_mixed = world.checkers().is_mixed;
             // In mixed runs, some nodes never learn of the newer cluster versions.
             let version = match node % 4 {
                 _ if !cluster.plan.takes_shortcuts => ClusterVersion::V0_4,
@@ -169,6 +191,7 @@ impl Cluster {
     }
 
     fn do_task(&mut self, node: usize, task: BackgroundTask, world: &World) {
+        let Some(task) = self.nodes[node].run_checkpoint_task(task) else { return };
         let Some(coordinator) = self.coordinator(node) else { return };
         let port = self.transactions.coordinators[&node].2.clone();
         match task {
@@ -182,7 +205,10 @@ impl Cluster {
                     let late = all.clone();
                     world.after(self.random.below(6 * SEC), move |_| resolver.recover(late));
                 }
-                coordinator.resolver.recover(all);
+                match self.transactions.services.get(&node) {
+                    Some(service) => service.recover(all),
+                    None => coordinator.resolver.recover(all),
+                }
             }
             BackgroundTask::Expiry(task) => spawn(task.run(port)),
             BackgroundTask::Merge(order) => spawn(merge::freeze(port, order)),
@@ -196,7 +222,7 @@ impl Cluster {
             BackgroundTask::SaveCheckpoint(..)
             | BackgroundTask::RemoveCheckpoint(_)
             | BackgroundTask::SaveCheckpointUse => {
-                unreachable!("no backup is simulated")
+                unreachable!("only nodes with the real store take part in backups")
             }
         }
     }
@@ -349,6 +375,9 @@ impl Cluster {
                 self.operate(|port| plot.run(port), |_| {});
                 self.demand_no_locks()?;
             }
+        }
+        if self.plan.machine == Machine::Store && self.plan.stops_are_felt && !self.disaster.has_begun {
+            self.demand_durable_backup()?;
         }
         Ok(())
     }

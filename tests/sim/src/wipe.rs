@@ -270,6 +270,7 @@ impl Cluster {
         for other in others {
             if consents(self, other) {
                 self.nodes[other].papers.incarnations.forget(id);
+                self.nodes[other].save_peers();
             } else {
                 all = false;
             }

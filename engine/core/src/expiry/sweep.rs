@@ -14,6 +14,7 @@ use crate::op::{Op, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
+use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::changes::{ChangesRequest, Found};
 use floe_shard::transaction::{SmallBytes, Span};
@@ -109,7 +110,7 @@ impl Slice<'_> {
         loop {
             let window = self.sweep.upgrade()?.window.load(Relaxed).clamp(1, self.prompt_batches);
             let in_flight_bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
-            let has_room = self.in_flight.len() < window && in_flight_bytes < IN_FLIGHT_BYTES_MAX;
+            let has_room = self.in_flight.len() < window && in_flight_bytes < len_limit(IN_FLIGHT_BYTES_MAX);
             // Pages are read only when `ready` is empty, so it holds at most one page.
             let may_read = self.ready.is_empty();
             if has_room && !may_read {
@@ -123,7 +124,7 @@ impl Slice<'_> {
                 && self.port.now() < self.ends_at
                 && let Some(range) = self.unread.clone()
             {
-                self.unread = self.read_page(range, BATCH_ROWS).await?;
+                self.unread = self.read_page(range, len_limit(BATCH_ROWS)).await?;
             } else {
                 let oldest = self.in_flight.pop_front()?;
                 self.settle(oldest).await?;

@@ -18,6 +18,7 @@ use super::kept::KeptBoundaries;
 use super::meta_request::ShardReport;
 use super::registry::MoveRecord;
 use bytes::Bytes;
+use floe_os::environment::len_limit;
 use floe_shard::{
     BadDescriptor, Descriptor, KEY_BYTES_MAX, KeyRange, NodeId, ReplicaRole, ShardId, WriteBatch,
 };
@@ -299,19 +300,19 @@ impl Directory {
         let mut batch = WriteBatch::new();
         let mut bytes = 0;
         let mut last = 0;
-        for &shard in self.unstored.iter().take(ROWS_MAX) {
+        for &shard in self.unstored.iter().take(len_limit(ROWS_MAX)) {
             let descriptor = &self.shards[&shard].descriptor;
             let key = row_key(descriptor);
             let value = descriptor.encode();
             bytes = bytes + key.len() + value.len();
             last = shard;
             batch.put(key, value);
-            if bytes >= WRITE_BYTES_MAX {
+            if bytes >= len_limit(WRITE_BYTES_MAX) {
                 break;
             }
         }
 
-        let dropped = Vec::from_iter(self.dropped.iter().take(DELETES_MAX).cloned());
+        let dropped = Vec::from_iter(self.dropped.iter().take(len_limit(DELETES_MAX)).cloned());
         dropped.iter().for_each(|key| _ = batch.delete(key.clone()));
         if !batch.is_empty() && write(&batch) {
             self.unstored = self.unstored.split_off(&last);

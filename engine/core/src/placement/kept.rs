@@ -7,6 +7,7 @@
 //!
 //! Only a checksum of each key is stored. A collision is harmless, because it merely keeps one boundary too many.
 
+use floe_os::environment::len_limit;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -50,12 +51,12 @@ impl KeptBoundaries {
     /// Passes the outdated rows to `write`, which returns whether it has appended them to the Raft log.
     pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
         let mut batch = WriteBatch::new();
-        for sum in self.unstored.iter().take(ROWS_MAX) {
+        for sum in self.unstored.iter().take(len_limit(ROWS_MAX)) {
             let key = [KEPT_PREFIX, &sum.to_be_bytes()].concat();
             _ = if self.all.contains(sum) { batch.put(key, "") } else { batch.delete(key) };
         }
         if !batch.is_empty() && write(&batch) {
-            self.unstored.extract_if(.., |_| true).take(ROWS_MAX).for_each(drop);
+            self.unstored.extract_if(.., |_| true).take(len_limit(ROWS_MAX)).for_each(drop);
         }
     }
 }

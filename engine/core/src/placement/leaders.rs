@@ -31,6 +31,7 @@ use super::directory::{Directory, Listing};
 use super::slowness::{Times, slow_nodes};
 use super::sweep::SLICE;
 use super::{MemberState, Registry};
+use floe_os::environment::len_limit;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -175,7 +176,7 @@ impl Leaders {
             let Some((to, reason)) = self.better_leader(now, shard, load.node, registry) else { continue };
             is_overloaded |= reason == Reason::Heat;
             // Do not react to a short burst: a transfer for heat requires that the overload has lasted.
-            if (reason != Reason::Heat || may_cool) && named.len() < NAMED_MAX {
+            if (reason != Reason::Heat || may_cool) && named.len() < len_limit(NAMED_MAX) {
                 self.book(now, shard.shard(), load.node, to);
                 named.push((shard.shard(), to));
             }

@@ -8,6 +8,7 @@ use crate::op::{HeldView, HolderRequest, Line, OP_BYTES, Op, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{STEP_VERSION, Span};
 use floe_shard::{
@@ -257,7 +258,7 @@ impl TransactionMessage {
             let mut bytes = 0;
             let is_last = |message: &Self| {
                 bytes += message.size();
-                bytes >= FRAME_BYTES
+                bytes >= len_limit(FRAME_BYTES)
             };
             let count = messages.as_slice().iter().position(is_last).map_or(messages.len(), |at| at + 1);
             (count > 0).then(|| ControlMessage::Transactions(messages.by_ref().take(count).collect()))

@@ -13,6 +13,7 @@
 
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
+use floe_os::environment::len_limit;
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, Refusal, ShardId, ShardMap, pre_split};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -122,8 +123,9 @@ impl RoutingTable {
         let mut bytes = 0;
         let encoded = journal.iter().skip(count as usize).map(|descriptor| descriptor.encode().to_vec());
         let fitting = encoded.take_while(|descriptor| {
+            let has_room = bytes < len_limit(PAGE_BYTES);
             bytes += descriptor.len();
-            bytes < PAGE_BYTES
+            has_room
         });
         fitting.collect()
     }

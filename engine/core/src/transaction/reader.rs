@@ -32,6 +32,7 @@ use crate::routing::port::{Backoff, DatedRow, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn, yield_now};
+use floe_os::environment::len_limit;
 use floe_raft::{Bug, Nanos};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
 use floe_shard::{Descriptor, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
@@ -194,7 +195,7 @@ impl Reader {
 
     /// Describes a read that needs no versions, so that it can be served from decided parts.
     fn for_values(&self) -> Reads {
-        let is_small = self.state.lock().reads.bytes() < DECIDED_READ_BYTES_MAX;
+        let is_small = self.state.lock().reads.bytes() < len_limit(DECIDED_READ_BYTES_MAX);
         Reads { takes_decided: is_small, ..Reads::default() }
     }
 
@@ -254,7 +255,7 @@ impl Reader {
         let mut backoff = Backoff::default();
         // A request reads either several keys or one range.
         let mut keys_max = if let Some((Span::Key(_), _)) = wanted.first() { READ_KEYS_MAX } else { 1 };
-        let mut requests_max = REQUESTS_MAX;
+        let mut requests_max = len_limit(REQUESTS_MAX);
         while !wanted.is_empty() {
             // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
             wanted.sort_unstable();

@@ -6,6 +6,7 @@ use crate::bounds::{KeyBounds, half_open, with_prefix};
 use crate::error::{ReadError, TransactError};
 use crate::scan_options::ScanOptions;
 use bytes::Bytes;
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Reads, Span};
 use floe_shard::{CommandError, KEY_BYTES_MAX, KeyRange, Row};
@@ -31,7 +32,7 @@ impl Transaction {
             transaction: self.for_scan_of(&range),
             rest: range.clip(&KeyRange::all()),
             left: if limit == 0 { usize::MAX } else { limit },
-            page_rows: PAGE_ROWS_MAX,
+            page_rows: len_limit(PAGE_ROWS_MAX),
             how: Reads { reverse, ..Reads::default() },
         }
     }
@@ -43,7 +44,7 @@ impl Transaction {
         let KeyRange { start, end } = range.clone().unwrap_or_else(KeyRange::all);
         let pages = self.pages(ScanOptions::range(start, end));
         TransactionScan {
-            pages: TransactionPages { rest: range, page_rows: FIRST_PAGE_ROWS, ..pages },
+            pages: TransactionPages { rest: range, page_rows: len_limit(FIRST_PAGE_ROWS), ..pages },
             item: |row| row,
         }
     }
@@ -126,7 +127,7 @@ impl TransactionPages {
             false => (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range }),
         };
         self.left -= rows.len();
-        self.page_rows = PAGE_ROWS_MAX.min(4 * self.page_rows);
+        self.page_rows = len_limit(PAGE_ROWS_MAX).min(4 * self.page_rows);
         Ok(Some(rows))
     }
 }

@@ -17,6 +17,7 @@
 use super::sharing::Sharing;
 use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
 use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, NodeId, Refusal, Route};
@@ -89,7 +90,7 @@ pub(super) async fn take(
         .map_err(|error| Reply::bad(error.to_string()))?;
     let mut backoff = Backoff::default();
     let mut stretch = 1_u64;
-    let mut leaders = Leaders { port, window: WINDOW_MAX };
+    let mut leaders = Leaders { port, window: len_limit(WINDOW_MAX) };
     loop {
         let shards = shards_of(port, &ranges)?;
         let pinged_at = port.now();
@@ -204,7 +205,7 @@ pub(super) async fn first_attempt(
     travel_ns: Nanos,
 ) -> Outcome<Vec<HeldView>> {
     let limit_ns = PAUSE_NS.max(travel_ns) + PAUSE_PER_SHARD_NS * shards.len() as u64;
-    attempt(&mut Leaders { port, window: WINDOW_MAX }, shards, snapshot, false, limit_ns).await
+    attempt(&mut Leaders { port, window: len_limit(WINDOW_MAX) }, shards, snapshot, false, limit_ns).await
 }
 
 /// Pauses all shards, resumes them, and returns their views if no pause broke.

@@ -16,6 +16,7 @@
 use super::plan::Plan;
 use crate::op::{Outcome, Reply, Transact};
 use crate::routing::port::MS;
+use floe_os::environment::len_limit;
 use floe_os::sys::crc64;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, LOCKED_PART_BYTES_MAX, Span};
@@ -61,7 +62,7 @@ pub(super) fn suits_staging(Transact { batch, primary, .. }: &Transact) -> bool 
 impl StagingPolicy {
     /// Whether the node has recently had too many commits in flight to gain from staging them.
     pub(super) fn is_busy(&self, now: Nanos, commits_in_flight: usize) -> bool {
-        if commits_in_flight > STAGED_COMMITS_MAX {
+        if commits_in_flight > len_limit(STAGED_COMMITS_MAX) {
             self.busy_until.store(now + BUSY_NS, Relaxed);
         }
         now < self.busy_until.load(Relaxed)
@@ -82,7 +83,7 @@ impl StagingPolicy {
         let mut blind = Vec::from_iter(part.changes.iter().filter(|change| !read.contains(&change.span())));
         // Additions and mutations are the most likely to be contended.
         blind.sort_by_key(|change| !change.reads_row());
-        for change in blind.into_iter().take(CONTENDED_KEYS_MAX) {
+        for change in blind.into_iter().take(len_limit(CONTENDED_KEYS_MAX)) {
             self.contended_keys.insert(hash_of(change), now + CONTENDED_NS);
         }
     }
@@ -117,7 +118,7 @@ struct ExpiringSet {
 impl ExpiringSet {
     fn insert(&self, number: u64, until: Nanos) {
         let mut entries = self.entries.lock();
-        if entries.len() >= ENTRIES_MAX {
+        if entries.len() >= len_limit(ENTRIES_MAX) {
             entries.clear();
         }
         entries.insert(number, until);

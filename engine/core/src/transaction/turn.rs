@@ -8,6 +8,7 @@ use super::plan::Plan;
 use crate::op::{Op, Outcome, Reply};
 use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{Port, UNAWAITED_NS};
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Access, Change, Claim, Part, Ticket};
 use floe_shard::{LeaderReply, LeaderRequest, Route};
@@ -104,7 +105,7 @@ impl<'a> Turn<'a> {
             bytes <= CLAIMED_BYTES_MAX
         });
         let spans = affordable.map(|(span, access)| (span.cloned(), access)).collect();
-        let tests_reads = self.is_of_transaction && part.checks.len() <= TESTED_READS_MAX;
+        let tests_reads = self.is_of_transaction && part.checks.len() <= len_limit(TESTED_READS_MAX);
         Claim { ticket, spans, reads: if tests_reads { part.checks } else { Vec::new() } }
     }
 

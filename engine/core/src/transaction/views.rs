@@ -13,6 +13,7 @@ use crate::routing::port::Port;
 use crate::routing::task::{Promise, spawn};
 use crate::views::PAGE_BYTES_MAX;
 use crate::views::held_views::HELD_NS_MAX;
+use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, SmallBytes, Span};
 use floe_shard::{
@@ -143,7 +144,7 @@ impl Views {
         deadline: Nanos,
     ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
         let mut values = Vec::with_capacity(keys.len());
-        let mut at_once = GETS_MAX;
+        let mut at_once = len_limit(GETS_MAX);
         while values.len() < keys.len() {
             let ask =
                 |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
@@ -153,7 +154,9 @@ impl Views {
                 match page?.await {
                     _ if is_busy => {}
                     // A node rejects reads while large responses pile up, and those may be this call's own.
-                    Err(ReadError::Busy(_)) if at_once > 1 => (is_busy, at_once) = (true, at_once / 4),
+                    Err(ReadError::Busy(_)) if at_once > 1 => {
+                        (is_busy, at_once) = (true, at_once.div_ceil(4))
+                    }
                     page => values.push(page?.rows.pop().map(|(.., value)| value)),
                 }
             }

@@ -9,6 +9,7 @@ use super::deleted_ranges::DeletedRanges;
 use crate::error::{TransactError, WriteError};
 use crate::key_text::escape;
 use bytes::Bytes;
+use floe_os::environment::len_limit;
 use floe_shard::command::number;
 use floe_shard::transaction::{
     Append, Change, Check, MUTATED_BYTES_MAX, Mutation, RANGE_DELETES_MAX, Reads, SmallBytes, Span,
@@ -271,7 +272,7 @@ impl WriteSet {
     /// Remembers a page that was read and is a condition of the commit.
     pub(super) fn on_page(&mut self, covered: &KeyRange, rows: &[Stored]) {
         let keys = || rows.iter().map(|(key, ..)| key.clone()).collect();
-        self.last_page = (rows.len() <= REMEMBERED_ROWS_MAX).then(|| (covered.clone(), keys()));
+        self.last_page = (rows.len() <= len_limit(REMEMBERED_ROWS_MAX)).then(|| (covered.clone(), keys()));
     }
 
     /// Adds the last page to `emptied` if all its rows are now hidden, extending an adjacent range if there is one.
@@ -284,7 +285,7 @@ impl WriteSet {
             Some(after) => after.start = range.start,
             None => self.emptied.push_front(range),
         }
-        self.emptied.truncate(EMPTIED_MAX);
+        self.emptied.truncate(len_limit(EMPTIED_MAX));
     }
 
     /// Whether the transaction has overwritten or deleted the key, so that its stored value no longer matters.

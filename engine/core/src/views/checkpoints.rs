@@ -1,5 +1,5 @@
 //! The list of *checkpoints* that a node holds for a backup. These are views of shards that survive restarts, moves
-//! and splits. `engine/checkpoint_files.rs` makes them durable.
+//! and splits. `checkpoint_files.rs` in `floe-directory` makes them durable.
 //!
 //! A node holds the checkpoints of only one backup. A running backup requests the list every few seconds, so one
 //! that has not done so for a while is assumed to have ended, and the next backup may replace it. The time

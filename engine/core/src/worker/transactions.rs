@@ -10,6 +10,7 @@ use crate::metrics::set;
 use crate::op::{HeldView, Outcome, Reply};
 use crate::protocol::transaction::{ContendedKey, LockedKey};
 use crate::seam::BackgroundTask;
+use floe_os::environment::len_limit;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 use floe_shard::transaction::Resumed;
@@ -61,7 +62,7 @@ pub(super) fn tick_transactions(router: &Router, cx: &mut Context) {
         !it.origin.is_local() && cx.now + FORWARDED_MARGIN_NS.min((it.deadline - it.since) / 2) >= it.deadline
     };
     let is_deadline_near = router.requests().earliest() <= cx.now + FORWARDED_MARGIN_NS;
-    if is_deadline_near || multi.blocked_requests() <= ALWAYS_EXAMINED_MAX {
+    if is_deadline_near || multi.blocked_requests() <= len_limit(ALWAYS_EXAMINED_MAX) {
         multi.refuse_blocked(|id| router.requests().get(id).is_none_or(is_late));
     }
 

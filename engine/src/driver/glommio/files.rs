@@ -1,16 +1,16 @@
 //! WAL writes on glommio, and the cache of open WAL files. Writes use O_DIRECT and O_DSYNC, and several can be in
 //! flight.
 
-use super::super::background::{RETRY_PAUSE, close_affected, disk_error, is_transient};
-use super::super::direct::{self, OPEN_MAX, PROBE_LEN, STUCK_MAX, Verdict};
+use super::super::direct::{self, PROBE_LEN, STUCK_MAX, Verdict};
 use crate::open_files;
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use ::glommio::timer::sleep;
+use floe_directory::calls::{RETRY_PAUSE, disk_error, is_transient};
+use floe_directory::open_segments::OpenSegments;
 use floe_os::vfs::{DataPath, File};
 use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskErrorKind, DiskPath, DiskResult, Recipe};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::rc::Rc;
@@ -25,7 +25,7 @@ struct Segment {
 /// The open WAL files of one core.
 pub(super) struct Files {
     root: DataPath,
-    open: RefCell<BTreeMap<DiskPath, Rc<Segment>>>,
+    open: RefCell<OpenSegments<Rc<Segment>>>,
     /// The number of writes in flight.
     pub(super) writing: Cell<usize>,
     /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
@@ -56,7 +56,7 @@ impl Files {
     /// Returns the cached file or opens it. If two writes open the same file concurrently, the later handle is
     /// cached.
     async fn file(&self, path: &DiskPath, absolute: &DataPath) -> Result<Rc<Segment>, DiskError> {
-        let known = self.open.borrow().get(path).cloned();
+        let known = self.open.borrow().get(path);
         if let Some(file) = known {
             return Ok(file);
         }
@@ -68,22 +68,18 @@ impl Files {
                 opened => break Rc::new(opened?),
             }
         };
-        let mut kept = self.open.borrow_mut();
-        if kept.len() >= OPEN_MAX {
-            kept.pop_first();
-        }
-        kept.insert(path.clone(), Rc::clone(&file));
+        self.open.borrow_mut().insert(path.clone(), Rc::clone(&file));
         Ok(file)
     }
 
     /// Closes the files whose names this call is about to change.
     pub(super) fn close_affected(&self, call: &DiskCall) {
-        close_affected(call, &mut self.open.borrow_mut());
+        self.open.borrow_mut().close_affected(call);
     }
 
     /// Closes all cached files.
     pub(super) async fn close(&self) {
-        let open = std::mem::take(&mut *self.open.borrow_mut());
+        let open = self.open.borrow_mut().take_all();
         for (path, file) in open {
             if let Some(file) = Rc::into_inner(file)
                 && let Err(error) = file.dma.close().await

@@ -4,17 +4,18 @@
 //! A write that meets a transient error, such as a full disk, is retried until it succeeds, so to the worker it looks
 //! like a slow write.
 
-use super::super::background::{Background, RETRY_PAUSE, close_affected, disk_error, is_transient};
-use super::super::direct::{self, OPEN_MAX, STUCK_MAX};
+use super::super::background::Background;
+use super::super::direct::{self, STUCK_MAX};
 use super::{Proactor, Work};
 use crate::open_files;
+use floe_directory::calls::{RETRY_PAUSE, disk_error, is_transient};
+use floe_directory::open_segments::OpenSegments;
 use floe_os::clock;
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, File, PendingWrite};
 use floe_raft::Nanos;
 use floe_wal::disk::{BLOCK, DiskCall, DiskDone, DiskError, DiskPath, DiskResult, OpId, Recipe};
 use rkyv::util::AlignedVec;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ impl DiskWrite {
 /// The open WAL files and pending WAL writes of one core.
 pub(super) struct Files {
     root: DataPath,
-    open: BTreeMap<DiskPath, Arc<File>>,
+    open: OpenSegments<Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
     /// Writes that met a transient error. They are retried at `again_at`.
@@ -74,7 +75,7 @@ impl Files {
     fn probed(root: DataPath, direct: bool) -> Self {
         Self {
             root,
-            open: BTreeMap::new(),
+            open: OpenSegments::default(),
             spare: Vec::new(),
             writing: 0,
             waiting: Vec::new(),
@@ -102,7 +103,7 @@ impl Files {
             {
                 return Ok(());
             }
-            _ => close_affected(&call, &mut self.open),
+            _ => self.open.close_affected(&call),
         }
         background.start_call(op, call);
         Ok(())
@@ -204,12 +205,9 @@ impl Files {
     /// read.
     fn file(&mut self, path: &DiskPath) -> Result<Arc<File>, DiskError> {
         if let Some(file) = self.open.get(path) {
-            return Ok(Arc::clone(file));
+            return Ok(file);
         }
         let file = direct::open_segment(&self.root.join(&**path))?;
-        if self.open.len() >= OPEN_MAX {
-            self.open.pop_first();
-        }
         self.open.insert(path.clone(), Arc::clone(&file));
         Ok(file)
     }
@@ -298,14 +296,6 @@ mod tests {
             fs::read(driver.dir.path().join("elsewhere")).unwrap().is_empty(),
             "the write was misdirected"
         );
-    }
-
-    #[test]
-    #[cfg(feature = "planted")]
-    #[should_panic = "misdirected"]
-    fn planted_cache_follows_a_failed_rename() {
-        floe_raft::Bug::plant(Some(floe_raft::Bug::FailedRenameFollowed));
-        after_a_failed_rename_writes_go_to_the_file_that_has_the_name();
     }
 
     #[test]

@@ -141,7 +141,7 @@ impl Scrub {
             if plan.stops {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            self.stopped.wait_for(&mut plan, Duration::from_secs_f64(len as f64 / rate));
+            environment::wait(&self.stopped, &mut plan, Duration::from_secs_f64(len as f64 / rate));
         }
         Ok(sum.digest128())
     }

@@ -97,6 +97,25 @@ impl Default for CommittedState {
     }
 }
 
+/// Applies a change to rows whose values are all known.
+pub fn apply(change: Change, state: &mut Rows) {
+    match change {
+        Change::Put(key, value) => drop(state.insert(key.to_bytes(), value.to_bytes())),
+        Change::Delete(key) => drop(state.remove(&*key)),
+        Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
+        Change::Add(key, amount) => {
+            let before = state.get(&*key).map_or(0, |it| number(it).expect("nothing is put into a counter"));
+            state.insert(key.to_bytes(), (before + amount).to_string().into());
+        }
+        Change::Mutate(key, mutations) => {
+            let before = state.remove(&*key).map(Into::into);
+            let after = Mutation::apply_all(&mutations, before);
+            state.extend(after.map(|value| (key.to_bytes(), value.to_bytes())));
+        }
+        Change::Append(_) => unreachable!("an append commits only when it is applied"),
+    }
+}
+
 fn agrees(state: &Rows, reads: &Reads) -> bool {
     reads.iter().all(|(range, rows)| {
         state.range(range.start.clone()..).take_while(|(key, _)| range.contains(key)).eq(rows)
@@ -255,23 +274,10 @@ impl CommittedState {
 
         for change in write.changes.iter().cloned() {
             match change {
-                Change::Put(key, value) => drop(state.insert(key.to_bytes(), value.to_bytes())),
-                Change::Delete(key) => drop(state.remove(&*key)),
-                Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
                 Change::Add(key, _) | Change::Mutate(key, _) if state.get(&*key).is_some_and(is_blank) => {
                     state.insert(key.to_bytes(), blank(self.states.len()));
                 }
-                Change::Add(key, amount) => {
-                    let before =
-                        state.get(&*key).map_or(0, |it| number(it).expect("nothing is put into a counter"));
-                    state.insert(key.to_bytes(), (before + amount).to_string().into());
-                }
-                Change::Mutate(key, mutations) => {
-                    let before = state.remove(&*key).map(Into::into);
-                    let after = Mutation::apply_all(&mutations, before);
-                    state.extend(after.map(|value| (key.to_bytes(), value.to_bytes())));
-                }
-                Change::Append(_) => unreachable!("an append commits only when it is applied"),
+                change => apply(change, &mut state),
             }
         }
         self.states.push(state);

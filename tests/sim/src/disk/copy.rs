@@ -78,6 +78,7 @@ impl Disk {
         self.machine_files = machine_files;
         self.serialized = serialized;
         self.frames = FrameLog::default();
+        self.older_store_files = None;
 
         // The copy may come from an earlier disk of this node, whose numbers must not be assigned again.
         self.change_next = self.change_next.max(change_next);

@@ -1,7 +1,8 @@
 //! Decides what is left on a disk after a process crash or a power failure. The header of `disk.rs` has the rules.
 
-use super::{Disk, DiskPath, Later, Work};
+use super::{Disk, DiskCall, DiskPath, Work};
 use crate::content::{Content, SECTOR_U64, written};
+use std::path::Path;
 
 /// How a process ends, as its disk sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +22,8 @@ impl Disk {
             }
         });
         self.store_files.end(crash);
+        self.mounted = None;
+        self.open_segments.clear();
         self.serialized_since_start.clear();
         self.machine_files.end(&mut self.random);
         if crash == Crash::Power {
@@ -34,8 +37,9 @@ impl Disk {
         // The share of the call that lands: all, nothing, or something in between.
         let percent = *self.random.pick(&[0, 100, 50, 10, 90]);
         match work {
-            Work::List { .. } | Work::Read { .. } | Work::SyncDir { .. } | Work::Fail(_) => {}
-            Work::Rename { .. } | Work::Remove { .. } => {
+            Work::Fail(_)
+            | Work::Other(DiskCall::List { .. } | DiskCall::Read { .. } | DiskCall::SyncDir { .. }, _) => {}
+            Work::Other(DiskCall::Rename { .. } | DiskCall::Remove { .. }, _) => {
                 if self.random.percent(percent) {
                     // An error means that the call was too early or too late to have any effect.
                     let _ = self.perform(work);
@@ -47,26 +51,29 @@ impl Disk {
                 let durable = if crash == Crash::Power { 100 } else { *self.random.pick(&[0, 50, 100]) };
                 self.write(inode, offset, &data, |random| (random.percent(percent), random.percent(durable)));
             }
-            Work::Run(Later(job)) => {
+            Work::Other(DiskCall::Write { .. }, _) => unreachable!("a write has its own variant"),
+            Work::Other(DiskCall::Run { job, .. }, _) => {
                 // The job's side effects may have happened, but its result is lost.
                 if self.random.percent(percent) {
                     let _ = job();
                 }
             }
-            Work::Serialize { data, .. } => {
+            Work::Other(DiskCall::Serialize { data, .. }, _) => {
                 // The flush may have changed the state machine's files.
                 if self.random.percent(percent) {
-                    let _ = written(data.0);
+                    let _ = written(data);
                 }
             }
-            Work::Create { path, len } => {
+            Work::Other(DiskCall::Create { path, len }, _) => {
                 let begun = self.random.percent(percent).then(|| Content::zeros(len));
                 self.land_file(&path, begun);
             }
             // A save changes the state machine's files first, and may not have got even that far.
-            Work::Save { path, .. } if self.random.percent(25) => self.land_file(&path, None),
-            Work::Save { path, data } => {
-                let data = written(data.0).unwrap_or_default();
+            Work::Other(DiskCall::Save { path, .. }, _) if self.random.percent(25) => {
+                self.land_file(&path, None)
+            }
+            Work::Other(DiskCall::Save { path, data, .. }, _) => {
+                let data = written(data).unwrap_or_default();
                 let landed = self.random.between(0, data.len() as u64) as usize;
                 let mut content = Content::of(&data[..landed]);
                 content.sectors.retain(|_, _| self.random.percent(percent));
@@ -104,6 +111,11 @@ impl Disk {
             if self.random.percent(percent) {
                 change.apply(&mut self.durable_names);
             }
+        }
+        for dir in std::mem::take(&mut self.unsynced_dirs) {
+            let is_outside = |path: &DiskPath| !Path::new(&**path).starts_with(&*dir);
+            self.dirs.retain(is_outside);
+            self.durable_names.retain(|path, _| is_outside(path));
         }
         self.names = self.durable_names.clone();
     }

@@ -6,7 +6,6 @@ use std::path::Path;
 impl Disk {
     /// Durably deletes a file or a directory. If `is_emptied`, only truncates each file there to zero bytes instead.
     pub(crate) fn lose_files(&mut self, top: &str, is_emptied: bool) {
-        self.has_lost_files = true;
         self.store_files.lose_files(top, is_emptied);
         let is_struck = |path: &str| Path::new(path).starts_with(top);
         for path in Vec::from_iter(self.names.keys().filter(|path| is_struck(path)).cloned()) {

@@ -6,7 +6,7 @@ use super::scenario::{CLIENTS_MAX, Features, random_for};
 use super::{Explorer, NODES};
 use crate::clock::{MS, SEC};
 use crate::transactions::workload::start;
-use crate::transactions::{ClientPort, calls, consumers, expiry, queue, workload};
+use crate::transactions::{ClientPort, buffering, calls, consumers, expiry, queue, rare, workload};
 use bytes::Bytes;
 use floe_core::expiry::{ExpiryTask, Sweep};
 use floe_core::op::Op;
@@ -37,13 +37,22 @@ pub(super) enum CallKind {
     Watch,
     /// Writes rows, and renews one while they expire.
     Expiry,
+    /// A transaction that reads its own writes, and undoes some of them.
+    Buffering,
+    /// A read-only transaction on a snapshot.
+    SnapshotTransaction,
+    /// A batch with a mutation, for one shard.
+    MutatingBatch,
+    /// A transaction with up to thousands of range deletes.
+    ManyRanges,
 }
 
 impl CallKind {
     pub const WRITERS: [Self; 3] = [Self::Transaction, Self::RetriedTransaction, Self::Batch];
     pub const READERS: [Self; 5] =
         [Self::Transaction, Self::Read, Self::Snapshot, Self::Snapshot, Self::Watch];
-    pub const ALL: [Self; 8] = [
+    pub const RARE: [Self; 3] = [Self::Buffering, Self::SnapshotTransaction, Self::MutatingBatch];
+    pub const COMMON: [Self; 8] = [
         Self::Transaction,
         Self::RetriedTransaction,
         Self::Batch,
@@ -72,6 +81,10 @@ impl CallKind {
                 _ = consumers::follow(client.clone(), number as usize, client.below(3 * SEC)).await
             }
             Self::Expiry => expire(port).await,
+            Self::Buffering => buffering::transact(client).await,
+            Self::SnapshotTransaction => rare::read_snapshot(client).await,
+            Self::MutatingBatch => rare::write_mutating_batch(client).await,
+            Self::ManyRanges => rare::delete_many_ranges(client).await,
         }
     }
 }

@@ -77,7 +77,7 @@ impl Request {
 
 impl Explorer {
     pub(super) fn send(&mut self, request: Request) {
-        self.invariants.on_sent(&request.op, &mut self.mailbox.checkers().committed);
+        self.effects.on_sent(&request.op, &mut self.mailbox.checkers().committed);
         self.requests.last_id += 1;
         let id = RequestId(self.requests.last_id);
         self.scheduler.at(request.deadline, Event::Message(Message::Deadline(id)));

@@ -72,6 +72,8 @@ pub(super) struct Features {
     pub cluster_version: ClusterVersion,
     /// Without leases, reads wait for a turn of their leader, as they do while a lease has lapsed.
     pub has_leases: bool,
+    /// Whether internal limits, such as the rows in a page, are shrunk.
+    pub has_small_limits: bool,
     /// Whether leaders take snapshots all the time, from which their successors then start.
     pub flushes_often: bool,
     pub watch_limits: WatchLimits,
@@ -94,11 +96,17 @@ impl Features {
             *random.pick(&[Focus::Commits, Focus::Commits, Focus::Reads, Focus::Leaders, Focus::Everything]);
         let is_on_commits = focus == Focus::Commits;
         let mut call_kinds =
-            some_of(&CallKind::ALL, if focus == Focus::Everything { 30 } else { 8 }, &mut random);
+            some_of(&CallKind::COMMON, if focus == Focus::Everything { 30 } else { 8 }, &mut random);
         call_kinds.push(*random.pick(&CallKind::WRITERS));
         if matches!(focus, Focus::Reads | Focus::Leaders) {
             call_kinds.push(*random.pick(&CallKind::READERS));
         }
+        // These have their own generator, so that the seeds in `.ci/planted.txt` keep their other features.
+        let mut extras = random_for(seed, &[4]);
+        call_kinds.extend(some_of(&CallKind::RARE, 6, &mut extras));
+        // Such a call can cost as much as hundreds of scenarios.
+        call_kinds.extend(extras.one_in(1000).then_some(CallKind::ManyRanges));
+        let has_small_limits = extras.percent(25);
         let mut disturbance_kinds = some_of(&DisturbanceKind::ALL, 35, &mut random);
         disturbance_kinds.push(*random.pick(&[
             DisturbanceKind::Stall,
@@ -131,6 +139,7 @@ impl Features {
                 ClusterVersion::NEWEST
             },
             has_leases: random.percent(60),
+            has_small_limits,
             flushes_often: random.percent(20),
             watch_limits: match random.below(8) {
                 0 => WatchLimits { buffer_bytes: 64 << random.below(8), ..WatchLimits::default() },

@@ -1,5 +1,5 @@
 //! The fault that deletes or empties a file or a subdirectory while its node is down, as an operator's mistake or a
-//! repair of the file system would.
+//! repair of the file system would. Outside the WAL, it may also put back an older copy or flip a bit.
 //!
 //! The node may then refuse to start, or report a corrupt replica and get it repaired. It must not carry on as if it
 //! had never had the data, which the checker of crash recovery would notice.
@@ -15,9 +15,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 impl Cluster {
+    /// Each change of members leaves enough voters, but two that were requested at the same time may not.
+    fn can_spare_a_voter(&self) -> bool {
+        let mut rafts =
+            self.multis().flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.raft(shard)));
+        rafts.all(|raft| raft.membership().voters.len() >= 3 || raft.membership().voters.is_empty())
+    }
+
     pub(super) fn lose_files(&mut self, node: usize, down: Nanos) {
         // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
-        if self.nodes[node].is_condemned || !self.nodes[node].disk.has_settled() {
+        let has_settled = self.nodes[node].disk.has_settled();
+        if self.nodes[node].is_condemned || !has_settled || !self.can_spare_a_voter() {
             return;
         }
         self.count_fault(FaultKind::LostFiles, node);
@@ -26,18 +34,37 @@ impl Cluster {
         self.crash_node(node, crash, down);
 
         let disk = &mut self.nodes[node].disk;
-        let paths = match self.random.percent(50) {
-            true => disk.store_files.paths(),
-            false => with_directories(disk.listing().iter().map(|(path, _)| path)),
+        let is_in_store = self.random.percent(60);
+        let paths = if is_in_store {
+            Vec::from_iter(disk.store_files.paths())
+        } else {
+            let paths = with_directories(disk.listing().iter().map(|(path, _)| path));
+            Vec::from_iter(paths.into_iter().filter(|path| Path::new(path).extension().is_none()))
         };
-        let paths = Vec::from_iter(paths.into_iter().filter(|path| Path::new(path).extension().is_none()));
         let Some(path) = paths.get(self.random.index(paths.len().max(1))) else { return };
-        let is_emptied = self.random.percent(50);
-        disk.lose_files(path, is_emptied);
-
-        let verb = if is_emptied { "emptied" } else { "deleted" };
+        disk.has_lost_files = true;
+        let what = match (self.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
+            (2, Some(older)) => {
+                disk.store_files.put_back(path, older);
+                "is replaced by an older copy"
+            }
+            (2.., _) => {
+                // Most paths are not SSTables, which are the files that only a read or the scrub checks.
+                let tables = Vec::from_iter(paths.iter().filter(|path| path.contains("/tables/")));
+                let table = tables.get(self.random.index(tables.len().max(1))).copied();
+                for path in [path].into_iter().chain(table.filter(|table| *table != path)) {
+                    disk.store_files.flip_bit(path, &mut self.random);
+                }
+                "and an SSTable have a flipped bit"
+            }
+            (kind, _) => {
+                disk.lose_files(path, kind == 0);
+                if kind == 0 { "is emptied" } else { "is deleted" }
+            }
+        };
+        self.stores.on_corrupted();
         self.trace
-            .note(self.queue.now(), &[41, node as u64], || format!("{path} of node {} is {verb}", node + 1));
+            .note(self.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));
     }
 }
 

@@ -93,7 +93,7 @@ fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
 }
 
 /// All files of a node's state machines.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Files(Arc<Mutex<Trees>>);
 
 impl std::fmt::Debug for Files {

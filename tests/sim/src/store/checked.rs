@@ -10,6 +10,7 @@
 
 use crate::machine::{Applied, Files, Opened};
 use crate::transactions::expiry::rows_of;
+use crate::transactions::workload::scan;
 use bytes::Bytes;
 use floe_core::worker::MachineFactory;
 use floe_raft::Mark;
@@ -20,6 +21,7 @@ use floe_shard::{
 };
 use floe_store::{LsmStore, Stores};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 /// All rows are compared after a restore, a split or a merge, and otherwise once in this many commands.
@@ -27,17 +29,24 @@ const COMMANDS_PER_COMPARISON: u64 = 16;
 
 /// The rows that belong to each state hash.
 #[derive(Clone, Default)]
-pub(super) struct Models(Arc<Mutex<BTreeMap<u64, MemoryStore>>>);
+pub(super) struct Models {
+    by_hash: Arc<Mutex<BTreeMap<u64, MemoryStore>>>,
+    may_fail_reads: Arc<AtomicBool>,
+}
 
 impl Models {
+    pub(super) fn allow_failed_reads(&self) {
+        self.may_fail_reads.store(true, Relaxed);
+    }
+
     fn get(&self, hash: u64) -> MemoryStore {
-        let model = self.0.lock().expect("nothing panics under it").get(&hash).cloned();
+        let model = self.by_hash.lock().expect("nothing panics under it").get(&hash).cloned();
         assert!(hash == 0 || model.is_some(), "no replica has ever had the state hash {hash:x}");
         model.unwrap_or_default()
     }
 
     fn insert(&self, hash: u64, model: MemoryStore) {
-        self.0.lock().expect("nothing panics under it").entry(hash).or_insert(model);
+        self.by_hash.lock().expect("nothing panics under it").entry(hash).or_insert(model);
     }
 }
 
@@ -63,8 +72,13 @@ impl CheckedStore {
     }
 
     fn compare_rows(&mut self, model: &MemoryStore, range: &KeyRange) {
-        let [found, expected] =
-            [self.store.view(), model.view()].map(|view| rows_of(&*view.expect("both have views"), range));
+        let view = self.store.view().expect("the store has views");
+        let found = match view.read(&scan(range.clone(), None), range) {
+            Ok(QueryResult::Rows(rows, _)) => rows,
+            Err(_) if self.models.may_fail_reads.load(Relaxed) => return,
+            failed => panic!("a scan of {} fails although no fault is injected: {failed:?}", self.shard),
+        };
+        let expected = rows_of(&*model.view().expect("so has the model"), range);
         if let Some(at) = (0..found.len().max(expected.len())).find(|&at| found.get(at) != expected.get(at)) {
             let [found, expected] =
                 [&found, &expected].map(|rows| rows.get(at).map(|row| (&row.key, row.value.version)));

@@ -13,9 +13,9 @@
 use super::inodes::{Directory, File, Inode, Inodes, Number};
 use crate::disk::{Crash, DiskProfile};
 use floe_checker::random::Random;
-use floe_os::vfs::{Create, DataPath, FileSystem, OpenFile, OpenOptions, Stat};
+use floe_os::vfs::{Create, FileSystem, OpenFile, OpenOptions, Stat};
 use floe_raft::Nanos;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind};
@@ -45,8 +45,8 @@ struct Faults {
 }
 
 #[derive(Debug)]
-struct State {
-    inodes: Inodes,
+pub(super) struct State {
+    pub(super) inodes: Inodes,
     /// Changes whenever a process starts or ends, which invalidates every earlier [`Mount`].
     process: u64,
     /// How often the running process has opened each inode.
@@ -112,7 +112,7 @@ impl State {
     }
 }
 
-/// The part of a node's disk that holds the files of its store. Clones share the files.
+/// The part of a node's disk that holds all files except those of the cores. Clones share the files.
 #[derive(Clone, Debug)]
 pub struct StoreFiles(Arc<Mutex<State>>);
 
@@ -123,16 +123,16 @@ impl Default for StoreFiles {
 }
 
 impl StoreFiles {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         // A run that has panicked still closes its files while it unwinds.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the top directory for a new process.
-    pub(super) fn mount(&self, random: Random) -> DataPath {
+    /// Returns the file system for a new process.
+    pub(crate) fn mount(&self, random: Random) -> Arc<dyn FileSystem> {
         let mut state = self.lock();
         *state = State::new(std::mem::take(&mut state.inodes), state.process + 1, random);
-        DataPath::root_on(Arc::new(Mount { files: self.clone(), process: state.process }), Path::new("data"))
+        Arc::new(Mount { files: self.clone(), process: state.process })
     }
 
     /// Ends the running process, if there is one.
@@ -157,6 +157,11 @@ impl StoreFiles {
         state.faults.changes_left = Some(state.random.skewed(12));
     }
 
+    /// Whether a call has failed since the faults began.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.lock().errors > 0
+    }
+
     /// Returns the number of calls that have failed since the faults began.
     pub(crate) fn end_faults(&self) -> u64 {
         let mut state = self.lock();
@@ -177,33 +182,6 @@ impl StoreFiles {
     pub(crate) fn trees(&self) -> Vec<u64> {
         let names = self.lock().inodes.names_in(Path::new("store"));
         names.iter().flatten().filter_map(|name| name.to_str()?.strip_prefix('t')?.parse().ok()).collect()
-    }
-
-    /// Returns the paths of all files and directories.
-    pub(crate) fn paths(&self) -> BTreeSet<String> {
-        let inodes = &mut self.lock().inodes;
-        let mut paths = BTreeSet::new();
-        let mut pending = vec!["store".to_owned()];
-        while let Some(path) = pending.pop() {
-            let names = inodes.names_in(Path::new(&path)).unwrap_or_default();
-            pending.extend(names.iter().map(|name| format!("{path}/{}", name.display())));
-            paths.insert(path);
-        }
-        paths
-    }
-
-    /// Durably deletes `top`, if it exists. If `is_emptied`, only truncates each file there instead.
-    pub(crate) fn lose_files(&self, top: &str, is_emptied: bool) {
-        let paths = self.paths();
-        let inodes = &mut self.lock().inodes;
-        for path in paths.iter().rev().map(Path::new).filter(|path| path.starts_with(top)) {
-            if !is_emptied && inodes.unlink(path).is_ok() {
-                inodes.parent(path).expect("it was just changed").0.sync();
-            } else if let Ok(file) = inodes.resolve(path).and_then(|inode| inodes.file(inode)) {
-                file.set_len(0);
-                file.sync();
-            }
-        }
     }
 
     /// Returns how many directories the last process has removed.
@@ -368,7 +346,8 @@ impl OpenFile for Descriptor {
     }
 
     fn set_modified(&self, time: Nanos) -> io::Result<()> {
-        self.change(0, |file| file.modified = time)
+        // The times of directories are not modeled.
+        if self.stat()?.is_dir { Ok(()) } else { self.change(0, |file| file.modified = time) }
     }
 
     fn try_lock(&self, _: bool) -> Result<(), TryLockError> {

@@ -60,6 +60,10 @@ impl File {
         self.write_back(self.len(), || true);
     }
 
+    pub(super) fn synced_copy(&self) -> Self {
+        Self { live: self.live.clone(), durable: self.live.clone(), dirty: BTreeSet::new(), ..*self }
+    }
+
     /// Writes some of the dirty sectors, and forgets the others.
     pub(super) fn fail_to_sync(&mut self, random: &mut Random) {
         self.write_back(self.durable.len(), || random.percent(50));

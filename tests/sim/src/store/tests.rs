@@ -7,13 +7,17 @@ use floe_os::vfs::{DataPath, OpenOptions};
 use std::collections::BTreeSet;
 use std::io::Write;
 
+fn mount(files: &StoreFiles, random: Random) -> DataPath {
+    DataPath::root_on(files.mount(random), "data".as_ref())
+}
+
 /// Returns what the file `a` contains after `work` and a crash, for many seeds.
 fn outcomes(crash: Crash, work: impl Fn(&StoreFiles, &DataPath)) -> BTreeSet<Option<Vec<u8>>> {
     let outcome = |seed| {
         let files = StoreFiles::default();
-        work(&files, &files.mount(Random::new(seed)));
+        work(&files, &mount(&files, Random::new(seed)));
         files.end(crash);
-        files.mount(Random::new(seed)).join("a").read().ok()
+        mount(&files, Random::new(seed)).join("a").read().ok()
     };
     (0..200).map(outcome).collect()
 }
@@ -63,9 +67,9 @@ fn a_crash_stops_work_between_any_two_calls() {
 #[test]
 fn a_process_that_has_ended_changes_nothing() {
     let files = StoreFiles::default();
-    let dir = files.mount(Random::new(1));
+    let dir = mount(&files, Random::new(1));
     let mut file = dir.join("a").create().unwrap();
     files.end(Crash::Process);
     assert!(file.write_all(b"x").is_err() && dir.join("a").remove_file().is_err());
-    assert_eq!(files.mount(Random::new(1)).join("a").read().unwrap(), b"");
+    assert_eq!(mount(&files, Random::new(1)).join("a").read().unwrap(), b"");
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use floe_core::op::Op;
 use floe_core::routing::port::Port;
 use floe_raft::Nanos;
+use floe_shard::NodeId;
 use floe_shard::transaction::Ticket;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -36,6 +37,8 @@ pub(crate) struct Checkers {
     pub long_percent: u64,
     /// The percentage of writes that read their primary key, which lets them commit in one round.
     pub staging_percent: u64,
+    /// The percentage of the clients' operations that come from `buffering.rs` and `rare.rs`.
+    pub rare_percent: u64,
     /// Whether some nodes learn of the newest cluster version late, or never.
     pub is_mixed: bool,
     pub committed: CommittedState,
@@ -45,6 +48,10 @@ pub(crate) struct Checkers {
     pub gap_causes: GapCauses,
     /// The number of snapshots of several shards that were checked.
     pub snapshots: u64,
+    /// The number of backups that were begun, which is also the id of the last one.
+    pub backups: u128,
+    /// The node that has reported a durable checkpoint, and should now lose power.
+    pub holder_to_crash: Option<NodeId>,
     /// The number of watch events that were checked.
     pub events: u64,
 }

@@ -14,6 +14,7 @@ use crate::client::Call;
 use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
 use crate::elastic::OPERATOR;
+use crate::machine::Machine;
 use crate::plan::Plan;
 use bytes::Bytes;
 use floe_checker::random::Random;
@@ -75,6 +76,7 @@ impl World {
             foreign_keys,
             long_percent: if seed.is_multiple_of(5) { 5 } else { 0 },
             staging_percent: 50,
+            rare_percent: if plan.machine == Machine::Store { 12 } else { 0 },
             // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
             is_mixed: seed % 4 == 3,
             gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
@@ -351,8 +353,12 @@ impl SimPort {
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
             let incarnation = cluster.nodes[node].incarnation;
+            let service = cluster.transactions.services.get(&node).cloned();
             spawn(async move {
-                let result = coordinator.serve(request, deadline).await;
+                let result = match service {
+                    Some(service) => service.serve(request, deadline).await,
+                    None => coordinator.serve(request, deadline).await,
+                };
                 world.after_travel(false, lag_ns, move |cluster| {
                     slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()))
                 });

@@ -2,12 +2,12 @@
 //! `checker/transactions.rs`. Every eighth key is a counter.
 
 use super::ClientPort;
-use super::{calls, queue, races};
+use super::{calls, queue, races, rare};
 use crate::checker::transactions::{Reads, Rows};
 use crate::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::error::{CommitOutcome, TransactError};
-use floe_core::op::{HolderRequest, Op, Reply};
+use floe_core::op::{HeldView, HolderRequest, Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
@@ -22,6 +22,10 @@ use std::time::Duration;
 
 /// Runs one random operation.
 pub(crate) async fn any(port: Arc<dyn ClientPort>) {
+    let rare_percent = port.checkers().rare_percent;
+    if rare_percent > 0 && port.below(100) < rare_percent {
+        return rare::any(port).await;
+    }
     match port.below(100) {
         0..26 => port.transact().await,
         26..36 => calls::any(port).await,
@@ -88,7 +92,7 @@ pub(crate) fn key(at: u64, keys: u64) -> SmallBytes {
 }
 
 /// Keeps only the rows of the transaction clients, and drops the other clients' rows in between.
-fn own(rows: Vec<Row>) -> Rows {
+pub(super) fn own(rows: Vec<Row>) -> Rows {
     let is_own = |row: &Row| row.key.ends_with(b"tx") || row.key.starts_with(queue::PREFIX);
     rows.into_iter().filter(is_own).map(|row| (row.key, row.value.value)).collect()
 }
@@ -105,7 +109,7 @@ pub(crate) fn scan(KeyRange { start, end }: KeyRange, view: Option<ViewId>) -> Q
 #[derive(Clone)]
 pub(crate) struct Attempt {
     port: Arc<dyn ClientPort>,
-    transaction: Transaction,
+    pub(super) transaction: Transaction,
     since: usize,
     reads: Arc<Mutex<Reads>>,
     appended: Arc<Mutex<Vec<AppendedKey>>>,
@@ -117,13 +121,12 @@ impl Attempt {
     }
 
     pub(crate) fn of(port: &Arc<dyn ClientPort>, transaction: Transaction) -> Self {
-        Self {
-            port: port.clone(),
-            transaction,
-            since: port.moment(),
-            reads: Arc::default(),
-            appended: Arc::default(),
-        }
+        Self::since(port, transaction, port.moment())
+    }
+
+    /// Like [`Attempt::of`], for a transaction that may read any state from this moment on.
+    pub(super) fn since(port: &Arc<dyn ClientPort>, transaction: Transaction, since: usize) -> Self {
+        Self { port: port.clone(), transaction, since, reads: Arc::default(), appended: Arc::default() }
     }
 
     /// Reads several keys at once. The requests are sent when the future is first polled.
@@ -166,10 +169,21 @@ impl Attempt {
         Ok(())
     }
 
+    /// Returns all rows that the attempt has read.
+    pub(super) fn rows(&self) -> Rows {
+        self.reads.lock().expect("nobody panics with it").iter().flat_map(|(_, rows)| rows.clone()).collect()
+    }
+
+    /// Tells the checker what the attempt is going to write. Returns the checker's number, which is also added to the
+    /// values.
+    pub(super) fn register(&self, changes: &mut [Change]) -> usize {
+        let reads = self.reads.lock().expect("nobody panics with it").clone();
+        self.port.checkers().committed.begin(reads, changes)
+    }
+
     /// Buffers the writes. Returns the checker's number for them.
     pub(crate) fn write(&self, mut changes: Vec<Change>) -> usize {
-        let reads = self.reads.lock().expect("nobody panics with it").clone();
-        let writer = self.port.checkers().committed.begin(reads, &mut changes);
+        let writer = self.register(&mut changes);
         for change in changes {
             match change {
                 Change::Put(key, value) => self.transaction.put(key.to_bytes(), value.to_bytes()),
@@ -196,7 +210,10 @@ impl Attempt {
         if self.port.prefers_staging() {
             self.get_many(&[changes[0].span().start().into()]).await?;
         }
-        let writer = self.write(changes);
+        self.commit_buffered(self.write(changes)).await
+    }
+
+    pub(super) async fn commit_buffered(&self, writer: usize) -> Result<(), TransactError> {
         let outcome = self.transaction.clone().commit().await;
         if outcome.as_ref().err().is_none_or(TransactError::is_surely_not_done) {
             self.port.checkers().committed.on_outcome(writer, outcome.is_ok());
@@ -225,7 +242,7 @@ impl dyn ClientPort {
     }
 
     /// Draws a mutation that leaves a counter's value a number.
-    fn any_mutation(&self) -> Mutation {
+    pub(super) fn any_mutation(&self) -> Mutation {
         let number = Bytes::from(self.below(4).to_string());
         [Mutation::Min, Mutation::Max, Mutation::CompareAndDelete][self.below(3) as usize](number)
     }
@@ -370,15 +387,27 @@ impl dyn ClientPort {
             return 0;
         };
         let (id, views) = *snapshot;
-        let mut reads = Reads::new();
-        let mut gone = 0;
         for _ in 0..renewals {
             self.sleep(HELD_NS_MAX * 2 / 5).await;
             for view in &views {
                 self.send(Op::Holder(NodeId(view.node), HolderRequest::Renew(id)), self.now() + SEC).await;
             }
         }
+        let (reads, gone) = self.read_views(&span, &views).await;
         for view in &views {
+            self.send(Op::Holder(NodeId(view.node), HolderRequest::Release(id)), self.now() + SEC);
+        }
+        let checkers = &mut *self.checkers();
+        checkers.snapshots += u64::from(reads.len() > 1);
+        checkers.committed.on_read("snapshot", since, &reads);
+        gone
+    }
+
+    /// Reads the views of a snapshot or a backup. Also returns how many of them were gone.
+    pub(super) async fn read_views(&self, span: &Span, views: &[HeldView]) -> (Reads, usize) {
+        let mut reads = Reads::new();
+        let mut gone = 0;
+        for view in views {
             let range = span.clip(&view.span.to_range()).expect("the snapshot has no needless view");
             let query = scan(range.clone(), Some(ViewId { node: NodeId(view.node), number: view.number }));
             let request = Op::Read {
@@ -394,13 +423,7 @@ impl dyn ClientPort {
                 _ => {}
             }
         }
-        for view in &views {
-            self.send(Op::Holder(NodeId(view.node), HolderRequest::Release(id)), self.now() + SEC);
-        }
-        let checkers = &mut *self.checkers();
-        checkers.snapshots += u64::from(reads.len() > 1);
-        checkers.committed.on_read("snapshot", since, &reads);
-        gone
+        (reads, gone)
     }
 
     /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.

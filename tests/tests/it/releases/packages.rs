@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 const CRATES: [&str; 3] = ["floe-raft", "floe-shard", "floe"];
-const INNER: [&str; 4] = ["floe-os", "floe-wal", "floe-store", "floe-core"];
+const INNER: [&str; 5] = ["floe-os", "floe-wal", "floe-store", "floe-core", "floe-directory"];
 const BENCHMARK: &str = "floe-bench";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

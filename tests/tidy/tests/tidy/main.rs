@@ -261,15 +261,25 @@ fn nodes_read_one_clock() {
 fn the_store_takes_its_time_from_the_environment() {
     let found = offenders(|source, code| {
         let calls = ["Instant::now", ".elapsed()", "UNIX_EPOCH", "thread::sleep", "thread::spawn"];
-        let is_store = source.path.starts_with("engine/store/") && !source.is_test;
-        is_store && calls.iter().any(|call| code.contains(call))
+        let is_simulated =
+            ["engine/store/", "engine/directory/"].iter().any(|dir| source.path.starts_with(dir));
+        is_simulated && !source.is_test && calls.iter().any(|call| code.contains(call))
     });
     assert!(found.is_empty(), "use `floe_os::environment`: {found:#?}");
 }
 
 #[test]
 fn planted_bugs_are_never_a_default() {
-    for member in ["raft", "shard", "engine", "engine/core", "engine/store", "engine/wal", "tests/sim"] {
+    for member in [
+        "raft",
+        "shard",
+        "engine",
+        "engine/core",
+        "engine/directory",
+        "engine/store",
+        "engine/wal",
+        "tests/sim",
+    ] {
         let manifest =
             fs::read_to_string(workspace().join(member).join("Cargo.toml")).expect("a member has a manifest");
         let defaults = manifest.lines().find(|line| line.trim_start().starts_with("default"));

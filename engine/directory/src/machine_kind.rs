@@ -14,10 +14,8 @@
 //! which proves the kind. Until then, a mismatch is detected when a snapshot cannot be restored
 //! (`kinds::unreadable`).
 
-use crate::machine::check_files;
 use floe_core::protocol::codec::{checksum, is_sealed};
 use floe_os::vfs::DataPath;
-use floe_shard::StateMachine;
 use floe_shard::kinds::{LSM_KIND, is_built_in, refusal};
 use std::io;
 
@@ -31,7 +29,7 @@ const REMEDY: &str = "Restore it, or remove it: it only guards against a start w
 pub(crate) enum Noted {
     /// The kind is recorded.
     Yes,
-    /// The kind is not recorded yet. Call [`note`] once the directory's snapshots have been restored.
+    /// The kind is not recorded yet. Call [`record`] once the directory's snapshots have been restored.
     AfterStart,
     /// The kind is not recorded, and the directory has no snapshot that could confirm it.
     Unknown,
@@ -39,7 +37,7 @@ pub(crate) enum Noted {
 
 /// Why a directory's kind of state machine cannot be confirmed or recorded.
 #[derive(Debug, thiserror::Error)]
-enum KindError {
+pub(crate) enum KindError {
     #[error("{}", refusal(.recorded, .given))]
     Mismatch { recorded: String, given: String },
     #[error("{FILE} can't be used: it is damaged, or not a Floe file. {REMEDY}")]
@@ -52,20 +50,8 @@ enum KindError {
     Write(io::Error),
 }
 
-/// Checks that this kind of machine can open the directory.
-///
-/// # Errors
-/// Fails if it cannot, or if `machine.floe` is unusable. The message says what to do.
-pub(crate) fn check_machine(dir: &DataPath, machine: &dyn StateMachine) -> Result<Noted, String> {
-    let status = check(dir, machine.kind_name()).map_err(|error| error.to_string())?;
-    if !is_built_in(machine.kind_name()) {
-        check_files(dir, machine.has_files()).map_err(|error| error.to_string())?;
-    }
-    Ok(status)
-}
-
 /// Compares `kind` with the kind that wrote the directory. Records `kind` if the directory is new.
-fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
+pub(crate) fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
     let holds = |name: &str| dir.join(name).exists();
     if !["node.floe", "wal", "dump"].into_iter().any(holds) {
         return record(dir, kind).map(|()| Noted::Yes);
@@ -99,14 +85,7 @@ fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
 }
 
 /// Durably records the directory's kind of state machine.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub(crate) fn note(dir: &DataPath, kind: &str) -> Result<(), String> {
-    record(dir, kind).map_err(|error| error.to_string())
-}
-
-fn record(dir: &DataPath, kind: &str) -> Result<(), KindError> {
+pub(crate) fn record(dir: &DataPath, kind: &str) -> Result<(), KindError> {
     dir.join(FILE).replace(&encode(kind)).map_err(KindError::Write)
 }
 

@@ -1,4 +1,4 @@
-//! The store's clock, thread pools and internal limits in a simulation.
+//! What the product takes from its environment in a simulation: its internal limits, and the store's clock and threads.
 
 use floe_checker::random::Random;
 use floe_os::environment::Simulation;
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// A limit is shrunk to at most this many bytes or rows, because a run writes little more.
 const SHRUNK_MAX: u64 = 16 << 10;
 
-pub(super) struct Environment {
+pub(crate) struct Environment {
     seed: u64,
     /// The true time, unless sleeps have moved it ahead.
     now: AtomicU64,
@@ -20,15 +20,19 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { seed, now: AtomicU64::new(0), pools: Mutex::default() }
+    /// Creates the environment of a run. The code on this thread uses it only if `is_used`, and otherwise keeps its
+    /// usual limits.
+    pub(crate) fn install(seed: u64, is_used: bool) -> Arc<Self> {
+        let environment = Arc::new(Self { seed, now: AtomicU64::new(0), pools: Mutex::default() });
+        floe_os::environment::simulate(is_used.then(|| environment.clone() as _));
+        environment
     }
 
-    pub(super) fn advance_to(&self, now: Nanos) {
+    pub(crate) fn advance_to(&self, now: Nanos) {
         self.now.fetch_max(now, Relaxed);
     }
 
-    pub(super) fn take_pools(&self) -> Vec<Arc<Pool>> {
+    pub(crate) fn take_pools(&self) -> Vec<Arc<Pool>> {
         std::mem::take(&mut self.pools.lock().expect("nothing panics under it"))
     }
 }

@@ -7,7 +7,7 @@ use rkyv::util::AlignedVec;
 use std::io;
 
 /// Lists a directory, sorted by name. A missing directory is treated as empty.
-pub(crate) fn list(dir: &DataPath) -> io::Result<Vec<DirEntry>> {
+pub fn list(dir: &DataPath) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
     for path in if_found(dir.list())?.unwrap_or_default() {
         // The file may have been removed since the directory was read, for example another core's probe file.
@@ -19,7 +19,7 @@ pub(crate) fn list(dir: &DataPath) -> io::Result<Vec<DirEntry>> {
 }
 
 /// Reads `len` bytes into aligned memory, or fewer at the end of the file.
-pub(crate) fn read(path: &DataPath, offset: u64, len: usize) -> io::Result<Bytes> {
+pub fn read(path: &DataPath, offset: u64, len: usize) -> io::Result<Bytes> {
     let file = path.open()?;
     let left = file.stat()?.len.saturating_sub(offset);
     let len = len.min(usize::try_from(left).unwrap_or(usize::MAX));

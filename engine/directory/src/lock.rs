@@ -1,17 +1,26 @@
 //! The file lock that prevents two processes from using the same data directory.
 
-use crate::error::OpenError;
+use floe_os::environment;
 use floe_os::vfs::{DataPath, File, OpenOptions};
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind};
-use std::thread;
 use std::time::Duration;
 
-pub(crate) const LOCK: &str = "LOCK";
+pub const LOCK: &str = "LOCK";
 /// Locking is retried, because a killed process keeps its locks until the kernel has completed its writes and freed
 /// its memory.
 const TRIES: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(30);
+
+/// Why a directory cannot be locked.
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    /// Another process has the lock. This describes that process.
+    #[error("the directory is in use by {0}")]
+    Held(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// Holds a directory's lock, and explicitly unlocks it when dropped. Closing the file is not enough: a child
 /// process that another thread is spawning briefly has a copy of every descriptor, and the lock lasts as long as
@@ -26,19 +35,18 @@ impl Drop for DirLock {
 }
 
 /// Locks the directory. The kernel releases the lock if the process dies.
-pub(crate) fn lock_dir(dir: &DataPath) -> Result<DirLock, OpenError> {
-    let fail = |source| OpenError::Dir { dir: dir.to_path_buf(), source };
+pub(crate) fn lock_dir(dir: &DataPath) -> Result<DirLock, LockError> {
     let path = dir.join(LOCK);
-    let file = path.open_with(OpenOptions::WRITE_OR_CREATE).map_err(fail)?;
-    if let Some(holder) = lock_or_holder(&path, || file.try_lock(false)).map_err(fail)? {
-        return Err(OpenError::Locked { dir: dir.to_path_buf(), holder });
+    let file = path.open_with(OpenOptions::WRITE_OR_CREATE)?;
+    if let Some(holder) = lock_or_holder(&path, || file.try_lock(false))? {
+        return Err(LockError::Held(holder));
     }
 
-    file.set_len(0).map_err(fail)?;
+    file.set_len(0)?;
     match file.write_all_at(format!("process {}\n", std::process::id()).as_bytes(), 0) {
         // The process id is only used in other processes' error messages, so a full disk is harmless here.
         Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            Err(fail(error))
+            Err(error.into())
         }
         _ => Ok(DirLock(file)),
     }
@@ -46,14 +54,14 @@ pub(crate) fn lock_dir(dir: &DataPath) -> Result<DirLock, OpenError> {
 
 /// Tries for three seconds to lock the file at `path`. Returns `None` on success, or else a description of the
 /// holder.
-pub(crate) fn lock_or_holder(
+pub fn lock_or_holder(
     path: &DataPath,
     mut try_lock: impl FnMut() -> Result<(), TryLockError>,
 ) -> io::Result<Option<String>> {
     for _ in 0..TRIES {
         match try_lock() {
             Ok(()) => return Ok(None),
-            Err(TryLockError::WouldBlock) => thread::sleep(PAUSE),
+            Err(TryLockError::WouldBlock) => environment::sleep(PAUSE),
             Err(TryLockError::Error(error)) => return Err(error),
         }
     }

@@ -10,7 +10,8 @@
 //! While the WAL is not writing, the zeros are written without pauses. This includes the case in which the WAL is
 //! waiting for this very segment.
 
-use super::direct;
+use crate::calls::is_direct_refused;
+use floe_os::environment;
 use floe_os::vfs::{DataPath, OpenOptions};
 use floe_wal::disk::BLOCK;
 use rkyv::util::AlignedVec;
@@ -39,14 +40,14 @@ const LARGE_WRITE: u64 = 96 << 10;
 
 /// Statistics of a core's WAL writes. Only that core updates them.
 #[derive(Default)]
-pub(super) struct LogWrites {
+pub(crate) struct LogWrites {
     bytes: AtomicU64,
     /// A moving average of the write size.
     mean_bytes: AtomicU64,
 }
 
 impl LogWrites {
-    pub(super) fn record(&self, bytes: u64) {
+    pub(crate) fn record(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mean = self.mean_bytes.load(Ordering::Relaxed);
         // Cap the sample, so that one huge write among small ones does not dominate the average.
@@ -99,12 +100,12 @@ impl Pace {
 ///
 /// Direct I/O is used where the file system supports it, because copying the zeros into the page cache is useless,
 /// and the WAL's direct writes would have to evict them again. Buffered zeros are synced piece by piece.
-pub(super) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()> {
+pub(crate) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()> {
     let mut zeros = AlignedVec::<BLOCK>::new();
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
     let direct = OpenOptions { is_direct: true, ..OpenOptions::WRITE };
     let (mut file, mut is_direct) = match path.open_with(direct) {
-        Err(error) if direct::is_refusal(&error) => (path.open_with(OpenOptions::WRITE)?, false),
+        Err(error) if is_direct_refused(&error) => (path.open_with(OpenOptions::WRITE)?, false),
         opened => (opened?, true),
     };
 
@@ -117,14 +118,14 @@ pub(super) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()>
         }
         let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
         else {
-            std::thread::sleep(PAUSE);
+            environment::sleep(PAUSE);
             continue;
         };
         let piece = &zeros[..due.min(len - at) as usize];
         match file.write_all_at(piece, at) {
             // The file system allows opening with O_DIRECT, but rejects the writes. With sectors of more than one
             // block, it may reject only some of them.
-            Err(error) if is_direct && direct::is_refusal(&error) => {
+            Err(error) if is_direct && is_direct_refused(&error) => {
                 file = path.open_with(OpenOptions::WRITE)?;
                 is_direct = false;
             }

@@ -1,7 +1,7 @@
 //! Saves a backup's checkpoints to disk, reopens them at startup, and removes them.
 //!
 //! A checkpoint is a shard's state as of the backup's snapshot. The node keeps it until the backup has copied it,
-//! even across restarts. Cores request saves and removals as background tasks (`Parts::start_transactions`).
+//! even across restarts. Cores request saves and removals as background tasks.
 //!
 //! A checkpoint is saved in the same way as the child of a split. For the durable store, that means hard links to
 //! the shard's SSTables plus one small new SSTable, or just the rows if the shard is small and has no SSTables. For
@@ -18,6 +18,7 @@ use floe_os::clock;
 use floe_os::pool::Pool;
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, if_found};
+use floe_raft::if_planted;
 use floe_shard::transaction::Checkpoint;
 use floe_shard::{BadPayload, DumpError, DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
@@ -49,7 +50,7 @@ enum CheckpointError {
 }
 
 /// The files of a node's checkpoints.
-pub(super) struct CheckpointFiles {
+pub struct CheckpointFiles {
     dir: DataPath,
     is_dir_durable: AtomicBool,
     cells: Arc<ReadCells>,
@@ -60,7 +61,7 @@ pub(super) struct CheckpointFiles {
 impl CheckpointFiles {
     /// Opens the checkpoints saved before the last restart, and deletes any that cannot be opened. Call this before
     /// any LSM tree is created or removed.
-    pub(super) fn open(node_dir: &DataPath, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
+    pub fn open(node_dir: &DataPath, cells: &Arc<ReadCells>, machines: &MachineFactory) -> Arc<Self> {
         let threads = Pool::new("floe-checkpoint", THREADS_MAX);
         let files = Arc::new(Self {
             dir: node_dir.join(DIR),
@@ -83,7 +84,7 @@ impl CheckpointFiles {
 
     /// Saves the time of the last use as the directory's modification time. If that fails or is lost, the checkpoints
     /// only look older after a restart, until their backup uses them again.
-    pub(super) fn save_use(&self) {
+    pub fn save_use(&self) {
         let dir = self.dir.clone();
         let now = clock::wall();
         let _ = self.threads.run(move || _ = dir.open().and_then(|dir| dir.set_modified(now)));
@@ -111,7 +112,7 @@ impl CheckpointFiles {
 
     /// Saves a checkpoint in the background and then starts serving it. If saving fails, the checkpoint is
     /// released.
-    pub(super) fn save(self: &Arc<Self>, backup: u128, number: u64, checkpoint: Box<Checkpoint>) {
+    pub fn save(self: &Arc<Self>, backup: u128, number: u64, checkpoint: Box<Checkpoint>) {
         let this = Arc::clone(self);
         let started = self.threads.run(move || {
             // The backup may have released the checkpoint while this task was queued.
@@ -148,7 +149,9 @@ impl CheckpointFiles {
             self.dir.parent().sync()?;
             self.is_dir_durable.store(true, Ordering::Relaxed);
         }
-        path.write_synced(&encode_dump(head, &body.into()))?;
+        let bytes = encode_dump(head, &body.into());
+        if_planted!(Bug::CheckpointNotSynced => return path.write(&bytes));
+        path.write_synced(&bytes)?;
         self.dir.sync()
     }
 
@@ -162,7 +165,7 @@ impl CheckpointFiles {
     }
 
     /// Removes a checkpoint in the background. If it is still being saved, it is removed as soon as that finishes.
-    pub(super) fn remove(self: &Arc<Self>, number: u64) {
+    pub fn remove(self: &Arc<Self>, number: u64) {
         let this = Arc::clone(self);
         // If no thread can be started, the checkpoint remains until it expires an hour after the next start.
         let _ = self.threads.run(move || this.remove_now(number));
@@ -186,7 +189,7 @@ impl CheckpointFiles {
     }
 
     /// Waits for the background threads to finish, and closes the checkpoints without deleting them.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         self.threads.close();
         self.saved.lock().clear();
     }

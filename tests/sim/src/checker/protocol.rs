@@ -1,4 +1,4 @@
-//! Checks the invariants that span shards, after every turn of a leader.
+//! Checks the invariants of transactions that span shards, after every turn of a replica.
 //!
 //! A broken invariant rarely shows in a client's results, because that takes further rare events. For example, a part
 //! that has outlived its commit record is lost only if its own recovery then comes before the next `Resolve`. These
@@ -8,25 +8,15 @@
 //! - No receipt is removed while the primary's part is staged.
 //! - The abort watermark that applies to a key is never lowered, whichever shard has the key.
 //! - No two shards serve the same key, and a frozen shard has no parts or records.
-//! - A sweep deletes only the versions that have expired.
-//!
-//! This module also tells the checker of transactions when each write takes effect.
 
-use super::leader::Leader;
-use super::requests::step_of;
-use crate::checker::Violation;
-use crate::checker::transactions::{CommittedState, writer_of};
-use crate::machine::Applied;
-use crate::transactions::{Checkers, expiry};
-use floe_core::op::Op;
-use floe_raft::Nanos;
+use super::Violation;
 use floe_shard::ownership::Service;
-use floe_shard::transaction::{Change, Cleanup, Holding, SmallBytes, Span, TransactionId, TransactionStep};
-use floe_shard::{Descriptor, LeaderRequest, ShardId};
+use floe_shard::transaction::{Holding, SmallBytes, Span, TransactionId};
+use floe_shard::{Descriptor, MultiRaft, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The newest state that any leader of a shard has applied. A new leader passes through older ones as it replays.
+/// The newest state that any replica of a shard has applied.
 struct Shard {
     version: u64,
     descriptor: Descriptor,
@@ -44,7 +34,7 @@ struct Transaction {
 }
 
 #[derive(Default)]
-pub(super) struct Invariants {
+pub(crate) struct Invariants {
     shards: BTreeMap<ShardId, Shard>,
     has_changed: bool,
     /// The shards whose leaders have optimistic locks or claims.
@@ -52,10 +42,6 @@ pub(super) struct Invariants {
     transactions: BTreeMap<TransactionId, Transaction>,
     /// Every watermark that a shard has had, with that shard's range at the time.
     watermarks: BTreeSet<(TransactionId, Span)>,
-    /// The checker's number for each transaction that was staged.
-    writers: BTreeMap<TransactionId, usize>,
-    /// The commands that some leader has applied, by shard and version.
-    applied: BTreeSet<(ShardId, u64)>,
 }
 
 impl Invariants {
@@ -76,64 +62,35 @@ impl Invariants {
         self.shards.values().flat_map(|shard| &shard.holdings)
     }
 
-    /// Follows the commits in one round. Such a transaction takes effect as soon as anybody acts on its commit, which
-    /// is before any of its values is written.
-    pub fn on_sent(&mut self, op: &Op, committed: &mut CommittedState) {
-        if let Some(TransactionStep::Stage { id, part, .. }) = step_of(op) {
-            let writer_in =
-                |change: &Change| if let Change::Put(_, value) = change { writer_of(value) } else { None };
-            self.writers.extend(part.changes.iter().find_map(writer_in).map(|writer| (id, writer)));
-        } else if let Op::Leader(_, request) = op
-            && let LeaderRequest::Cleanup(cleanup) = &**request
-            && !matches!(cleanup, Cleanup::Decide { .. })
-            && let (ids, true) = cleanup.outcomes()
-        {
-            for &writer in ids.iter().filter_map(|id| self.writers.get(id)) {
-                committed.on_committed(writer);
-            }
-        }
-    }
-
-    /// Passes a command that has reached a state machine on to the checkers.
-    pub fn on_applied(&mut self, now: Nanos, applied: Applied, swept_through: u64, checkers: &mut Checkers) {
-        let Applied { shard, version, puts, range, rows } = applied;
-        if self.applied.insert((shard, version)) {
-            let deleted = checkers.history.on_written(now, version, &range, &expiry::rows_of(&*rows, &range));
-            for (key, _) in deleted.into_iter().filter(|(key, _)| key.starts_with(expiry::PREFIX)) {
-                if let Some(row) =
-                    checkers.history.row_at(&key, version - 1).filter(|it| it.version > swept_through)
-                {
-                    checkers.fail("never early", format!("{key:?} is swept at version {}", row.version));
-                }
-            }
-        }
-        for (writer, key) in puts {
-            checkers.committed.on_applied(writer, key, version);
-        }
-    }
-
-    /// Records a leader's state after its turn.
-    pub fn observe(&mut self, Leader { shard, multi, .. }: &Leader) {
+    /// Records the state of a shard's only replica after its turn.
+    pub fn observe_leader(&mut self, shard: ShardId, multi: &MultiRaft) {
         if multi.lock_stats().optimistic_bytes > 0 {
-            self.with_leader_locks.insert(*shard);
+            self.with_leader_locks.insert(shard);
         } else {
-            self.with_leader_locks.remove(shard);
+            self.with_leader_locks.remove(&shard);
         }
+        if !self.observe(shard, multi) {
+            self.has_changed |= self.shards.remove(&shard).is_some();
+        }
+    }
+
+    /// Records the state of a replica. Returns false if the core has no such replica.
+    pub fn observe(&mut self, shard: ShardId, multi: &MultiRaft) -> bool {
         let (Some(descriptor), Some(version), Some(service)) =
-            (multi.descriptor(*shard), multi.version(*shard), multi.service(*shard))
+            (multi.descriptor(shard), multi.version(shard), multi.service(shard))
         else {
-            self.has_changed |= self.shards.remove(shard).is_some();
-            return;
+            return false;
         };
-        if self.shards.get(shard).is_none_or(|known| known.version < version) {
-            let mut holdings = multi.holdings(*shard);
+        if self.shards.get(&shard).is_none_or(|known| known.version < version) {
+            let mut holdings = multi.holdings(shard);
             let watermarks = holdings.extract_if(.., |(_, holding)| *holding == Holding::Watermark);
             let watermarks = Vec::from_iter(watermarks.map(|(id, _)| id));
             self.watermarks.extend(watermarks.iter().map(|id| (*id, descriptor.range.clone().into())));
             let descriptor = descriptor.clone();
-            self.shards.insert(*shard, Shard { version, descriptor, service, holdings, watermarks });
+            self.shards.insert(shard, Shard { version, descriptor, service, holdings, watermarks });
             self.has_changed = true;
         }
+        true
     }
 
     pub fn check(&mut self) -> Result<(), Violation> {
@@ -145,6 +102,18 @@ impl Invariants {
             Some(property) => Err(Violation::new(property, self.to_string())),
             None => Ok(()),
         }
+    }
+
+    /// Like [`Invariants::check`], but waits while the observed shards leave a gap. In a cluster, the child of a split
+    /// appears later than its parent shrinks, and has some of the records.
+    pub fn check_if_complete(&mut self) -> Result<(), Violation> {
+        if !self.has_changed {
+            return Ok(());
+        }
+        let starts = BTreeSet::from_iter(self.serving().map(|it| &it.range.start[..]));
+        let is_complete =
+            starts.contains(&b""[..]) && self.serving().all(|it| starts.contains(&it.range.end[..]));
+        if is_complete { self.check() } else { Ok(()) }
     }
 
     fn record_transactions(&mut self) {

@@ -14,23 +14,23 @@ use floe_shard::NodeId;
 use std::io;
 
 /// A file name, and the function that decodes the file's contents.
-pub(super) struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
+pub struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 
 /// The node's copy of the registry.
-pub(super) const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
+pub const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
 /// The plan of the last recovery from a lost majority, including the nodes that it barred.
-pub(super) const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
+pub const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
 /// The cluster's origin (its unique identity), and the nodes that this node knows to have been declared lost.
-pub(super) const LOSSES: Note<(u128, Losses)> = Note("lost.floe", unpack);
+pub const LOSSES: Note<(u128, Losses)> = Note("lost.floe", unpack);
 /// The store id that the node uses in its join request.
-pub(super) const JOIN: Note<u128> = Note("join.floe", unpack);
+pub const JOIN: Note<u128> = Note("join.floe", unpack);
 
 /// A file with this magic or a later one may contain data that only a later release can decode.
 const MAGIC_NEWEST: &[u8] = b"floemet4";
 
 /// Why the file `name` prevents the node from starting.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoteError {
+pub enum NoteError {
     #[error("{name} can't be read: {error}")]
     Read { name: &'static str, error: io::Error },
     #[error("a newer release wrote {name}: start the node with that release")]
@@ -48,7 +48,7 @@ impl From<NoteError> for Failure {
 
 /// Reads a note. Returns `None` if the file is missing or corrupt, which is safe because the node can learn its
 /// contents from the cluster again.
-pub(super) fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Option<T>, NoteError> {
+pub fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Option<T>, NoteError> {
     let bytes = match dir.join(name).read() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| NoteError::Read { name, error })?,
@@ -67,6 +67,6 @@ pub(super) fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Opt
     Ok(noted)
 }
 
-pub(super) fn write<T>(dir: &DataPath, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
+pub fn write<T>(dir: &DataPath, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {
     dir.join(name).replace(&[packed, &checksum(packed).to_le_bytes()].concat())
 }

@@ -1,0 +1,94 @@
+//! [`Gossip`]: exchanges the list of lost nodes with other nodes, on a thread of the registry watcher.
+//!
+//! A recovery from a lost majority declares some nodes permanently lost. One that comes back must learn of that, and so
+//! must every node that it could talk to (see `placement/recovery/losses.rs`).
+
+use crate::client::remote::Connector;
+use floe_core::placement::ClusterState;
+use floe_core::placement::recovery::Losses;
+use floe_shard::NodeId;
+use std::collections::BTreeSet;
+use std::thread;
+
+/// The number of addresses contacted in parallel, so that a dead one does not delay the others.
+const ASKED_AT_ONCE: usize = 16;
+/// Lost nodes rarely return. They are contacted in every round for this many rounds, and then once per this many.
+const CALL_LOST_EVERY: usize = 30;
+
+/// Tracks this node's progress in spreading its list of lost nodes.
+#[derive(Default)]
+pub(super) struct Gossip {
+    losses: Losses,
+    /// The nodes that have already been sent `losses`.
+    agree: BTreeSet<NodeId>,
+    rounds: usize,
+}
+
+impl Gossip {
+    /// Runs one round of exchanging lists. `seeds` resolves the join addresses, where a survivor may have moved.
+    pub fn round(
+        &mut self,
+        connector: &Connector,
+        cluster_state: &ClusterState,
+        seeds: impl FnOnce() -> Vec<String>,
+    ) {
+        let losses = cluster_state.losses();
+        // A changed list has to be sent to every node again.
+        if losses != self.losses {
+            *self = Self { losses, ..Self::default() };
+        }
+
+        self.rounds += 1;
+        let calls_lost = self.rounds < CALL_LOST_EVERY || self.rounds.is_multiple_of(CALL_LOST_EVERY);
+        let mut nodes = cluster_state.whom_to_compare_with(&self.agree);
+        nodes.retain(|node, _| calls_lost || !self.losses.nodes.contains(&node.0));
+        if nodes.is_empty() {
+            return;
+        }
+
+        let addresses = Vec::from_iter(BTreeSet::from_iter(nodes.into_values().chain(seeds())));
+        for some in addresses.chunks(ASKED_AT_ONCE) {
+            thread::scope(|scope| {
+                // Failures are retried in a later round.
+                let asked = Vec::from_iter(some.iter().flat_map(|address| {
+                    let thread = thread::Builder::new().name("floe-gossip".into());
+                    thread.spawn_scoped(scope, || compare(connector, cluster_state, address))
+                }));
+                self.agree.extend(asked.into_iter().filter_map(|thread| thread.join().ok()?));
+            });
+        }
+    }
+}
+
+/// Exchanges lists with the node at `address`. Returns its id if it responded.
+fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -> Option<NodeId> {
+    let (node, losses) = connector.compare_losses(address, cluster_state.origin(), cluster_state.losses())?;
+    // With TLS, do not trust a node that has left the cluster, because anyone may hold its certificate by now.
+    if connector.keyring.is_none() || !cluster_state.is_gone(node) {
+        cluster_state.hear_losses(losses);
+    }
+    Some(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Engine;
+    use floe_core::placement::pack;
+    use floe_directory::notes::{self, LOSSES};
+    use floe_os::vfs::DataPath;
+
+    #[test]
+    fn only_a_list_of_its_own_cluster_bars_a_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
+        open().unwrap().client().cluster().wait().unwrap();
+        let dir = DataPath::open_root(dir.path()).unwrap();
+        let own = notes::read(&dir, notes::COPY).unwrap().unwrap().origin;
+        for origin in [own ^ 1, own] {
+            notes::write(&dir, LOSSES, &pack(&(origin, Losses { recovered_at: 1, nodes: [1].into() })))
+                .unwrap();
+            assert_eq!(open().is_err(), origin == own);
+        }
+    }
+}
