@@ -8,12 +8,12 @@ pub mod salvage;
 mod wal_patches;
 
 use self::wal_patches::Patch;
-use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_core::boot_record::BootRecord;
 use floe_directory::lock::{LOCK, lock_or_holder};
 use floe_directory::reads;
 use floe_os::vfs::{DataPath, File};
 use floe_wal::disk::{DiskCall, DiskDone, DiskError, DiskErrorKind, DiskResult};
-use floe_wal::{Finding, Survey, survey};
+use floe_wal::{Finding, Survey, survey_streams};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -104,11 +104,9 @@ fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, O
     let record = BootRecord::decode(&bytes)
         .map_err(|error| OfflineError::BootRecord { path, reason: error.to_string() })?;
 
-    let mut streams = Vec::new();
-    for stream in record.sets.iter().flat_map(StreamSet::ids) {
-        let wal_dir = format!("wal/{}", stream_name(stream)).into();
-        let mut found =
-            survey(&wal_dir, stream, record.store_uuid, &mut |call| read_only(dir, patches, call))?;
+    let mut disk = |call: &DiskCall| read_only(dir, patches, call);
+    let mut streams = survey_streams(record.stream_dirs(), record.store_uuid, &mut disk)?;
+    for (found, (wal_dir, stream)) in streams.iter_mut().zip(record.stream_dirs()) {
         let frames = found.segments.iter().map(|segment| segment.frames).sum();
         if found.end.is_some_and(|end| record.has_lost(stream, frames, end.segment > 0)) {
             let what = "the stream is missing or has lost its log: is the right disk mounted?".to_owned();
@@ -118,7 +116,6 @@ fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, O
             let is_loss = true;
             found.findings.push(Finding { file: wal_dir, offset, seq, shards, what, is_loss });
         }
-        streams.push(found);
     }
     Ok(DirectorySurvey { record, streams })
 }

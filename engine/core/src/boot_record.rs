@@ -199,6 +199,13 @@ impl BootRecord {
         &self.sets[..self.sets.len() - 1]
     }
 
+    /// All streams that the directory may have, each with its subdirectory.
+    #[doc(hidden)]
+    pub fn stream_dirs(&self) -> impl Iterator<Item = (floe_wal::disk::DiskPath, u32)> {
+        let streams = self.sets.iter().flat_map(StreamSet::ids);
+        streams.map(|stream| (format!("wal/{}", stream_name(stream)).into(), stream))
+    }
+
     /// The streams in which the node has last settled, and without which it must not start. Those of any later set may
     /// not have been created yet.
     pub fn settled_streams(&self) -> impl Iterator<Item = u32> + use<> {

@@ -139,7 +139,7 @@ pub use recovery::Recovery;
 pub use reseal::{ResealedFrame, reseal};
 pub use settings::WalSettings;
 pub use stats::{WalFailure, WalStats};
-pub use survey::{Finding, ReadOnlyDisk, SegmentSurvey, Survey, survey};
+pub use survey::{Finding, ReadOnlyDisk, SegmentSurvey, Survey, survey, survey_streams};
 pub use writer::Wal;
 
 use crate::disk::DiskPath;

@@ -100,6 +100,8 @@ struct Surveyor {
     /// For each position where a frame was expected but no valid header was found, the shards that the bytes there
     /// name.
     headless: BTreeMap<(DiskPath, u64), Vec<ShardId>>,
+    /// For each shard whose replica the stream records as destroyed, the lowest replica id that may still exist.
+    tombstones: BTreeMap<ShardId, u64>,
 }
 
 /// Checks a stream by reading all of it, one file at a time, without changing anything. Every problem is reported
@@ -113,6 +115,45 @@ pub fn survey(
     store_uuid: u128,
     disk: &mut ReadOnlyDisk,
 ) -> Result<Survey, DiskError> {
+    Ok(run_surveyor(dir, stream, store_uuid, disk)?.survey)
+}
+
+/// Checks all streams of a node, which are given with their directories.
+///
+/// After the number of cores has changed, an old stream may still have a replica that a newer one records as destroyed.
+/// A start ignores such a replica, so it is left out here too.
+///
+/// # Errors
+/// If a directory cannot be listed.
+pub fn survey_streams(
+    streams: impl Iterator<Item = (DiskPath, u32)>,
+    store_uuid: u128,
+    disk: &mut ReadOnlyDisk,
+) -> Result<Vec<Survey>, DiskError> {
+    let mut surveys = Vec::new();
+    let mut tombstones = Vec::new();
+    for (dir, stream) in streams {
+        let surveyor = run_surveyor(&dir, stream, store_uuid, disk)?;
+        tombstones.extend(surveyor.tombstones);
+        surveys.push(surveyor.survey);
+    }
+    for (shard, lowest) in tombstones {
+        for survey in &mut surveys {
+            if survey.shards.get(&shard).is_some_and(|state| state.replica.get() < lowest) {
+                survey.shards.remove(&shard);
+                survey.snapshots.remove(&shard);
+            }
+        }
+    }
+    Ok(surveys)
+}
+
+fn run_surveyor(
+    dir: &DiskPath,
+    stream: u32,
+    store_uuid: u128,
+    disk: &mut ReadOnlyDisk,
+) -> Result<Surveyor, DiskError> {
     let listed = match disk(&DiskCall::List { dir: dir.clone() })? {
         DiskDone::Listed(listed) => listed,
         other => panic!("unexpected result of a listing: {other:?}"),
@@ -128,9 +169,8 @@ pub fn survey(
 
     surveyor.judge();
     surveyor.take_outcome(dir, recover(dir, stream, store_uuid, disk));
-    let mut survey = surveyor.survey;
-    survey.findings.sort_by(|one, other| (&one.file, one.offset).cmp(&(&other.file, other.offset)));
-    Ok(survey)
+    surveyor.survey.findings.sort_by(|one, other| (&one.file, one.offset).cmp(&(&other.file, other.offset)));
+    Ok(surveyor)
 }
 
 /// Runs a recovery whose writes are suppressed. The result is the same, because recovery writes no new data.
@@ -307,6 +347,7 @@ impl Surveyor {
             Ok(recovered) => {
                 self.survey.shards = recovered.shards;
                 self.survey.snapshots = recovered.snapshots;
+                self.tombstones = recovered.tombstones;
                 self.survey.end = Some(recovered.end);
                 self.survey.torn_bytes = recovered.torn_bytes;
             }

@@ -9,12 +9,12 @@ use crate::disk::Disk;
 use crate::machine::Machine;
 use bytes::Bytes;
 use floe_checker::random::Random;
-use floe_core::boot_record::{BootRecord, StreamSet, stream_name};
+use floe_core::boot_record::BootRecord;
 use floe_core::worker::snapshots::snapshot_path;
 use floe_os::vfs::DataPath;
 use floe_shard::open_dump;
 use floe_wal::disk::{DiskCall, DiskError};
-use floe_wal::{Survey, survey};
+use floe_wal::{Survey, survey_streams};
 use std::collections::BTreeMap;
 
 /// The percentage of starts that are preceded by the checks, unless the disk is known to be damaged.
@@ -36,7 +36,7 @@ impl Cluster {
 }
 
 fn inspect(disk: &mut Disk, is_damaged: bool, random: Random) -> Result<(), String> {
-    let surveys = survey_streams(disk).map_err(|error| error.message)?;
+    let surveys = survey_wal(disk).map_err(|error| error.message)?;
     if let Some(survey) = surveys.iter().find(|survey| !survey.is_sound() && !is_damaged) {
         return Err(format!("a sound WAL has the findings {:?}", survey.findings));
     }
@@ -57,7 +57,7 @@ fn inspect(disk: &mut Disk, is_damaged: bool, random: Random) -> Result<(), Stri
     Ok(())
 }
 
-fn survey_streams(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
+fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
     let Some(record) = disk.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok()) else {
         return Ok(Vec::new());
     };
@@ -71,9 +71,7 @@ fn survey_streams(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
                 other => panic!("a survey makes the call {other:?}"),
             })
         };
-        let streams = record.sets.iter().flat_map(StreamSet::ids);
-        let dir_of = |stream| format!("wal/{}", stream_name(stream)).into();
-        streams.map(|stream| survey(&dir_of(stream), stream, record.store_uuid, &mut read_only)).collect()
+        survey_streams(record.stream_dirs(), record.store_uuid, &mut read_only)
     })
 }
 

@@ -104,8 +104,8 @@ impl Features {
         // These have their own generator, so that the seeds in `.ci/planted.txt` keep their other features.
         let mut extras = random_for(seed, &[4]);
         call_kinds.extend(some_of(&CallKind::RARE, 6, &mut extras));
-        // Such a call can cost as much as hundreds of scenarios.
-        call_kinds.extend(extras.one_in(1000).then_some(CallKind::ManyRanges));
+        // Such a call costs as much as dozens of scenarios.
+        call_kinds.extend(extras.one_in(200).then_some(CallKind::ManyRanges));
         let has_small_limits = extras.percent(25);
         let mut disturbance_kinds = some_of(&DisturbanceKind::ALL, 35, &mut random);
         disturbance_kinds.push(*random.pick(&[

@@ -10,9 +10,12 @@
 use crate::cluster::Cluster;
 use crate::disk::Crash;
 use crate::plan::FaultKind;
+use floe_directory::peers;
 use floe_raft::Nanos;
 use std::collections::BTreeSet;
 use std::path::Path;
+
+const OLDER: &str = "is replaced by an older copy";
 
 impl Cluster {
     /// Each change of members leaves enough voters, but two that were requested at the same time may not.
@@ -46,7 +49,7 @@ impl Cluster {
         let what = match (self.random.below(if is_in_store { 5 } else { 2 }), &disk.older_store_files) {
             (2, Some(older)) => {
                 disk.store_files.put_back(path, older);
-                "is replaced by an older copy"
+                OLDER
             }
             (2.., _) => {
                 // Most paths are not SSTables, which are the files that only a read or the scrub checks.
@@ -62,6 +65,8 @@ impl Cluster {
                 if kind == 0 { "is emptied" } else { "is deleted" }
             }
         };
+        // A node that has forgotten its latest starts cannot tell that the rest of its directory is up to date.
+        self.nodes[node].papers.is_copy |= path == peers::FILE && what == OLDER;
         self.stores.on_corrupted();
         self.trace
             .note(self.queue.now(), &[41, node as u64], || format!("{path} of node {} {what}", node + 1));

@@ -77,13 +77,13 @@ pub(crate) async fn delete_many_ranges(port: Arc<dyn ClientPort>) {
         Change::DeleteRange(above(&[0, high, low]), above(&[u8::MAX, high, low]))
     };
     let mut changes = Vec::from_iter(port.any_changes().into_iter().take(1));
-    let is_extreme = port.below(3) == 0;
+    let is_extreme = port.below(2) == 0;
     let hull = Span::Range(key.clone(), above(&[u8::MAX; 2])).to_range();
     if !port.checkers().foreign_keys.iter().any(|key| hull.contains(key)) {
         changes.extend((0..any_size(&port, RANGE_DELETES_MAX, is_extreme) as u16).map(range));
     }
     let boundary = above(&vec![b'~'; any_size(&port, KEY_BYTES_MAX - key.len(), is_extreme)]).to_bytes();
-    let splits = port.below(2) == 0;
+    let splits = port.below(4) > 0;
     if splits {
         port.suggest_split(boundary.clone());
     }

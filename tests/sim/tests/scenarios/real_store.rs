@@ -18,3 +18,11 @@ fn seeds_compact_transfer_and_restore_trees() {
     }
     assert!(found.compacted_bytes > 0 && found.installs > 0 && found.checkpoints > 0, "{found:?}");
 }
+
+/// The node changes its number of cores, and then destroys a replica before the old streams are removed.
+#[test]
+fn a_salvage_ignores_a_destroyed_replica_that_an_old_stream_still_has() {
+    let mut plan = Plan::draw(2183);
+    plan.configure(None, Some(true));
+    assert_eq!(run(plan).failure, None);
+}

@@ -61,7 +61,6 @@ const TRANSACTIONS: &[Bug] = &[
     Bug::MarkStampedEarly,
     Bug::LargestBufferEvicted,
     Bug::IdlePollNotTold,
-    Bug::RangesClippedSingly,
     Bug::CheckpointNotSynced,
 ];
 /// Bugs that need `--merges`.
@@ -79,8 +78,7 @@ const MERGES: &[Bug] = &[
 const PROTOCOLS: [RangeInclusive<Bug>; 2] =
     [Bug::LocksTestedOnEntry..=Bug::MarkKeptByShard, Bug::UndecidedPartRead..=Bug::ParkAdvancesOlderPolls];
 /// Bugs that need the real store or its faults. The others are hunted with its model, which is faster.
-const STORE: [RangeInclusive<Bug>; 2] =
-    [Bug::TableNotSynced..=Bug::LostWalTakenForNew, Bug::RangesClippedSingly..=Bug::RangesClippedSingly];
+const STORE: RangeInclusive<Bug> = Bug::TableNotSynced..=Bug::LostWalTakenForNew;
 /// Bugs that need `--combined`.
 const COMBINED: &[Bug] = &[Bug::JumpFromSurvivorsOnly];
 
@@ -132,7 +130,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         combined: COMBINED.contains(&bug),
         support: SUPPORT.contains(&bug),
         shipped: Some(true),
-        store: Some(STORE.iter().any(|bugs| bugs.contains(&bug))),
+        store: Some(STORE.contains(&bug)),
         ..options.change.clone()
     }
 }
