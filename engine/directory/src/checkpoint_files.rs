@@ -22,6 +22,7 @@ use floe_raft::if_planted;
 use floe_shard::transaction::Checkpoint;
 use floe_shard::{BadPayload, DumpError, DumpHead, StateMachine, StateView, encode_dump, open_dump};
 use parking_lot::Mutex;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -72,7 +73,11 @@ impl CheckpointFiles {
         });
         // Read this first, because removing a file changes it. A time in the future counts as now.
         let unused_s = files.dir.stat().map_or(0, |dir| clock::wall_s().saturating_sub(dir.modified.0));
-        for path in files.dir.list().unwrap_or_default() {
+        // Only one backup's checkpoints are kept. A crash may have left files of an earlier one, so start with the
+        // newest.
+        let mut paths = files.dir.list().unwrap_or_default();
+        paths.sort_by_cached_key(|path| Reverse(path.stat().map(|file| file.modified).ok()));
+        for path in paths {
             if let Err(why) = files.open_one(&path, machines) {
                 throttled!(WARN, "dropping a backup's checkpoint", %path, reason = %why);
                 files.unlink(&path);

@@ -26,3 +26,12 @@ fn a_salvage_ignores_a_destroyed_replica_that_an_old_stream_still_has() {
     plan.configure(None, Some(true));
     assert_eq!(run(plan).failure, None);
 }
+
+/// A crash leaves a checkpoint of an earlier backup behind, whose file has the lowest name.
+#[test]
+fn a_restart_keeps_the_checkpoints_of_the_newest_backup() {
+    let mut plan = Plan::draw(12011);
+    plan.make_transacting();
+    plan.configure(None, None);
+    assert_eq!(run(plan).failure, None);
+}
