@@ -107,10 +107,15 @@ impl CheckpointFiles {
 
         let bytes = path.read()?;
         let (head, body) = open_dump(&bytes.into())?;
+        // This comes first, because a tree that has been restored is no longer removed as a stray.
+        let checkpoints = &self.cells.views.checkpoints;
+        checkpoints.begin(clock::now(), backup, number)?;
         let mut machine = machines(head.shard);
         machine.internals_mut().freeze();
-        machine.restore(&body).map_err(CheckpointError::Restore)?;
-        self.cells.views.checkpoints.begin(clock::now(), backup, number)?;
+        if let Err(error) = machine.restore(&body) {
+            checkpoints.release(backup, Some(&[number]));
+            return Err(CheckpointError::Restore(error));
+        }
         self.serve(number, head, (path.clone(), machine));
         Ok(())
     }
