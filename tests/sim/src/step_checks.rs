@@ -149,6 +149,7 @@ impl Cluster {
             // Skip a new split child that has failed. Nothing of it is durable before its first WAL record.
             if self.safety.is_at_birth(shard, state.0.index)?
                 && raft.last_mark() == state.0
+                && raft.hard_state().vote.is_none()
                 && !multi.is_damaged(shard)
                 && multi.status(shard).is_some_and(|it| it.fault.is_some())
             {

@@ -39,6 +39,7 @@ use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
 use crate::machine::{Applied, Machine};
+use crate::node::Node;
 use crate::plan::Plan;
 use bytes::Bytes;
 use floe_core::merge;
@@ -160,6 +161,22 @@ impl Cluster {
         let (incarnation, coordinator, _) = self.transactions.coordinators.get(&node)?;
         (self.nodes[node].process.is_some() && self.nodes[node].incarnation == *incarnation)
             .then(|| coordinator.clone())
+    }
+
+    /// Returns a node's entry point for transactions, if it has one.
+    ///
+    /// Transactions can be enabled only while all nodes are up. The workloads cannot wait for an operator to drain a
+    /// missing node, so a node that would have to loses its service instead.
+    fn service(&mut self, node: usize) -> Option<Arc<Service>> {
+        let registry = self.nodes[node].cluster_state().and_then(|state| state.registry());
+        let is_enabled = registry.is_some_and(|it| it.cluster_version() == ClusterVersion::NEWEST);
+        if !is_enabled
+            && !self.nodes.iter().all(Node::is_started)
+            && let Some(service) = self.transactions.services.remove(&node)
+        {
+            service.coordinator().on_cluster_version(ClusterVersion::NEWEST);
+        }
+        self.transactions.services.get(&node).cloned()
     }
 
     /// Reports the commands that a core's step has applied to the checkers, and runs the core's background tasks.

@@ -353,7 +353,7 @@ impl SimPort {
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
             let incarnation = cluster.nodes[node].incarnation;
-            let service = cluster.transactions.services.get(&node).cloned();
+            let service = cluster.service(node);
             spawn(async move {
                 let result = match service {
                     Some(service) => service.serve(request, deadline).await,

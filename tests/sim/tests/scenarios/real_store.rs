@@ -8,15 +8,20 @@ use floe_sim::run::run;
 #[test]
 fn seeds_compact_transfer_and_restore_trees() {
     let mut found = Found::default();
-    for seed in [1, 5, 13, 21] {
+    for seed in (1..200).step_by(4) {
         let mut plan = Plan::draw(seed);
         plan.configure(Some(true), Some(true));
-        assert_eq!(plan.machine, Machine::Store, "seed {seed}");
+        if plan.machine != Machine::Store {
+            continue;
+        }
         let report = run(plan);
         assert_eq!(report.failure, None, "seed {seed}");
         found += report.found;
+        if found.compacted_bytes > 0 && found.installs > 0 && found.checkpoints > 0 {
+            return;
+        }
     }
-    assert!(found.compacted_bytes > 0 && found.installs > 0 && found.checkpoints > 0, "{found:?}");
+    panic!("{found:?}");
 }
 
 /// The node changes its number of cores, and then destroys a replica before the old streams are removed.
@@ -27,7 +32,7 @@ fn a_salvage_ignores_a_destroyed_replica_that_an_old_stream_still_has() {
     assert_eq!(run(plan).failure, None);
 }
 
-/// A crash leaves a checkpoint of an earlier backup behind, whose file has the lowest name.
+/// A crash leaves a checkpoint of an earlier backup behind, whose file has the lowest name. Its tree must go too.
 #[test]
 fn a_restart_keeps_the_checkpoints_of_the_newest_backup() {
     let mut plan = Plan::draw(12011);
