@@ -40,13 +40,17 @@ impl Shard {
         self.store.flush_ended();
     }
 
+    fn file_bytes_now(&self) -> u64 {
+        let files = fs::read_dir(self.dir.path().join("store/t1/tables")).unwrap();
+        files.flat_map(|file| file.unwrap().metadata()).map(|file| file.len()).sum()
+    }
+
     /// Returns the size of the SSTables on disk, once the background thread has removed those that were replaced.
     fn file_bytes(&self) -> u64 {
         let listed_bytes = self.store.current_view().tables.unwrap().file_bytes;
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let files = fs::read_dir(self.dir.path().join("store/t1/tables")).unwrap();
-            let bytes = files.flat_map(|file| file.unwrap().metadata()).map(|file| file.len()).sum();
+            let bytes = self.file_bytes_now();
             if bytes <= listed_bytes {
                 return bytes;
             }
@@ -176,7 +180,7 @@ fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables(
     let before = shard.file_bytes();
     let mut most = before;
     let measure = |_: &Call| {
-        most = most.max(shard.file_bytes());
+        most = most.max(shard.file_bytes_now());
         None
     };
     let Some(has_compacted) = watch(|| shard.store.compact_now(), measure) else { return };
