@@ -15,7 +15,7 @@
 //! - `core_host` runs the worker and handles its mailbox, with `backlog`, `pacer` and `rounds` to batch writes.
 //! - `requests` tracks the callers that are waiting for a response.
 //! - `links` holds the peer connections, with `send_queue` for outgoing and `assembler` for incoming frames.
-//! - `background` runs blocking file calls on other threads, and `zeros` preallocates WAL segments.
+//! - `background` runs blocking file calls on other threads. `floe-directory` carries them out.
 //! - `direct` tests whether the file system supports direct I/O.
 //!
 //! Invariant: once a core's thread has ended, for whatever reason, every caller has received a response and nothing

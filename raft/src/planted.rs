@@ -534,8 +534,6 @@ bugs! {
     LinksNotSynced,
     /// The directory entry of a new tree is not synced.
     TreeNameNotSynced,
-    /// The directory entry of the store is not synced.
-    StoreNameNotSynced,
     /// A downloaded SSTable is not synced before it is linked into a tree.
     DownloadNotSynced,
     /// A start deletes a tree that a replica has opened.

@@ -108,9 +108,7 @@ impl Stores {
         let dir = dir.join(DIR);
         if !dir.is_dir() {
             dir.create_dir()?;
-            if !Bug::StoreNameNotSynced.is_planted() {
-                dir.parent().sync()?;
-            }
+            dir.parent().sync()?;
         }
 
         let mut strays = BTreeSet::new();
