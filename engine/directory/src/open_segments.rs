@@ -46,10 +46,6 @@ impl<F: Clone> OpenSegments<F> {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&DiskPath, &F)> {
-        self.0.iter()
-    }
-
     /// Empties the cache, for a driver that has to close its files explicitly.
     pub fn take_all(&mut self) -> BTreeMap<DiskPath, F> {
         std::mem::take(&mut self.0)

@@ -2,7 +2,7 @@
 //! cluster in the product's files.
 //!
 //! Any file call of a start may fail, and a process may die in the middle of one. The node is then started again. It
-//! may refuse to start for good only if a recovery has declared it lost.
+//! may permanently refuse to start only if a recovery has declared it lost.
 
 use crate::checker::Violation;
 use crate::clock::MS;

@@ -128,7 +128,7 @@ impl Cluster {
         let Node { id, papers, .. } = &self.nodes[node];
         if self.is_lost(shard, raft.id()) && !papers.is_copy {
             let detail =
-                format!("{id} has lost {} of {shard} with its directory, and made it anew", raft.id());
+                format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
             return Err(Violation::new("founded once", detail));
         }
         Ok(())
