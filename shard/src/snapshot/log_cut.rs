@@ -7,6 +7,10 @@
 //! restates the whole replica at the end of the WAL. That happens at most once between two snapshots. If the shard
 //! pins the WAL again, it saves a snapshot. So does a shard whose snapshot is in the WAL (`in_wal.rs`).
 //!
+//! Uncommitted entries cannot go into a snapshot, so they are copied each time that they pin the WAL. If they fill
+//! most of the WAL, each copy makes the next one due. Such copies are therefore rate-limited, or they would delay the
+//! votes and appends that are needed to commit those entries.
+//!
 //! # In memory
 //!
 //! Copying forward needs the entries in memory, but a *busy* shard whose machine has files is never copied forward,
@@ -26,7 +30,7 @@ use crate::config::ShardConfig;
 use crate::group::{OwnRecord, Replica};
 use crate::ids::ShardId;
 use crate::table::ReplicaTable;
-use floe_raft::{Entry, Mark};
+use floe_raft::{Entry, Mark, Nanos};
 
 /// A shard with at most this much log since its last snapshot is copied forward once before it has to save a
 /// snapshot.
@@ -45,6 +49,12 @@ const CROWDED_PART: usize = 4;
 const RESETS_PER_PASS: usize = 256;
 /// A pass ends once it has copied this many bytes.
 const RESET_BYTES_PER_PASS: usize = 4 << 20;
+/// A core copies uncommitted entries at about 1 MB/s.
+const UNCOMMITTED_NS_PER_BYTE: Nanos = 1_000;
+/// It may get this far ahead of that rate, so that a few entries in flight never wait.
+const UNCOMMITTED_BURST_NS: Nanos = 100_000_000;
+/// It never pauses longer than this, because the WAL of the other shards grows meanwhile.
+const UNCOMMITTED_PAUSE_NS_MAX: Nanos = 1_000_000_000;
 /// An estimate of the fixed cost of a new base that needs no file, as an equivalent amount of WAL.
 const RESET_COST_BYTES: u64 = 8 << 10;
 
@@ -62,6 +72,10 @@ impl Schedule {
                 continue;
             }
             if let Some(copied) = replica.copyable_bytes().filter(|_| !replica.incoming.is_installing()) {
+                let is_uncommitted = replica.save.unsaved_bytes == 0 && copied > 0;
+                if is_uncommitted && !self.admit_uncommitted_copy(now, copied) {
+                    continue;
+                }
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
@@ -77,6 +91,16 @@ impl Schedule {
                 return;
             }
         }
+    }
+
+    /// Whether the rate limit allows a copy of uncommitted entries now. If so, the copy is charged against it.
+    fn admit_uncommitted_copy(&mut self, now: Nanos, bytes: usize) -> bool {
+        if self.uncommitted_copies_until > now + UNCOMMITTED_BURST_NS {
+            return false;
+        }
+        let cost_ns = (bytes as Nanos * UNCOMMITTED_NS_PER_BYTE).min(UNCOMMITTED_PAUSE_NS_MAX);
+        self.uncommitted_copies_until = self.uncommitted_copies_until.max(now) + cost_ns;
+        true
     }
 }
 

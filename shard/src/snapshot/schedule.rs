@@ -195,6 +195,8 @@ pub(crate) struct Schedule {
     pub(crate) wal_snapshot_bytes_max: usize,
     /// The number of checkpoints for the WAL that are in progress. `for_log` does not count them.
     wal_checkpoints: usize,
+    /// The time until which the copies of uncommitted entries have used up their rate limit (see `log_cut.rs`).
+    pub(super) uncommitted_copies_until: Nanos,
 }
 
 impl Schedule {

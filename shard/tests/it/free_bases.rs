@@ -80,6 +80,24 @@ fn a_log_that_is_not_committed_is_copied_whenever_it_pins() {
     }
 }
 
+/// `sim --store true --seed 3224` found this: the copies kept the disks too busy to elect a leader.
+#[test]
+fn uncommitted_log_that_fills_the_wal_is_copied_at_a_limited_rate() {
+    let mut cluster = one_shard();
+    let leader = cluster.await_leader(S1);
+    cluster.put(leader, S1, b"a", b"1");
+    pin(&mut cluster, leader);
+    pin(&mut cluster, leader);
+    cluster.isolated.extend(others(leader));
+    cluster.submit(leader, crate::cluster::write(S1, b"a", &vec![7; 800_000]));
+    cluster.nodes[leader].resets.clear();
+    for _ in 0..100 {
+        pin(&mut cluster, leader);
+    }
+    let copies = cluster.nodes[leader].resets.len();
+    assert!((2..=3).contains(&copies), "{copies} copies in two seconds");
+}
+
 /// Tracks the freeing of a WAL segment that is as old as the shards, so that all of them pin it at once.
 struct Segment {
     pinning: BTreeSet<ShardId>,
