@@ -21,6 +21,9 @@ struct Node<O> {
     /// The range with the highest end in this subtree. Single keys are not considered, because the tree's order is
     /// enough to find them.
     furthest: Option<Arc<Span>>,
+    /// The subtree has several spans, and all belong to `owner`. A search that ignores this owner skips them, so a
+    /// command's thousands of ranges are not each compared with those of a decided transaction.
+    owns_descendants: bool,
     left: Tree<O>,
     right: Tree<O>,
 }
@@ -54,8 +57,9 @@ impl<O: Copy + Ord> SpanIndex<O> {
         }
         // Hashing a counter gives priorities that are well distributed but deterministic.
         self.inserted += 1;
+        let priority = mix(self.inserted);
         let node =
-            Node { span, owner, priority: mix(self.inserted), furthest: None, left: None, right: None };
+            Node { span, owner, priority, furthest: None, owns_descendants: false, left: None, right: None };
         insert(&mut self.root, node);
     }
 
@@ -71,9 +75,20 @@ impl<O: Copy + Ord> SpanIndex<O> {
     }
 
     /// Returns the first owner of an overlapping span that satisfies `takes`.
-    pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
+    pub(super) fn find(&self, span: Span<&[u8]>, takes: impl FnMut(O) -> bool) -> Option<O> {
+        self.find_among(span, |_| true, takes)
+    }
+
+    /// Like [`SpanIndex::find`], but ignores the owners that `counts` rejects, without visiting all of their spans.
+    fn find_among(
+        &self,
+        span: Span<&[u8]>,
+        counts: impl Fn(O) -> bool,
+        mut takes: impl FnMut(O) -> bool,
+    ) -> Option<O> {
+        let mut takes = |owner| counts(owner) && takes(owner);
         let listed = self.few.as_ref().and_then(|few| few.find(span, &mut takes));
-        listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut takes))
+        listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &counts, &mut takes))
     }
 
     /// Returns the owner of any span that overlaps this one.
@@ -114,7 +129,15 @@ impl<O: Copy + Ord> Node<O> {
             .then_with(|| (self.owner, self.span.end()).cmp(&(owner, span.end())))
     }
 
+    fn is_leaf(&self) -> bool {
+        self.left.is_none() && self.right.is_none()
+    }
+
     fn on_children_changed(&mut self) {
+        let is_owned =
+            |child: &Arc<Self>| child.owner == self.owner && (child.owns_descendants || child.is_leaf());
+        self.owns_descendants = !self.is_leaf() && self.left.iter().chain(&self.right).all(is_owned);
+
         let below = self.left.iter().chain(&self.right).filter_map(|child| child.furthest.as_ref());
         self.furthest = match (below.max_by_key(|range| range.end()), &self.span) {
             (below, own @ Span::Range(..)) if below.is_none_or(|it| it.end() < own.end()) => {
@@ -180,8 +203,16 @@ fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
     }
 }
 
-fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut(O) -> bool) -> Option<O> {
+fn find<O: Copy + Ord>(
+    tree: &Tree<O>,
+    span: Span<&[u8]>,
+    counts: &impl Fn(O) -> bool,
+    takes: &mut impl FnMut(O) -> bool,
+) -> Option<O> {
     let node = tree.as_ref()?;
+    if node.owns_descendants && !counts(node.owner) {
+        return None;
+    }
     #[cfg(test)]
     super::tests::count_step();
     let begins_lower = node.span.start() < span.start();
@@ -191,7 +222,7 @@ fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut
     // range that reaches into it.
     if !begins_lower || has_range_into_it(node) {
         let looks_left = !begins_lower || node.left.as_deref().is_some_and(has_range_into_it);
-        let found = if looks_left { find(&node.left, span, takes) } else { None };
+        let found = if looks_left { find(&node.left, span, counts, takes) } else { None };
         if found.is_some() || !span.reaches(node.span.start()) {
             return found;
         }
@@ -199,7 +230,7 @@ fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut
             return Some(node.owner);
         }
     }
-    find(&node.right, span, takes)
+    find(&node.right, span, counts, takes)
 }
 
 /// The state of [`SpanIndex::highest`].
@@ -278,9 +309,9 @@ impl<O: Copy + Ord> AccessIndex<O> {
         access: Access,
         counts: impl Fn(O) -> bool,
     ) -> Option<O> {
-        self.writes
-            .find(span, &counts)
-            .or_else(|| if access == Access::Write { self.reads.find(span, &counts) } else { None })
+        self.writes.find_among(span, &counts, |_| true).or_else(|| {
+            if access == Access::Write { self.reads.find_among(span, &counts, |_| true) } else { None }
+        })
     }
 }
 
@@ -297,6 +328,22 @@ mod tests {
             1..8 => Span::Range(key(start), key(start + length)),
             _ => Span::Key(key(start)),
         }
+    }
+
+    #[test]
+    fn search_skips_the_overlapping_ranges_of_an_ignored_owner() {
+        let mut index = AccessIndex::default();
+        for byte in 0..200 {
+            index.writes.insert(Span::Range([0, byte][..].into(), [1, byte][..].into()), 1);
+        }
+        index.writes.insert(Span::Range([0, 150][..].into(), [0, 151][..].into()), 2);
+        let visits = std::cell::Cell::new(0);
+        let counts = |owner| {
+            visits.set(visits.get() + 1);
+            owner != 1
+        };
+        assert_eq!(index.conflict_among(Span::Range(&[0], &[1]), Access::Write, counts), Some(2));
+        assert!(visits.get() < 50, "{} of 201 spans were visited", visits.get());
     }
 
     #[test]
@@ -321,6 +368,8 @@ mod tests {
                 expected.sort();
                 found.sort();
                 assert_eq!(found, expected, "step {step}: {asked:?}");
+                let counted = index.find_among(asked.borrowed(), |owner| owner != 2, |_| true);
+                assert_eq!(counted.is_some(), expected.iter().any(|owner| *owner != 2), "step {step}");
                 let limit = mix(step + 1) % 8;
                 let highest = expected.into_iter().filter(|owner| *owner <= limit && *owner != 2).max();
                 assert_eq!(
