@@ -104,6 +104,8 @@ pub struct Cluster {
     pub(crate) candidates_spared_until: Nanos,
     /// The nodes whose disks may have lost durable data. They are few enough for every shard to keep a quorum.
     pub(crate) damaged: BTreeSet<usize>,
+    /// The voters whose removal or demotion was requested, and may still take effect.
+    pub(crate) leaving_voters: BTreeSet<(ShardId, NodeId)>,
     pub(crate) addresses: Addresses,
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
@@ -179,6 +181,7 @@ impl Cluster {
             armed: None,
             candidates_spared_until: 0,
             damaged: BTreeSet::new(),
+            leaving_voters: BTreeSet::new(),
             addresses: Addresses::default(),
             wipes: Wipes::default(),
             elastic: Elastic::default(),

@@ -49,6 +49,8 @@ impl Cluster {
         self.trace.note(now, &[25, shard.0, changes.len() as u64], || {
             format!("ask node {} for members of {shard}: {changes:?}, force {force}", node + 1)
         });
+        let leaving = changes.iter().filter(|change| change.to != Seat::Voter);
+        self.leaving_voters.extend(leaving.map(|change| (shard, change.node)));
         let call = self.clients.change_members(now, client, shard, changes, force);
         self.send_call(client, node, call);
         client
@@ -124,6 +126,8 @@ impl Cluster {
     /// allowed.
     fn draw_changes(&mut self, shard: ShardId, node: NodeId) -> Option<Vec<MemberChange>> {
         let descriptor = self.descriptor(shard);
+        let is_voter = |node| descriptor.replica_on(node).is_some_and(|place| votes(place.role));
+        self.leaving_voters.retain(|&(of, node)| of != shard || is_voter(node));
         let others = |wanted: fn(ReplicaRole) -> bool| -> Vec<NodeId> {
             let places = descriptor.replicas.iter().filter(|place| place.node != node && wanted(place.role));
             places.map(|place| place.node).collect()
@@ -158,10 +162,14 @@ impl Cluster {
         let seat = |node: NodeId| changes.iter().find(|change| change.node == node).map(|change| change.to);
         let place = |node: NodeId| descriptor.replica_on(node).map(|place| place.role);
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        let will_vote = |node: &NodeId| {
-            seat(*node).map_or_else(|| place(*node).is_some_and(votes), |seat| seat == Seat::Voter)
-        };
         let damages = if self.may_damage() { (self.plan.replication - 1) / 2 } else { 0 };
+        // Changes that overlap must leave enough voters together, too.
+        let is_leaving =
+            |node: NodeId| damages > 0 && self.leaving_voters.contains(&(descriptor.shard, node));
+        let will_vote = |node: &NodeId| match seat(*node) {
+            Some(seat) => seat == Seat::Voter,
+            None => place(*node).is_some_and(votes) && !is_leaving(*node),
+        };
         let voters = ids.iter().filter(|node| will_vote(node)).count();
         let reaches_all =
             changes.iter().all(|change| change.to == Seat::Vacant || !self.is_refused(change.node));

@@ -18,17 +18,10 @@ use std::path::Path;
 const OLDER: &str = "is replaced by an older copy";
 
 impl Cluster {
-    /// Each change of members leaves enough voters, but two that were requested at the same time may not.
-    fn can_spare_a_voter(&self) -> bool {
-        let mut rafts =
-            self.multis().flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.raft(shard)));
-        rafts.all(|raft| raft.membership().voters.len() >= 3 || raft.membership().voters.is_empty())
-    }
-
     pub(super) fn lose_files(&mut self, node: usize, down: Nanos) {
         // A node whose bootstrap has not ended cannot tell lost files from those that it has yet to create.
         let has_settled = self.nodes[node].disk.has_settled();
-        if self.nodes[node].is_condemned || !has_settled || !self.can_spare_a_voter() {
+        if self.nodes[node].is_condemned || !has_settled {
             return;
         }
         self.count_fault(FaultKind::LostFiles, node);
