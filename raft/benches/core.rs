@@ -27,7 +27,7 @@ fn commit(c: &mut Criterion) {
     group.bench_function("propose_to_applied_on_three/64x128B", |b| {
         b.iter(|| trio.batch(BATCH, &payload));
     });
-    assert!(trio.all_have_applied(trio.proposed(), PAYLOAD), "all have applied all");
+    assert!(trio.all_have_applied(trio.proposed(), PAYLOAD), "every replica must have applied every entry");
     group.finish();
 }
 
@@ -56,7 +56,7 @@ fn append(c: &mut Criterion) {
         b.iter_batched(
             make,
             |message| {
-                follower.step(0, message).expect("sense");
+                follower.step(0, message).expect("the message is valid");
                 while follower.has_ready() {
                     black_box(trio::carry_out(&mut follower, &mut ready));
                 }

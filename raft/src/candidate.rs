@@ -18,12 +18,12 @@ pub(crate) struct Votes(Vec<(ReplicaId, bool)>);
 impl Votes {
     /// Records a response. Only a voter's first response counts.
     fn record(&mut self, from: ReplicaId, granted: bool) {
-        if self.of(from).is_none() {
+        if self.response_of(from).is_none() {
             self.0.push((from, granted));
         }
     }
 
-    fn of(&self, voter: ReplicaId) -> Option<bool> {
+    fn response_of(&self, voter: ReplicaId) -> Option<bool> {
         self.0.iter().find(|(from, _)| *from == voter).map(|(_, granted)| *granted)
     }
 }
@@ -53,7 +53,7 @@ impl Raft {
 
     /// Requests pre-votes for the next term without entering it. No state changes, so the requests do not wait for
     /// the disk.
-    pub(crate) fn ask_for_pre_votes(&mut self) {
+    pub(crate) fn request_pre_votes(&mut self) {
         let id = self.id;
         let last = self.log.last_mark();
         for to in self.other_voters() {
@@ -63,7 +63,7 @@ impl Raft {
     }
 
     /// Requests votes in the current term. The requests are sent once our own vote is durable.
-    pub(crate) fn ask_for_votes(&mut self, transfer: bool) {
+    pub(crate) fn request_votes(&mut self, transfer: bool) {
         let last = self.log.last_mark();
         for to in self.other_voters() {
             self.send(to, Body::Vote { last, transfer });
@@ -73,14 +73,15 @@ impl Raft {
     /// Handles the response to a pre-vote. A grant carries the next term, and a rejection carries the current one.
     pub(crate) fn on_pre_vote_reply(&mut self, from: ReplicaId, term: Term, granted: bool) {
         let Role::PreCandidate(votes) = &mut self.role else { return };
-        if term != self.term + u64::from(granted) {
+        let expected_term = if granted { self.term + 1 } else { self.term };
+        if term != expected_term {
             return;
         }
 
         votes.record(from, granted);
         let id = self.id;
         let votes = &*votes;
-        let vote = |voter| if voter == id { Some(true) } else { votes.of(voter) };
+        let vote = |voter| if voter == id { Some(true) } else { votes.response_of(voter) };
         match quorum::vote_result_joint(&self.members.current, vote) {
             // The support has resumed in the meantime, so the replica is bound again and must not become a
             // candidate.
@@ -91,7 +92,7 @@ impl Raft {
         }
 
         if !granted {
-            self.pause_longer();
+            self.back_off_campaign();
         }
     }
 
@@ -108,9 +109,10 @@ impl Raft {
         let Role::Candidate(votes) = &self.role else { return };
         let own = Ballot { term: self.term, vote: Some(self.id) };
         let own_is_durable = self.writes.durable_ballot() == own;
-        let vote = |voter| if voter == self.id { own_is_durable.then_some(true) } else { votes.of(voter) };
+        let vote =
+            |voter| if voter == self.id { own_is_durable.then_some(true) } else { votes.response_of(voter) };
         let mut result = quorum::vote_result_joint(&self.members.current, vote);
-        if_planted!(Planted::RemovedVoteCounted => wrong::count_all(self, &votes.0, &mut result));
+        if_planted!(Planted::RemovedVoteCounted => wrong::count_all_votes(self, &votes.0, &mut result));
 
         match result {
             VoteResult::Won if own_is_durable => self.become_leader(),

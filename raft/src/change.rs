@@ -17,10 +17,10 @@
 //!   then transfers its leadership to the best voter, or steps down (paper §6, thesis §4.2.2).
 
 use crate::error::Refused;
-use crate::leader::{Leader, View};
+use crate::if_planted;
+use crate::leader::{Leader, RaftView};
 use crate::membership::{Change, Membership};
 use crate::membership_entry::MEMBERSHIP_VERSION;
-use crate::planted::{self, Planted};
 use crate::progress::{FeedState, Progress};
 use crate::quorum::{self, VoteResult};
 use crate::raft::{Raft, Role};
@@ -69,15 +69,19 @@ impl Raft {
         context: &[u8],
     ) -> Result<Mark, Refused> {
         self.wake(now, now);
-        let hint = self.leader();
+        let known_leader = self.leader();
         let Role::Leader(leader) = &self.role else {
-            return Err(Refused::NotLeader { leader: hint });
+            return Err(Refused::NotLeader { leader: known_leader });
         };
 
-        if self.commit < leader.term_start() && !planted::is(Planted::ChangeBeforeOwnCommit) {
+        let mut has_own_commit = self.commit >= leader.term_start();
+        if_planted!(Planted::ChangeBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if !has_own_commit {
             return Err(Refused::NothingCommittedYet);
         }
-        if self.members.since > self.commit && !planted::is(Planted::SecondChangeUncommitted) {
+        let mut is_change_pending = self.members.since > self.commit;
+        if_planted!(Planted::SecondChangeUncommitted if is_change_pending => is_change_pending = false);
+        if is_change_pending {
             return Err(Refused::ChangePending { index: self.members.since });
         }
 
@@ -123,17 +127,15 @@ impl Raft {
     #[doc(hidden)]
     pub fn force_quorum(&mut self, now: Nanos, entries: Vec<Entry>, context: &[u8]) {
         let Some(Mark { term, index }) = entries.first().map(|entry| entry.mark) else { return };
-        if term <= self.term
-            || !(self.commit + 1..=self.log.last_index() + 1).contains(&index)
-            || self.installing.is_some()
-        {
+        let follows_committed_log = (self.commit + 1..=self.log.last_index() + 1).contains(&index);
+        if term <= self.term || !follows_committed_log || self.installing.is_some() {
             return;
         }
 
         self.wake(now, now);
         self.become_follower(term, None);
-        if let Some(held) = self.term_at(index) {
-            self.cut_conflict(index, held, term);
+        if let Some(existing_term) = self.term_at(index) {
+            self.truncate_conflict(index, existing_term, term);
         }
         for entry in entries {
             self.append(entry);
@@ -182,23 +184,23 @@ impl Raft {
             // this one retries at a later tick.
             let _retried = self.append_membership(&next, b"");
         } else if !current.is_voter(self.id) {
-            self.leave_office();
+            self.give_up_leadership();
         }
     }
 
     /// Transfers leadership to the best voter that is alive and caught up, or steps down if there is none.
-    fn leave_office(&mut self) {
+    fn give_up_leadership(&mut self) {
         let now = self.now;
         let term = self.term;
         let successor = self.with_leader(|leader, view, _| leader.best_successor(view));
         let abort_at = now.saturating_add(self.config.election_timeout_max_ns);
 
         let Role::Leader(leader) = &mut self.role else { return };
-        if leader.is_handing_over() {
+        if leader.is_transferring() {
             return;
         }
         match successor {
-            Some(to) => leader.hand_over(to, abort_at),
+            Some(to) => leader.start_transfer(to, abort_at),
             None => self.become_follower(term, None),
         }
     }
@@ -228,14 +230,17 @@ impl Raft {
     /// Whether this replica leads and `peer` has not responded in this term, in which case it may not exist yet.
     pub fn is_unheard(&self, peer: ReplicaId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        leader.peers.iter().any(|known| known.id == peer && known.matched == 0 && known.answered_at == 0)
-            || leader.asleep.iter().any(|known| known.id == peer && known.matched == 0)
+        leader
+            .peers
+            .iter()
+            .any(|progress| progress.id == peer && progress.matched == 0 && progress.echoed_sent_at == 0)
+            || leader.quiet_peers.iter().any(|progress| progress.id == peer && progress.matched == 0)
     }
 
     /// Whether this replica leads, and knows that `peer` is alive and has caught up.
     pub fn is_ready(&self, peer: ReplicaId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        leader.peers.iter().any(|known| known.id == peer && is_ready(known, &self.view()))
+        leader.peers.iter().any(|progress| progress.id == peer && is_ready(progress, &self.view()))
     }
 
     /// Returns the membership entries after index `after`, oldest first. Takes time linear in their number.
@@ -252,7 +257,7 @@ impl Raft {
 
 impl Leader {
     /// Starts to track the followers that the new membership adds, and drops those that it removes.
-    fn follow_membership(&mut self, view: &View<'_>) {
+    fn follow_membership(&mut self, view: &RaftView<'_>) {
         let next = view.log.last_index() + 1;
         self.peers.retain(|peer| view.membership.contains(peer.id));
         for id in view.membership.members().into_iter().filter(|id| *id != view.id) {
@@ -260,6 +265,11 @@ impl Leader {
                 self.peers.insert(at, Progress::new(id, next, view.now));
             }
         }
+        debug_assert!(
+            self.peers.is_sorted_by(|a, b| a.id < b.id),
+            "peers are out of order: {:?}",
+            self.peers
+        );
         self.drop_transfer_to_nonvoter(view);
         self.needs_flush = true;
     }
@@ -269,7 +279,7 @@ impl Leader {
     ///
     /// A voter that has not responded since the group woke may have died while the group was quiesced. If the
     /// quorum depends on such a voter, the result is `VotersUnheard`, and the caller can try again shortly.
-    fn check_live_quorum(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
+    fn check_live_quorum(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Refused> {
         let is_quorum = |is_ready: &dyn Fn(&Progress) -> bool| {
             let vote = |id| match self.peers.iter().find(|peer| peer.id == id) {
                 Some(peer) => Some(is_ready(peer)),
@@ -289,48 +299,48 @@ impl Leader {
     }
 
     /// Checks that no voter that is alive and caught up is replaced by one that is not.
-    fn check_promotion(&self, view: &View<'_>, next: &Membership) -> Result<(), Refused> {
-        let before = &view.membership.voters;
+    fn check_promotion(&self, view: &RaftView<'_>, next: &Membership) -> Result<(), Refused> {
+        let old_voters = &view.membership.voters;
         let may_be_ready = |peer: &Progress| is_alive(peer, view) && has_caught_up(peer, view);
         let was_ready = |id: &&ReplicaId| {
             **id == view.id || self.peers.iter().any(|peer| peer.id == **id && may_be_ready(peer))
         };
 
-        let coming =
-            || self.peers.iter().filter(|peer| next.voters.contains(&peer.id) && !before.contains(&peer.id));
-        let leaving = before.iter().filter(|id| !next.voters.contains(id)).filter(was_ready).count();
+        let new_voters = || {
+            self.peers.iter().filter(|peer| next.voters.contains(&peer.id) && !old_voters.contains(&peer.id))
+        };
+        let ready_voters_removed =
+            old_voters.iter().filter(|id| !next.voters.contains(id)).filter(was_ready).count();
         // Only replacements count, so a pure addition or a pure removal passes.
-        let needed = leaving.min(coming().count());
+        let needed = ready_voters_removed.min(new_voters().count());
 
-        match () {
-            () if coming().filter(|peer| may_be_ready(peer)).count() < needed => {
-                Err(Refused::PromotesTooEarly)
-            }
-            () if coming().filter(|peer| is_ready(peer, view)).count() < needed => {
-                Err(Refused::VotersUnheard)
-            }
-            () => Ok(()),
+        if new_voters().filter(|peer| may_be_ready(peer)).count() < needed {
+            return Err(Refused::PromotesTooEarly);
         }
+        if new_voters().filter(|peer| is_ready(peer, view)).count() < needed {
+            return Err(Refused::VotersUnheard);
+        }
+        Ok(())
     }
 
     /// Returns the live, caught-up voter with the longest matching log. Ties go to the lowest id.
-    fn best_successor(&mut self, view: &View<'_>) -> Option<ReplicaId> {
+    fn best_successor(&mut self, view: &RaftView<'_>) -> Option<ReplicaId> {
         let voters = self.peers.iter().filter(|peer| view.membership.is_voter(peer.id));
         let alive = voters.filter(|peer| is_alive(peer, view) && has_caught_up(peer, view));
         alive.rev().max_by_key(|peer| peer.matched).map(|peer| peer.id)
     }
 }
 
-fn is_ready(peer: &Progress, view: &View<'_>) -> bool {
-    peer.has_answered && is_alive(peer, view) && has_caught_up(peer, view)
+fn is_ready(peer: &Progress, view: &RaftView<'_>) -> bool {
+    peer.has_responded && is_alive(peer, view) && has_caught_up(peer, view)
 }
 
 /// Whether the follower was heard within the last election timeout.
-fn is_alive(peer: &Progress, view: &View<'_>) -> bool {
+fn is_alive(peer: &Progress, view: &RaftView<'_>) -> bool {
     view.now < peer.alive_at().saturating_add(view.config.election_timeout_max_ns)
 }
 
 /// Whether the follower is in the Replicate state and close to the commit index.
-fn has_caught_up(peer: &Progress, view: &View<'_>) -> bool {
+fn has_caught_up(peer: &Progress, view: &RaftView<'_>) -> bool {
     peer.feed_state() == FeedState::Replicate && peer.matched + CAUGHT_UP_WITHIN >= view.commit
 }

@@ -151,7 +151,7 @@ mod tests {
 
     /// The defaults are valid, and a value just beyond each bound is rejected.
     #[test]
-    fn what_breaks_a_bound_is_refused_by_the_fields_name() {
+    fn validate_names_the_field_that_is_out_of_bounds() {
         type Break = fn(&mut Config);
         let breaks: [(&str, Break); 12] = [
             ("heartbeat_interval_ns", |config| config.heartbeat_interval_ns = 0),

@@ -12,16 +12,16 @@ impl Faults {
     /// The log can't be made durable at the moment: see [`Raft::set_wedged`].
     pub(crate) const WEDGED: u8 = 1;
     /// The applied state is corrupt, and is to be replaced by a snapshot.
-    const DAMAGED: u8 = 2;
+    const CORRUPT: u8 = 2;
     /// The replica must not lead with its current state.
-    pub(crate) const BARRED: u8 = 4;
+    pub(crate) const MUST_NOT_LEAD: u8 = 4;
 
     pub(crate) fn has_any(&self, flags: u8) -> bool {
         self.0 & flags != 0
     }
 
-    pub(crate) fn set(&mut self, flag: u8, is_so: bool) {
-        self.0 = if is_so { self.0 | flag } else { self.0 & !flag };
+    pub(crate) fn set(&mut self, flag: u8, is_set: bool) {
+        self.0 = if is_set { self.0 | flag } else { self.0 & !flag };
     }
 }
 
@@ -32,8 +32,8 @@ impl Raft {
     #[doc(hidden)]
     pub fn set_damaged(&mut self, now: Nanos, damaged: bool, may_lead: bool) {
         self.advance_clock(now);
-        self.faults.set(Faults::DAMAGED, damaged);
-        self.faults.set(Faults::BARRED, !may_lead);
+        self.faults.set(Faults::CORRUPT, damaged);
+        self.faults.set(Faults::MUST_NOT_LEAD, !may_lead);
         if !may_lead && !matches!(self.role, Role::Follower(_)) {
             self.wake(now, now);
             self.become_follower(self.term, None);
@@ -43,14 +43,14 @@ impl Raft {
     /// Whether a snapshot is replacing a corrupt state while the log is kept. The commit index must keep advancing
     /// in that case, because the leader sees an up-to-date follower and sends it each commit index only once.
     pub(crate) fn is_repairing_below_log(&self) -> bool {
-        self.faults.has_any(Faults::DAMAGED)
-            && self.installing.as_ref().is_some_and(|it| it.install.keep_suffix)
+        self.faults.has_any(Faults::CORRUPT)
+            && self.installing.as_ref().is_some_and(|installing| installing.install.keep_suffix)
     }
 
     /// Whether the replica would install a snapshot at `index`. It does if the snapshot is ahead of the commit
     /// index, or if it can replace a corrupt state without going back behind the applied index.
     #[doc(hidden)]
     pub fn takes_snapshot_at(&self, index: Index) -> bool {
-        index > self.commit || self.faults.has_any(Faults::DAMAGED) && index >= self.applied
+        index > self.commit || (self.faults.has_any(Faults::CORRUPT) && index >= self.applied)
     }
 }

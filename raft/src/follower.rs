@@ -8,9 +8,8 @@ use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp, LeaderStamp, Message};
-use crate::planted::{self, Bug, Planted};
 use crate::raft::{Raft, Role};
-use crate::read_index::Forwarded;
+use crate::read_index::ForwardedRead;
 use crate::ready::{ReadState, SnapshotInstall};
 use crate::steady::Ack;
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
@@ -23,7 +22,7 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<ReplicaId>,
     /// The log is known to match the leader's up to this index, whether or not it is durable. By Leader
     /// Completeness it also matches up to the commit index, even if this is lower.
-    known: Index,
+    known_match: Index,
     /// The index in the last acknowledgement.
     acked: Index,
     /// An acknowledgement is due with the next `ready`.
@@ -33,7 +32,7 @@ pub(crate) struct Follower {
     /// The send time of the leader's newest message, which the next acknowledgement echoes.
     leader_sent_at_ns: Nanos,
     /// Reads that are waiting for the leader's response, oldest first.
-    pub(crate) forwarded: Lazy<VecDeque<Forwarded>>,
+    pub(crate) forwarded: Lazy<VecDeque<ForwardedRead>>,
 }
 
 /// A snapshot that is being installed.
@@ -41,14 +40,14 @@ pub(crate) struct Follower {
 pub(crate) struct Installing {
     pub(crate) install: SnapshotInstall,
     /// Whether it has been handed out in a `Ready`.
-    pub(crate) handed: bool,
+    pub(crate) handed_out: bool,
 }
 
 /// Whether a follower with a full disk may reject the entry. `term` and `commit` are the leader's.
 ///
 /// Uncommitted entries that the leader inherited must be accepted, because the leader's first entry follows them,
 /// and nothing can free space until that entry commits. The limit on uncommitted bytes bounds their size.
-pub(crate) fn can_wait_for_room(entry: &Entry, term: Term, commit: Index) -> bool {
+pub(crate) fn may_reject_when_full(entry: &Entry, term: Term, commit: Index) -> bool {
     let is_inherited = entry.mark.term < term && entry.mark.index > commit;
     entry.kind == EntryKind::Command && !is_inherited
 }
@@ -56,25 +55,30 @@ pub(crate) fn can_wait_for_room(entry: &Entry, term: Term, commit: Index) -> boo
 impl Follower {
     /// Creates a follower of `leader`, or one that is waiting for a leader.
     pub(crate) fn new(leader: Option<ReplicaId>) -> Self {
-        let forwarded = Lazy::default();
-        let ack_owed = false;
-        let has_called = false;
-        Self { leader, known: 0, acked: 0, ack_owed, has_called, leader_sent_at_ns: 0, forwarded }
+        Self {
+            leader,
+            known_match: 0,
+            acked: 0,
+            ack_owed: false,
+            has_called: false,
+            leader_sent_at_ns: 0,
+            forwarded: Lazy::default(),
+        }
     }
 
     /// Schedules an acknowledgement if more of the matching log has become durable since the last one.
     #[inline]
     pub(crate) fn log_persisted(&mut self, durable: Index, commit: Index) {
-        let ackable = durable.min(self.known.max(commit));
+        let ackable = durable.min(self.known_match.max(commit));
         // Until this leader has sent something that matched, there is nothing to acknowledge.
-        if self.leader.is_some() && self.known > 0 && ackable > self.acked {
+        if self.leader.is_some() && self.known_match > 0 && ackable > self.acked {
             self.ack_owed = true;
         }
     }
 
     /// Returns when the oldest forwarded read times out.
     pub(crate) fn reads_deadline(&self, timeout: Nanos) -> Nanos {
-        self.forwarded.front().map_or(Nanos::MAX, |read| read.asked_at.saturating_add(timeout))
+        self.forwarded.front().map_or(Nanos::MAX, |read| read.requested_at.saturating_add(timeout))
     }
 
     /// Drops the forwarded reads that have timed out.
@@ -92,19 +96,22 @@ impl Raft {
 
     /// Whether a log that ends at `last` is at least as up to date as ours (paper §5.4.1).
     fn is_up_to_date(&self, last: Mark) -> bool {
-        last >= self.log.last_mark() || planted::is(Planted::VoteForStaleLog)
+        if_planted!(Planted::VoteForStaleLog if last < self.log.last_mark() => return true);
+        last >= self.log.last_mark()
     }
 
     /// Whether this replica can still vote for `candidate` in the current term.
-    fn is_vote_free_for(&self, candidate: ReplicaId) -> bool {
+    fn can_vote_for(&self, candidate: ReplicaId) -> bool {
         let is_free = self.vote.is_none() && self.leader().is_none();
-        self.vote == Some(candidate) || is_free || planted::is(Planted::VoteGivenTwice)
+        let may_vote = self.vote == Some(candidate) || is_free;
+        if_planted!(Planted::VoteGivenTwice if !may_vote => return true);
+        may_vote
     }
 
     /// Handles a pre-vote for `term`, the term in which the sender would campaign. It changes neither our term nor
     /// our vote (thesis §9.6).
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, term: Term, last: Mark) {
-        let would_vote = !self.is_bound() && (term > self.term || self.is_vote_free_for(from));
+        let would_vote = !self.is_bound() && (term > self.term || self.can_vote_for(from));
         if would_vote && self.is_up_to_date(last) {
             // This reveals neither our term nor our vote, so it does not have to wait for the disk.
             let body = Body::PreVoteReply { granted: true };
@@ -127,18 +134,20 @@ impl Raft {
     /// Handles RequestVote (paper §5.2). The reply is held back until the vote is durable. A lease promise forbids
     /// the vote, unless the leader itself told the candidate to campaign.
     pub(crate) fn on_vote(&mut self, from: ReplicaId, last: Mark, transfer: bool) {
-        let may_help = transfer || !self.is_bound();
-        let granted = may_help && self.is_vote_free_for(from) && self.is_up_to_date(last);
+        let promise_allows = transfer || !self.is_bound();
+        let granted = promise_allows && self.can_vote_for(from) && self.is_up_to_date(last);
         if granted {
             if matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(self.term, None);
             }
-            match transfer {
+            if transfer {
                 // The request may arrive after its sender has already won. That leader relies on the tie of its own
                 // term, so only an older tie is dropped.
-                true => self.drop_older_tie(),
+                self.drop_older_tie();
+            } else {
+                if_planted!(Bug::VoteKeepsEpoch => self.tie = None);
                 // The old leader must not regain its lease if its support resumes (rule 1 of `support.rs`).
-                false => self.break_tie(Bug::VoteKeepsEpoch.is_planted()),
+                self.break_tie();
             }
             self.vote = Some(from);
             self.timer.restart(self.now);
@@ -212,14 +221,14 @@ impl Raft {
             return self.send(from, Body::AppendRejected { prev, hint, stamp });
         }
 
-        self.cut_to_room(entries, commit);
+        self.drop_rejected_entries(entries, commit);
         let matched = prev.index + entries.len() as u64;
-        self.take_entries(entries);
+        self.append_new_entries(entries);
         self.record_match(matched);
 
+        if_planted!(Planted::CommitBeyondMatch => return self.commit_to(commit.min(self.log.last_index())));
         // Entries beyond this append may be left over from an older leader, so they must not be committed.
-        let known = if planted::is(Planted::CommitBeyondMatch) { self.log.last_index() } else { matched };
-        self.commit_to(commit.min(known));
+        self.commit_to(commit.min(matched));
     }
 
     /// Tells the replica that its disk is full, or that it has free space again.
@@ -228,35 +237,35 @@ impl Raft {
     /// acknowledgements. It still accepts other kinds of entries, and the uncommitted entries that a leader
     /// inherited, because freeing space may depend on them. On a leader, the caller has to reject proposals itself.
     pub fn set_full(&mut self, full: bool) {
-        self.full = full;
+        self.is_disk_full = full;
     }
 
     /// If the disk is full, drops the first new entry that may be rejected, and all entries after it.
-    fn cut_to_room(&self, entries: &mut Vec<Entry>, commit: Index) {
+    fn drop_rejected_entries(&self, entries: &mut Vec<Entry>, commit: Index) {
         let is_new = |entry: &Entry| {
             let Mark { term, index } = entry.mark;
             index > self.log.base().index && self.log.term_at(index) != Some(term)
         };
-        let needs_room = |entry: &Entry| can_wait_for_room(entry, self.term, commit) && is_new(entry);
-        if self.full
-            && let Some(first) = entries.iter().position(needs_room)
+        let is_rejected = |entry: &Entry| may_reject_when_full(entry, self.term, commit) && is_new(entry);
+        if self.is_disk_full
+            && let Some(first) = entries.iter().position(is_rejected)
         {
             entries.truncate(first);
         }
     }
 
     /// Appends what the log doesn't hold yet, replacing whatever conflicts.
-    fn take_entries(&mut self, entries: &mut Vec<Entry>) {
+    fn append_new_entries(&mut self, entries: &mut Vec<Entry>) {
         // Skip the entries that are already here. Truncating at them would let a delayed or repeated append discard
         // later entries that were acknowledged.
-        let held = entries.iter().take_while(|entry| self.holds(entry.mark)).count();
-        if held > 0 {
-            entries.drain(..held);
+        let duplicates = entries.iter().take_while(|entry| self.has_entry(entry.mark)).count();
+        if duplicates > 0 {
+            entries.drain(..duplicates);
         }
 
         let Some(Mark { term, index }) = entries.first().map(|entry| entry.mark) else { return };
-        if let Some(held) = self.log.term_at(index) {
-            self.cut_conflict(index, held, term);
+        if let Some(existing_term) = self.log.term_at(index) {
+            self.truncate_conflict(index, existing_term, term);
         }
 
         for entry in &*entries {
@@ -266,24 +275,31 @@ impl Raft {
     }
 
     /// Whether the entry at `mark` is already in the log, or was compacted.
-    fn holds(&self, mark: Mark) -> bool {
-        match self.log.term_at(mark.index) {
-            Some(held) => held == mark.term || planted::is(Planted::ConflictKept),
-            None => mark.index <= self.log.base().index,
-        }
+    fn has_entry(&self, mark: Mark) -> bool {
+        let Some(existing_term) = self.log.term_at(mark.index) else {
+            return mark.index <= self.log.base().index;
+        };
+        if_planted!(Planted::ConflictKept if existing_term != mark.term => return true);
+        existing_term == mark.term
     }
 
     /// Truncates the log from `index` on, where the leader's log differs. This never affects a committed entry,
     /// because `validation.rs` rejects such an append.
-    pub(crate) fn cut_conflict(&mut self, index: Index, held: Term, term: Term) {
+    pub(crate) fn truncate_conflict(&mut self, index: Index, existing_term: Term, term: Term) {
         assert!(
             index > self.commit,
             "{}: the leader of term {} has {}, which conflicts with committed entry {} (commit {})",
             self.id,
             self.term,
             Mark::new(term, index),
-            Mark::new(held, index),
+            Mark::new(existing_term, index),
             self.commit
+        );
+        assert!(
+            !self.is_leader(),
+            "{}: the leader of term {} truncates its log at {index}",
+            self.id,
+            self.term
         );
         self.log.truncate_from(index);
         self.members.truncated(index);
@@ -298,7 +314,7 @@ impl Raft {
         let commit = self.commit;
         // A snapshot may finish installing after the leader that sent it has lost its leadership.
         let Role::Follower(follower @ Follower { leader: Some(_), .. }) = &mut self.role else { return };
-        follower.known = follower.known.max(matched).max(commit);
+        follower.known_match = follower.known_match.max(matched).max(commit);
         follower.ack_owed |= durable >= matched;
         // An early acknowledgement (`steady.rs`) may have been dropped, and it doesn't respond to this message anyway.
         follower.acked = follower.acked.min(durable);
@@ -307,9 +323,10 @@ impl Raft {
     /// Takes the pending acknowledgement, if any. It covers all appends since the previous one.
     pub(crate) fn take_ack(&mut self) -> Option<Message> {
         let Ack { from, to, term, matched, stamp } = self.take_ack_up_to(self.writes.durable())?;
-        let body = match self.full {
-            true => Body::AppendRefused { matched, stamp },
-            false => Body::AppendAccepted { matched, stamp },
+        let body = if self.is_disk_full {
+            Body::AppendRefused { matched, stamp }
+        } else {
+            Body::AppendAccepted { matched, stamp }
         };
         Some(Message { from, to, term, body })
     }
@@ -326,10 +343,13 @@ impl Raft {
     pub(crate) fn take_ack_up_to(&mut self, durable: Index) -> Option<Ack> {
         let commit = self.commit;
         let Role::Follower(follower) = &mut self.role else { return None };
-        let leader = follower.leader.filter(|_| follower.ack_owed)?;
+        if !follower.ack_owed {
+            return None;
+        }
+        let leader = follower.leader?;
 
-        // Durable entries beyond `known` may be from an older leader, and must not count toward this one's quorum.
-        let mut matched = durable.min(follower.known.max(commit));
+        // Durable entries beyond `known_match` may be from an older leader, and must not count toward a quorum.
+        let mut matched = durable.min(follower.known_match.max(commit));
         if_planted!(Planted::AckOfUnknown => matched = durable);
         follower.ack_owed = false;
         follower.acked = matched;
@@ -362,31 +382,35 @@ impl Raft {
     /// Handles TimeoutNow, the last step of a leadership transfer (thesis §3.10): the replica campaigns
     /// immediately, without PreVote.
     pub(crate) fn on_timeout_now(&mut self, from: ReplicaId) {
-        let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(from));
-        if follows && self.members.current.is_voter(self.id) && self.may_campaign() {
+        let is_from_leader = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(from));
+        if is_from_leader && self.members.current.is_voter(self.id) && self.may_campaign() {
             self.become_candidate(true);
         }
     }
 
     /// Handles the leader's response to a forwarded read.
     pub(crate) fn on_read_index_reply(&mut self, from: ReplicaId, context: u64, index: Index) {
-        let Role::Follower(follower) = &mut self.role else { return };
-        let asked = follower.forwarded.iter().position(|read| read.context == context);
-        if let (Some(at), true) = (asked, follower.leader == Some(from)) {
-            let read = follower.forwarded.remove(at).expect("the position was just found");
+        if let Some(read) = self.take_forwarded_read(from, context) {
             self.outbox.reads.push(ReadState { context, index });
-            self.record_fresh(index, read.asked_at);
+            self.record_fresh(index, read.requested_at);
         }
     }
 
     /// Handles the leader's rejection of a forwarded read, which means that too many are waiting.
     pub(crate) fn on_read_index_refused(&mut self, from: ReplicaId, context: u64) {
-        let Role::Follower(follower) = &mut self.role else { return };
-        let asked = follower.forwarded.iter().position(|read| read.context == context);
-        if let (Some(at), true) = (asked, follower.leader == Some(from)) {
-            follower.forwarded.remove(at);
+        if self.take_forwarded_read(from, context).is_some() {
             self.outbox.reads_dropped.push(context);
         }
+    }
+
+    /// Removes the forwarded read that a response from `from` refers to. Only the current leader's responses count.
+    fn take_forwarded_read(&mut self, from: ReplicaId, context: u64) -> Option<ForwardedRead> {
+        let Role::Follower(follower) = &mut self.role else { return None };
+        if follower.leader != Some(from) {
+            return None;
+        }
+        let position = follower.forwarded.iter().position(|read| read.context == context)?;
+        follower.forwarded.remove(position)
     }
 
     // --- snapshots
@@ -419,7 +443,7 @@ impl Raft {
         }
 
         let install = SnapshotInstall { mark, membership, keep_suffix };
-        self.installing = Some(Box::new(Installing { install, handed: false }));
+        self.installing = Some(Box::new(Installing { install, handed_out: false }));
     }
 
     /// Reports that the snapshot from [`crate::Ready::snapshot`] is installed and durable.
@@ -427,7 +451,7 @@ impl Raft {
     /// # Panics
     /// If no snapshot at `mark` was handed out.
     pub fn snapshot_installed(&mut self, mark: Mark) {
-        let installing = self.installing.take_if(|installing| installing.handed);
+        let installing = self.installing.take_if(|installing| installing.handed_out);
         let Some(install) = installing.map(|installing| installing.install) else {
             panic!("{}: no snapshot was handed out, but {mark} was installed", self.id);
         };

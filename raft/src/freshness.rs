@@ -12,8 +12,8 @@
 //! # Rules
 //!
 //! 1. A stamp is echoed only after a quorum has responded to a message that was sent after the stamp arrived
-//!    ([`Leader::led_at`]). That proves that no other replica led when the stamp was made. Otherwise a leader that
-//!    was deposed without noticing could certify a stale state.
+//!    ([`Leader::sole_leader_until`]). That proves that no other replica led when the stamp was made. Otherwise a
+//!    leader that was deposed without noticing could certify a stale state.
 //! 2. No stamp is echoed before the index has reached the leader's own term, because until then it may be behind
 //!    what earlier leaders have acknowledged (paper §8).
 //! 3. A stamp is echoed only together with that full index. A heartbeat to a lagging follower carries a lower
@@ -27,8 +27,7 @@
 //! fresh as the last time that a quorum confirmed its leadership, with or without a lease.
 
 use crate::if_planted;
-use crate::leader::{Leader, View};
-use crate::planted::{self, Planted};
+use crate::leader::{Leader, RaftView};
 use crate::raft::Raft;
 use crate::types::{Index, Nanos};
 
@@ -36,48 +35,54 @@ use crate::types::{Index, Nanos};
 #[derive(Debug)]
 pub(crate) struct Freshness {
     /// When this incarnation started, on its own clock.
-    since: Nanos,
+    started_at: Nanos,
     /// The offset that is added to its stamps (rule 4).
-    shift: u64,
+    stamp_offset: u64,
     /// The applied state includes every write that had been acknowledged at this time, or 0 if no such time is
     /// known.
     at: Nanos,
-    /// An index, and the time that replaces `at` once the index is applied. Newer pairs are ignored until then,
-    /// because under load the index would otherwise keep moving ahead of the applied one.
-    next: (Index, Nanos),
+    /// Replaces `at` once its index is applied. Newer bounds are ignored until then, because under load the index would
+    /// otherwise keep moving ahead of the applied one.
+    pending: FreshnessBound,
+}
+
+/// The log up to `index` includes every write that had been acknowledged at time `at`.
+#[derive(Debug)]
+struct FreshnessBound {
+    index: Index,
+    at: Nanos,
 }
 
 impl Freshness {
     /// Starts with an unknown age. `seed` must be different for each incarnation.
     pub(crate) fn new(now: Nanos, seed: u64) -> Self {
-        let shift = seed.wrapping_mul(0xD6E8_FEB8_6659_FD93).rotate_left(32) ^ seed;
-        Self { since: now, shift, at: 0, next: (0, 0) }
+        let stamp_offset = seed.wrapping_mul(0xD6E8_FEB8_6659_FD93).rotate_left(32) ^ seed;
+        Self { started_at: now, stamp_offset, at: 0, pending: FreshnessBound { index: 0, at: 0 } }
     }
 
     /// Encodes `now` as a stamp for the wire.
     pub(crate) fn stamp(&self, now: Nanos) -> u64 {
-        let shift = if planted::is(Planted::StampOfFormerLife) { 0 } else { self.shift };
-        now.wrapping_add(shift)
+        if_planted!(Planted::StampOfFormerLife => return now);
+        now.wrapping_add(self.stamp_offset)
     }
 
     /// Returns when this incarnation made the stamp, or `None` if it cannot have made it.
     fn made_at(&self, stamp: u64, now: Nanos) -> Option<Nanos> {
         let at = stamp.wrapping_sub(self.stamp(0));
-        (self.since..=now).contains(&at).then_some(at)
+        (self.started_at..=now).contains(&at).then_some(at)
     }
 
     fn record(&mut self, index: Index, at: Nanos, applied: Index) {
-        let (waiting, then) = self.next;
-        if waiting <= applied {
-            self.at = self.at.max(then);
-            self.next = (index, at);
+        if self.pending.index <= applied {
+            self.at = self.at.max(self.pending.at);
+            self.pending = FreshnessBound { index, at };
         }
     }
 
-    fn known(&self, applied: Index) -> Nanos {
-        let (waiting, then) = self.next;
-        let counts = waiting <= applied || planted::is(Planted::FreshBeforeApplied);
-        if counts { self.at.max(then) } else { self.at }
+    fn fresh_at(&self, applied: Index) -> Nanos {
+        let mut is_applied = self.pending.index <= applied;
+        if_planted!(Planted::FreshBeforeApplied if !is_applied => is_applied = true);
+        if is_applied { self.at.max(self.pending.at) } else { self.at }
     }
 }
 
@@ -85,11 +90,11 @@ impl Freshness {
 #[derive(Clone, Copy, Debug)]
 struct Stamp {
     value: u64,
-    came_at: Nanos,
+    arrived_at: Nanos,
 }
 
 impl Stamp {
-    const NONE: Self = Self { value: 0, came_at: Nanos::MAX };
+    const NONE: Self = Self { value: 0, arrived_at: Nanos::MAX };
 }
 
 /// The leader's record of one follower's stamps. `waiting` stays until a quorum confirms the leadership, and newer
@@ -107,15 +112,19 @@ impl Stamps {
     pub(crate) const NONE: Self = Self { echo: 0, waiting: Stamp::NONE, next: Stamp::NONE };
 
     /// Records a stamp that has just arrived.
-    pub(crate) fn take(&mut self, value: u64, now: Nanos) {
-        let is_free = self.waiting.came_at == Nanos::MAX;
-        *(if is_free { &mut self.waiting } else { &mut self.next }) = Stamp { value, came_at: now };
+    pub(crate) fn record(&mut self, value: u64, now: Nanos) {
+        let stamp = Stamp { value, arrived_at: now };
+        if self.waiting.arrived_at == Nanos::MAX {
+            self.waiting = stamp;
+        } else {
+            self.next = stamp;
+        }
     }
 
-    /// Allows the stamps that had arrived by `led_at` to be echoed, because no other replica led until then.
-    fn prove(&mut self, led_at: Nanos) {
-        assert!(led_at < Nanos::MAX, "led_at must not be in the future");
-        while self.waiting.came_at <= led_at {
+    /// Allows the stamps that had arrived by `sole_leader_until` to be echoed, because no other replica led until then.
+    fn allow_echo(&mut self, sole_leader_until: Nanos) {
+        assert!(sole_leader_until < Nanos::MAX, "sole_leader_until must not be in the future");
+        while self.waiting.arrived_at <= sole_leader_until {
             self.echo = self.waiting.value;
             self.waiting = std::mem::replace(&mut self.next, Stamp::NONE);
         }
@@ -124,23 +133,25 @@ impl Stamps {
 
 impl Leader {
     /// Returns the time on our clock until which no other replica can have led.
-    fn led_at(&self, view: &View<'_>) -> Nanos {
+    fn sole_leader_until(&self, view: &RaftView<'_>) -> Nanos {
         if_planted!(Planted::StampOfDeposedLeader => return view.now);
-        self.quorum_of(view, view.now, |peer| peer.answered_at).min(view.now)
+        self.quorum_of(view, view.now, |peer| peer.echoed_sent_at).min(view.now)
     }
 
     /// Marks the stamps that rules 1 and 2 allow to be echoed. Returns the time until which no other replica has
     /// led, or 0 if no entry of this term has been handed out to be applied yet.
     #[inline]
-    pub(crate) fn prove_stamps(&mut self, view: &View<'_>) -> Nanos {
-        if view.tellable < self.term_start && !planted::is(Planted::StampBeforeOwnCommit) {
+    pub(crate) fn confirm_stamps(&mut self, view: &RaftView<'_>) -> Nanos {
+        let mut has_own_commit = view.announceable_commit >= self.term_start;
+        if_planted!(Planted::StampBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if !has_own_commit {
             return 0;
         }
-        let led_at = self.led_at(view);
+        let sole_leader_until = self.sole_leader_until(view);
         for peer in self.peers.iter_mut() {
-            peer.stamps.prove(led_at);
+            peer.stamps.allow_echo(sole_leader_until);
         }
-        led_at
+        sole_leader_until
     }
 }
 
@@ -148,7 +159,7 @@ impl Raft {
     /// Returns a time on this replica's clock such that the applied state includes every write that any leader had
     /// acknowledged by then, or 0 if none is known. It advances with the leader's messages.
     pub fn fresh_at(&self) -> Nanos {
-        self.freshness.known(self.applied)
+        self.freshness.fresh_at(self.applied)
     }
 
     /// Handles a stamp that the leader has echoed together with its commit index.

@@ -91,12 +91,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_there_from_the_first_change_until_it_is_given_back_empty() {
+    fn lazy_allocates_on_first_write_and_is_freed_only_when_empty() {
         let mut words = Lazy::<Vec<&str>>::default();
-        assert!(!words.is_there() && words.is_empty() && !words.is_there(), "looking makes nothing");
+        assert!(!words.is_there() && words.is_empty() && !words.is_there(), "a read must not allocate");
         words.push("a");
         words.give_back();
-        assert_eq!((words.is_there(), words.len()), (true, 1), "what holds something stays");
+        assert_eq!((words.is_there(), words.len()), (true, 1), "a value that is not empty must be kept");
         words.clear();
         words.give_back();
         assert!(!words.is_there());

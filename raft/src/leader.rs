@@ -6,24 +6,23 @@
 
 use crate::config::Config;
 use crate::error::Refused;
-use crate::feed::{feed_probe, feed_replicate, send_heartbeat};
 use crate::lazy::Lazy;
 use crate::lend::SendAppend;
 use crate::log::Log;
 use crate::membership::Membership;
 use crate::message::{Body, FollowerStamp};
 use crate::output::RaftOutbox;
-use crate::planted::{self, Planted};
-use crate::progress::{Feed, FeedState, Progress};
-use crate::quiescence::Asleep;
+use crate::progress::{FeedState, Progress, ProgressState};
+use crate::quiescence::QuietPeer;
 use crate::raft::{Raft, Role, view_of};
-use crate::read_index::{Asked, Reads};
+use crate::read_index::{PendingReads, ReadRequest};
 use crate::ready::ReadState;
+use crate::replication::{send_heartbeat, send_pipelined, send_probe};
 use crate::types::{Entry, EntryKind, Index, Mark, Nanos, ReplicaId, Term};
 use crate::{if_planted, lease, quorum};
 
 /// A read-only view of the rest of the replica, for the methods of `Leader`.
-pub(crate) struct View<'a> {
+pub(crate) struct RaftView<'a> {
     pub(crate) id: ReplicaId,
     pub(crate) term: Term,
     pub(crate) now: Nanos,
@@ -31,11 +30,11 @@ pub(crate) struct View<'a> {
     /// The commit index that is sent to followers, which is the index that this leader has handed out to be
     /// applied. With a higher one, a follower could return a write that a read under the leader's lease does not
     /// see yet.
-    pub(crate) tellable: Index,
+    pub(crate) announceable_commit: Index,
     pub(crate) log: &'a Log,
     pub(crate) config: &'a Config,
     pub(crate) append_entries_max: u32,
-    pub(crate) pressed: bool,
+    pub(crate) is_memory_short: bool,
     pub(crate) membership: &'a Membership,
 }
 
@@ -46,18 +45,18 @@ struct Transfer {
     /// When the transfer is abandoned.
     abort_at: Nanos,
     /// Whether TimeoutNow has been sent.
-    told: bool,
+    has_sent_timeout_now: bool,
 }
 
 /// The effect of a tick on the current leadership.
 #[derive(Default)]
-enum TermOutcome {
+enum TickAction {
     #[default]
-    GoesOn,
-    Ends,
+    Continue,
+    StepDown,
     /// A transfer failed after TimeoutNow was sent, so there is no lease for the rest of this term. The leader
     /// campaigns for the next term to get one again.
-    BeginsAnew,
+    Campaign,
 }
 
 /// The state that only a leader has.
@@ -66,21 +65,21 @@ pub(crate) struct Leader {
     /// The progress of all other members, sorted by id. Empty while the group is quiesced.
     pub(crate) peers: Vec<Progress>,
     /// All other members while the group is quiesced, sorted by id.
-    pub(crate) asleep: Box<[Asleep]>,
+    pub(crate) quiet_peers: Box<[QuietPeer]>,
     /// When the group last left quiescence; 0 = never.
     pub(crate) woken_at: Nanos,
-    pub(crate) reads: Reads,
+    pub(crate) reads: PendingReads,
     /// The index of this term's first entry. Once it is committed, the leader's commit index is up to date.
     pub(crate) term_start: Index,
     /// The highest commit index sent to any follower; 0 = none.
-    pub(crate) told: Index,
+    pub(crate) commit_announced: Index,
     /// Whether TimeoutNow was sent in this term, regardless of its target and outcome.
-    pub(crate) has_told_successor: bool,
+    pub(crate) has_sent_timeout_now: bool,
     transfer: Option<Box<Transfer>>,
     /// When to run CheckQuorum next. The check moves this forward if a quorum was heard in the meantime.
     pub(crate) check_quorum_at: Nanos,
     /// The leader must hear from a quorum after this time, or step down (rule 7 of `support.rs`).
-    pub(crate) doubted_at: Option<Nanos>,
+    pub(crate) quorum_needed_since: Option<Nanos>,
     /// The total size of the uncommitted proposals.
     uncommitted_bytes: usize,
     /// `flush` may have something to do.
@@ -89,21 +88,21 @@ pub(crate) struct Leader {
 
 impl Leader {
     /// Creates the state of a leader whose first entry is about to be appended.
-    pub(crate) fn new(view: &View<'_>) -> Self {
+    pub(crate) fn new(view: &RaftView<'_>) -> Self {
         let next = view.log.last_index() + 1;
         let others = view.membership.members().into_iter().filter(|id| *id != view.id);
         let inherited = view.log.slice(view.commit + 1, next, usize::MAX);
         Self {
             peers: others.map(|id| Progress::new(id, next, view.now)).collect(),
-            asleep: Box::default(),
+            quiet_peers: Box::default(),
             woken_at: 0,
-            reads: Reads::default(),
+            reads: PendingReads::default(),
             term_start: next,
-            told: 0,
-            has_told_successor: false,
+            commit_announced: 0,
+            has_sent_timeout_now: false,
             transfer: None,
             check_quorum_at: view.now.saturating_add(view.config.election_timeout_max_ns),
-            doubted_at: None,
+            quorum_needed_since: None,
             uncommitted_bytes: inherited.map(proposal_size).sum(),
             needs_flush: true,
         }
@@ -126,7 +125,7 @@ impl Leader {
         // message.
         if entry.kind != EntryKind::Command {
             for peer in &mut self.peers {
-                peer.awaited = entry.mark.index;
+                peer.awaited_commit = entry.mark.index;
             }
         }
         self.needs_flush = true;
@@ -134,8 +133,8 @@ impl Leader {
     }
 
     /// Queues a read for the next ReadIndex round.
-    fn ask_read(&mut self, asked: Asked) {
-        self.reads.ask(asked);
+    fn queue_read(&mut self, request: ReadRequest) {
+        self.reads.push(request);
         self.needs_flush = true;
     }
 
@@ -145,23 +144,23 @@ impl Leader {
     }
 
     /// Whether a leadership transfer is in progress.
-    pub(crate) fn is_handing_over(&self) -> bool {
+    pub(crate) fn is_transferring(&self) -> bool {
         self.transfer.is_some()
     }
 
     /// Starts a leadership transfer.
-    pub(crate) fn hand_over(&mut self, to: ReplicaId, abort_at: Nanos) {
+    pub(crate) fn start_transfer(&mut self, to: ReplicaId, abort_at: Nanos) {
         assert!(
             self.transfer.is_none(),
             "transfer to {to} while another is in progress: {:?}",
             self.transfer
         );
-        self.transfer = Some(Box::new(Transfer { to, abort_at, told: false }));
+        self.transfer = Some(Box::new(Transfer { to, abort_at, has_sent_timeout_now: false }));
         self.needs_flush = true;
     }
 
     /// Abandons a transfer whose target is no longer a voter.
-    pub(crate) fn drop_transfer_to_nonvoter(&mut self, view: &View<'_>) {
+    pub(crate) fn drop_transfer_to_nonvoter(&mut self, view: &RaftView<'_>) {
         self.transfer.take_if(|transfer| !view.membership.is_voter(transfer.to));
     }
 
@@ -174,7 +173,7 @@ impl Leader {
     /// Whether no transfer and no read is pending.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.transfer.is_none() && self.reads.are_none()
+        self.transfer.is_none() && self.reads.is_empty()
     }
 
     /// Frees the memory that an idle leader does not need.
@@ -191,60 +190,66 @@ impl Leader {
     /// are none.
     #[inline]
     pub(crate) fn held_by_all(&self) -> Option<Index> {
-        let fed = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
-        let asleep = self.asleep.iter().map(|peer| peer.matched);
-        fed.map(|peer| peer.matched).chain(asleep).min()
+        let active = self.peers.iter().filter(|peer| peer.feed_state() != FeedState::Snapshot);
+        let quiet = self.quiet_peers.iter().map(|peer| peer.matched);
+        active.map(|peer| peer.matched).chain(quiet).min()
     }
 
-    /// Returns the highest value that a quorum has reached. `of` gives each follower's value, and `own` is the
+    /// Returns the highest value that a quorum has reached. `value_of` gives each follower's value, and `own` is the
     /// leader's.
     #[inline]
-    pub(crate) fn quorum_of(&self, view: &View<'_>, own: u64, of: impl Fn(&Progress) -> u64) -> u64 {
+    pub(crate) fn quorum_of(
+        &self,
+        view: &RaftView<'_>,
+        own: u64,
+        value_of: impl Fn(&Progress) -> u64,
+    ) -> u64 {
         // In the usual group of three voters, the peers are exactly the other two.
         if let [first, second] = &self.peers[..]
             && view.membership.voters.len() == 3
             && view.membership.voters_outgoing.is_empty()
         {
-            return quorum::median(own, of(first), of(second));
+            return quorum::median(own, value_of(first), value_of(second));
         }
         quorum::committed_index_joint(view.membership, |id| {
             if id == view.id {
                 return own;
             }
-            self.peers.iter().find(|peer| peer.id == id).map_or(0, &of)
+            self.peers.iter().find(|peer| peer.id == id).map_or(0, &value_of)
         })
     }
 
-    /// Sends every follower whatever is due. Returns the result of [`Leader::prove_stamps`].
+    /// Sends every follower whatever is due. Returns the result of [`Leader::confirm_stamps`].
     pub(crate) fn flush(
         &mut self,
-        view: &View<'_>,
+        view: &RaftView<'_>,
         outbox: &mut RaftOutbox,
         send: &mut SendAppend<'_>,
     ) -> Nanos {
         self.needs_flush = false;
-        self.told = self.told.max(view.tellable);
-        let led_at = self.prove_stamps(view);
+        self.commit_announced = self.commit_announced.max(view.announceable_commit);
+        let sole_leader_until = self.confirm_stamps(view);
         self.maybe_begin_read_round(view, outbox);
 
         // The default of 0 is never sent: it applies only if no follower can get an append.
-        let held = self.held_by_all().unwrap_or(0);
+        let held_by_all = self.held_by_all().unwrap_or(0);
         for peer in &mut self.peers {
-            match peer.feed {
-                Feed::Probe { .. } => feed_probe(peer, held, view, outbox, send),
-                Feed::Replicate { .. } => feed_replicate(peer, held, view, outbox, send),
-                Feed::Snapshot => {}
+            match peer.state {
+                ProgressState::Probe { .. } => send_probe(peer, held_by_all, view, outbox, send),
+                ProgressState::Replicate { .. } => send_pipelined(peer, held_by_all, view, outbox, send),
+                ProgressState::Snapshot => {}
             }
         }
 
-        self.maybe_tell_successor(view, outbox);
-        led_at
+        self.maybe_send_timeout_now(view, outbox);
+        sole_leader_until
     }
 
     /// Starts one ReadIndex round for all queued reads, provided that an entry of this term is committed.
-    fn maybe_begin_read_round(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
-        let may = view.commit >= self.term_start || planted::is(Planted::ReadBeforeOwnCommit);
-        if !self.reads.is_waiting() || !may {
+    fn maybe_begin_read_round(&mut self, view: &RaftView<'_>, outbox: &mut RaftOutbox) {
+        let mut has_own_commit = view.commit >= self.term_start;
+        if_planted!(Planted::ReadBeforeOwnCommit if !has_own_commit => has_own_commit = true);
+        if !self.reads.is_waiting() || !has_own_commit {
             return;
         }
 
@@ -259,31 +264,31 @@ impl Leader {
     }
 
     /// Answers the reads of all rounds that a quorum has confirmed.
-    pub(crate) fn confirm_reads(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
+    pub(crate) fn confirm_reads(&mut self, view: &RaftView<'_>, outbox: &mut RaftOutbox) {
         let newest = self.reads.newest_round();
         let mut confirmed = self.quorum_of(view, newest, |peer| peer.read_round);
         if_planted!(Planted::ReadWithoutRound => confirmed = newest);
         while let Some(round) = self.reads.pop_confirmed(confirmed) {
-            for asked in round.asked {
-                self.answer_read(asked, round.index, view, outbox);
+            for request in round.requests {
+                self.respond_to_read(request, round.index, view, outbox);
             }
         }
     }
 
     /// Reports that a read may be served once `index` is applied. If a follower asked, it is also sent that commit
     /// index without the usual delay, because it cannot serve the read before it knows.
-    pub(crate) fn answer_read(
+    pub(crate) fn respond_to_read(
         &mut self,
-        asked: Asked,
+        request: ReadRequest,
         index: Index,
-        view: &View<'_>,
+        view: &RaftView<'_>,
         outbox: &mut RaftOutbox,
     ) {
-        let Asked { context, from } = asked;
+        let ReadRequest { context, from } = request;
         let Some(to) = from else { return outbox.reads.push(ReadState { context, index }) };
         outbox.send(view, to, Body::ReadIndexReply { context, index });
-        if let Some(peer) = self.peer(to).filter(|peer| peer.is_confirmed() && peer.told_commit < index) {
-            peer.awaited = peer.awaited.max(index);
+        if let Some(peer) = self.peer(to).filter(|peer| peer.is_confirmed() && peer.sent_commit < index) {
+            peer.awaited_commit = peer.awaited_commit.max(index);
             self.needs_flush = true;
         }
     }
@@ -291,14 +296,14 @@ impl Leader {
     /// Whether a failed transfer has cost the leader the lease that support would give it. Only a new term restores
     /// the lease (rule 3 of `lease.rs`).
     pub(crate) fn needs_new_term(&self, config: &Config) -> bool {
-        self.has_told_successor
+        self.has_sent_timeout_now
             && self.transfer.is_none()
             && config.leases
             && self.peers.iter().any(Progress::is_confirmed)
     }
 
     /// Runs CheckQuorum (thesis §6.2), and abandons a transfer that has timed out.
-    fn tick(&mut self, view: &View<'_>) -> TermOutcome {
+    fn tick(&mut self, view: &RaftView<'_>) -> TickAction {
         // Move the deadline to one election timeout after a quorum was last heard. If that is still in the past,
         // the leader has lost its quorum.
         if self.check_quorum_at <= view.now {
@@ -306,41 +311,55 @@ impl Leader {
             self.check_quorum_at = heard_at.saturating_add(view.config.election_timeout_max_ns);
         }
 
-        let gave_up = self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
+        let has_transfer_timed_out =
+            self.transfer.take_if(|transfer| transfer.abort_at <= view.now).is_some();
         // A leader that is no longer a voter was leading only in order to transfer its leadership.
-        let is_out = gave_up && !view.membership.is_voter(view.id);
-
-        match () {
-            () if is_out || self.check_quorum_at <= view.now => TermOutcome::Ends,
-            () if self.needs_new_term(view.config) => TermOutcome::BeginsAnew,
-            () => TermOutcome::GoesOn,
+        let is_removed = has_transfer_timed_out && !view.membership.is_voter(view.id);
+        let has_lost_quorum = self.check_quorum_at <= view.now;
+        if is_removed || has_lost_quorum {
+            return TickAction::StepDown;
         }
+        if self.needs_new_term(view.config) {
+            return TickAction::Campaign;
+        }
+        TickAction::Continue
     }
 
     /// Returns the new commit index, if it has advanced. That is the highest index that is durable on a quorum,
     /// provided that its entry is of this term (paper §5.4.2).
-    fn newly_committed(&mut self, view: &View<'_>, durable: Index) -> Option<Index> {
-        let held = self.quorum_of(view, durable, |peer| peer.matched);
-        let is_own_term = held >= self.term_start || planted::is(Planted::OldTermCommitCounted);
-        if held <= view.commit || !is_own_term {
+    fn newly_committed(&mut self, view: &RaftView<'_>, durable: Index) -> Option<Index> {
+        let quorum_index = self.quorum_of(view, durable, |peer| peer.matched);
+        // An entry of an older term can still be overwritten although a quorum has it (paper, Figure 8).
+        let mut is_own_term = quorum_index >= self.term_start;
+        if_planted!(Planted::OldTermCommitCounted if !is_own_term => is_own_term = true);
+        if quorum_index <= view.commit || !is_own_term {
             return None;
         }
 
-        let newly = view.log.lend(view.commit + 1..held + 1);
-        self.uncommitted_bytes -= newly.iter().map(proposal_size).sum::<usize>();
+        let committed = view.log.lend(view.commit + 1..quorum_index + 1);
+        let committed_bytes: usize = committed.iter().map(proposal_size).sum();
+        debug_assert!(
+            committed_bytes <= self.uncommitted_bytes,
+            "{}: committed {committed_bytes} bytes, but only {} were uncommitted",
+            view.id,
+            self.uncommitted_bytes
+        );
+        self.uncommitted_bytes -= committed_bytes;
         self.needs_flush = true;
-        Some(held)
+        Some(quorum_index)
     }
 
     /// Sends TimeoutNow once the transfer's target has the whole log on disk.
-    fn maybe_tell_successor(&mut self, view: &View<'_>, outbox: &mut RaftOutbox) {
-        let Some(&Transfer { to, told: false, .. }) = self.transfer.as_deref() else { return };
+    fn maybe_send_timeout_now(&mut self, view: &RaftView<'_>, outbox: &mut RaftOutbox) {
+        let Some(&Transfer { to, has_sent_timeout_now: false, .. }) = self.transfer.as_deref() else {
+            return;
+        };
         let last = view.log.last_index();
         if self.peer(to).is_some_and(|peer| peer.matched == last) {
             outbox.send(view, to, Body::TimeoutNow);
-            self.has_told_successor = true;
+            self.has_sent_timeout_now = true;
             if let Some(transfer) = &mut self.transfer {
-                transfer.told = true;
+                transfer.has_sent_timeout_now = true;
             }
         }
     }
@@ -359,13 +378,13 @@ impl Raft {
     /// The leader's part of a tick.
     pub(crate) fn tick_leader(&mut self) {
         match self.with_leader(|leader, view, _| leader.tick(view)) {
-            TermOutcome::Ends => self.become_follower(self.term, None),
+            TickAction::StepDown => self.become_follower(self.term, None),
             // Campaign as the target of a transfer would, so that the followers vote despite their promises.
-            TermOutcome::BeginsAnew if self.may_campaign() => {
+            TickAction::Campaign if self.may_campaign() => {
                 self.become_follower(self.term, None);
                 self.become_candidate(true);
             }
-            TermOutcome::GoesOn | TermOutcome::BeginsAnew => self.after_membership_commit(),
+            TickAction::Continue | TickAction::Campaign => self.after_membership_commit(),
         }
     }
 
@@ -378,15 +397,15 @@ impl Raft {
         }
         self.with_leader(|leader, view, outbox| {
             let round = leader.reads.pending_round();
-            leader.prove_stamps(view);
+            leader.confirm_stamps(view);
             for peer in &mut leader.peers {
                 let idle_ns = view.now.saturating_sub(peer.sent_at);
-                let is_asked = peer.read_round < round && view.membership.is_voter(peer.id);
-                if is_asked || idle_ns >= view.config.heartbeat_interval_ns {
+                let owes_confirmation = peer.read_round < round && view.membership.is_voter(peer.id);
+                if owes_confirmation || idle_ns >= view.config.heartbeat_interval_ns {
                     send_heartbeat(peer, round, view, outbox);
                 }
                 // A probe that was held back, by a backoff or because the follower was silent, may be due now.
-                leader.needs_flush |= matches!(peer.feed, Feed::Probe { sent_at: None, .. });
+                leader.needs_flush |= matches!(peer.state, ProgressState::Probe { sent_at: None, .. });
             }
         });
     }
@@ -399,12 +418,12 @@ impl Raft {
     /// `to` is not another voter.
     pub fn transfer_leadership(&mut self, now: Nanos, to: ReplicaId) -> Result<(), Refused> {
         self.wake(now, now);
-        let hint = self.leader();
-        let may_lead = to != self.id && self.members.current.is_voter(to);
+        let known_leader = self.leader();
+        let is_other_voter = to != self.id && self.members.current.is_voter(to);
         let Role::Leader(leader) = &mut self.role else {
-            return Err(Refused::NotLeader { leader: hint });
+            return Err(Refused::NotLeader { leader: known_leader });
         };
-        if !may_lead {
+        if !is_other_voter {
             return Err(Refused::NotAVoter);
         }
 
@@ -415,7 +434,7 @@ impl Raft {
         }
 
         let abort_at = self.now.saturating_add(self.config.election_timeout_max_ns);
-        leader.hand_over(to, abort_at);
+        leader.start_transfer(to, abort_at);
         Ok(())
     }
 
@@ -423,7 +442,7 @@ impl Raft {
     /// append at a time to followers that are behind the commit index. The followers that make up the quorum aren't
     /// slowed.
     pub fn set_pressed(&mut self, pressed: bool) {
-        self.pressed = pressed;
+        self.is_memory_short = pressed;
         self.with_leader(|leader, _, _| leader.needs_flush = true);
     }
 
@@ -475,9 +494,9 @@ impl Raft {
     /// the leader. O(members).
     pub fn matched(&self, id: ReplicaId) -> Index {
         let Role::Leader(leader) = &self.role else { return 0 };
-        let awake = leader.peers.iter().map(|peer| (peer.id, peer.matched));
-        let asleep = leader.asleep.iter().map(|peer| (peer.id, peer.matched));
-        awake.chain(asleep).find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| matched)
+        let active = leader.peers.iter().map(|peer| (peer.id, peer.matched));
+        let quiet = leader.quiet_peers.iter().map(|peer| (peer.id, peer.matched));
+        active.chain(quiet).find(|(peer, _)| *peer == id).map_or(0, |(_, matched)| matched)
     }
 
     /// Returns the target of the leadership transfer in progress, if any.
@@ -488,14 +507,14 @@ impl Raft {
         }
     }
 
-    /// Runs `act` if this replica leads.
+    /// Runs `action` if this replica leads.
     #[inline]
     pub(crate) fn with_leader<T: Default>(
         &mut self,
-        act: impl FnOnce(&mut Leader, &View<'_>, &mut Lazy<RaftOutbox>) -> T,
+        action: impl FnOnce(&mut Leader, &RaftView<'_>, &mut Lazy<RaftOutbox>) -> T,
     ) -> T {
         let Role::Leader(leader) = &mut self.role else { return T::default() };
-        act(leader, &view_of!(self), &mut self.outbox)
+        action(leader, &view_of!(self), &mut self.outbox)
     }
 
     /// Commits the entries that are durable on a quorum. The leader counts only its own durable entries, like any
@@ -511,19 +530,19 @@ impl Raft {
 
     /// Records a follower's response in the current term, including its lease promise and its freshness stamp.
     #[inline]
-    fn heard(&mut self, from: ReplicaId, stamp: FollowerStamp) -> Option<&mut Progress> {
+    fn record_response(&mut self, from: ReplicaId, stamp: FollowerStamp) -> Option<&mut Progress> {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return None };
         let peer = leader.peer(from)?;
         peer.heard_at = now;
-        peer.has_answered = true;
+        peer.has_responded = true;
 
         // The promise counts from when our message was sent. An echo from the future must not extend the lease.
         let sent_at = stamp.echo_ns.min(now);
         let promised_until = lease::promised_until(sent_at, stamp.promise_ns, &self.config);
         peer.promised_until = peer.promised_until.max(promised_until);
-        peer.answered_at = peer.answered_at.max(sent_at);
-        peer.stamps.take(stamp.stamp, now);
+        peer.echoed_sent_at = peer.echoed_sent_at.max(sent_at);
+        peer.stamps.record(stamp.stamp, now);
         Some(peer)
     }
 
@@ -532,9 +551,9 @@ impl Raft {
         let now = self.now;
         let first = self.log.first_index();
         let last = self.log.last_index();
-        let Some(peer) = self.heard(from, stamp) else { return };
+        let Some(peer) = self.record_response(from, stamp) else { return };
         let state = peer.feed_state();
-        let advanced = peer.accepted(matched, first, now);
+        let advanced = peer.on_accepted(matched, first, now);
         let has_more = peer.next <= last || peer.feed_state() != state;
         self.with_leader(|leader, _, _| leader.needs_flush |= has_more || leader.transfer.is_some());
         if advanced && matched > self.commit {
@@ -546,9 +565,9 @@ impl Raft {
     /// appends again, because it would only reject them.
     pub(crate) fn on_append_refused(&mut self, from: ReplicaId, matched: Index, stamp: FollowerStamp) {
         let now = self.now;
-        let pause = self.config.election_timeout_min_ns;
-        let Some(peer) = self.heard(from, stamp) else { return };
-        if peer.refused(matched, now, pause) {
+        let backoff_ns = self.config.election_timeout_min_ns;
+        let Some(peer) = self.record_response(from, stamp) else { return };
+        if peer.on_refused(matched, now, backoff_ns) {
             self.with_leader(|leader, _, _| leader.needs_flush = true);
             self.maybe_commit();
         }
@@ -564,25 +583,32 @@ impl Raft {
         stamp: FollowerStamp,
     ) {
         let base = self.log.base();
-        let agree = self.log.last_not_above(hint.index, hint.term);
+        let possible_match = self.log.last_not_above(hint.index, hint.term);
 
-        // This must come before `heard`, which overwrites the `answered_at` that it compares with.
+        // This must come before `record_response`, which overwrites the `echoed_sent_at` that it compares with.
         self.with_leader(|leader, _, _| {
             // A quiet leader forgets which appends were answered, so one from before it woke up may well be older
             // than the follower's acknowledgement.
             if stamp.echo_ns >= leader.woken_at
                 && let Some(peer) = leader.peer(from)
             {
-                peer.maybe_forget(prev.index, stamp.echo_ns);
+                peer.reset_if_log_lost(prev.index, stamp.echo_ns);
             }
         });
-        let Some(peer) = self.heard(from, stamp).filter(|peer| peer.rejection_is_current(prev.index)) else {
+        let Some(peer) =
+            self.record_response(from, stamp).filter(|peer| peer.rejection_is_current(prev.index))
+        else {
             return;
         };
 
         // If the log has no mark that may agree, probe below its base. Nothing can be sent from there, so the
         // follower gets a snapshot.
-        let next = agree.map_or(hint.index.min(base.index.saturating_sub(1)), |mark| mark.index) + 1;
+        let probe_prev = match possible_match {
+            Some(mark) => mark.index,
+            None => hint.index.min(base.index.saturating_sub(1)),
+        };
+        // The probe starts before the rejected append, but after the entries that are known to match.
+        let next = probe_prev + 1;
         peer.become_probe(next.min(prev.index).max(peer.matched + 1));
         self.with_leader(|leader, _, _| leader.needs_flush = true);
     }
@@ -591,13 +617,14 @@ impl Raft {
     pub(crate) fn on_heartbeat_reply(&mut self, from: ReplicaId, read_round: u64, stamp: FollowerStamp) {
         let now = self.now;
         let timeout = 2 * self.config.heartbeat_interval_ns;
-        let Some(peer) = self.heard(from, stamp) else { return };
+        let Some(peer) = self.record_response(from, stamp) else { return };
         peer.read_round = peer.read_round.max(read_round);
-        let needs_flush = peer.alive(now, timeout);
+        let needs_flush = peer.on_heartbeat_reply(now, timeout);
         self.with_leader(|leader, view, outbox| {
             leader.needs_flush |= needs_flush;
             if stamp.echo_ns == 0 {
-                leader.doubted_at = Some(view.now); // a call: it answers nothing
+                // This responds to no message: the follower is calling its leader (rule 7 of `support.rs`).
+                leader.quorum_needed_since = Some(view.now);
             }
             leader.confirm_reads(view, outbox);
         });
@@ -608,19 +635,22 @@ impl Raft {
     pub(crate) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
         let waiting_max = self.config.peer_reads_max;
         let Role::Leader(leader) = &mut self.role else { return };
-        if leader.reads.waiting_of(from) >= waiting_max {
+        if leader.reads.pending_count_of(from) >= waiting_max {
             return self.send(from, Body::ReadIndexRefused { context });
         }
-        self.take_read(Asked { context, from: Some(from) });
+        self.handle_read(ReadRequest { context, from: Some(from) });
     }
 
     /// Answers a read immediately if support gives this leader a lease. Otherwise it queues the read for the next
     /// ReadIndex round.
-    pub(crate) fn take_read(&mut self, asked: Asked) {
-        let is_leased = self.reads_by_support();
-        self.with_leader(|leader, view, outbox| match is_leased {
-            true => leader.answer_read(asked, view.commit, view, outbox),
-            false => leader.ask_read(asked),
+    pub(crate) fn handle_read(&mut self, request: ReadRequest) {
+        let has_lease = self.has_lease_from_support();
+        self.with_leader(|leader, view, outbox| {
+            if has_lease {
+                leader.respond_to_read(request, view.commit, view, outbox);
+            } else {
+                leader.queue_read(request);
+            }
         });
     }
 }

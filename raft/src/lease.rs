@@ -56,8 +56,7 @@
 
 use crate::config::Config;
 use crate::if_planted;
-use crate::leader::{Leader, View};
-use crate::planted::{self, Planted};
+use crate::leader::{Leader, RaftView};
 use crate::raft::{Raft, Role};
 use crate::types::{Nanos, Term};
 
@@ -93,7 +92,8 @@ impl Raft {
     /// campaigns. A sole voter is exempt.
     pub fn owe_promise(&mut self, now: Nanos, ns: Nanos) {
         self.advance_clock(now);
-        if !self.is_only_voter() && !planted::is(Planted::PromiseForgotten) {
+        if !self.is_only_voter() {
+            if_planted!(Planted::PromiseForgotten => return);
             self.promise.until = self.promise.until.max(self.now.saturating_add(ns));
         }
     }
@@ -102,11 +102,11 @@ impl Raft {
     /// one. It applies the same margins as a lease, and is 0 if leases are off.
     #[doc(hidden)]
     pub fn surely_elapsed(&self, elapsed: Nanos) -> Nanos {
-        match self.config.leases {
-            true if crate::Bug::NoDriftMargin.is_planted() => elapsed,
-            true => promised_until(0, elapsed, &self.config).saturating_sub(self.config.lease_slack_ns),
-            false => 0,
+        if !self.config.leases {
+            return 0;
         }
+        if_planted!(Bug::NoDriftMargin => return elapsed);
+        promised_until(0, elapsed, &self.config).saturating_sub(self.config.lease_slack_ns)
     }
 
     /// Returns the current lease, or `None` unless this replica leads and may serve reads from its applied state. A
@@ -123,17 +123,21 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return None };
 
         // Rule 6: a membership change is not applied yet, or this leader is no longer a voter.
-        let members_change = self.members.since > self.applied || !self.members.current.is_voter(self.id);
+        let is_membership_changing =
+            self.members.since > self.applied || !self.members.current.is_voter(self.id);
 
         // Rule 3: TimeoutNow was sent in this term.
-        let handed_over = leader.has_told_successor && !planted::is(Planted::LeaseOutlivesTransfer);
+        let mut has_given_up_lease = leader.has_sent_timeout_now;
+        if_planted!(Planted::LeaseOutlivesTransfer if has_given_up_lease => has_given_up_lease = false);
 
         // Rule 7, and the rule for follower reads: the state must include the term's first entry, and everything
         // that followers were told is committed.
-        let told = if planted::is(Planted::CommitToldEarly) { 0 } else { leader.told };
-        let is_behind = self.applied < leader.term_start.max(told) && !planted::is(Planted::LeaseBeforeNoop);
+        let mut must_have_applied = leader.term_start.max(leader.commit_announced);
+        if_planted!(Planted::CommitToldEarly => must_have_applied = leader.term_start);
+        let mut is_behind = self.applied < must_have_applied;
+        if_planted!(Planted::LeaseBeforeNoop if is_behind => is_behind = false);
 
-        (self.config.leases && !members_change && !handed_over && !is_behind).then_some(leader)
+        (self.config.leases && !is_membership_changing && !has_given_up_lease && !is_behind).then_some(leader)
     }
 
     /// Whether a lease promise is in force, so that the replica neither votes nor campaigns.
@@ -158,8 +162,8 @@ impl Raft {
 
     #[inline]
     fn promise_max_ns(&self) -> Nanos {
-        let may = self.config.leases && self.members.current.is_voter(self.id);
-        if may { self.promise.allowed_ns.min(self.config.election_timeout_min_ns) } else { 0 }
+        let may_promise = self.config.leases && self.members.current.is_voter(self.id);
+        if may_promise { self.promise.allowed_ns.min(self.config.election_timeout_min_ns) } else { 0 }
     }
 
     /// Starts a new promise, because a message from the leader has arrived.
@@ -175,7 +179,7 @@ impl Raft {
 impl Leader {
     /// Returns the time until which no other replica can lead. The leader counts itself as bound forever, because
     /// it votes for nobody else while it leads.
-    fn lease_end(&self, view: &View<'_>) -> Nanos {
+    fn lease_end(&self, view: &RaftView<'_>) -> Nanos {
         self.quorum_of(view, Nanos::MAX, |peer| {
             let promised = peer.promised_until.saturating_sub(view.config.lease_slack_ns);
             // A follower is bound both by its own promise and by its core's support, so the later end counts.
@@ -188,7 +192,8 @@ impl Leader {
 /// with `promise_ns` to a message sent at `sent_at`. This subtracts the drift, but not the slack.
 pub(crate) fn promised_until(sent_at: Nanos, promise_ns: Nanos, config: &Config) -> Nanos {
     const MILLION: u64 = 1_000_000;
-    let ppm = if planted::is(Planted::LeaseWithoutDrift) { 0 } else { u64::from(config.lease_drift_ppm) };
+    let mut ppm = u64::from(config.lease_drift_ppm);
+    if_planted!(Planted::LeaseWithoutDrift => ppm = 0);
     // This runs for every response. Splitting the product avoids both an overflow and a slow 128-bit division.
     let drift = promise_ns / MILLION * ppm + (promise_ns % MILLION * ppm).div_ceil(MILLION);
     sent_at.saturating_add(promise_ns.saturating_sub(drift))

@@ -54,8 +54,8 @@
 //!
 //! - **Election Safety** (§5.2). A term has at most one leader, because a replica votes only once per term
 //!   (`Raft::on_vote`), and neither a vote nor a vote request is sent before the vote is durable
-//!   (`Raft::put_messages`). A candidate also counts its own vote only when it is durable (`Raft::maybe_win`).
-//! - **Leader Append-Only** (§5.3). Only `Raft::cut_conflict` truncates a log, and only a follower calls it.
+//!   (`Raft::collect_messages`). A candidate also counts its own vote only when it is durable (`Raft::maybe_win`).
+//! - **Leader Append-Only** (§5.3). Only `Raft::truncate_conflict` truncates a log, and only a follower calls it.
 //! - **Log Matching** (§5.3). An append names the mark that precedes its entries. A follower that lacks this mark
 //!   rejects the append with a hint (`Raft::on_append`), which lets both sides skip a whole term per round trip
 //!   (`Log::last_not_above`, `Raft::on_append_rejected`).
@@ -77,13 +77,13 @@
 //! - A leader that is no longer a voter commits that change and then transfers its leadership
 //!   (`Raft::after_membership_commit`; §6).
 //! - Requests from non-members are accepted, because the entry that adds them may not have arrived yet
-//!   (`Raft::may_speak`; thesis §4.1).
+//!   (`Raft::accepts_sender`; thesis §4.1).
 //! - A voter whose removal is uncommitted still campaigns (`Raft::may_campaign`; thesis §4.2.2).
 //! - Learners receive the log, but count toward no quorum (thesis §4.2.1).
 //!
 //! # Liveness
 //!
-//! Election timeouts are randomized, and PreVote, CheckQuorum and leader stickiness (`Raft::meet_term`) are always
+//! Election timeouts are randomized, and PreVote, CheckQuorum and leader stickiness (`Raft::handle_term`) are always
 //! on (Howard and Abraham, 2020). As a result, a replica that returns from a partition does not raise anybody's
 //! term, and a leader that is partitioned from its quorum steps down.
 //!
@@ -108,18 +108,18 @@
 //!
 //! | source | rule | implementation |
 //! |---|---|---|
-//! | paper §5.1 | A replica that sees a higher term becomes a follower. Messages of an older term change nothing. | `Raft::meet_term`, `Raft::answer_stale` |
+//! | paper §5.1 | A replica that sees a higher term becomes a follower. Messages of an older term change nothing. | `Raft::handle_term`, `Raft::respond_to_stale_term` |
 //! | §5.2 | Timeouts are randomized, a replica casts one durable vote per term, and a majority elects. | `timer.rs`, `Raft::on_vote`, `Raft::maybe_win` |
-//! | §5.3 | Followers check log consistency, truncate conflicts, and learn the commit index. | `Raft::on_append`, `Raft::cut_conflict`, `Raft::on_append_rejected`, `Progress::accepted` |
+//! | §5.3 | Followers check log consistency, truncate conflicts, and learn the commit index. | `Raft::on_append`, `Raft::truncate_conflict`, `Raft::on_append_rejected`, `Progress::on_accepted` |
 //! | §5.4.1 | Votes go only to logs that are at least as up to date. | `Raft::is_up_to_date` |
 //! | §5.4.2 | Only entries of the leader's own term are committed by counting replicas. | `Leader::newly_committed` |
-//! | §5.5 | Repeated messages are harmless. | `Raft::take_entries`, `Raft::record_match`, `Raft::is_vote_free_for` |
+//! | §5.5 | Repeated messages are harmless. | `Raft::append_new_entries`, `Raft::record_match`, `Raft::can_vote_for` |
 //! | §5.6 | The broadcast time must be below the election timeout. | [`Config::validate`] |
 //! | §6, thesis ch. 4 | Membership changes | `change.rs`, `membership.rs`, `membership_log.rs` |
 //! | §7 | Snapshots. The caller transfers the data. | `Raft::on_install_snapshot`, [`Raft::snapshot_installed`], [`Raft::compact`], [`Raft::report_snapshot`] |
 //! | §8, thesis §6.4 | A term begins with a no-op entry. Reads need no log entry. | `Raft::become_leader`, `read_index.rs` |
-//! | thesis §3.10 | Leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_tell_successor`, `Raft::on_timeout_now` |
-//! | thesis §4.2.3 | A replica that hears from a leader votes for no other (leader stickiness). | `Raft::hears_a_leader` |
+//! | thesis §3.10 | Leadership transfer | [`Raft::transfer_leadership`], `Leader::maybe_send_timeout_now`, `Raft::on_timeout_now` |
+//! | thesis §4.2.3 | A replica that hears from a leader votes for no other (leader stickiness). | `Raft::believes_leader_is_alive` |
 //! | thesis §6.2 | A leader without a quorum steps down (CheckQuorum). | `Leader::tick` |
 //! | thesis §6.4.1 | Leader leases | `lease.rs`, [`Raft::lease`] |
 //! | thesis §9.6 | PreVote | `Raft::become_pre_candidate`, `Raft::on_pre_vote` |
@@ -148,7 +148,6 @@ mod change;
 mod config;
 mod error;
 mod faults;
-mod feed;
 mod follower;
 mod freshness;
 mod lazy;
@@ -169,6 +168,7 @@ pub mod quorum;
 mod raft;
 mod read_index;
 mod ready;
+mod replication;
 mod restored;
 mod short_queue;
 mod status;

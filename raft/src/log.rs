@@ -32,7 +32,7 @@ impl Log {
     /// Creates a log whose entries follow `base`.
     pub(crate) fn new(base: Mark, entries: Vec<Entry>) -> Self {
         let mut log = Self { base, entries: VecDeque::new(), bytes: 0, commands_after: 0 };
-        log.check_and_count_all(&entries);
+        log.check_and_account_all(&entries);
         // The log takes over the vector's buffer, which can be very large after a crash.
         Self { entries: entries.into(), ..log }
     }
@@ -115,14 +115,14 @@ impl Log {
         {
             return self.push(entry);
         }
-        self.check_and_count_all(entries);
+        self.check_and_account_all(entries);
         self.entries.extend(entries.drain(..));
     }
 
-    fn check_and_count_all(&mut self, entries: &[Entry]) {
+    fn check_and_account_all(&mut self, entries: &[Entry]) {
         let mut last = self.last_mark();
         for entry in entries {
-            self.check_and_count(last, entry);
+            self.check_and_account(last, entry);
             last = entry.mark;
         }
     }
@@ -130,13 +130,13 @@ impl Log {
     /// Appends one entry.
     #[inline]
     pub(crate) fn push(&mut self, entry: Entry) {
-        self.check_and_count(self.last_mark(), &entry);
+        self.check_and_account(self.last_mark(), &entry);
         self.entries.push_back(entry);
     }
 
     /// Asserts that `entry` can follow `last`, and adds its size to the total.
     #[inline]
-    fn check_and_count(&mut self, last: Mark, entry: &Entry) {
+    fn check_and_account(&mut self, last: Mark, entry: &Entry) {
         assert!(
             entry.mark.index == last.index + 1 && entry.mark.term >= last.term,
             "entry {} can't follow {last} (base {})",
@@ -164,7 +164,7 @@ impl Log {
             panic!("compacting to {to} outside of the log {}..={}", self.base, self.last_mark());
         };
 
-        let held = self.entries.len();
+        let len_before = self.entries.len();
         for _ in self.base.index..to {
             let entry = self.entries.pop_front().expect("the log has the entry at `to`");
             self.bytes -= entry.size();
@@ -173,8 +173,8 @@ impl Log {
 
         // Decide by the length before compaction, so that a log that is repeatedly filled and compacted keeps its
         // buffer.
-        if held.max(KEPT_SLOTS / 4) < self.entries.capacity() / 4 {
-            self.entries.shrink_to(held * 2);
+        if len_before.max(KEPT_SLOTS / 4) < self.entries.capacity() / 4 {
+            self.entries.shrink_to(len_before * 2);
         }
     }
 
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_stay_with_their_entries_through_truncation_and_compaction() {
+    fn term_at_is_correct_after_truncation_and_compaction() {
         let terms = [1, 1, 2, 5, 5, 5, 7];
         for compact_to in 3..=10 {
             for truncate_from in compact_to + 1..=11 {
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_is_the_last_mark_whose_term_is_not_above() {
+    fn conflict_hint_is_last_mark_within_index_and_term() {
         let log = log_of(Mark::new(1, 3), &[1, 1, 2, 5, 5, 5, 7]);
         assert_eq!(log.last_not_above(10, 6), Some(Mark::new(5, 9)));
         assert_eq!(log.last_not_above(8, 6), Some(Mark::new(5, 8)));
@@ -308,7 +308,7 @@ mod tests {
 
     /// Compares the result with a linear search.
     #[test]
-    fn the_hint_is_found_in_every_log() {
+    fn conflict_hint_matches_linear_search_after_any_compaction() {
         let terms = [1, 1, 2, 5, 5, 5, 7];
         for compact_to in 3..=10 {
             let mut log = log_of(Mark::new(1, 3), &terms);
@@ -316,14 +316,17 @@ mod tests {
             for (index, term) in (0..14).flat_map(|index| (0..9).map(move |term| (index, term))) {
                 let marks = (log.base().index..=log.last_index()).map(|at| (log.term_at(at), at));
                 let fits = |&(of, at): &(Option<Term>, Index)| of <= Some(term) && at <= index;
-                let expected = marks.rev().find(fits).map(|(of, at)| Mark::new(of.expect("held"), at));
+                let expected = marks
+                    .rev()
+                    .find(fits)
+                    .map(|(of, at)| Mark::new(of.expect("the index is in the log"), at));
                 assert_eq!(log.last_not_above(index, term), expected, "{index} {term} {log:?}");
             }
         }
     }
 
     #[test]
-    fn a_slice_admits_one_entry_whatever_its_size() {
+    fn slice_obeys_byte_limit_but_returns_at_least_one_entry() {
         let log = log_of(Mark::ZERO, &[1, 1, 1]);
         let size = log.bytes() / 3;
         assert_eq!(log.slice(1, 3, 0).len(), 1);
@@ -333,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn every_range_is_lent_as_it_is_sliced_wherever_the_ring_wraps() {
+    fn lend_matches_slice_when_the_ring_buffer_wraps() {
         let mut log = log_of(Mark::ZERO, &[1; 7]);
         let mut has_wrapped = false;
         for first in 2..20 {
@@ -352,7 +355,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "can't follow")]
-    fn a_gap_is_refused() {
+    fn appending_after_a_gap_panics() {
         let mut log = log_of(Mark::ZERO, &[1]);
         let mut entry = log.slice(1, 1, 0).next().expect("one entry").clone();
         entry.mark.index = 3;

@@ -109,11 +109,12 @@ impl Membership {
 
         let mut next = self.clone();
         next.apply(change)?;
-        next.refuse_no_voters(self, &[change])?;
+        next.check_has_voters(self, &[change])?;
         next.assert_sound();
 
-        let touched = difference(&self.voters, &next.voters) + difference(&next.voters, &self.voters);
-        assert!(touched <= 1, "{change:?} touches {touched} voters: {self:?} to {next:?}");
+        let changed_voters =
+            count_missing(&self.voters, &next.voters) + count_missing(&next.voters, &self.voters);
+        assert!(changed_voters <= 1, "{change:?} touches {changed_voters} voters: {self:?} to {next:?}");
         Ok(next)
     }
 
@@ -148,7 +149,7 @@ impl Membership {
             next.apply(*change)?;
         }
 
-        next.refuse_no_voters(self, changes)?;
+        next.check_has_voters(self, changes)?;
         next.assert_sound();
         assert_eq!(next.voters_outgoing, self.voters, "the outgoing half is not the old configuration");
         Ok(next)
@@ -192,13 +193,13 @@ impl Membership {
             Some("a list is not sorted or has duplicates")
         } else if self.voters.is_empty() {
             Some("the configuration has no voters")
-        } else if shares(&self.learners, &self.voters) {
+        } else if intersects(&self.learners, &self.voters) {
             Some("a learner is also a voter")
-        } else if shares(&self.learners, &self.voters_outgoing) {
+        } else if intersects(&self.learners, &self.voters_outgoing) {
             Some("a learner is also an outgoing voter")
-        } else if shares(&self.learners_next, &self.voters) {
+        } else if intersects(&self.learners_next, &self.voters) {
             Some("a demoted replica is also an incoming voter")
-        } else if difference(&self.learners_next, &self.voters_outgoing) != 0 {
+        } else if count_missing(&self.learners_next, &self.voters_outgoing) != 0 {
             Some("a demoted replica is not an outgoing voter")
         } else if !self.is_joint() && self.auto_leave {
             Some("auto_leave is set outside a joint configuration")
@@ -226,8 +227,8 @@ impl Membership {
             }
             Change::AddLearner(replica) => {
                 remove(&mut self.voters, replica);
-                let votes_on = self.voters_outgoing.binary_search(&replica).is_ok();
-                let list = if votes_on { &mut self.learners_next } else { &mut self.learners };
+                let is_outgoing_voter = self.voters_outgoing.binary_search(&replica).is_ok();
+                let list = if is_outgoing_voter { &mut self.learners_next } else { &mut self.learners };
                 if !insert(list, replica) {
                     return Err(ChangeError::AlreadyLearner { replica });
                 }
@@ -243,7 +244,7 @@ impl Membership {
 
     /// Rejects `changes`, which turned `old` into `self`, if no voter is left. The error names the last voter that
     /// they remove.
-    fn refuse_no_voters(&self, old: &Self, changes: &[Change]) -> Result<(), ChangeError> {
+    fn check_has_voters(&self, old: &Self, changes: &[Change]) -> Result<(), ChangeError> {
         if !self.voters.is_empty() {
             return Ok(());
         }
@@ -276,11 +277,11 @@ fn remove(list: &mut Vec<ReplicaId>, id: ReplicaId) -> bool {
 }
 
 /// How many of `a` are not in `b`, which is sorted.
-fn difference(a: &[ReplicaId], b: &[ReplicaId]) -> usize {
+fn count_missing(a: &[ReplicaId], b: &[ReplicaId]) -> usize {
     a.iter().filter(|id| b.binary_search(id).is_err()).count()
 }
 
 /// Whether the sorted lists `a` and `b` have a member in common.
-fn shares(a: &[ReplicaId], b: &[ReplicaId]) -> bool {
-    difference(a, b) != a.len()
+fn intersects(a: &[ReplicaId], b: &[ReplicaId]) -> bool {
+    count_missing(a, b) != a.len()
 }

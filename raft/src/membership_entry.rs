@@ -53,8 +53,8 @@ impl Membership {
             learners_next: take_ids(&mut rest)?,
             auto_leave,
         };
-        let is_sound = membership.broken_rule().is_none();
-        is_sound.then(|| (membership, data.slice(data.len() - rest.len()..)))
+        let is_valid = membership.broken_rule().is_none();
+        is_valid.then(|| (membership, data.slice(data.len() - rest.len()..)))
     }
 }
 
@@ -84,27 +84,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_comes_back_with_its_context() {
+    fn membership_and_context_survive_encoding() {
         for context in [&b""[..], b"c", b"a longer context"] {
-            let (membership, rest) = Membership::decode(&sample().encode(context)).expect("sound");
+            let (membership, rest) =
+                Membership::decode(&sample().encode(context)).expect("the encoding is valid");
             assert_eq!((membership, &rest[..]), (sample(), context));
         }
     }
 
     #[test]
-    fn cut_and_unsound_bytes_are_refused() {
+    fn decode_rejects_truncated_or_invalid_membership() {
         let bytes = sample().encode(b"");
         for len in 0..bytes.len() {
-            assert_eq!(Membership::decode(&bytes.slice(..len)), None, "cut at {len}");
+            assert_eq!(Membership::decode(&bytes.slice(..len)), None, "truncated to {len}");
         }
-        let spoiled = |at: usize, to: u8| {
+        let decode_corrupted = |at: usize, to: u8| {
             let mut copy = bytes.to_vec();
             copy[at] = to;
             Membership::decode(&Bytes::from(copy))
         };
-        assert_eq!(spoiled(0, 2), None, "the flag");
-        assert_eq!(spoiled(4, 255), None, "a count beyond the end");
-        assert_eq!(spoiled(5, 0), None, "replica 0");
-        assert_eq!(spoiled(5, 9), None, "an unsorted list");
+        assert_eq!(decode_corrupted(0, 2), None, "an invalid auto_leave flag");
+        assert_eq!(decode_corrupted(4, 255), None, "a count beyond the end");
+        assert_eq!(decode_corrupted(5, 0), None, "replica 0");
+        assert_eq!(decode_corrupted(5, 9), None, "an unsorted list");
     }
 }

@@ -9,9 +9,9 @@
 //! Invariants: `replaced` is sorted by index, and all its indexes are below `since`. Its first membership, or the
 //! current one if it is empty, was in effect at the log's base.
 
+use crate::if_planted;
 use crate::lazy::Lazy;
 use crate::membership::Membership;
-use crate::planted::{self, Planted};
 use crate::types::{Entry, EntryKind, Index, ReplicaId};
 use std::sync::Arc;
 
@@ -59,7 +59,8 @@ impl MembershipLog {
 
     /// Rolls back the memberships at or after `from`, where the log was truncated.
     pub(crate) fn truncated(&mut self, from: Index) {
-        while self.since >= from && !planted::is(Planted::MembershipNotRolledBack) {
+        if_planted!(Planted::MembershipNotRolledBack if self.since >= from => return);
+        while self.since >= from {
             let Some((since, membership)) = self.replaced.pop() else {
                 panic!("truncating from {from}, but no membership before index {} is known", self.since);
             };
@@ -72,8 +73,8 @@ impl MembershipLog {
     #[inline]
     pub(crate) fn compacted(&mut self, base: Index) {
         // A membership is obsolete if its successor took effect at or before the base.
-        let still = self.replaced.iter().skip(1).filter(|(since, _)| *since <= base).count();
-        let obsolete = if self.since <= base { self.replaced.len() } else { still };
+        let superseded = self.replaced.iter().skip(1).filter(|(since, _)| *since <= base).count();
+        let obsolete = if self.since <= base { self.replaced.len() } else { superseded };
         if obsolete > 0 {
             self.replaced.drain(..obsolete);
             self.replaced.give_back();
@@ -89,6 +90,10 @@ impl MembershipLog {
         }
         self.replaced.retain(|(since, _)| *since > base);
         self.replaced.insert(0, (base, Arc::new(stored)));
+        debug_assert!(
+            self.replaced.iter().map(|(since, _)| *since).chain([self.since]).is_sorted_by(|a, b| a < b),
+            "memberships are out of order after a snapshot at {base}: {self:?}"
+        );
     }
 
     /// Returns the indexes above `after` at which a membership took effect. `after` must not be below the log's
@@ -130,30 +135,30 @@ mod tests {
     use super::*;
     use crate::types::Mark;
 
-    fn of(voter: u64) -> Membership {
+    fn with_voter(voter: u64) -> Membership {
         Membership::of_voters([ReplicaId::new(voter).expect("not 0")])
     }
 
     fn entry(index: Index) -> Entry {
-        let data = of(index).encode(b"");
+        let data = with_voter(index).encode(b"");
         Entry { mark: Mark::new(1, index), kind: EntryKind::Membership, version: 1, data }
     }
 
     /// A log whose membership was stored at index 3 and changed at 5, 6 and 9. Each is named after its index.
     fn sample() -> MembershipLog {
-        MembershipLog::new(of(3), 3, &[entry(5), entry(6), entry(9)])
+        MembershipLog::new(with_voter(3), 3, &[entry(5), entry(6), entry(9)])
     }
 
     #[test]
-    fn the_newest_at_or_before_an_index_is_in_force_there() {
+    fn membership_at_index_is_the_newest_at_or_before_it() {
         let expected = [3, 3, 5, 6, 6, 6, 9, 9];
         for (index, since) in (3..).zip(expected) {
-            assert_eq!(*sample().at(index), of(since), "at {index}");
+            assert_eq!(*sample().at(index), with_voter(since), "at {index}");
         }
     }
 
     #[test]
-    fn whoever_votes_at_the_commit_index_or_later_is_found() {
+    fn is_voter_from_finds_voters_at_commit_index_or_later() {
         for (commit, voters) in [(3, &[3, 5, 6, 9][..]), (5, &[5, 6, 9]), (8, &[6, 9]), (9, &[9])] {
             let is_found = |id: &u64| sample().is_voter_from(commit, ReplicaId::new(*id).expect("not 0"));
             assert_eq!(
@@ -165,23 +170,23 @@ mod tests {
     }
 
     #[test]
-    fn the_places_of_memberships_are_those_of_their_entries() {
+    fn indices_after_lists_later_membership_entries() {
         for (after, expected) in [(3, &[5, 6, 9][..]), (5, &[6, 9]), (8, &[9]), (9, &[])] {
             assert_eq!(sample().indices_after(after).collect::<Vec<_>>(), expected, "after {after}");
         }
     }
 
     #[test]
-    fn a_cut_brings_back_what_was_in_force_before_it() {
+    fn truncation_restores_the_previous_membership() {
         for (from, since) in [(10, 9), (9, 6), (7, 6), (6, 5), (5, 3), (4, 3)] {
             let mut log = sample();
             log.truncated(from);
-            assert_eq!((log.since, &*log.current), (since, &of(since)), "cut from {from}");
+            assert_eq!((log.since, &*log.current), (since, &with_voter(since)), "truncated from {from}");
         }
     }
 
     #[test]
-    fn compaction_forgets_only_what_no_cut_can_bring_back() {
+    fn compaction_drops_only_memberships_that_truncation_cannot_restore() {
         for base in 3..12 {
             let mut log = sample();
             log.compacted(base);
@@ -194,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn an_installed_state_replaces_what_lies_before_it() {
+    fn installed_snapshot_replaces_earlier_memberships() {
         let mut log = sample();
-        log.installed(of(7), 7, true);
-        assert_eq!((log.at(7), log.at(8), &*log.current), (&of(7), &of(7), &of(9)));
-        log.installed(of(20), 20, true);
-        assert_eq!((log.since, &*log.current, log.replaced.len()), (20, &of(20), 0));
+        log.installed(with_voter(7), 7, true);
+        assert_eq!((log.at(7), log.at(8), &*log.current), (&with_voter(7), &with_voter(7), &with_voter(9)));
+        log.installed(with_voter(20), 20, true);
+        assert_eq!((log.since, &*log.current, log.replaced.len()), (20, &with_voter(20), 0));
         let mut log = sample();
-        log.installed(of(7), 7, false);
-        assert_eq!((log.since, &*log.current, log.replaced.len()), (7, &of(7), 0));
+        log.installed(with_voter(7), 7, false);
+        assert_eq!((log.since, &*log.current, log.replaced.len()), (7, &with_voter(7), 0));
     }
 }

@@ -5,12 +5,12 @@
 //! they are durable.
 
 use crate::error::NotHeld;
+use crate::if_planted;
 use crate::lazy::Part;
-use crate::leader::View;
+use crate::leader::RaftView;
 use crate::lend::{Entries, LentAppend};
 use crate::membership::Membership;
 use crate::message::{Body, Message};
-use crate::planted::{self, Bug, Planted};
 use crate::raft::{Raft, Role};
 use crate::ready::{Leadership, ReadState, Ready};
 use crate::status::RoleKind;
@@ -24,7 +24,7 @@ pub(crate) struct RaftOutbox {
     /// Messages that can be sent immediately.
     pub(crate) messages: Vec<Message>,
     /// Messages that must wait until the term and the vote that they reveal are durable.
-    pub(crate) revealing: Vec<Message>,
+    pub(crate) after_persist: Vec<Message>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) reads_dropped: Vec<u64>,
     pub(crate) snapshots_needed: Vec<ReplicaId>,
@@ -33,7 +33,7 @@ pub(crate) struct RaftOutbox {
 impl RaftOutbox {
     /// Queues a leader's message. It never waits for the disk, because a replica leads only once its term is
     /// durable.
-    pub(crate) fn send(&mut self, view: &View<'_>, to: ReplicaId, body: Body) {
+    pub(crate) fn send(&mut self, view: &RaftView<'_>, to: ReplicaId, body: Body) {
         self.messages.push(Message { from: view.id, to, term: view.term, body });
     }
 }
@@ -42,7 +42,7 @@ impl Part for RaftOutbox {
     fn empty() -> &'static Self {
         static EMPTY: RaftOutbox = RaftOutbox {
             messages: Vec::new(),
-            revealing: Vec::new(),
+            after_persist: Vec::new(),
             reads: Vec::new(),
             reads_dropped: Vec::new(),
             snapshots_needed: Vec::new(),
@@ -52,7 +52,7 @@ impl Part for RaftOutbox {
 
     fn is_empty(&self) -> bool {
         self.messages.is_empty()
-            && self.revealing.is_empty()
+            && self.after_persist.is_empty()
             && self.reads.is_empty()
             && self.reads_dropped.is_empty()
             && self.snapshots_needed.is_empty()
@@ -63,19 +63,19 @@ impl Raft {
     /// Whether [`Raft::ready`] may have work to hand out. O(1).
     #[inline]
     pub fn has_ready(&self) -> bool {
-        let role_wants = match &self.role {
+        let has_role_work = match &self.role {
             Role::Leader(leader) => leader.needs_flush,
             Role::Follower(follower) => follower.ack_owed,
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
-        role_wants || self.has_news()
+        has_role_work || self.has_common_work()
     }
 
     /// Whether the next [`Raft::ready`] would contain only an acknowledgement that can be sent immediately.
     #[doc(hidden)]
     pub fn owes_only_ack(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.ack_owed)
-            && !self.has_news()
+            && !self.has_common_work()
             && self.writes.durable_ballot() == self.ballot()
     }
 
@@ -83,17 +83,17 @@ impl Raft {
     /// nothing.
     #[doc(hidden)]
     pub fn take_only_ack(&mut self) -> Option<Message> {
-        self.owes_only_ack().then(|| self.take_ack())?
+        if self.owes_only_ack() { self.take_ack() } else { None }
     }
 
     /// Whether there is something to hand out that doesn't depend on the role.
     #[inline]
-    fn has_news(&self) -> bool {
+    fn has_common_work(&self) -> bool {
         self.outbox.has_content()
-            || self.ballot() != self.writes.handed_ballot()
-            || (self.has_log_to_write() && self.writes.handed() < self.log.last_index())
-            || self.installing.as_ref().is_some_and(|installing| !installing.handed)
-            || (self.installing.is_none() && self.applying < self.may_apply_to())
+            || self.ballot() != self.writes.handed_out_ballot()
+            || (self.has_log_to_write() && self.writes.handed_out() < self.log.last_index())
+            || self.installing.as_ref().is_some_and(|installing| !installing.handed_out)
+            || (self.installing.is_none() && self.applying < self.apply_limit())
             || self.announced != (self.term, self.leader())
     }
 
@@ -120,26 +120,27 @@ impl Raft {
         // applied.
         out.committed = self.take_committed();
 
-        let led_at = self.with_leader(|leader, view, outbox| {
+        let sole_leader_until = self.with_leader(|leader, view, outbox| {
             // Messages go straight into the caller's buffer, so that a replica needs no outbox of its own for them.
-            let mut all = outbox.take();
-            out.messages.append(&mut all.messages);
-            std::mem::swap(&mut out.messages, &mut all.messages);
-            let led_at = leader.flush(view, &mut all, &mut send);
-            std::mem::swap(&mut out.messages, &mut all.messages);
-            if !all.is_empty() {
-                **outbox = all;
+            let mut pending = outbox.take();
+            out.messages.append(&mut pending.messages);
+            std::mem::swap(&mut out.messages, &mut pending.messages);
+            let sole_leader_until = leader.flush(view, &mut pending, &mut send);
+            std::mem::swap(&mut out.messages, &mut pending.messages);
+            if !pending.is_empty() {
+                **outbox = pending;
             }
-            led_at
+            sole_leader_until
         });
-        self.record_fresh(self.commit, led_at);
+        self.record_fresh(self.commit, sole_leader_until);
 
-        let written = self.put_write(out);
-        self.put_messages(out);
+        let written = self.collect_write(out);
+        self.collect_messages(out);
 
         let term = self.term;
         let leader = self.leader();
-        if std::mem::replace(&mut self.announced, (term, leader)) != (term, leader) {
+        if self.announced != (term, leader) {
+            self.announced = (term, leader);
             out.leadership = Some(Leadership { term, leader, is_self: self.is_leader() });
         }
         written
@@ -147,24 +148,32 @@ impl Raft {
 
     /// Adds the hard state, entries and snapshot that have not been handed out yet to `out`, as one write. Returns
     /// the indexes of the entries.
-    fn put_write(&mut self, out: &mut Ready) -> Range<Index> {
+    fn collect_write(&mut self, out: &mut Ready) -> Range<Index> {
         let ballot = self.ballot();
-        if ballot != self.writes.handed_ballot() {
-            let vote = ballot.vote.filter(|_| !planted::is(Planted::VoteNotPersisted));
+        if ballot != self.writes.handed_out_ballot() {
+            let mut vote = ballot.vote;
+            if_planted!(Planted::VoteNotPersisted if vote.is_some() => vote = None);
             out.hard_state = Some(HardState { term: ballot.term, vote, commit: self.commit });
         }
 
-        let handed = self.writes.handed();
-        let last = if self.has_log_to_write() { self.log.last_index().max(handed) } else { handed };
-        if let Some(installing) = self.installing.as_mut().filter(|installing| !installing.handed) {
-            installing.handed = true;
+        let handed_out = self.writes.handed_out();
+        let last = if self.has_log_to_write() { self.log.last_index().max(handed_out) } else { handed_out };
+        if let Some(installing) = self.installing.as_mut().filter(|installing| !installing.handed_out) {
+            installing.handed_out = true;
+            assert!(
+                out.committed.is_empty(),
+                "{}: {:?} is handed out with a snapshot",
+                self.id,
+                out.committed
+            );
             out.snapshot = Some(installing.install.clone());
         }
 
-        if out.hard_state.is_some() || last > handed || out.snapshot.is_some() {
-            out.write = Some(self.writes.begin(last, out.hard_state.map(|_| ballot)));
+        if out.hard_state.is_some() || last > handed_out || out.snapshot.is_some() {
+            let new_ballot = out.hard_state.is_some().then_some(ballot);
+            out.write = Some(self.writes.begin(last, new_ballot));
         }
-        handed + 1..last + 1
+        handed_out + 1..last + 1
     }
 
     /// Hands out the next entries to apply. They never go beyond this replica's durable index. Otherwise the state
@@ -175,13 +184,21 @@ impl Raft {
             return 0..0;
         }
         let from = self.applying + 1;
-        let count = self.log.count(from, self.may_apply_to(), self.config.apply_bytes_max);
+        let count = self.log.count(from, self.apply_limit(), self.config.apply_bytes_max);
         self.applying += count;
+        debug_assert!(
+            (self.applied..=self.commit).contains(&self.applying),
+            "{}: applying {} is outside of applied {} to commit {}",
+            self.id,
+            self.applying,
+            self.applied,
+            self.commit
+        );
         from..from + count
     }
 
     /// Moves the outbox into `out`. Messages that reveal the term or the vote wait until these are durable.
-    fn put_messages(&mut self, out: &mut Ready) {
+    fn collect_messages(&mut self, out: &mut Ready) {
         let ack = self.take_ack();
         if ack.is_none() && !self.outbox.is_there() {
             return;
@@ -193,11 +210,11 @@ impl Raft {
         out.reads_dropped.append(&mut outbox.reads_dropped);
         out.snapshots_needed.append(&mut outbox.snapshots_needed);
 
-        let is_durable =
-            self.writes.durable_ballot() == self.ballot() || planted::is(Planted::VoteNotPersisted);
-        let revealing = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
-        revealing.append(&mut outbox.revealing);
-        revealing.extend(ack);
+        let mut is_durable = self.writes.durable_ballot() == self.ballot();
+        if_planted!(Planted::VoteNotPersisted if !is_durable => is_durable = true);
+        let destination = if is_durable { &mut out.messages } else { &mut out.messages_after_persist };
+        destination.append(&mut outbox.after_persist);
+        destination.extend(ack);
     }
 
     /// Whether entries should be persisted. They are not if a snapshot is about to replace the whole log.
@@ -206,8 +223,9 @@ impl Raft {
     }
 
     #[inline]
-    pub(crate) fn may_apply_to(&self) -> Index {
-        if Bug::FlushAheadOfLog.is_planted() { self.commit } else { self.commit.min(self.writes.durable()) }
+    pub(crate) fn apply_limit(&self) -> Index {
+        if_planted!(Bug::FlushAheadOfLog => return self.commit);
+        self.commit.min(self.writes.durable())
     }
 
     #[inline]

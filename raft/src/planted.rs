@@ -6,9 +6,9 @@
 //! Add new bugs to [`Bug`]. [`Planted`] and the length of [`Planted::ALL`] are part of the released API, so neither
 //! may grow.
 //!
-//! A bug should take one line of production code: either a condition that calls [`Bug::is_planted`], or an
-//! `if_planted!`. Longer faulty logic belongs in a module named `planted`. Check for the bug last in a condition,
-//! because the check itself counts as having reached the bug.
+//! A bug takes one `if_planted!` statement in production code, so deleting these statements leaves the correct program.
+//! Longer faulty logic belongs in a module named `planted`. Put the conditions under which the bug has an effect into
+//! the guard, because a check whose guard holds counts as having reached the bug.
 
 pub(crate) mod wrong;
 

@@ -7,13 +7,13 @@
 use crate::raft::{Raft, Role};
 use crate::types::Index;
 
-const LINE_BYTES: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 /// Only this much of a value is prefetched, because the CPU fetches the rest of a longer one automatically.
 const BYTES_MAX: usize = 1024;
 /// The maximum number of commands that one call prefetches.
 const COMMANDS_MAX: Index = 8;
 /// The cache level that is closest to the CPU.
-const NEAREST: i32 = 0;
+const NEAREST_CACHE_LEVEL: i32 = 0;
 
 /// Asks the CPU to load `value` into its cache, without waiting for it.
 #[inline(always)]
@@ -32,12 +32,12 @@ pub fn prefetch_front<T>(value: &T, len: usize) {
 #[inline(always)]
 fn prefetch_bytes(first: *const u8, len: usize, alignment: usize) {
     let len = len.min(BYTES_MAX);
-    for line in 0..len.div_ceil(LINE_BYTES) {
-        branches::prefetch_read_data::<u8, NEAREST>(first.wrapping_add(line * LINE_BYTES));
+    for line in 0..len.div_ceil(CACHE_LINE_BYTES) {
+        branches::prefetch_read_data::<u8, NEAREST_CACHE_LEVEL>(first.wrapping_add(line * CACHE_LINE_BYTES));
     }
     // A value that starts in the middle of a cache line may reach into one more.
     if len > alignment {
-        branches::prefetch_read_data::<u8, NEAREST>(first.wrapping_add(len - 1));
+        branches::prefetch_read_data::<u8, NEAREST_CACHE_LEVEL>(first.wrapping_add(len - 1));
     }
 }
 
@@ -78,7 +78,7 @@ impl Raft {
     #[doc(hidden)]
     #[inline]
     pub fn will_apply(&self) -> bool {
-        self.applying < self.may_apply_to()
+        self.applying < self.apply_limit()
     }
 
     /// Whether the log has entries that a message may let the replica apply.
@@ -92,6 +92,6 @@ impl Raft {
     #[doc(hidden)]
     #[inline]
     pub fn will_write(&self) -> bool {
-        self.writes.handed() < self.log.last_index()
+        self.writes.handed_out() < self.log.last_index()
     }
 }

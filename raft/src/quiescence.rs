@@ -26,21 +26,21 @@ pub const LATE_MAX: Nanos = 4;
 /// What a quiet leader remembers about a follower. This is less than a `Progress`, because the leader has no lease
 /// and nothing in flight.
 #[derive(Debug)]
-pub(crate) struct Asleep {
+pub(crate) struct QuietPeer {
     pub(crate) id: ReplicaId,
     /// Highest index known to be durable there and equal to the leader's.
     pub(crate) matched: Index,
 }
 
-impl Asleep {
+impl QuietPeer {
     /// Rebuilds the follower's progress. A follower that had the whole log resumes in Replicate. Any other was not
     /// alive when the group quiesced, so it is probed, as by a new leader.
-    pub(crate) fn awake(&self, last: Index, now: Nanos) -> Progress {
+    pub(crate) fn to_progress(&self, last: Index, now: Nanos) -> Progress {
         let mut peer = Progress::new(self.id, last + 1, now);
         peer.matched = self.matched;
         if peer.matched == last {
             peer.become_replicate(now);
-            peer.told_commit = last;
+            peer.sent_commit = last;
         }
         peer
     }
@@ -68,7 +68,7 @@ impl Raft {
                 outbox.send(view, peer.id, Body::Quiesce { last });
             }
         });
-        self.fall_quiet();
+        self.become_quiet();
         true
     }
 
@@ -80,30 +80,37 @@ impl Raft {
             && self.membership().voters_outgoing.is_empty()
             && quorum::vote_result(&self.membership().voters, live) == VoteResult::Won
             && leader.is_idle()
-            && leader.peers.iter().filter(|peer| is_live(peer.id)).all(|peer| peer.is_level(last))
+            && leader.peers.iter().filter(|peer| is_live(peer.id)).all(|peer| peer.is_fully_caught_up(last))
     }
 
     /// Handles Quiesce: the leader's log ends at `last`, and all of it is committed. The follower quiesces only if
     /// it has that whole log on disk and nothing else is pending.
     pub(crate) fn on_quiesce(&mut self, from: ReplicaId, last: Mark) {
         let Some(follower) = self.follow(from, LeaderStamp::default()) else { return };
-        let reads_wait = !follower.forwarded.is_empty();
-        let is_level = self.log.last_mark() == last && self.writes.durable() == last.index;
-        if is_level && !reads_wait && self.installing.is_none() {
+        let has_pending_reads = !follower.forwarded.is_empty();
+        let has_whole_log = self.log.last_mark() == last && self.writes.durable() == last.index;
+        if has_whole_log && !has_pending_reads && self.installing.is_none() {
             self.commit_to(last.index);
             // All live replicas have the log, and the leader keeps the entries that a dead one lacks. A second copy
             // here would occupy memory for as long as the group is idle.
             self.held_by_all = last.index;
-            self.fall_quiet();
+            self.become_quiet();
         }
     }
 
     /// Goes quiet, and frees the buffers that only a busy replica needs.
-    fn fall_quiet(&mut self) {
+    fn become_quiet(&mut self) {
+        debug_assert!(
+            self.commit == self.log.last_index(),
+            "{}: quiesces at commit {} with a log up to {}",
+            self.id,
+            self.commit,
+            self.log.last_mark()
+        );
         self.quiet = true;
         self.log.shrink();
         match &mut self.role {
-            Role::Leader(leader) => leader.fall_asleep(),
+            Role::Leader(leader) => leader.quiesce(),
             Role::Follower(follower) => follower.forwarded.give_back(),
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
@@ -155,12 +162,16 @@ impl Raft {
 
         match &self.role {
             Role::Leader(_) => self.with_leader(|leader, view, _| {
-                let alive_at = |peer: &Progress| match peer.alive_at() {
-                    at if at > earliest => at.max(heard_at(peer.id)),
-                    at => at,
+                let alive_at = |peer: &Progress| {
+                    let peer_heard_at = peer.alive_at();
+                    if peer_heard_at > earliest {
+                        peer_heard_at.max(heard_at(peer.id))
+                    } else {
+                        peer_heard_at
+                    }
                 };
-                let alive_at = leader.quorum_of(view, view.now, alive_at);
-                leader.check_quorum_at = leader.check_quorum_at.max(alive_at.saturating_add(timeout));
+                let quorum_alive_at = leader.quorum_of(view, view.now, alive_at);
+                leader.check_quorum_at = leader.check_quorum_at.max(quorum_alive_at.saturating_add(timeout));
             }),
             Role::Follower(Follower { leader: Some(leader), .. })
                 if self.leader_heard_at().is_some_and(|at| at > earliest) =>
@@ -184,7 +195,7 @@ impl Raft {
 
     /// Wakes the replica because a message from `from` has arrived. If that is its leader, the leader is awake
     /// already and is not notified.
-    pub(crate) fn wake_by(&mut self, from: ReplicaId) {
+    pub(crate) fn wake_on_message(&mut self, from: ReplicaId) {
         if self.quiet && self.leader() == Some(from) {
             self.quiet = false;
             self.timer.restart(self.now);
@@ -195,17 +206,18 @@ impl Raft {
 
 impl Leader {
     /// Reduces each follower's progress to its matched index, which is all that matters while nothing is in flight.
-    fn fall_asleep(&mut self) {
+    fn quiesce(&mut self) {
         let peers = std::mem::take(&mut self.peers).into_iter();
-        self.asleep = peers.map(|Progress { id, matched, .. }| Asleep { id, matched }).collect();
+        self.quiet_peers = peers.map(|Progress { id, matched, .. }| QuietPeer { id, matched }).collect();
         self.reads.shrink();
     }
 
     /// Restores the followers' progress, and restarts the CheckQuorum timer. The log ends at `last`.
     fn wake(&mut self, last: Index, now: Nanos, timeout: Nanos) {
         self.check_quorum_at = now.saturating_add(timeout);
+        debug_assert!(self.peers.is_empty(), "a quiet leader tracks progress: {:?}", self.peers);
         self.woken_at = now;
-        let asleep = std::mem::take(&mut self.asleep);
-        self.peers = asleep.iter().map(|peer| peer.awake(last, now)).collect();
+        let quiet_peers = std::mem::take(&mut self.quiet_peers);
+        self.peers = quiet_peers.iter().map(|peer| peer.to_progress(last, now)).collect();
     }
 }

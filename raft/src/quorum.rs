@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_half_decides_nothing() {
+    fn empty_outgoing_half_does_not_affect_commit_or_vote() {
         let id = ReplicaId::new(1).expect("not 0");
         let alone = Membership::of_voters([id]);
         assert_eq!(committed_index_joint(&alone, |_| 7), 7);

@@ -14,15 +14,16 @@ use crate::error::Refused;
 use crate::faults::Faults;
 use crate::follower::{Follower, Installing};
 use crate::freshness::Freshness;
+use crate::if_planted;
 use crate::lazy::Lazy;
-use crate::leader::{Leader, View};
+use crate::leader::{Leader, RaftView};
 use crate::lease::Promise;
 use crate::log::Log;
 use crate::membership_log::MembershipLog;
 use crate::message::{Body, Message};
 use crate::output::RaftOutbox;
-use crate::planted::{self, Bug, Planted, wrong};
-use crate::read_index::{Asked, Forwarded};
+use crate::planted::wrong;
+use crate::read_index::{ForwardedRead, ReadRequest};
 use crate::restored::Restored;
 use crate::status::RoleKind;
 use crate::support::Tie;
@@ -96,9 +97,9 @@ pub struct Raft {
     /// How old its applied state is.
     pub(crate) freshness: Freshness,
     /// The disk is full: see [`Raft::set_full`].
-    pub(crate) full: bool,
+    pub(crate) is_disk_full: bool,
     /// The node is short of memory for logs: see [`Raft::set_pressed`].
-    pub(crate) pressed: bool,
+    pub(crate) is_memory_short: bool,
     /// A snapshot that is being installed. The log does not change until that is done.
     pub(crate) installing: Option<Box<Installing>>,
     pub(crate) outbox: Lazy<RaftOutbox>,
@@ -108,20 +109,22 @@ pub struct Raft {
 
 /// Like [`Raft::view`], but borrows neither the role nor the outbox, so that both can be borrowed mutably.
 macro_rules! view_of {
-    ($raft:ident) => {
-        View {
+    ($raft:ident) => {{
+        let mut announceable_commit = $raft.applying;
+        if_planted!(Planted::CommitToldEarly => announceable_commit = $raft.commit);
+        RaftView {
             id: $raft.id,
             term: $raft.term,
             now: $raft.now,
             commit: $raft.commit,
-            tellable: if planted::is(Planted::CommitToldEarly) { $raft.commit } else { $raft.applying },
+            announceable_commit,
             log: &$raft.log,
             config: &$raft.config,
             append_entries_max: $raft.append_entries_max,
-            pressed: $raft.pressed,
+            is_memory_short: $raft.is_memory_short,
             membership: &$raft.members.current,
         }
-    };
+    }};
 }
 pub(crate) use view_of;
 
@@ -184,8 +187,8 @@ impl Raft {
             tie: None,
             released: None,
             freshness: Freshness::new(now, seed),
-            full: false,
-            pressed: false,
+            is_disk_full: false,
+            is_memory_short: false,
             installing: None,
             outbox: Lazy::default(),
             announced: (hard_state.term, None),
@@ -235,8 +238,8 @@ impl Raft {
         if self.quiet {
             return Nanos::MAX;
         }
-        let is_free = self.bound_until() < Nanos::MAX && self.may_campaign();
-        let election = if is_free { self.campaign_due_at() } else { Nanos::MAX };
+        let is_election_possible = self.bound_until() < Nanos::MAX && self.may_campaign();
+        let election = if is_election_possible { self.campaign_due_at() } else { Nanos::MAX };
         match &self.role {
             Role::Leader(leader) => leader.deadline(),
             Role::Follower(follower) => {
@@ -264,9 +267,9 @@ impl Raft {
     ) -> Result<Mark, Refused> {
         assert!(kind != EntryKind::Membership, "{}: use propose_membership for membership entries", self.id);
         self.wake(now, now);
-        let hint = self.leader();
+        let known_leader = self.leader();
         let Role::Leader(leader) = &mut self.role else {
-            return Err(Refused::NotLeader { leader: hint });
+            return Err(Refused::NotLeader { leader: known_leader });
         };
 
         let mark = Mark::new(self.term, self.log.last_index() + 1);
@@ -287,13 +290,13 @@ impl Raft {
     pub fn read_index(&mut self, now: Nanos, context: u64) -> Result<(), Refused> {
         self.wake(now, now);
         match &mut self.role {
-            Role::Leader(_) => self.take_read(Asked { context, from: None }),
+            Role::Leader(_) => self.handle_read(ReadRequest { context, from: None }),
             Role::Follower(Follower { leader: Some(leader), forwarded, .. }) => {
                 let leader = *leader;
                 if forwarded.len() >= self.config.peer_reads_max {
                     return Err(Refused::TooManyReads);
                 }
-                forwarded.push_back(Forwarded { context, asked_at: self.now });
+                forwarded.push_back(ForwardedRead { context, requested_at: self.now });
                 self.send(leader, Body::ReadIndex { context });
             }
             _ => return Err(Refused::NotLeader { leader: None }),
@@ -365,18 +368,18 @@ impl Raft {
     /// Advances the replica's clock. A time in the past is ignored.
     #[inline]
     pub(crate) fn advance_clock(&mut self, now: Nanos) {
-        let now = if planted::is(Planted::TimeInSteps) { wrong::next_step(self.now, now) } else { now };
+        if_planted!(Planted::TimeInSteps => return self.now = self.now.max(wrong::clamp_clock_step(self.now, now)));
         self.now = self.now.max(now);
     }
 
     /// Returns the view of the replica that the methods of `Leader` take.
-    pub(crate) fn view(&self) -> View<'_> {
+    pub(crate) fn view(&self) -> RaftView<'_> {
         view_of!(self)
     }
 
     /// Queues a message that reveals the term and possibly the vote. It is held back until both are durable.
     pub(crate) fn send(&mut self, to: ReplicaId, body: Body) {
-        self.outbox.revealing.push(Message { from: self.id, to, term: self.term, body });
+        self.outbox.after_persist.push(Message { from: self.id, to, term: self.term, body });
     }
 
     /// Raises the commit index to `to`, if it is lower.
@@ -389,21 +392,23 @@ impl Raft {
 
     pub(crate) fn is_only_voter(&self) -> bool {
         let membership = &self.members.current;
-        let is_me = |id: &ReplicaId| *id == self.id;
-        membership.is_voter(self.id) && membership.voters.iter().chain(&membership.voters_outgoing).all(is_me)
+        let is_self = |id: &ReplicaId| *id == self.id;
+        membership.is_voter(self.id)
+            && membership.voters.iter().chain(&membership.voters_outgoing).all(is_self)
     }
 
     /// Whether this replica may campaign. Voters may, including one whose removal is not known to be committed,
     /// because its log may be the only one that can win. Such a replica does not count its own vote (thesis
     /// §4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
-        let is_able = self.installing.is_none() && !self.faults.has_any(Faults::WEDGED | Faults::BARRED);
+        let is_able =
+            self.installing.is_none() && !self.faults.has_any(Faults::WEDGED | Faults::MUST_NOT_LEAD);
         is_able && self.members.is_voter_from(self.commit, self.id)
     }
 
     /// Returns when the next campaign is due: after its timer has expired, and after every lease promise has ended.
     fn campaign_due_at(&self) -> Nanos {
-        self.campaign_planned_at().unwrap_or(self.timer.due_at()).max(self.bound_until())
+        self.campaign_scheduled_at().unwrap_or(self.timer.due_at()).max(self.bound_until())
     }
 
     fn maybe_campaign(&mut self) {
@@ -424,7 +429,7 @@ impl Raft {
         assert!(term >= self.term, "{}: term {} can't decrease to {term}", self.id, self.term);
         assert!(leader != Some(self.id), "{}: can't follow itself in term {term}", self.id);
 
-        let led = self.is_leader();
+        let was_leader = self.is_leader();
         self.leave_role();
         if term > self.term {
             self.term = term;
@@ -434,10 +439,10 @@ impl Raft {
 
         // A higher term alone does not restart the timer, so a candidate that cannot win does not delay this
         // replica's own campaign.
-        if led || leader.is_some() {
+        if was_leader || leader.is_some() {
             self.timer.restart(self.now);
         }
-        self.leader_heard_at = leader.map_or(Nanos::MAX, |_| self.now);
+        self.leader_heard_at = if leader.is_some() { self.now } else { Nanos::MAX };
         self.role = Role::Follower(Follower::new(leader));
     }
 
@@ -453,9 +458,9 @@ impl Raft {
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
         self.plan_campaign(0);
-        self.tie.take_if(|_| Bug::PreVoteUnties.is_planted());
+        if_planted!(Bug::PreVoteUnties if self.tie.is_some() => self.tie = None);
         self.role = Role::PreCandidate(Votes::default());
-        self.ask_for_pre_votes();
+        self.request_pre_votes();
     }
 
     /// Becomes a candidate in the next term (paper §5.2).
@@ -470,8 +475,14 @@ impl Raft {
             self.id
         );
 
-        // Voting for itself ends the tie like any other vote (rule 1 of `support.rs`).
-        self.break_tie(transfer || Bug::StandKeepsEpoch.is_planted());
+        if transfer {
+            // The old leader has given up its lease, so no new epoch is needed (rule 1 of `support.rs`).
+            self.tie = None;
+        } else {
+            if_planted!(Bug::StandKeepsEpoch => self.tie = None);
+            // Voting for itself ends the tie like any other vote.
+            self.break_tie();
+        }
 
         self.leave_role();
         self.term += 1;
@@ -480,7 +491,7 @@ impl Raft {
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
         self.role = Role::Candidate(Votes::default());
-        self.ask_for_votes(transfer);
+        self.request_votes(transfer);
     }
 
     /// Becomes the leader, and appends the no-op entry that begins its term (paper §8, thesis §6.4).

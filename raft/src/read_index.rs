@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// A pending read request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct ReadRequest {
     /// The requester's id for the read.
     pub(crate) context: u64,
     /// The follower that forwarded the read, or `None` if it was requested on the leader.
@@ -23,38 +23,38 @@ pub(crate) struct Asked {
 
 /// Reads that share one round of heartbeats.
 #[derive(Debug)]
-pub(crate) struct Round {
+pub(crate) struct ReadRound {
     number: u64,
     /// The commit index when the round began.
     pub(crate) index: Index,
     /// The reads of this round.
-    pub(crate) asked: Vec<Asked>,
+    pub(crate) requests: Vec<ReadRequest>,
 }
 
 /// A leader's pending reads.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
+pub(crate) struct PendingReads {
     /// Reads that are not in a round yet.
-    waiting: Lazy<Vec<Asked>>,
+    waiting: Lazy<Vec<ReadRequest>>,
     /// Rounds that are waiting for confirmation, oldest first.
-    rounds: Lazy<VecDeque<Round>>,
+    rounds: Lazy<VecDeque<ReadRound>>,
     /// Number of the newest round; 0 = none yet.
     newest: u64,
     /// How many reads each follower has in `waiting` and `rounds`. A follower without any has no entry.
     forwarded: BTreeMap<ReplicaId, usize>,
 }
 
-impl Reads {
+impl PendingReads {
     /// Queues a read for the next round.
-    pub(crate) fn ask(&mut self, asked: Asked) {
-        if let Some(from) = asked.from {
+    pub(crate) fn push(&mut self, request: ReadRequest) {
+        if let Some(from) = request.from {
             *self.forwarded.entry(from).or_default() += 1;
         }
-        self.waiting.push(asked);
+        self.waiting.push(request);
     }
 
     /// Returns how many reads of this follower are pending.
-    pub(crate) fn waiting_of(&self, from: ReplicaId) -> usize {
+    pub(crate) fn pending_count_of(&self, from: ReplicaId) -> usize {
         self.forwarded.get(&from).copied().unwrap_or(0)
     }
 
@@ -64,7 +64,7 @@ impl Reads {
     }
 
     /// Whether no read is pending.
-    pub(crate) fn are_none(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.rounds.is_empty()
     }
 
@@ -77,8 +77,13 @@ impl Reads {
     /// Begins the next round at this commit index.
     pub(crate) fn begin_round(&mut self, index: Index) {
         self.newest += 1;
-        let asked = std::mem::take(&mut *self.waiting);
-        self.rounds.push_back(Round { number: self.newest, index, asked });
+        debug_assert!(
+            self.rounds.back().is_none_or(|round| round.index <= index),
+            "the read index fell to {index}: {:?}",
+            self.rounds.back()
+        );
+        let requests = std::mem::take(&mut *self.waiting);
+        self.rounds.push_back(ReadRound { number: self.newest, index, requests });
     }
 
     /// Returns the number of the newest unconfirmed round, or 0 if there is none.
@@ -92,12 +97,12 @@ impl Reads {
     }
 
     /// Removes and returns the oldest round, if a quorum's confirmation of `round` covers it.
-    pub(crate) fn pop_confirmed(&mut self, round: u64) -> Option<Round> {
+    pub(crate) fn pop_confirmed(&mut self, round: u64) -> Option<ReadRound> {
         if self.rounds.is_empty() {
             return None;
         }
         let confirmed = self.rounds.pop_front_if(|oldest| oldest.number <= round)?;
-        for from in confirmed.asked.iter().filter_map(|asked| asked.from) {
+        for from in confirmed.requests.iter().filter_map(|request| request.from) {
             let waiting = self.forwarded.get_mut(&from).expect("a forwarded read is counted on arrival");
             *waiting -= 1;
             if *waiting == 0 {
@@ -110,16 +115,19 @@ impl Reads {
     /// Returns the contexts of the reads that were requested on this replica, to report them as dropped when it
     /// steps down.
     pub(crate) fn own_contexts(&self) -> impl Iterator<Item = u64> {
-        let in_rounds = self.rounds.iter().flat_map(|round| &round.asked);
-        in_rounds.chain(&*self.waiting).filter(|asked| asked.from.is_none()).map(|asked| asked.context)
+        let in_rounds = self.rounds.iter().flat_map(|round| &round.requests);
+        in_rounds
+            .chain(&*self.waiting)
+            .filter(|request| request.from.is_none())
+            .map(|request| request.context)
     }
 }
 
 /// A read that a follower has forwarded to its leader.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedRead {
     /// The caller's id for the read.
     pub(crate) context: u64,
     /// When the read was requested. It is dropped after the maximum election timeout.
-    pub(crate) asked_at: Nanos,
+    pub(crate) requested_at: Nanos,
 }

@@ -110,7 +110,7 @@ mod tests {
     use std::collections::VecDeque;
 
     #[test]
-    fn every_order_of_twelve_pushes_and_pops_gives_what_a_deque_gives() {
+    fn queue_matches_vec_deque_for_all_sequences_of_twelve_operations() {
         for pushes in 0..1 << 12 {
             let mut queue = ShortQueue::default();
             let mut model = VecDeque::new();

@@ -74,12 +74,13 @@ impl Raft {
     pub fn status(&self) -> Status {
         let peers = match &self.role {
             Role::Leader(leader) => {
-                let asleep = leader.asleep.iter().map(|peer| peer.awake(self.log.last_index(), self.now));
+                let quiet_peers =
+                    leader.quiet_peers.iter().map(|peer| peer.to_progress(self.log.last_index(), self.now));
                 leader
                     .peers
                     .iter()
                     .map(PeerStatus::of)
-                    .chain(asleep.map(|peer| PeerStatus::of(&peer)))
+                    .chain(quiet_peers.map(|peer| PeerStatus::of(&peer)))
                     .collect()
             }
             _ => Vec::new(),

@@ -64,7 +64,7 @@ impl Raft {
         let is_role_steady = match &self.role {
             // A sole voter commits when its own write completes, so it must be told of that immediately.
             Role::Leader(leader) => leader.is_idle() && self.members.current.voters.len() > 1,
-            Role::Follower(follower) => follower.leader.is_some() && !self.full,
+            Role::Follower(follower) => follower.leader.is_some() && !self.is_disk_full,
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         is_role_steady
@@ -82,19 +82,19 @@ impl Raft {
         // This comes first, because followers are only told the commit index that has been handed out to be applied.
         let committed = self.take_committed();
 
-        let led_at = self.with_leader(|leader, view, outbox| {
+        let sole_leader_until = self.with_leader(|leader, view, outbox| {
             let mut rest = RaftOutbox::default();
-            let led_at = leader.flush(view, &mut rest, &mut |_, append| send(append));
+            let sole_leader_until = leader.flush(view, &mut rest, &mut |_, append| send(append));
             // A follower may turn out to need a snapshot. The next `ready` reports that.
             if !rest.is_empty() {
                 **outbox = rest;
             }
-            led_at
+            sole_leader_until
         });
-        self.record_fresh(self.commit, led_at);
+        self.record_fresh(self.commit, sole_leader_until);
 
         let last = self.log.last_index();
-        let written = self.writes.handed() + 1..last + 1;
+        let written = self.writes.handed_out() + 1..last + 1;
         if written.is_empty() {
             return SteadyReady { committed, written, ack: self.take_ack_up_to(self.writes.durable()) };
         }
@@ -106,6 +106,6 @@ impl Raft {
     /// The id of the newest write that was handed out, and the index up to which it makes the log durable.
     #[inline]
     pub fn last_write(&self) -> (WriteId, Index) {
-        (self.writes.last_id(), self.writes.handed())
+        (self.writes.last_id(), self.writes.handed_out())
     }
 }

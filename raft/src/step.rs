@@ -1,8 +1,8 @@
 //! The entry point for messages. `Raft::step` filters and validates a message, compares its term with the
 //! replica's, and dispatches it to the handler for its kind.
 
-use crate::planted::{self, wrong};
-use crate::{Body, Bug, FollowerStamp, Message, Nanos, Nonsense, Planted, Raft, if_planted};
+use crate::planted::wrong;
+use crate::{Body, FollowerStamp, Message, Nanos, Nonsense, Raft, if_planted};
 
 impl Raft {
     /// Handles one message from another replica.
@@ -25,14 +25,14 @@ impl Raft {
         let Message { from, to, term, .. } = *message;
         if_planted!(Planted::HeardForPredecessor if to != self.id => return wrong::step_as(self, now, message));
 
-        if to != self.id || from == self.id || !self.may_speak(message) {
+        if to != self.id || from == self.id || !self.accepts_sender(message) {
             return Ok(());
         }
-        if let Some(nonsense) = self.nonsense(message) {
+        if let Some(nonsense) = self.find_nonsense(message) {
             return Err(nonsense);
         }
 
-        self.wake_by(from);
+        self.wake_on_message(from);
 
         // A tied replica rejects the pre-vote and calls its leader (rule 7 of `support.rs`). That leader's core is
         // alive, but the leader itself may be gone or may have lost its quorum.
@@ -42,7 +42,7 @@ impl Raft {
             return Ok(());
         }
 
-        if !self.meet_term(message) {
+        if !self.handle_term(message) {
             return Ok(());
         }
 
@@ -74,24 +74,25 @@ impl Raft {
     }
 
     /// Whether the message should be handled. Replies are handled only from members, and requests from anybody.
-    fn may_speak(&self, message: &Message) -> bool {
-        let is_answer = match message.body {
+    fn accepts_sender(&self, message: &Message) -> bool {
+        let is_response = matches!(
+            message.body,
             Body::PreVoteReply { .. }
-            | Body::VoteReply { .. }
-            | Body::AppendAccepted { .. }
-            | Body::AppendRefused { .. }
-            | Body::AppendRejected { .. }
-            | Body::HeartbeatReply { .. } => !planted::is(Planted::RemovedVoteCounted),
-            _ => false,
-        };
-        !is_answer || self.members.current.contains(message.from)
+                | Body::VoteReply { .. }
+                | Body::AppendAccepted { .. }
+                | Body::AppendRefused { .. }
+                | Body::AppendRejected { .. }
+                | Body::HeartbeatReply { .. }
+        );
+        if_planted!(Planted::RemovedVoteCounted if is_response => return true);
+        !is_response || self.members.current.contains(message.from)
     }
 
     /// Compares the message's term with ours, and adopts a higher one where Raft requires it (paper §5.1). Returns
     /// whether the message's body should be handled.
-    fn meet_term(&mut self, message: &Message) -> bool {
+    fn handle_term(&mut self, message: &Message) -> bool {
         if message.term < self.term {
-            self.answer_stale(message);
+            self.respond_to_stale_term(message);
             return false;
         }
         if message.term == self.term {
@@ -100,7 +101,9 @@ impl Raft {
 
         match message.body {
             // Leader stickiness: while a leader is alive, a candidate cannot even raise our term.
-            Body::PreVote { .. } | Body::Vote { transfer: false, .. } if self.hears_a_leader() => false,
+            Body::PreVote { .. } | Body::Vote { transfer: false, .. } if self.believes_leader_is_alive() => {
+                false
+            }
             // These carry the term of a possible campaign, which nobody has entered yet.
             Body::PreVote { .. } | Body::PreVoteReply { granted: true } => true,
             Body::Append { .. }
@@ -112,7 +115,7 @@ impl Raft {
             }
             _ => {
                 self.become_follower(message.term, None);
-                self.tie.take_if(|_| Bug::TermUnties.is_planted());
+                if_planted!(Bug::TermUnties if self.tie.is_some() => self.tie = None);
                 // The tie survives the higher term (rule 2 of `support.rs`). The call tells the idle leader about
                 // that term, so that it steps down.
                 if !matches!(message.body, Body::Vote { transfer: true, .. }) {
@@ -126,7 +129,7 @@ impl Raft {
     /// Responds to a message of an older term with our own term, so that a candidate learns that it has lost and a
     /// leader steps down. Without the latter, a replica that returns with a higher term would be stuck: it could
     /// not follow the leader, and PreVote would keep it from replacing the leader.
-    fn answer_stale(&mut self, message: &Message) {
+    fn respond_to_stale_term(&mut self, message: &Message) {
         match message.body {
             Body::PreVote { .. } => self.send(message.from, Body::PreVoteReply { granted: false }),
             Body::Vote { .. } => self.send(message.from, Body::VoteReply { granted: false }),
@@ -145,7 +148,7 @@ impl Raft {
     /// Leader stickiness (thesis §4.2.3): whether this replica has reason to believe in a live leader. It does if
     /// it leads, is quiesced, is bound by a promise, or has heard from a leader within the minimum election
     /// timeout.
-    fn hears_a_leader(&self) -> bool {
+    fn believes_leader_is_alive(&self) -> bool {
         let recently = |at: Nanos| self.now < at.saturating_add(self.config.election_timeout_min_ns);
         self.is_leader() || self.quiet || self.is_bound() || self.leader_heard_at().is_some_and(recently)
     }

@@ -57,14 +57,14 @@
 //! A replica that is never given a [`GrantedSupport`] or a [`Support`] is not affected by this module.
 
 use crate::config::Config;
-use crate::feed::send_heartbeat;
-use crate::leader::{Leader, View};
+use crate::if_planted;
+use crate::leader::{Leader, RaftView};
 use crate::lease;
 use crate::message::{Body, FollowerStamp, Message};
-use crate::planted::Bug;
-use crate::progress::{Feed, Progress};
+use crate::progress::{Progress, ProgressState};
 use crate::quorum;
 use crate::raft::{Raft, Role};
+use crate::replication::send_heartbeat;
 use crate::types::{Nanos, ReplicaId, Term};
 use crate::validation::Nonsense;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// How often the backoff after a rejected pre-vote doubles. It reaches about 5 s with the default timeouts.
-const PAUSE_DOUBLINGS_MAX: u8 = 4;
+const BACKOFF_DOUBLINGS_MAX: u8 = 4;
 
 /// The support that this core gives to one boot of another core: a promise not to vote against that core's leaders.
 ///
@@ -107,25 +107,31 @@ impl GrantedSupport {
 #[derive(Debug)]
 pub struct Support {
     /// When the first response of this epoch arrived.
-    since: Nanos,
+    started_at: Nanos,
     until: AtomicU64,
     heard_at: AtomicU64,
-    is_over: AtomicBool,
+    has_ended: AtomicBool,
 }
 
 impl Support {
     /// Starts an epoch, when its first heartbeat reply has arrived.
     pub fn new(now: Nanos) -> Self {
-        Self { since: now, until: AtomicU64::new(0), heard_at: AtomicU64::new(now), is_over: false.into() }
+        Self {
+            started_at: now,
+            until: AtomicU64::new(0),
+            heard_at: AtomicU64::new(now),
+            has_ended: false.into(),
+        }
     }
 
     /// Extends the support, after a response in this epoch to the heartbeat that was sent at `sent_at`.
     pub fn extend(&self, now: Nanos, sent_at: Nanos, promise_ns: Nanos, config: &Config) {
         // Rule 5. The promise began when the peer received the heartbeat, which cannot be earlier than when it was
         // sent. Counting from `now` would extend the lease by however long the response was delayed.
-        let from = if Bug::SupportFromReceipt.is_planted() { now } else { sent_at.min(now) };
+        let mut promised_at = sent_at.min(now);
+        if_planted!(Bug::SupportFromReceipt => promised_at = now);
         if promise_ns > 0 {
-            let until = lease::promised_until(from, promise_ns, config);
+            let until = lease::promised_until(promised_at, promise_ns, config);
             self.until.fetch_max(until.saturating_sub(config.lease_slack_ns), SeqCst);
         }
         self.heard_at.store(now, Relaxed);
@@ -133,7 +139,7 @@ impl Support {
 
     /// Marks the epoch as over, because a newer one has begun. Its promises still hold.
     pub fn end(&self) {
-        self.is_over.store(true, Relaxed);
+        self.has_ended.store(true, Relaxed);
     }
 
     /// Returns the time on this node's clock until which no confirmed follower on that core helps to elect another
@@ -146,21 +152,21 @@ impl Support {
         self.heard_at.load(Relaxed)
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over.load(Relaxed)
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Relaxed)
     }
 }
 
 /// A replica's link to the support that its core gives to its leader's core.
 #[derive(Debug)]
 pub(crate) struct Tie {
-    given: Arc<GrantedSupport>,
+    granted: Arc<GrantedSupport>,
     leader: ReplicaId,
     term: Term,
     /// When to campaign, in place of the election timer. If this is 0, the timer applies.
     campaign_at: Nanos,
-    /// How many pre-vote rounds were rejected since the leader was last heard, up to `PAUSE_DOUBLINGS_MAX`.
-    refusals: u8,
+    /// How many pre-vote rounds were rejected since the leader was last heard, up to `BACKOFF_DOUBLINGS_MAX`.
+    rejections: u8,
 }
 
 // --- followers
@@ -168,7 +174,7 @@ pub(crate) struct Tie {
 impl Raft {
     /// Like [`Raft::step`], for a message from a core that takes part in support.
     ///
-    /// `given` is the support for the boot of the core that sent the message. `support` is the support from that
+    /// `granted` is the support for the boot of the core that sent the message. `support` is the support from that
     /// same core, if it has responded to a heartbeat. Entries that are appended to the log are moved out of
     /// `message`.
     ///
@@ -181,11 +187,11 @@ impl Raft {
         &mut self,
         now: Nanos,
         message: &mut Message,
-        given: &Arc<GrantedSupport>,
+        granted: &Arc<GrantedSupport>,
         support: Option<&Arc<Support>>,
     ) -> Result<bool, Nonsense> {
         let Message { from, to, term, .. } = *message;
-        let leads =
+        let is_from_leader =
             matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. });
         let echo_ns = echo_of(&message.body);
 
@@ -196,37 +202,43 @@ impl Raft {
             return Ok(false);
         }
 
-        if leads && from != self.id && self.leader() == Some(from) {
-            self.tie_to(from, given);
+        if is_from_leader && from != self.id && self.leader() == Some(from) {
+            self.tie_to(from, granted);
         }
 
-        Ok(echo_ns.zip(support).is_some_and(|(echo_ns, support)| self.confirm(from, echo_ns, support)))
+        let (Some(echo_ns), Some(support)) = (echo_ns, support) else { return Ok(false) };
+        Ok(self.confirm(from, echo_ns, support))
     }
 
     #[inline]
-    fn tie_to(&mut self, leader: ReplicaId, given: &Arc<GrantedSupport>) {
+    fn tie_to(&mut self, leader: ReplicaId, granted: &Arc<GrantedSupport>) {
         let term = self.term;
-        let is_released = self.is_released(leader, term) && !Bug::TieAfterRelease.is_planted();
         // Rule 6: a message that was overtaken by its leader's release must not tie the replica again.
-        if is_released || !self.members.current.is_voter(self.id) && Bug::LearnerUntied.is_planted() {
+        let mut is_released = self.is_released(leader, term);
+        if_planted!(Bug::TieAfterRelease if is_released => is_released = false);
+        if is_released {
             return;
         }
+        if_planted!(Bug::LearnerUntied if !self.members.current.is_voter(self.id) => return);
 
         // A leader quiesces all its followers if one of them is on a node without support. A tied follower has no
         // timer anyway, so it stays awake.
         self.quiet = false;
 
         match &mut self.tie {
-            Some(tie) if tie.term == term && Arc::ptr_eq(&tie.given, given) => {
+            Some(tie) if tie.term == term && Arc::ptr_eq(&tie.granted, granted) => {
                 tie.campaign_at = 0;
-                tie.refusals = 0;
+                tie.rejections = 0;
             }
-            tie => *tie = Some(Tie { given: Arc::clone(given), leader, term, campaign_at: 0, refusals: 0 }),
+            tie => {
+                *tie = Some(Tie { granted: Arc::clone(granted), leader, term, campaign_at: 0, rejections: 0 })
+            }
         }
     }
 
     fn is_released(&self, leader: ReplicaId, term: Term) -> bool {
-        self.released.is_some_and(|released| term < released.0 || (term, leader) == released)
+        let Some((released_term, released_by)) = self.released else { return false };
+        term < released_term || (term == released_term && leader == released_by)
     }
 
     /// Ends the tie to `leader`, which has given up its lease of `term` or no longer relies on this replica. The
@@ -240,8 +252,10 @@ impl Raft {
             self.released = Some((term, leader));
         }
 
-        let ends = |tie: &Tie| self.is_released(tie.leader, tie.term) || Bug::ReleaseOfAnyTerm.is_planted();
-        if self.tie.as_ref().is_some_and(ends) {
+        let Some(tie) = &self.tie else { return };
+        let mut ends_tie = self.is_released(tie.leader, tie.term);
+        if_planted!(Bug::ReleaseOfAnyTerm if !ends_tie => ends_tie = true);
+        if ends_tie {
             self.tie = None;
             self.timer.restart(self.now);
             if self.leader().is_some() {
@@ -256,11 +270,10 @@ impl Raft {
         self.tie.take_if(|tie| tie.term < self.term);
     }
 
-    /// Ends the tie, because the replica is about to vote or to become a candidate. Unless `keeps_epoch` is set,
-    /// this starts a new epoch (rule 1).
-    pub(crate) fn break_tie(&mut self, keeps_epoch: bool) {
+    /// Ends the tie and starts a new epoch, because the replica is about to vote or to become a candidate (rule 1).
+    pub(crate) fn break_tie(&mut self) {
         if let Some(tie) = self.tie.take() {
-            tie.given.epoch.fetch_add(u64::from(!keeps_epoch), Relaxed);
+            tie.granted.epoch.fetch_add(1, Relaxed);
         }
     }
 
@@ -268,13 +281,13 @@ impl Raft {
     #[doc(hidden)]
     #[inline]
     pub fn is_supporting(&self) -> bool {
-        self.tie.as_ref().is_some_and(|tie| tie.given.is_running())
+        self.tie.as_ref().is_some_and(|tie| tie.granted.is_running())
     }
 
     /// Returns the leader that the replica is tied to, and the support for that leader's core.
     #[doc(hidden)]
     pub fn tied_to(&self) -> Option<(ReplicaId, &Arc<GrantedSupport>)> {
-        self.tie.as_ref().map(|tie| (tie.leader, &tie.given))
+        self.tie.as_ref().map(|tie| (tie.leader, &tie.granted))
     }
 
     /// Schedules a tied replica's next campaign for `at`, in place of its election timer. It doesn't campaign if the
@@ -287,18 +300,18 @@ impl Raft {
     }
 
     /// Returns the time that [`Raft::plan_campaign`] has set, if any.
-    pub(crate) fn campaign_planned_at(&self) -> Option<Nanos> {
+    pub(crate) fn campaign_scheduled_at(&self) -> Option<Nanos> {
         self.tie.as_ref().map(|tie| tie.campaign_at).filter(|&at| at > 0)
     }
 
     /// Backs off exponentially after a rejected pre-vote, because the leader may be alive and unreachable only from
     /// this replica.
-    pub(crate) fn pause_longer(&mut self) {
+    pub(crate) fn back_off_campaign(&mut self) {
         // Only the first rejection of a round counts: it sets `campaign_at`, which the next round resets.
         let Some(tie) = self.tie.as_mut().filter(|tie| tie.campaign_at == 0) else { return };
-        let extra = self.config.election_timeout_max_ns.saturating_mul((1 << tie.refusals) - 1);
+        let extra = self.config.election_timeout_max_ns.saturating_mul((1 << tie.rejections) - 1);
         tie.campaign_at = self.timer.due_at().saturating_add(extra);
-        tie.refusals = PAUSE_DOUBLINGS_MAX.min(tie.refusals + 1);
+        tie.rejections = BACKOFF_DOUBLINGS_MAX.min(tie.rejections + 1);
     }
 
     /// Makes a replica that forgot its leader during a lapse follow it again, if the support has resumed. A replica
@@ -309,7 +322,7 @@ impl Raft {
             return;
         }
         self.advance_clock(now);
-        match self.tie.as_ref().filter(|tie| tie.given.is_running()) {
+        match self.tie.as_ref().filter(|tie| tie.granted.is_running()) {
             Some(&Tie { leader, term, .. }) if term == self.term => self.become_follower(term, Some(leader)),
             _ => self.call_leader(),
         }
@@ -318,9 +331,8 @@ impl Raft {
     /// Sends the leader an unsolicited response, if the replica is tied to a running support (rule 7). The leader
     /// recognizes such a *call* by its `echo_ns` of 0.
     pub(crate) fn call_leader(&mut self) {
-        if let Some(&Tie { leader, .. }) = self.tie.as_ref().filter(|tie| tie.given.is_running())
-            && !Bug::NoCall.is_planted()
-        {
+        if let Some(&Tie { leader, .. }) = self.tie.as_ref().filter(|tie| tie.granted.is_running()) {
+            if_planted!(Bug::NoCall => return);
             let stamp = FollowerStamp { stamp: self.freshness.stamp(self.now), ..FollowerStamp::default() };
             self.send(leader, Body::HeartbeatReply { read_round: 0, stamp });
         }
@@ -363,7 +375,8 @@ impl Raft {
 
         // Rule 4. If the follower answers a message sent after the epoch began, it was tied in this epoch, and any
         // later vote starts another one. An older response could be from before the vote that began the epoch.
-        let is_recent = echo_ns > support.since || Bug::OldAnswerCounts.is_planted();
+        let mut is_recent = echo_ns > support.started_at;
+        if_planted!(Bug::OldAnswerCounts if !is_recent => is_recent = true);
         let is_new = is_recent && !peer.support.as_ref().is_some_and(|known| Arc::ptr_eq(known, support));
         if is_new {
             peer.support = Some(Arc::clone(support));
@@ -384,7 +397,9 @@ impl Raft {
     #[doc(hidden)]
     pub fn lease_supports(&self) -> Option<(usize, impl Iterator<Item = &Arc<Support>> + Clone)> {
         let membership = &self.members.current;
-        self.leased_leader().filter(|_| !membership.is_joint())?;
+        if self.leased_leader().is_none() || membership.is_joint() {
+            return None;
+        }
         let voters = self.confirmed().filter(|(id, _)| membership.is_voter(*id)).map(|(_, support)| support);
         // The leader itself is one member of the majority.
         let needed = quorum::majority(membership.voters.len()) - 1;
@@ -392,7 +407,7 @@ impl Raft {
     }
 
     /// Whether support gives this leader a lease, so that a read needs no ReadIndex round.
-    pub(crate) fn reads_by_support(&self) -> bool {
+    pub(crate) fn has_lease_from_support(&self) -> bool {
         self.confirmed().next().is_some() && self.lease().is_some()
     }
 
@@ -406,7 +421,7 @@ impl Raft {
         self.commit < self.log.last_index()
             || !leader.is_idle()
             || leader.needs_new_term(&self.config)
-            || leader.doubted_at.is_some_and(|at| !leader.has_heard_quorum_since(at, &self.view()))
+            || leader.quorum_needed_since.is_some_and(|at| !leader.has_heard_quorum_since(at, &self.view()))
             || membership.auto_leave
             || !membership.is_voter(self.id)
     }
@@ -434,10 +449,10 @@ impl Raft {
     #[doc(hidden)]
     pub fn is_flowing(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let is_fed = |peer: &Progress| {
-            matches!(peer.feed, Feed::Replicate { .. }) && peer.next > self.log.last_index()
+        let has_been_sent_all = |peer: &Progress| {
+            matches!(peer.state, ProgressState::Replicate { .. }) && peer.next > self.log.last_index()
         };
-        leader.peers.iter().all(|peer| is_fed(peer) && peer.is_confirmed())
+        leader.peers.iter().all(|peer| has_been_sent_all(peer) && peer.is_confirmed())
     }
 
     /// Sends one message to each [unsettled](Raft::unsettled) follower that has not been sent any for a heartbeat
@@ -448,18 +463,23 @@ impl Raft {
         self.with_leader(|leader, view, outbox| {
             let is_confirmed = leader.quorum_of(view, 1, |peer| u64::from(peer.is_confirmed())) == 1;
             if !is_confirmed {
-                leader.doubted_at = Some(view.now);
+                leader.quorum_needed_since = Some(view.now);
             }
 
             for peer in &mut leader.peers {
                 let is_idle = view.now.saturating_sub(peer.sent_at) >= view.config.heartbeat_interval_ns;
-                if !is_idle || peer.is_settled(view.log.last_index(), view.tellable) {
+                if !is_idle || peer.is_settled(view.log.last_index(), view.announceable_commit) {
                     continue;
                 }
                 // An empty append makes a pipelined follower acknowledge or reject. The others get a heartbeat.
-                match &mut peer.feed {
-                    Feed::Replicate { nudge, .. } => (*nudge, leader.needs_flush) = (true, true),
-                    Feed::Probe { .. } | Feed::Snapshot => send_heartbeat(peer, 0, view, outbox),
+                match &mut peer.state {
+                    ProgressState::Replicate { needs_empty_append, .. } => {
+                        *needs_empty_append = true;
+                        leader.needs_flush = true;
+                    }
+                    ProgressState::Probe { .. } | ProgressState::Snapshot => {
+                        send_heartbeat(peer, 0, view, outbox)
+                    }
                 }
             }
         });
@@ -467,7 +487,7 @@ impl Raft {
 }
 
 impl Leader {
-    fn has_heard_quorum_since(&self, at: Nanos, view: &View<'_>) -> bool {
+    fn has_heard_quorum_since(&self, at: Nanos, view: &RaftView<'_>) -> bool {
         self.quorum_of(view, Nanos::MAX, |peer| peer.alive_at()) > at
     }
 }

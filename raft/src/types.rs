@@ -15,10 +15,10 @@ macro_rules! show {
         $crate::show!(Debug for $id, $($text)*);
         $crate::show!(Display for $id, $($text)*);
     };
-    ($form:ident for $id:ty, |$it:ident| $($text:tt)*) => {
+    ($form:ident for $id:ty, |$this:ident| $($text:tt)*) => {
         impl std::fmt::$form for $id {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                let $it = self;
+                let $this = self;
                 write!(f, $($text)*)
             }
         }
@@ -52,7 +52,7 @@ impl ReplicaId {
     }
 }
 
-show!(ReplicaId, |it| "r{}", it.0);
+show!(ReplicaId, |id| "r{}", id.0);
 
 /// One position in one leader's log. Ordered by term first, then by index: this is the paper's
 /// "at least as up-to-date" order (§5.4.1).
@@ -74,7 +74,7 @@ impl Mark {
     }
 }
 
-show!(Mark, |it| "{}@{}", it.index, it.term);
+show!(Mark, |mark| "{}@{}", mark.index, mark.term);
 
 /// What an entry is for. The number is part of the disk and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,7 +1,7 @@
 //! Rejects messages that no correct replica would send, so that a faulty peer can neither crash this process nor
 //! change what is committed here.
 //!
-//! [`Raft::nonsense`] checks each message before it has any effect, and a rejected one changes nothing, not even
+//! [`Raft::find_nonsense`] checks each message before it has any effect, and a rejected one changes nothing, not even
 //! the term. The layer above counts these rejections, and also checks that a node sends messages only for replicas
 //! that the descriptor places on it. The assertions in the rest of the crate can therefore only fail because of a
 //! bug in this code, and are allowed to abort.
@@ -71,7 +71,7 @@ impl Raft {
     /// Returns why no correct replica can have sent this message, or `None` if one can. Takes time linear in the
     /// number of entries.
     #[inline]
-    pub(crate) fn nonsense(&self, message: &Message) -> Option<Nonsense> {
+    pub(crate) fn find_nonsense(&self, message: &Message) -> Option<Nonsense> {
         let term = message.term;
         if term > NUMBER_MAX || largest_number(&message.body) > NUMBER_MAX {
             return Some(Nonsense::NumberTooLarge);
@@ -80,15 +80,15 @@ impl Raft {
             // A message from an old term only gets our term as its reply.
             _ if term < self.term => None,
             Body::Append { prev, entries, .. } => {
-                bad_entries(*prev, entries, term).or_else(|| self.contradiction(*prev, entries))
+                check_entries(*prev, entries, term).or_else(|| self.find_committed_conflict(*prev, entries))
             }
-            Body::InstallSnapshot { mark, membership, .. } => self.bad_snapshot(*mark, membership, term),
-            Body::Quiesce { last } => self.bad_quiesce(*last, term),
+            Body::InstallSnapshot { mark, membership, .. } => self.check_snapshot(*mark, membership, term),
+            Body::Quiesce { last } => self.check_quiesce(*last, term),
             Body::AppendAccepted { matched: index, .. } | Body::AppendRefused { matched: index, .. } => {
-                self.beyond_log(term, *index)
+                self.check_response_index(term, *index)
             }
-            Body::AppendRejected { prev, .. } => self.beyond_log(term, prev.index),
-            Body::HeartbeatReply { read_round, .. } => self.unknown_round(term, *read_round),
+            Body::AppendRejected { prev, .. } => self.check_response_index(term, prev.index),
+            Body::HeartbeatReply { read_round, .. } => self.check_read_round(term, *read_round),
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
             | Body::Vote { .. }
@@ -103,7 +103,7 @@ impl Raft {
 
     /// Finds a mark that conflicts with a committed entry. By Leader Completeness, the leader of our term or a
     /// later one has every entry that is committed here.
-    fn contradiction(&self, prev: Mark, entries: &[Entry]) -> Option<Nonsense> {
+    fn find_committed_conflict(&self, prev: Mark, entries: &[Entry]) -> Option<Nonsense> {
         let marks = std::iter::once(prev).chain(entries.iter().map(|entry| entry.mark));
         let mut committed = marks.take_while(|mark| mark.index <= self.commit);
         committed.find(|mark| self.contradicts(*mark)).map(Nonsense::ContradictsCommitted)
@@ -114,7 +114,7 @@ impl Raft {
         self.log.term_at(mark.index).is_some_and(|term| term != mark.term)
     }
 
-    fn bad_snapshot(&self, mark: Mark, membership: &Membership, term: Term) -> Option<Nonsense> {
+    fn check_snapshot(&self, mark: Mark, membership: &Membership, term: Term) -> Option<Nonsense> {
         let committed_term = self.log.term_at(self.commit).unwrap_or(0);
         if mark.term > term || membership.broken_rule().is_some() {
             return Some(Nonsense::BadSnapshot);
@@ -126,7 +126,7 @@ impl Raft {
         contradicts.then_some(Nonsense::ContradictsCommitted(mark))
     }
 
-    fn bad_quiesce(&self, last: Mark, term: Term) -> Option<Nonsense> {
+    fn check_quiesce(&self, last: Mark, term: Term) -> Option<Nonsense> {
         if last.term > term {
             return Some(Nonsense::EntriesOutOfOrder);
         }
@@ -136,30 +136,30 @@ impl Raft {
 
     /// Checks that a response refers to an index in this leader's log. A follower responds only about entries that
     /// it was sent in this term.
-    fn beyond_log(&self, term: Term, index: Index) -> Option<Nonsense> {
-        let leads = term == self.term && matches!(self.role, Role::Leader(_));
-        (leads && index > self.log.last_index()).then_some(Nonsense::BeyondLog(index))
+    fn check_response_index(&self, term: Term, index: Index) -> Option<Nonsense> {
+        let is_leader_of_term = term == self.term && matches!(self.role, Role::Leader(_));
+        (is_leader_of_term && index > self.log.last_index()).then_some(Nonsense::BeyondLog(index))
     }
 
-    fn unknown_round(&self, term: Term, round: u64) -> Option<Nonsense> {
+    fn check_read_round(&self, term: Term, round: u64) -> Option<Nonsense> {
         let Role::Leader(leader) = &self.role else { return None };
-        let is_ours = term == self.term;
-        (is_ours && round > leader.reads.newest_round()).then_some(Nonsense::UnknownRound(round))
+        let is_current_term = term == self.term;
+        (is_current_term && round > leader.reads.newest_round()).then_some(Nonsense::UnknownRound(round))
     }
 }
 
 /// Returns the largest term or index in a message's body. Entries are skipped, because valid ones directly follow
 /// `prev`, and their terms are bounded by the message's.
 fn largest_number(body: &Body) -> u64 {
-    let of = |mark: &Mark| mark.term.max(mark.index);
+    let larger_field = |mark: &Mark| mark.term.max(mark.index);
     match body {
-        Body::PreVote { last } | Body::Vote { last, .. } | Body::Quiesce { last } => of(last),
-        Body::Append { prev, commit, held_by_all, .. } => of(prev).max(*commit).max(*held_by_all),
+        Body::PreVote { last } | Body::Vote { last, .. } | Body::Quiesce { last } => larger_field(last),
+        Body::Append { prev, commit, held_by_all, .. } => larger_field(prev).max(*commit).max(*held_by_all),
         Body::AppendAccepted { matched, .. } | Body::AppendRefused { matched, .. } => *matched,
-        Body::AppendRejected { prev, hint, .. } => of(prev).max(of(hint)),
+        Body::AppendRejected { prev, hint, .. } => larger_field(prev).max(larger_field(hint)),
         Body::Heartbeat { commit, .. } => *commit,
         Body::ReadIndexReply { index, .. } => *index,
-        Body::InstallSnapshot { mark, .. } => of(mark),
+        Body::InstallSnapshot { mark, .. } => larger_field(mark),
         Body::PreVoteReply { .. }
         | Body::VoteReply { .. }
         | Body::HeartbeatReply { .. }
@@ -172,7 +172,7 @@ fn largest_number(body: &Body) -> u64 {
 /// Checks that the entries are contiguous from `prev`, that their terms neither decrease nor exceed the leader's,
 /// and that each payload is valid and within the size limit.
 #[inline]
-fn bad_entries(prev: Mark, entries: &[Entry], term: Term) -> Option<Nonsense> {
+fn check_entries(prev: Mark, entries: &[Entry], term: Term) -> Option<Nonsense> {
     let mut last = prev;
     for entry in entries {
         if entry.mark.index != last.index + 1 || entry.mark.term < last.term {

@@ -16,7 +16,7 @@
 //! When write 1 completes, its last mark equals the log's. Entry 6 is not safe yet, though, because after a crash
 //! between writes 2 and 3 the replica would recover the shorter log of write 2.
 //!
-//! Invariants: `durable <= handed`, and no write in flight vouches for more than `handed`.
+//! Invariants: `durable <= handed_out`, and no write in flight vouches for more than `handed_out`.
 
 use crate::if_planted;
 use crate::lazy::Lazy;
@@ -33,7 +33,7 @@ pub(crate) struct Ballot {
 
 /// One write in flight.
 #[derive(Clone, Copy, Debug)]
-struct Write {
+struct InFlightWrite {
     id: WriteId,
     /// When this write completes, the current log is durable up to this index. It may be 0.
     vouches_to: Index,
@@ -43,13 +43,13 @@ struct Write {
 #[derive(Debug)]
 pub(crate) struct Writes {
     last_id: WriteId,
-    in_flight: ShortQueue<Write>,
+    in_flight: ShortQueue<InFlightWrite>,
     /// For each write in flight that carries a ballot, the previous ballot. That one remains the durable ballot
     /// until the write completes.
     replaced: Lazy<VecDeque<(WriteId, Ballot)>>,
-    handed: Index,
+    handed_out: Index,
     durable: Index,
-    handed_ballot: Ballot,
+    handed_out_ballot: Ballot,
 }
 
 impl Writes {
@@ -59,9 +59,9 @@ impl Writes {
             last_id: WriteId(0),
             in_flight: ShortQueue::default(),
             replaced: Lazy::default(),
-            handed: last,
+            handed_out: last,
             durable: last,
-            handed_ballot: ballot,
+            handed_out_ballot: ballot,
         }
     }
 
@@ -71,8 +71,8 @@ impl Writes {
     }
 
     /// Highest index that was handed out and not replaced since.
-    pub(crate) fn handed(&self) -> Index {
-        self.handed
+    pub(crate) fn handed_out(&self) -> Index {
+        self.handed_out
     }
 
     /// The newest write that was handed out.
@@ -81,47 +81,47 @@ impl Writes {
     }
 
     /// The last ballot that was handed out.
-    pub(crate) fn handed_ballot(&self) -> Ballot {
-        self.handed_ballot
+    pub(crate) fn handed_out_ballot(&self) -> Ballot {
+        self.handed_out_ballot
     }
 
     /// The newest ballot that is durable.
     #[inline]
     pub(crate) fn durable_ballot(&self) -> Ballot {
-        self.replaced.front().map_or(self.handed_ballot, |&(_, ballot)| ballot)
+        self.replaced.front().map_or(self.handed_out_ballot, |&(_, ballot)| ballot)
     }
 
     /// Handles a truncation of the log from index `from` on.
     pub(crate) fn truncated(&mut self, from: Index) {
-        let keep = from - 1;
-        self.handed = self.handed.min(keep);
-        self.durable = self.durable.min(keep);
+        let last_kept = from - 1;
+        self.handed_out = self.handed_out.min(last_kept);
+        self.durable = self.durable.min(last_kept);
         if_planted!(Planted::OlderWriteVouches => return);
         for write in self.in_flight.iter_mut() {
-            write.vouches_to = keep.min(write.vouches_to);
+            write.vouches_to = last_kept.min(write.vouches_to);
         }
     }
 
-    /// Handles an installed snapshot at `index`, after which the log up to there needs no write. With `all`, the
-    /// entries after it were dropped too.
-    pub(crate) fn installed(&mut self, index: Index, all: bool) {
-        if all {
+    /// Handles an installed snapshot at `index`, after which the log up to there needs no write. With
+    /// `is_log_dropped`, the entries after it were dropped too.
+    pub(crate) fn installed(&mut self, index: Index, is_log_dropped: bool) {
+        if is_log_dropped {
             self.truncated(index + 1);
         }
-        self.handed = self.handed.max(index);
+        self.handed_out = self.handed_out.max(index);
         self.durable = self.durable.max(index);
     }
 
     /// Hands out a write that makes the log durable up to `last` and carries `ballot`, if any.
     #[inline]
     pub(crate) fn begin(&mut self, last: Index, ballot: Option<Ballot>) -> WriteId {
-        assert!(last >= self.handed, "write up to {last} after {} was handed out", self.handed);
+        assert!(last >= self.handed_out, "write up to {last} after {} was handed out", self.handed_out);
         self.last_id.0 += 1;
-        self.handed = last;
+        self.handed_out = last;
         if let Some(ballot) = ballot {
-            self.replaced.push_back((self.last_id, std::mem::replace(&mut self.handed_ballot, ballot)));
+            self.replaced.push_back((self.last_id, std::mem::replace(&mut self.handed_out_ballot, ballot)));
         }
-        self.in_flight.push(Write { id: self.last_id, vouches_to: last });
+        self.in_flight.push(InFlightWrite { id: self.last_id, vouches_to: last });
         self.last_id
     }
 
@@ -135,9 +135,14 @@ impl Writes {
         }
         while let Some(write) = self.in_flight.pop_if(|write| write.id <= id) {
             self.durable = self.durable.max(write.vouches_to);
-            if_planted!(Planted::OlderWriteVouches => self.durable = self.durable.min(self.handed));
+            if_planted!(Planted::OlderWriteVouches => self.durable = self.durable.min(self.handed_out));
         }
-        assert!(self.durable <= self.handed, "durable {} is above handed out {}", self.durable, self.handed);
+        assert!(
+            self.durable <= self.handed_out,
+            "durable {} is above handed out {}",
+            self.durable,
+            self.handed_out
+        );
     }
 }
 
@@ -146,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_write_vouches_for_nothing_that_was_overwritten_twice() {
+    fn completed_write_does_not_make_overwritten_entries_durable() {
         let ballot = Ballot { term: 1, vote: None };
         let mut writes = Writes::new(4, ballot);
         let first = writes.begin(6, None);
@@ -173,12 +178,12 @@ mod tests {
     }
 
     #[test]
-    fn a_ballot_is_durable_with_its_own_write_and_not_before() {
+    fn ballot_becomes_durable_only_when_its_own_write_completes() {
         let of_term = |term| Ballot { term, vote: None };
         let mut writes = Writes::new(0, of_term(1));
         let ballots = [None, Some(2), None, Some(3), None];
         let ids = ballots.map(|term| writes.begin(0, term.map(of_term)));
-        assert_eq!((writes.handed_ballot().term, writes.durable_ballot().term), (3, 1));
+        assert_eq!((writes.handed_out_ballot().term, writes.durable_ballot().term), (3, 1));
         for (id, term) in ids.into_iter().zip([1, 2, 2, 3, 3]) {
             writes.complete(id);
             assert_eq!(writes.durable_ballot().term, term, "after {id:?}");

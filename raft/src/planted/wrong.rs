@@ -4,9 +4,9 @@ use crate::{Membership, Message, Nanos, Nonsense, Raft, ReplicaId, quorum};
 
 /// Handles a message that was meant for the node's previous replica, and responds in that replica's name.
 pub(crate) fn step_as(raft: &mut Raft, now: Nanos, message: &mut Message) -> Result<(), Nonsense> {
-    let me = std::mem::replace(&mut raft.id, message.to);
+    let own_id = std::mem::replace(&mut raft.id, message.to);
     let outcome = raft.step_in_place(now, message);
-    raft.id = me;
+    raft.id = own_id;
     outcome
 }
 
@@ -17,7 +17,7 @@ pub(crate) fn removed_voters(raft: &Raft) -> std::collections::BTreeSet<ReplicaI
 }
 
 /// Counts all votes, including those of replicas that are no longer voters.
-pub(crate) fn count_all(raft: &Raft, votes: &[(ReplicaId, bool)], result: &mut quorum::VoteResult) {
+pub(crate) fn count_all_votes(raft: &Raft, votes: &[(ReplicaId, bool)], result: &mut quorum::VoteResult) {
     let yes = 1 + votes.iter().filter(|(_, granted)| *granted).count();
     if yes >= quorum::majority(raft.members.current.voters.len()) {
         *result = quorum::VoteResult::Won;
@@ -30,6 +30,6 @@ pub(crate) fn union(membership: &Membership) -> Vec<ReplicaId> {
 }
 
 /// Returns the current time as if at most 10 ms could pass between two turns.
-pub(crate) fn next_step(before: Nanos, now: Nanos) -> Nanos {
+pub(crate) fn clamp_clock_step(before: Nanos, now: Nanos) -> Nanos {
     now.min(before.saturating_add(10_000_000))
 }

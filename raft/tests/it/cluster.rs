@@ -19,7 +19,7 @@ pub fn replica(number: usize) -> ReplicaId {
 /// The state that survives a crash.
 #[derive(Clone, Debug)]
 pub struct Disk {
-    pub hard: HardState,
+    pub hard_state: HardState,
     pub base: Mark,
     pub membership: Membership,
     pub entries: Vec<Entry>,
@@ -28,11 +28,11 @@ pub struct Disk {
 /// A disk write that Raft has requested, but that is not durable yet.
 pub struct PendingWrite {
     id: Option<WriteId>,
-    hard: Option<HardState>,
+    hard_state: Option<HardState>,
     entries: Vec<Entry>,
     snapshot: Option<SnapshotInstall>,
     /// The messages to send once this write is durable.
-    after: Vec<Message>,
+    after_persist: Vec<Message>,
 }
 
 /// One replica, with its disk and its pending work.
@@ -73,15 +73,15 @@ pub struct Cluster {
     pub drift_ppm: Vec<i64>,
     /// The highest index that a client may have observed, either because a leader applied it or because a replica
     /// served a read at that read index.
-    pub seen: Index,
+    pub observed_index: Index,
     /// A readable trace of all events.
     pub trace: Vec<String>,
     /// Whether the trace includes messages.
     pub trace_messages: bool,
     /// All entries that are known to be committed, each with the term in which its commit was first observed.
-    pub truth: BTreeMap<Index, (Entry, Term)>,
-    /// Each increase of the last index in `truth`, as the time and the new index.
-    pub truth_rose: Vec<(Nanos, Index)>,
+    pub committed: BTreeMap<Index, (Entry, Term)>,
+    /// Each increase of the last index in `committed`, as the time and the new index.
+    pub commit_times: Vec<(Nanos, Index)>,
     pub leaders: BTreeMap<Term, ReplicaId>,
     ready: Ready,
 }
@@ -98,7 +98,8 @@ impl Cluster {
             learners: (voters + 1..=voters + learners).map(replica).collect(),
             ..Membership::of_voters((1..=voters).map(replica))
         };
-        let disk = Disk { hard: HardState::default(), base: Mark::ZERO, membership, entries: Vec::new() };
+        let disk =
+            Disk { hard_state: HardState::default(), base: Mark::ZERO, membership, entries: Vec::new() };
         let mut cluster = Self {
             nodes: Vec::new(),
             net: VecDeque::new(),
@@ -110,11 +111,11 @@ impl Cluster {
             auto_apply: true,
             promise_ns: 0,
             drift_ppm: vec![0; count],
-            seen: 0,
+            observed_index: 0,
             trace: Vec::new(),
             trace_messages: true,
-            truth: BTreeMap::new(),
-            truth_rose: Vec::new(),
+            committed: BTreeMap::new(),
+            commit_times: Vec::new(),
             leaders: BTreeMap::new(),
             ready: Ready::default(),
         };
@@ -139,7 +140,7 @@ impl Cluster {
         &self.nodes[number - 1]
     }
 
-    pub fn say(&mut self, line: String) {
+    pub fn log_line(&mut self, line: String) {
         self.trace.push(line);
     }
 
@@ -157,11 +158,11 @@ impl Cluster {
     /// Restarts a replica from its disk. Its state machine is reset to the last snapshot.
     pub fn restart(&mut self, number: usize) {
         let node = &mut self.nodes[number - 1];
-        assert!(node.raft.is_none(), "{} runs", node.id);
+        assert!(node.raft.is_none(), "{} is already running", node.id);
         node.incarnation += 1;
         let disk = node.disk.clone();
         let restored = Restored {
-            hard_state: disk.hard,
+            hard_state: disk.hard_state,
             snapshot: disk.base,
             membership: disk.membership,
             entries: disk.entries,
@@ -169,7 +170,7 @@ impl Cluster {
         };
         let seed = self.seed ^ (node.incarnation << 48);
         let is_first = node.incarnation == 1;
-        let now = self.local(number);
+        let now = self.local_time(number);
         let node = &mut self.nodes[number - 1];
         let mut raft = Raft::new(node.id, self.config.clone(), restored, now, seed);
         if !is_first {
@@ -188,20 +189,20 @@ impl Cluster {
     }
 
     /// Returns the time on a node's own clock.
-    pub fn local(&self, number: usize) -> Nanos {
-        self.local_of(number, self.now)
+    pub fn local_time(&self, number: usize) -> Nanos {
+        self.local_time_at(number, self.now)
     }
 
-    fn local_of(&self, number: usize, now: Nanos) -> Nanos {
-        let fast = i128::from(now) * i128::from(self.drift_ppm[number - 1]) / 1_000_000;
-        u64::try_from(i128::from(now) + fast).expect("clocks don't run backwards")
+    fn local_time_at(&self, number: usize, now: Nanos) -> Nanos {
+        let drift_ns = i128::from(now) * i128::from(self.drift_ppm[number - 1]) / 1_000_000;
+        u64::try_from(i128::from(now) + drift_ns).expect("clocks don't run backwards")
     }
 
     /// Restarts a node in `term`, with one entry for each of `terms` as its log. Use it only to set up a test.
     pub fn load(&mut self, number: usize, term: Term, terms: &[Term]) {
         self.crash(number);
         let disk = &mut self.nodes[number - 1].disk;
-        disk.hard.term = term;
+        disk.hard_state.term = term;
         disk.entries =
             (1..).zip(terms).map(|(index, &term)| command(Mark::new(term, index), "old")).collect();
         self.restart(number);
@@ -209,10 +210,10 @@ impl Cluster {
 
     // --- inputs
 
-    /// Runs `act` on a replica, unless it has crashed, and then processes its `Ready`s.
-    pub fn with<T>(&mut self, number: usize, act: impl FnOnce(&mut Raft, Nanos) -> T) -> Option<T> {
-        let now = self.local(number);
-        let result = self.nodes[number - 1].raft.as_mut().map(|raft| act(raft, now));
+    /// Runs `action` on a replica, unless it has crashed, and then processes its `Ready`s.
+    pub fn with<T>(&mut self, number: usize, action: impl FnOnce(&mut Raft, Nanos) -> T) -> Option<T> {
+        let now = self.local_time(number);
+        let result = self.nodes[number - 1].raft.as_mut().map(|raft| action(raft, now));
         self.process(number);
         self.check_reads_by_clock();
         result
@@ -231,17 +232,17 @@ impl Cluster {
         }
         let text = describe(&message);
         if self.trace_messages {
-            self.say(text.clone());
+            self.log_line(text.clone());
         }
         if let Some(Err(nonsense)) = self.with(to, |raft, now| raft.step(now, message)) {
-            panic!("a working replica is taken for a faulty one: {nonsense}: {text}");
+            panic!("a correct replica's message was rejected: {nonsense}: {text}");
         }
     }
 
     /// Ticks every replica whose deadline has passed.
     pub fn tick(&mut self) {
         for number in 1..=self.nodes.len() {
-            let now = self.local(number);
+            let now = self.local_time(number);
             if self.nodes[number - 1].raft.as_ref().is_some_and(|raft| raft.deadline() <= now) {
                 self.with(number, |raft, now| raft.tick(now));
             }
@@ -266,10 +267,10 @@ impl Cluster {
         if let Some(snapshot) = write.snapshot {
             raft.snapshot_installed(snapshot.mark);
             node.to_apply.clear();
-            self.say(format!("{} installed a snapshot at {}", replica(number), snapshot.mark));
+            self.log_line(format!("{} installed a snapshot at {}", replica(number), snapshot.mark));
         }
-        for message in write.after {
-            self.post(message);
+        for message in write.after_persist {
+            self.send(message);
         }
         self.process(number);
         self.check_reads_by_clock();
@@ -283,8 +284,8 @@ impl Cluster {
         let raft = node.raft.as_mut().expect("a crashed node applies nothing");
         raft.applied(last);
         let served = node.reads.iter().map(|(_, index)| *index).filter(|index| *index <= last).max();
-        let told = if raft.is_leader() { Some(last) } else { served };
-        self.seen = self.seen.max(told.unwrap_or(0));
+        let observed = if raft.is_leader() { Some(last) } else { served };
+        self.observed_index = self.observed_index.max(observed.unwrap_or(0));
         self.process(number);
     }
 
@@ -312,12 +313,12 @@ impl Cluster {
         let body = Body::InstallSnapshot { mark, membership: raft.membership_at(index).clone(), stamp };
         let message = Message { from: replica(from), to: replica(to), term: raft.term(), body };
         self.nodes[from - 1].snapshots_needed.retain(|peer| *peer != replica(to));
-        self.post(message);
+        self.send(message);
     }
 
     // --- outputs
 
-    fn post(&mut self, message: Message) {
+    fn send(&mut self, message: Message) {
         if self.side[message.from.get() as usize - 1] == self.side[message.to.get() as usize - 1] {
             self.net.push_back(message);
         }
@@ -325,15 +326,15 @@ impl Cluster {
 
     /// Processes a replica's `Ready`s until it has no more work.
     pub fn process(&mut self, number: usize) {
-        let mut rounds = 0;
+        let mut iterations = 0;
         while self.nodes[number - 1].raft.as_ref().is_some_and(Raft::has_ready) {
-            rounds += 1;
-            assert!(rounds < 1000, "r{number} is never done: {:?}", self.nodes[number - 1].raft);
+            iterations += 1;
+            assert!(iterations < 1000, "r{number} never runs out of work: {:?}", self.nodes[number - 1].raft);
             let mut ready = std::mem::take(&mut self.ready);
             if let Some(raft) = &mut self.nodes[number - 1].raft {
                 raft.ready(&mut ready);
             }
-            self.carry_out(number, &mut ready);
+            self.handle_ready(number, &mut ready);
             self.ready = ready;
             self.check(number);
         }
@@ -345,39 +346,39 @@ impl Cluster {
         }
     }
 
-    fn carry_out(&mut self, number: usize, ready: &mut Ready) {
+    fn handle_ready(&mut self, number: usize, ready: &mut Ready) {
         let id = replica(number);
-        if let Some(news) = ready.leadership {
-            self.say(match news.leader {
-                Some(_) if news.is_self => format!("{id} leads term {}", news.term),
-                Some(leader) => format!("{id} follows {leader} in term {}", news.term),
-                None => format!("{id} knows no leader in term {}", news.term),
+        if let Some(leadership) = ready.leadership {
+            self.log_line(match leadership.leader {
+                Some(_) if leadership.is_self => format!("{id} leads term {}", leadership.term),
+                Some(leader) => format!("{id} follows {leader} in term {}", leadership.term),
+                None => format!("{id} knows no leader in term {}", leadership.term),
             });
         }
         for message in ready.messages.drain(..) {
-            self.post(message);
+            self.send(message);
         }
         let committed = self.node(number).raft().slice(ready.committed.clone());
         let committed: Vec<_> = committed.expect("not compacted yet").cloned().collect();
         for entry in &committed {
-            self.say(format!("{id} applies {}", describe_entry(entry)));
+            self.log_line(format!("{id} applies {}", describe_entry(entry)));
             self.check_committed(number, entry);
         }
         for read in &ready.reads {
-            self.say(format!("{id} may serve read {} at {}", read.context, read.index));
+            self.log_line(format!("{id} may serve read {} at {}", read.context, read.index));
         }
         for context in &ready.reads_dropped {
-            self.say(format!("{id} drops read {context}"));
+            self.log_line(format!("{id} drops read {context}"));
         }
         for peer in &ready.snapshots_needed {
-            self.say(format!("{id} needs a snapshot for {peer}"));
+            self.log_line(format!("{id} needs a snapshot for {peer}"));
         }
         let node = &mut self.nodes[number - 1];
         node.to_apply.extend(committed);
         node.reads.extend(ready.reads.iter().map(|read| (read.context, read.index)));
         let applied = node.raft().applied_index();
         let served = ready.reads.iter().map(|read| read.index).filter(|index| *index <= applied).max();
-        self.seen = self.seen.max(served.unwrap_or(0));
+        self.observed_index = self.observed_index.max(served.unwrap_or(0));
         node.reads_dropped.append(&mut ready.reads_dropped);
         node.snapshots_needed.append(&mut ready.snapshots_needed);
         self.queue_write(number, ready);
@@ -385,20 +386,20 @@ impl Cluster {
 
     fn queue_write(&mut self, number: usize, ready: &mut Ready) {
         let node = &mut self.nodes[number - 1];
-        let after: Vec<_> = ready.messages_after_persist.drain(..).collect();
+        let after_persist: Vec<_> = ready.messages_after_persist.drain(..).collect();
         if ready.write.is_none() && node.pending.is_empty() {
-            for message in after {
-                self.post(message);
+            for message in after_persist {
+                self.send(message);
             }
             return;
         }
-        if ready.write.is_some() || !after.is_empty() {
+        if ready.write.is_some() || !after_persist.is_empty() {
             node.pending.push_back(PendingWrite {
                 id: ready.write,
-                hard: ready.hard_state,
+                hard_state: ready.hard_state,
                 entries: std::mem::take(&mut ready.entries),
                 snapshot: ready.snapshot.take(),
-                after,
+                after_persist,
             });
             if !self.auto_persist && self.trace_messages {
                 let line = self.nodes[number - 1].pending.back().map(|write| write.describe(number));
@@ -412,18 +413,18 @@ impl Cluster {
     fn check(&mut self, number: usize) {
         let node = &self.nodes[number - 1];
         let raft = node.raft();
-        check_membership_in_force(raft, &node.disk);
+        check_effective_membership(raft, &node.disk);
         if raft.is_leader() {
             let term = raft.term();
             let id = raft.id();
             let elected = *self.leaders.entry(term).or_insert(id);
             assert!(elected == id, "Election Safety: {elected} and {id} lead term {term}");
-            for (entry, seen_in) in self.truth.values() {
+            for (entry, seen_in) in self.committed.values() {
                 let Mark { term: entry_term, index } = entry.mark;
                 if *seen_in < term && index >= raft.first_index() {
-                    let held = raft.term_at(index);
+                    let held_term = raft.term_at(index);
                     assert!(
-                        held == Some(entry_term),
+                        held_term == Some(entry_term),
                         "Leader Completeness: {id} of {term} lacks {}",
                         entry.mark
                     );
@@ -445,10 +446,15 @@ impl Cluster {
             let Some(raft) = &node.raft else { continue };
             let fresh_at = raft.fresh_at();
             let applied = raft.applied_index();
-            let before = self.truth_rose.partition_point(|(rose, _)| self.local_of(at + 1, *rose) < fresh_at);
-            let floor = self.truth_rose[..before].last().map_or(0, |(_, index)| *index);
+            let before = self
+                .commit_times
+                .partition_point(|(committed_at, _)| self.local_time_at(at + 1, *committed_at) < fresh_at);
+            let floor = self.commit_times[..before].last().map_or(0, |(_, index)| *index);
             let id = node.id;
-            assert!(applied >= floor, "{id} at {applied} is as of {fresh_at}, when {floor} was committed");
+            assert!(
+                applied >= floor,
+                "{id} has applied {applied}, but claims to be fresh at {fresh_at}, when {floor} was committed"
+            );
         }
     }
 
@@ -457,26 +463,31 @@ impl Cluster {
     pub fn check_leases(&self) {
         for (at, node) in self.nodes.iter().enumerate() {
             let Some(raft) = &node.raft else { continue };
-            let Some(lease) = raft.lease().filter(|lease| self.local(at + 1) < lease.until) else { continue };
+            let Some(lease) = raft.lease().filter(|lease| self.local_time(at + 1) < lease.until) else {
+                continue;
+            };
             let newest = self.leaders.keys().last().copied().unwrap_or(0);
             let id = node.id;
             assert!(
                 lease.term >= newest,
-                "stale read: {id} holds a lease of {}, led is {newest}",
+                "stale read: {id} holds a lease of term {}, but term {newest} has a leader",
                 lease.term
             );
             let applied = raft.applied_index();
-            let seen = self.seen;
-            assert!(applied >= seen, "stale read: {id} holds a lease at {applied}, {seen} was seen");
+            let observed_index = self.observed_index;
+            assert!(
+                applied >= observed_index,
+                "stale read: {id} holds a lease at {applied}, {observed_index} was seen"
+            );
         }
     }
 
     fn check_committed(&mut self, number: usize, entry: &Entry) {
         let term = self.nodes[number - 1].raft().term();
-        if self.truth.keys().last().is_none_or(|last| *last < entry.mark.index) {
-            self.truth_rose.push((self.now, entry.mark.index));
+        if self.committed.keys().last().is_none_or(|last| *last < entry.mark.index) {
+            self.commit_times.push((self.now, entry.mark.index));
         }
-        let (known, _) = self.truth.entry(entry.mark.index).or_insert_with(|| (entry.clone(), term));
+        let (known, _) = self.committed.entry(entry.mark.index).or_insert_with(|| (entry.clone(), term));
         assert!(known == entry, "State Machine Safety: r{number} applies {entry:?}, another {known:?}");
     }
 
@@ -508,20 +519,25 @@ impl Cluster {
 }
 
 /// Checks that the effective membership is the latest one in the log, or the stored one if the log has none (paper §6).
-fn check_membership_in_force(raft: &Raft, disk: &Disk) {
+fn check_effective_membership(raft: &Raft, disk: &Disk) {
     let entries = raft.entries(raft.first_index(), raft.last_mark().index, usize::MAX);
     let newest = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
-    let from_log = newest.map(|entry| Membership::decode(&entry.data).expect("it was let in").0);
+    let from_log = newest.map(|entry| Membership::decode(&entry.data).expect("the entry was validated").0);
     let expected = from_log.as_ref().unwrap_or(&disk.membership);
-    let in_force = raft.membership();
-    assert!(in_force == expected, "{}: {in_force:?} is in force, not {expected:?}", raft.id());
+    let effective = raft.membership();
+    assert!(effective == expected, "{}: {effective:?} is in effect, instead of {expected:?}", raft.id());
 }
 
 impl PendingWrite {
     fn save(&self, disk: &mut Disk) {
-        if let Some(hard) = self.hard {
-            assert!(hard.term >= disk.hard.term, "the durable term fell: {:?} after {:?}", hard, disk.hard);
-            disk.hard = hard;
+        if let Some(hard_state) = self.hard_state {
+            assert!(
+                hard_state.term >= disk.hard_state.term,
+                "the durable term fell: {:?} after {:?}",
+                hard_state,
+                disk.hard_state
+            );
+            disk.hard_state = hard_state;
         }
         if let Some(first) = self.entries.first() {
             disk.entries.retain(|entry| entry.mark.index < first.mark.index);
@@ -543,9 +559,9 @@ impl PendingWrite {
     fn describe(&self, number: usize) -> Option<String> {
         let id = self.id?;
         let mut line = format!("r{number} write {}:", id.0);
-        if let Some(hard) = self.hard {
-            let vote = hard.vote.map_or("nobody".into(), |vote| vote.to_string());
-            line += &format!(" term {} vote {vote}", hard.term);
+        if let Some(hard_state) = self.hard_state {
+            let vote = hard_state.vote.map_or("nobody".into(), |vote| vote.to_string());
+            line += &format!(" term {} vote {vote}", hard_state.term);
         }
         for entry in self.entries.iter() {
             line += &format!(" {}", describe_entry(entry));

@@ -41,7 +41,7 @@ fn start(number: u64, term: Term, entries: Vec<Entry>) -> Raft {
 }
 
 /// Returns all messages that `raft` wants to send. Its writes become durable immediately.
-fn said(raft: &mut Raft, ready: &mut Ready) -> Vec<Message> {
+fn drain_messages(raft: &mut Raft, ready: &mut Ready) -> Vec<Message> {
     let mut messages = Vec::new();
     while raft.has_ready() {
         raft.ready(ready);
@@ -58,28 +58,28 @@ fn said(raft: &mut Raft, ready: &mut Ready) -> Vec<Message> {
 }
 
 /// Lets replica 1 win replica 2's vote and replicate its log to it. Returns the number of rejected probes.
-fn refused_until_equal(leader: &mut Raft, follower: &mut Raft) -> u64 {
+fn count_rejected_probes(leader: &mut Raft, follower: &mut Raft) -> u64 {
     const NOW: u64 = 1_000_000_000;
     let mut ready = Ready::default();
-    let mut refused = 0;
+    let mut rejected = 0;
     leader.campaign(NOW);
     loop {
-        for message in said(leader, &mut ready) {
+        for message in drain_messages(leader, &mut ready) {
             // Replica 3 is down.
             if message.to == replica(2) {
-                follower.step(NOW, message).expect("sense");
+                follower.step(NOW, message).expect("the message is valid");
             }
         }
-        let answers = said(follower, &mut ready);
-        if answers.is_empty() {
-            return refused;
+        let responses = drain_messages(follower, &mut ready);
+        if responses.is_empty() {
+            return rejected;
         }
-        for answer in answers {
-            refused += u64::from(matches!(answer.body, Body::AppendRejected { .. }));
-            leader.step(NOW, answer).expect("sense");
+        for response in responses {
+            rejected += u64::from(matches!(response.body, Body::AppendRejected { .. }));
+            leader.step(NOW, response).expect("the message is valid");
         }
         // The comparison is strict because the accepted probe also takes a round trip.
-        assert!(refused < ROUND_TRIPS_MAX, "{refused} probes were refused");
+        assert!(rejected < ROUND_TRIPS_MAX, "{rejected} probes were rejected");
     }
 }
 
@@ -90,7 +90,7 @@ fn last(raft: &Raft) -> (Index, Term) {
 /// The follower's divergent entries have even terms. The leader's have the odd terms in between in the first case, and
 /// a single newer term in the second.
 #[test]
-fn a_million_divergent_entries_of_fifty_terms_are_passed_in_as_many_round_trips() {
+fn conflict_search_takes_one_round_trip_per_divergent_term() {
     let even = (1..=TERMS).map(|n| 2 * n);
     let odd = (1..=TERMS).map(|n| 2 * n + 1);
     let newest = 2 * TERMS + 1;
@@ -98,10 +98,10 @@ fn a_million_divergent_entries_of_fifty_terms_are_passed_in_as_many_round_trips(
     for (case, entries) in leaders.into_iter().enumerate() {
         let mut leader = start(1, newest, entries);
         let mut follower = start(2, newest, log(DIVERGENT, even.clone()));
-        let refused = refused_until_equal(&mut leader, &mut follower);
+        let rejected = count_rejected_probes(&mut leader, &mut follower);
         assert!(leader.is_leader(), "case {case}");
         assert_eq!(last(&leader), last(&follower), "case {case}");
         assert_eq!(leader.commit(), leader.last_mark().index, "case {case}");
-        assert!(refused > 0, "case {case}: the logs agreed from the start");
+        assert!(rejected > 0, "case {case}: the logs agreed from the start");
     }
 }

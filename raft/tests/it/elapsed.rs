@@ -24,7 +24,7 @@ fn take_inbox(cluster: &mut Cluster, number: usize) -> VecDeque<Message> {
 }
 
 /// Returns three voters, of which replica 1 is the leader and has a lease.
-fn led() -> Cluster {
+fn cluster_with_leader() -> Cluster {
     let mut cluster = Cluster::new(3, 0, Config::default(), 1);
     cluster.allow_promises(PROMISE);
     cluster.with(1, |raft, now| raft.campaign(now));
@@ -36,8 +36,8 @@ fn led() -> Cluster {
 /// The leader stalls while responses to its heartbeats are in flight. When it finally receives them, their promises
 /// have expired and must not renew its lease.
 #[test]
-fn a_leader_that_stood_still_has_no_lease_whatever_it_hears_first() {
-    let mut cluster = led();
+fn stalled_leader_gets_no_lease_from_delayed_responses() {
+    let mut cluster = cluster_with_leader();
     cluster.now += 30 * MS;
     cluster.beat();
     for number in [2, 3] {
@@ -46,8 +46,8 @@ fn a_leader_that_stood_still_has_no_lease_whatever_it_hears_first() {
             cluster.deliver(beat);
         }
     }
-    let answers = take_inbox(&mut cluster, 1);
-    assert_eq!(answers.len(), 2, "{answers:?}");
+    let responses = take_inbox(&mut cluster, 1);
+    assert_eq!(responses.len(), 2, "{responses:?}");
     // While the leader is stalled, the others elect a new one.
     cluster.now += STALL;
     cluster.side = vec![1, 0, 0];
@@ -55,18 +55,18 @@ fn a_leader_that_stood_still_has_no_lease_whatever_it_hears_first() {
     deliver_all(&mut cluster);
     assert_eq!(cluster.leader(), Some(2));
     cluster.side.fill(0);
-    for answer in answers {
-        cluster.deliver(answer);
+    for response in responses {
+        cluster.deliver(response);
         let raft = cluster.node(1).raft();
-        assert!(raft.is_leader(), "nobody has told it");
-        assert_eq!(raft.lease(), None, "promises of {STALL} ns ago");
+        assert!(raft.is_leader(), "the old leader has not learned of the new term");
+        assert_eq!(raft.lease(), None, "promises from {STALL} ns ago must not renew the lease");
     }
 }
 
 #[test]
-fn late_ticks_end_neither_a_promise_nor_a_lease() {
+fn burst_of_late_ticks_expires_neither_promise_nor_lease() {
     const LATE_TICKS: usize = 50;
-    let mut cluster = led();
+    let mut cluster = cluster_with_leader();
     cluster.now += STALL;
     // After the stall, the replicas exchange a heartbeat before they receive the ticks that they missed.
     cluster.beat();
@@ -85,5 +85,5 @@ fn late_ticks_end_neither_a_promise_nor_a_lease() {
     cluster.with(1, |raft, now| raft.tick(now));
     cluster.with(2, |raft, now| raft.tick(now));
     assert_eq!(cluster.node(1).raft().lease(), None);
-    assert!(!cluster.node(2).raft().is_bound(), "one late tick is as good as many");
+    assert!(!cluster.node(2).raft().is_bound(), "a single tick must expire the promise");
 }

@@ -9,7 +9,7 @@ fn id(number: u64) -> ReplicaId {
 }
 
 /// Starts an incarnation of replica 1 of three, whose clock begins at 1 s.
-fn life(seed: u64) -> Raft {
+fn start_incarnation(seed: u64) -> Raft {
     let restored = Restored {
         hard_state: HardState { term: 1, vote: None, commit: 0 },
         snapshot: Mark::ZERO,
@@ -21,10 +21,10 @@ fn life(seed: u64) -> Raft {
 }
 
 /// Delivers a heartbeat that echoes the stamp `echo`, and returns the new stamp from the response.
-fn hear(raft: &mut Raft, now: Nanos, echo: u64) -> u64 {
+fn deliver_heartbeat(raft: &mut Raft, now: Nanos, echo: u64) -> u64 {
     let stamp = LeaderStamp { sent_at_ns: 1, echo };
     let body = Body::Heartbeat { commit: 0, read_round: 0, stamp };
-    raft.step(now, Message { from: id(2), to: id(1), term: 1, body }).expect("it makes sense");
+    raft.step(now, Message { from: id(2), to: id(1), term: 1, body }).expect("the message is valid");
     let mut ready = Ready::default();
     raft.ready(&mut ready);
     let stamp_of = |message: &Message| match message.body {
@@ -37,9 +37,9 @@ fn hear(raft: &mut Raft, now: Nanos, echo: u64) -> u64 {
 /// Checks that the test below detects the bug that it guards against.
 #[cfg(feature = "planted")]
 #[test]
-fn a_stamp_without_a_mark_of_its_life_is_taken_for_a_time() {
+fn planted_stamp_without_incarnation_offset_is_detected() {
     plant(Some(Planted::StampOfFormerLife));
-    let outcome = std::panic::catch_unwind(a_stamp_of_a_former_life_says_nothing);
+    let outcome = std::panic::catch_unwind(freshness_stamp_from_before_restart_is_ignored);
     plant(None);
     assert!(outcome.is_err());
 }
@@ -47,16 +47,16 @@ fn a_stamp_without_a_mark_of_its_life_is_taken_for_a_time() {
 /// After a follower restarts, the leader may still echo a stamp from its previous incarnation. The follower's clock has
 /// started over and shows the same times again, so the old stamp must be ignored.
 #[test]
-fn a_stamp_of_a_former_life_says_nothing() {
-    let mut first = life(7);
-    let stamp = hear(&mut first, 1500 * MS, 0);
-    assert_eq!(first.fresh_at(), 0, "nothing came back yet");
-    hear(&mut first, 1600 * MS, stamp);
+fn freshness_stamp_from_before_restart_is_ignored() {
+    let mut first = start_incarnation(7);
+    let stamp = deliver_heartbeat(&mut first, 1500 * MS, 0);
+    assert_eq!(first.fresh_at(), 0, "no stamp has been echoed yet");
+    deliver_heartbeat(&mut first, 1600 * MS, stamp);
     assert_eq!(first.fresh_at(), 1500 * MS);
-    let mut second = life(8);
-    hear(&mut second, 2000 * MS, stamp);
-    assert_eq!(second.fresh_at(), 0, "that was another life's 1.5 s");
-    let stamp = hear(&mut second, 2100 * MS, 0);
-    hear(&mut second, 2200 * MS, stamp);
+    let mut second = start_incarnation(8);
+    deliver_heartbeat(&mut second, 2000 * MS, stamp);
+    assert_eq!(second.fresh_at(), 0, "the stamp is from the previous incarnation");
+    let stamp = deliver_heartbeat(&mut second, 2100 * MS, 0);
+    deliver_heartbeat(&mut second, 2200 * MS, stamp);
     assert_eq!(second.fresh_at(), 2100 * MS);
 }

@@ -17,7 +17,7 @@ pub fn start(number: u64) -> Raft {
     Raft::new(replica(number), Config::default(), restored, 0, 1)
 }
 
-pub fn said(raft: &mut Raft) -> Vec<Message> {
+pub fn drain_messages(raft: &mut Raft) -> Vec<Message> {
     let mut messages = Vec::new();
     let mut ready = Ready::default();
     while raft.has_ready() {
@@ -34,24 +34,24 @@ pub fn said(raft: &mut Raft) -> Vec<Message> {
     messages
 }
 
-/// Delivers messages until none is left. Only the first `hear` replicas receive theirs, and the rest are dropped.
-pub fn settle(group: &mut [Raft], hear: usize) {
+/// Delivers messages until none is left. Only the first `reachable` replicas receive theirs, and the rest are dropped.
+pub fn settle(group: &mut [Raft], reachable: usize) {
     loop {
-        let messages: Vec<_> = group.iter_mut().flat_map(said).collect();
+        let messages: Vec<_> = group.iter_mut().flat_map(drain_messages).collect();
         if messages.is_empty() {
             return;
         }
         for message in messages {
             let to = message.to.get() as usize - 1;
-            if to < hear {
-                group[to].step(0, message).expect("working replicas make sense");
+            if to < reachable {
+                group[to].step(0, message).expect("the message is valid");
             }
         }
     }
 }
 
 /// Returns a group in which replica 1 is the leader, and all replicas have its no-op entry.
-pub fn led_by_the_first() -> Vec<Raft> {
+pub fn group_led_by_first() -> Vec<Raft> {
     let mut group: Vec<_> = (1..=3).map(start).collect();
     group[0].campaign(0);
     settle(&mut group, 3);

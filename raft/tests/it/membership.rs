@@ -55,7 +55,7 @@ fn change_to(at: usize, role: Role) -> Change {
 }
 
 /// Returns the error that is expected if the replica already has the requested role.
-fn refusal(at: usize, role: Role) -> ChangeError {
+fn no_effect_error(at: usize, role: Role) -> ChangeError {
     let replica = replica(at + 1);
     match role {
         Role::Absent => ChangeError::NotAMember { replica },
@@ -86,15 +86,19 @@ fn quorums_intersect(a: &Membership, b: &Membership) -> bool {
 }
 
 /// Checks the invariants of a membership replica by replica, without using `broken_rule`.
-fn obeys_the_rules(m: &Membership) -> bool {
-    let lists = [&m.voters, &m.voters_outgoing, &m.learners, &m.learners_next];
+fn is_valid(membership: &Membership) -> bool {
+    let lists =
+        [&membership.voters, &membership.voters_outgoing, &membership.learners, &membership.learners_next];
     let sorted = lists.iter().all(|list| list.windows(2).all(|pair| pair[0] < pair[1]));
     let roles_fit = (1..=REPLICAS).map(replica).all(|id| {
         let [voter, outgoing, learner, demoted] = lists.map(|list| list.contains(&id));
         !(learner && (voter || outgoing)) && (!demoted || outgoing && !voter)
     });
-    let joint = !m.voters_outgoing.is_empty();
-    sorted && roles_fit && !m.voters.is_empty() && (joint || m.learners_next.is_empty() && !m.auto_leave)
+    let joint = !membership.voters_outgoing.is_empty();
+    sorted
+        && roles_fit
+        && !membership.voters.is_empty()
+        && (joint || membership.learners_next.is_empty() && !membership.auto_leave)
 }
 
 /// Visits every pair of a current configuration and target roles, together with the joint change between them. That
@@ -111,7 +115,7 @@ fn for_each_joint_change(mut visit: impl FnMut(&Roles, &Roles, &[Change])) {
 }
 
 #[test]
-fn a_simple_change_gives_what_was_asked_or_names_why_not() {
+fn simple_change_yields_requested_membership_or_specific_error() {
     let mut accepted = 0;
     for old in plain_configurations() {
         for at in 0..REPLICAS {
@@ -119,7 +123,7 @@ fn a_simple_change_gives_what_was_asked_or_names_why_not() {
                 let mut wanted = old;
                 wanted[at] = role;
                 let expected = if old[at] == role {
-                    Err(refusal(at, role))
+                    Err(no_effect_error(at, role))
                 } else if !wanted.contains(&Role::Voter) {
                     Err(ChangeError::NoVoters { replica: replica(at + 1) })
                 } else {
@@ -144,7 +148,7 @@ fn old_and_new_majorities_of_a_simple_change_intersect() {
             for role in [Role::Absent, Role::Learner, Role::Voter] {
                 let Ok(new) = old.simple(change_to(at, role)) else { continue };
                 assert!(quorums_intersect(&old, &new), "{old:?} {new:?}");
-                assert!(obeys_the_rules(&new), "{new:?}");
+                assert!(is_valid(&new), "{new:?}");
             }
         }
     }
@@ -152,7 +156,7 @@ fn old_and_new_majorities_of_a_simple_change_intersect() {
 
 /// Shows that the check above can fail: changing two voters at once allows disjoint quorums.
 #[test]
-fn majorities_of_larger_steps_need_not_intersect() {
+fn changing_two_voters_at_once_allows_disjoint_quorums() {
     let of = |numbers: &[usize]| Membership::of_voters(numbers.iter().copied().map(replica));
     assert!(!quorums_intersect(&of(&[1]), &of(&[1, 2, 3])));
     assert!(!quorums_intersect(&of(&[1, 2, 3]), &of(&[1])));
@@ -160,7 +164,7 @@ fn majorities_of_larger_steps_need_not_intersect() {
 }
 
 #[test]
-fn a_joint_quorum_intersects_those_before_and_after() {
+fn joint_quorum_intersects_old_and_new_quorums() {
     for_each_joint_change(|old, _, changes| {
         let old = membership_of(old);
         let Ok(joint) = old.enter_joint(changes, true) else { return };
@@ -168,13 +172,13 @@ fn a_joint_quorum_intersects_those_before_and_after() {
         assert!(quorums_intersect(&old, &joint), "{old:?} {joint:?}");
         assert!(quorums_intersect(&joint, &joint), "{joint:?}");
         assert!(quorums_intersect(&joint, &new), "{joint:?} {new:?}");
-        assert!(obeys_the_rules(&joint), "{joint:?}");
-        assert!(obeys_the_rules(&new), "{new:?}");
+        assert!(is_valid(&joint), "{joint:?}");
+        assert!(is_valid(&new), "{new:?}");
     });
 }
 
 #[test]
-fn entering_and_leaving_gives_what_was_asked() {
+fn entering_and_leaving_joint_configuration_yields_requested_membership() {
     let mut accepted = 0;
     for_each_joint_change(|old, wanted, changes| {
         let before = membership_of(old);
@@ -187,7 +191,7 @@ fn entering_and_leaving_gives_what_was_asked() {
                 assert_eq!(joint, Err(ChangeError::NoVoters { replica: last }));
             } else {
                 accepted += 1;
-                let joint = joint.expect("nothing speaks against it");
+                let joint = joint.expect("the change is valid");
                 assert_eq!(joint.auto_leave, auto_leave);
                 assert_eq!(joint.voters, ids_of(wanted, Role::Voter));
                 assert_eq!(joint.voters_outgoing, before.voters);
@@ -221,12 +225,12 @@ fn the_order_of_joint_changes_does_not_matter() {
 }
 
 #[test]
-fn one_impossible_change_refuses_the_whole_joint_change() {
+fn one_invalid_change_rejects_the_whole_joint_change() {
     for_each_joint_change(|old, wanted, changes| {
         let before = membership_of(old);
         for at in (0..REPLICAS).filter(|&at| old[at] == wanted[at]) {
             let with_none = [changes, &[change_to(at, old[at])]].concat();
-            assert_eq!(before.enter_joint(&with_none, true), Err(refusal(at, old[at])));
+            assert_eq!(before.enter_joint(&with_none, true), Err(no_effect_error(at, old[at])));
         }
         for change in changes {
             for role in [Role::Absent, Role::Learner, Role::Voter] {
@@ -239,7 +243,7 @@ fn one_impossible_change_refuses_the_whole_joint_change() {
 }
 
 #[test]
-fn a_joint_configuration_is_left_before_anything_else_changes() {
+fn joint_configuration_rejects_changes_until_it_is_left() {
     for_each_joint_change(|old, _, changes| {
         let old = membership_of(old);
         assert_eq!(old.leave_joint(), Err(ChangeError::NotJoint));
@@ -247,9 +251,9 @@ fn a_joint_configuration_is_left_before_anything_else_changes() {
         let before = joint.clone();
         for at in 0..REPLICAS {
             for role in [Role::Absent, Role::Learner, Role::Voter] {
-                let refused = ChangeError::AlreadyJoint { replica: replica(at + 1) };
-                assert_eq!(joint.simple(change_to(at, role)), Err(refused));
-                assert_eq!(joint.enter_joint(&[change_to(at, role)], true), Err(refused));
+                let error = ChangeError::AlreadyJoint { replica: replica(at + 1) };
+                assert_eq!(joint.simple(change_to(at, role)), Err(error));
+                assert_eq!(joint.enter_joint(&[change_to(at, role)], true), Err(error));
             }
         }
         assert_eq!(joint, before);
@@ -258,21 +262,26 @@ fn a_joint_configuration_is_left_before_anything_else_changes() {
 
 /// Checks all 2^12 combinations of the four lists over three replicas, whether valid or not, and also unsorted lists.
 #[test]
-fn broken_rules_are_found() {
+fn broken_rule_detects_exactly_the_invalid_memberships() {
     let list = |bits: usize| (0..3).filter(|at| bits >> at & 1 == 1).map(|at| replica(at + 1)).collect();
-    let mut sound = 0;
+    let mut valid = 0;
     for code in 0..2 * 8_usize.pow(4) {
-        let m = Membership {
+        let membership = Membership {
             voters: list(code & 7),
             voters_outgoing: list(code >> 3 & 7),
             learners: list(code >> 6 & 7),
             learners_next: list(code >> 9 & 7),
             auto_leave: code >> 12 == 1,
         };
-        assert_eq!(m.broken_rule().is_none(), obeys_the_rules(&m), "{m:?}: {:?}", m.broken_rule());
-        sound += usize::from(m.broken_rule().is_none());
+        assert_eq!(
+            membership.broken_rule().is_none(),
+            is_valid(&membership),
+            "{membership:?}: {:?}",
+            membership.broken_rule()
+        );
+        valid += usize::from(membership.broken_rule().is_none());
     }
-    assert!(sound > 100, "{sound}");
+    assert!(valid > 100, "{valid}");
     for voters in [vec![replica(2), replica(1)], vec![replica(1), replica(1)]] {
         assert!(Membership { voters, ..Membership::default() }.broken_rule().is_some());
     }
@@ -281,23 +290,23 @@ fn broken_rules_are_found() {
 /// For every joint configuration and every combination of its members' votes or acknowledgements, compares the result
 /// with a brute-force search over all quorums.
 #[test]
-fn joint_arithmetic_agrees_with_all_subsets() {
+fn joint_vote_and_commit_match_brute_force_over_all_quorums() {
     let sets = 0..1_usize << REPLICAS;
     let votes = assignments(&[None, Some(true), Some(false)]);
     let acks = assignments(&[0, 1, 2]);
-    for halves in
+    for (incoming, outgoing) in
         sets.clone().skip(1).flat_map(|incoming| sets.clone().map(move |outgoing| (incoming, outgoing)))
     {
         let list =
             |set: usize| (0..REPLICAS).filter(|at| set >> at & 1 == 1).map(|at| replica(at + 1)).collect();
-        let voters = list(halves.0);
-        let voters_outgoing = list(halves.1);
+        let voters = list(incoming);
+        let voters_outgoing = list(outgoing);
         let membership = Membership { voters, voters_outgoing, ..Membership::default() };
         let quorums: Vec<_> = sets.clone().filter(|&set| is_quorum(&membership, set)).collect();
         let at = |id: ReplicaId| id.get() as usize - 1;
         for vote in &votes {
-            let all = |set: usize, may: fn(Option<bool>) -> bool| {
-                (0..REPLICAS).all(|at| set >> at & 1 == 0 || may(vote[at]))
+            let all = |set: usize, accepts: fn(Option<bool>) -> bool| {
+                (0..REPLICAS).all(|at| set >> at & 1 == 0 || accepts(vote[at]))
             };
             let expected = if quorums.iter().any(|&set| all(set, |vote| vote == Some(true))) {
                 VoteResult::Won

@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 
 const MS: u64 = 1_000_000;
 
-/// Returns a number within 2 of one of `reals`, or occasionally an extreme value.
-fn near(random: &mut Random, reals: &[u64]) -> u64 {
+/// Returns a number within 2 of one of `real_values`, or occasionally an extreme value.
+fn near(random: &mut Random, real_values: &[u64]) -> u64 {
     if random.one_in(30) {
-        let ends = [0, u64::MAX, u64::MAX - 1, u64::MAX / 2, u64::MAX / 4, 1 << 40];
-        return ends[random.index(ends.len())];
+        let extremes = [0, u64::MAX, u64::MAX - 1, u64::MAX / 2, u64::MAX / 4, 1 << 40];
+        return extremes[random.index(extremes.len())];
     }
-    let real = reals[random.index(reals.len())];
+    let real = real_values[random.index(real_values.len())];
     real.saturating_add(random.below(5)).saturating_sub(2)
 }
 
@@ -42,7 +42,7 @@ fn append(prev: Mark, commit: Index, entries: Vec<Entry>) -> Body {
 }
 
 /// The replica under test, with a minimal driver around it. It is replica 2 in a group of three voters and a learner.
-struct Victim {
+struct FuzzedReplica {
     raft: Raft,
     ready: Ready,
     now: u64,
@@ -51,7 +51,7 @@ struct Victim {
     committed: BTreeMap<Index, Entry>,
 }
 
-impl Victim {
+impl FuzzedReplica {
     /// A follower in term 5. Its log begins after 4@2 (index@term), ends at 14@5, is fully durable, and is committed up
     /// to index 9.
     fn follower() -> Self {
@@ -66,40 +66,40 @@ impl Victim {
         let raft = Raft::new(id(2), Config::default(), restored, 0, 7);
         let writes = Vec::new();
         let committed = BTreeMap::new();
-        let mut victim = Self { raft, ready: Ready::default(), now: 0, writes, commit: 0, committed };
-        victim.hear(message(1, 5, append(Mark::new(5, 14), 9, Vec::new())));
-        victim.settle();
-        victim
+        let mut replica = Self { raft, ready: Ready::default(), now: 0, writes, commit: 0, committed };
+        replica.receive(message(1, 5, append(Mark::new(5, 14), 9, Vec::new())));
+        replica.settle();
+        replica
     }
 
     fn candidate() -> Self {
-        let mut victim = Self::follower();
-        victim.now += 10_000 * MS;
-        victim.raft.campaign(victim.now);
-        victim.hear(message(3, 6, Body::PreVoteReply { granted: true }));
-        victim.settle();
-        assert_eq!(victim.raft.status().role, RoleKind::Candidate);
-        victim
+        let mut replica = Self::follower();
+        replica.now += 10_000 * MS;
+        replica.raft.campaign(replica.now);
+        replica.receive(message(3, 6, Body::PreVoteReply { granted: true }));
+        replica.settle();
+        assert_eq!(replica.raft.status().role, RoleKind::Candidate);
+        replica
     }
 
     fn leader() -> Self {
-        let mut victim = Self::candidate();
-        victim.hear(message(3, 6, Body::VoteReply { granted: true }));
-        victim.settle();
+        let mut replica = Self::candidate();
+        replica.receive(message(3, 6, Body::VoteReply { granted: true }));
+        replica.settle();
         let stamp = FollowerStamp::default();
-        victim.hear(message(3, 6, Body::AppendAccepted { matched: 15, stamp }));
-        victim.settle();
-        assert!(victim.raft.is_leader() && victim.raft.commit() == 15, "{:?}", victim.raft.status());
-        victim
+        replica.receive(message(3, 6, Body::AppendAccepted { matched: 15, stamp }));
+        replica.settle();
+        assert!(replica.raft.is_leader() && replica.raft.commit() == 15, "{:?}", replica.raft.status());
+        replica
     }
 
-    fn hear(&mut self, message: Message) {
+    fn receive(&mut self, message: Message) {
         let _ = self.raft.step(self.now, message);
         self.check();
     }
 
     /// Processes one `Ready`, but leaves its write in flight.
-    fn turn(&mut self) {
+    fn take_ready(&mut self) {
         self.raft.ready(&mut self.ready);
         let snapshot = self.ready.snapshot.take().map(|install| install.mark);
         self.writes.extend(self.ready.write.map(|write| (write, snapshot)));
@@ -120,7 +120,7 @@ impl Victim {
 
     fn settle(&mut self) {
         while self.raft.has_ready() || !self.writes.is_empty() {
-            self.turn();
+            self.take_ready();
             self.persist();
         }
     }
@@ -132,10 +132,10 @@ impl Victim {
         let first = self.raft.first_index();
         for (&index, known) in self.committed.range(first..) {
             let held = self.raft.entries(index, index, 0);
-            assert_eq!(held.first(), Some(known), "committed, then changed");
+            assert_eq!(held.first(), Some(known), "a committed entry has changed");
         }
-        let news = self.committed.last_key_value().map_or(0, |(&last, _)| last) + 1;
-        for entry in self.raft.entries(first.max(news), commit, usize::MAX) {
+        let first_unchecked = self.committed.last_key_value().map_or(0, |(&last, _)| last) + 1;
+        for entry in self.raft.entries(first.max(first_unchecked), commit, usize::MAX) {
             self.committed.insert(entry.mark.index, entry);
         }
     }
@@ -144,20 +144,23 @@ impl Victim {
 
     fn index(&self, random: &mut Random) -> Index {
         let raft = &self.raft;
-        let reals = [
+        let real_values = [
             raft.first_index(),
             raft.commit(),
             raft.last_mark().index,
             raft.durable_index(),
             raft.applied_index(),
         ];
-        near(random, &reals)
+        near(random, &real_values)
     }
 
     fn mark(&self, random: &mut Random) -> Mark {
         let index = self.index(random);
-        let term = self.raft.term_at(index).filter(|_| !random.one_in(4));
-        Mark::new(term.unwrap_or_else(|| near(random, &[self.raft.term()])), index)
+        let term = self.raft.term_at(index);
+        match term {
+            Some(term) if !random.one_in(4) => Mark::new(term, index),
+            _ => Mark::new(near(random, &[self.raft.term()]), index),
+        }
     }
 
     fn entries(&self, random: &mut Random, prev: Mark) -> Vec<Entry> {
@@ -189,7 +192,7 @@ impl Victim {
 
     fn body(&self, random: &mut Random) -> Body {
         let stamp = LeaderStamp { sent_at_ns: random.next_u64(), echo: random.next_u64() };
-        let answer = FollowerStamp {
+        let follower_stamp = FollowerStamp {
             echo_ns: random.next_u64(),
             promise_ns: random.next_u64(),
             stamp: random.next_u64(),
@@ -202,20 +205,24 @@ impl Victim {
             1 => Body::PreVoteReply { granted },
             2 => Body::Vote { last: self.mark(random), transfer: granted },
             3 => Body::VoteReply { granted },
-            4 => Body::AppendRejected { prev: self.mark(random), hint: self.mark(random), stamp: answer },
+            4 => Body::AppendRejected {
+                prev: self.mark(random),
+                hint: self.mark(random),
+                stamp: follower_stamp,
+            },
             5 | 6 => Body::Heartbeat { commit: self.index(random), read_round, stamp },
-            7 => Body::HeartbeatReply { read_round, stamp: answer },
+            7 => Body::HeartbeatReply { read_round, stamp: follower_stamp },
             8 => Body::TimeoutNow,
             9 => Body::ReadIndex { context },
             10 => Body::ReadIndexReply { context, index: self.index(random) },
             11 => Body::ReadIndexRefused { context },
             12 => {
-                let sane = random.one_in(2).then(|| self.raft.membership().clone());
-                let membership = sane.unwrap_or_else(|| Self::membership(random));
+                let valid = random.one_in(2).then(|| self.raft.membership().clone());
+                let membership = valid.unwrap_or_else(|| Self::membership(random));
                 Body::InstallSnapshot { mark: self.mark(random), membership, stamp }
             }
-            13..15 => Body::AppendAccepted { matched: self.index(random), stamp: answer },
-            15 => Body::AppendRefused { matched: self.index(random), stamp: answer },
+            13..15 => Body::AppendAccepted { matched: self.index(random), stamp: follower_stamp },
+            15 => Body::AppendRefused { matched: self.index(random), stamp: follower_stamp },
             _ => {
                 let prev = self.mark(random);
                 let entries = self.entries(random, prev);
@@ -226,22 +233,22 @@ impl Victim {
         }
     }
 
-    fn nonsense(&mut self, random: &mut Random) {
+    fn receive_random_message(&mut self, random: &mut Random) {
         let term = if random.one_in(2) { self.raft.term() } else { near(random, &[self.raft.term()]) };
         let body = self.body(random);
         let to = if random.one_in(20) { id(3) } else { id(2) };
-        self.hear(Message { from: id(1 + random.below(5)), to, term, body });
+        self.receive(Message { from: id(1 + random.below(5)), to, term, body });
     }
 
     /// Advances the clock and performs one random step of normal operation.
-    fn go_on(&mut self, random: &mut Random) {
+    fn step_normally(&mut self, random: &mut Random) {
         self.now += random.below(50) * MS;
         match random.below(12) {
             0 => self.raft.tick(self.now),
             1 => self.raft.beat(self.now),
             2 => drop(self.raft.propose(self.now, EntryKind::Command, 0, Bytes::from_static(b"own"))),
             3 => drop(self.raft.read_index(self.now, random.below(4))),
-            4..8 => self.turn(),
+            4..8 => self.take_ready(),
             8 | 9 => self.persist(),
             10 => {
                 for peer in 1..=4 {
@@ -254,58 +261,58 @@ impl Victim {
     }
 }
 
-fn torment(make: fn() -> Victim) {
+fn fuzz(make: fn() -> FuzzedReplica) {
     for seed in 0..600 {
         let mut random = Random::new(seed);
-        let mut victim = make();
+        let mut replica = make();
         for _ in 0..60 {
-            victim.nonsense(&mut random);
-            victim.go_on(&mut random);
+            replica.receive_random_message(&mut random);
+            replica.step_normally(&mut random);
         }
-        victim.settle();
+        replica.settle();
     }
 }
 
 #[test]
-fn a_follower_survives_nonsense() {
-    torment(Victim::follower);
+fn follower_keeps_committed_entries_under_fuzzed_messages() {
+    fuzz(FuzzedReplica::follower);
 }
 
 #[test]
-fn a_candidate_survives_nonsense() {
-    torment(Victim::candidate);
+fn candidate_keeps_committed_entries_under_fuzzed_messages() {
+    fuzz(FuzzedReplica::candidate);
 }
 
 #[test]
-fn a_leader_survives_nonsense() {
-    torment(Victim::leader);
+fn leader_keeps_committed_entries_under_fuzzed_messages() {
+    fuzz(FuzzedReplica::leader);
 }
 
-/// Delivers a message, and checks that the replica rejects it with `why` and does not change its state.
-fn refuse(victim: &mut Victim, from: u64, term: Term, body: Body, why: Nonsense) {
-    let before = victim.raft.status();
+/// Delivers a message, and checks that the replica rejects it with `expected` and does not change its state.
+fn assert_rejected(replica: &mut FuzzedReplica, from: u64, term: Term, body: Body, expected: Nonsense) {
+    let before = replica.raft.status();
     let text = format!("{body:?}");
-    assert_eq!(victim.raft.step(victim.now, message(from, term, body)), Err(why), "{text}");
-    assert_eq!(victim.raft.status(), before, "{text}");
-    assert!(!victim.raft.has_ready(), "not even an answer to {text}");
+    assert_eq!(replica.raft.step(replica.now, message(from, term, body)), Err(expected), "{text}");
+    assert_eq!(replica.raft.status(), before, "{text}");
+    assert!(!replica.raft.has_ready(), "a rejected message must get no response: {text}");
 }
 
 #[test]
-fn an_append_that_contradicts_what_is_committed_changes_nothing() {
-    let mut victim = Victim::follower();
+fn append_that_conflicts_with_committed_entry_is_rejected() {
+    let mut replica = FuzzedReplica::follower();
     let fake = || (6..12).map(|index| entry(5, index, "fake")).collect();
-    let why = Nonsense::ContradictsCommitted(Mark::new(5, 6));
+    let expected = Nonsense::ContradictsCommitted(Mark::new(5, 6));
     for term in [5, 8] {
-        refuse(&mut victim, 1, term, append(Mark::new(2, 5), 11, fake()), why);
+        assert_rejected(&mut replica, 1, term, append(Mark::new(2, 5), 11, fake()), expected);
     }
     let prev = Mark::new(4, 9);
-    let why = Nonsense::ContradictsCommitted(Mark::new(4, 9));
-    refuse(&mut victim, 1, 5, append(prev, 9, Vec::new()), why);
+    let expected = Nonsense::ContradictsCommitted(Mark::new(4, 9));
+    assert_rejected(&mut replica, 1, 5, append(prev, 9, Vec::new()), expected);
 }
 
 #[test]
-fn entries_that_no_leader_sends_change_nothing() {
-    let mut victim = Victim::follower();
+fn append_with_malformed_entries_or_huge_numbers_is_rejected() {
+    let mut replica = FuzzedReplica::follower();
     let prev = Mark::new(5, 14);
     for entries in [
         vec![entry(5, 16, "a gap")],
@@ -313,24 +320,24 @@ fn entries_that_no_leader_sends_change_nothing() {
         vec![entry(6, 15, "of a later term than the message")],
         vec![entry(4, 15, "back in term")],
     ] {
-        refuse(&mut victim, 1, 5, append(prev, 9, entries), Nonsense::EntriesOutOfOrder);
+        assert_rejected(&mut replica, 1, 5, append(prev, 9, entries), Nonsense::EntriesOutOfOrder);
     }
     let data = Bytes::from(vec![0; ENTRY_BYTES_MAX + 1]);
     let long = Entry { data, ..entry(5, 15, "") };
-    refuse(&mut victim, 1, 5, append(prev, 9, vec![long]), Nonsense::EntryTooLong);
+    assert_rejected(&mut replica, 1, 5, append(prev, 9, vec![long]), Nonsense::EntryTooLong);
     let far = append(Mark::new(5, u64::MAX), 9, vec![entry(5, 0, "wraps")]);
-    refuse(&mut victim, 1, 5, far, Nonsense::NumberTooLarge);
+    assert_rejected(&mut replica, 1, 5, far, Nonsense::NumberTooLarge);
     let entries = Vec::new();
     let stamp = LeaderStamp::default();
     let held = Body::Append { prev, commit: 9, held_by_all: u64::MAX, entries, stamp };
-    refuse(&mut victim, 1, 5, held, Nonsense::NumberTooLarge);
-    refuse(&mut victim, 1, u64::MAX, append(prev, 9, Vec::new()), Nonsense::NumberTooLarge);
+    assert_rejected(&mut replica, 1, 5, held, Nonsense::NumberTooLarge);
+    assert_rejected(&mut replica, 1, u64::MAX, append(prev, 9, Vec::new()), Nonsense::NumberTooLarge);
 }
 
 #[test]
-fn a_snapshot_that_can_not_be_changes_nothing() {
-    let mut victim = Victim::follower();
-    let group = victim.raft.membership().clone();
+fn snapshot_with_invalid_membership_or_term_is_rejected() {
+    let mut replica = FuzzedReplica::follower();
+    let group = replica.raft.membership().clone();
     let snapshot = |mark, membership: &Membership| Body::InstallSnapshot {
         mark,
         membership: membership.clone(),
@@ -346,25 +353,25 @@ fn a_snapshot_that_can_not_be_changes_nothing() {
     let impossible =
         [voters(&[]), voters(&[1, 1]), voters(&[2, 1]), both, demoted_stranger, nothing_to_leave];
     for bad in impossible {
-        refuse(&mut victim, 1, 5, snapshot(Mark::new(5, 20), &bad), Nonsense::BadSnapshot);
+        assert_rejected(&mut replica, 1, 5, snapshot(Mark::new(5, 20), &bad), Nonsense::BadSnapshot);
     }
-    refuse(&mut victim, 1, 5, snapshot(Mark::new(6, 20), &group), Nonsense::BadSnapshot);
+    assert_rejected(&mut replica, 1, 5, snapshot(Mark::new(6, 20), &group), Nonsense::BadSnapshot);
     // Entry 9@3 is committed, so index 20 cannot have an older term, and index 8 cannot have a different one.
     for mark in [Mark::new(2, 20), Mark::new(5, 8)] {
-        refuse(&mut victim, 1, 5, snapshot(mark, &group), Nonsense::ContradictsCommitted(mark));
+        assert_rejected(&mut replica, 1, 5, snapshot(mark, &group), Nonsense::ContradictsCommitted(mark));
     }
 }
 
 #[test]
-fn answers_about_what_a_leader_never_sent_change_nothing() {
-    let mut victim = Victim::leader();
+fn response_for_unsent_index_or_read_round_is_rejected() {
+    let mut replica = FuzzedReplica::leader();
     let stamp = FollowerStamp::default();
     let beyond = Nonsense::BeyondLog(16);
-    refuse(&mut victim, 3, 6, Body::AppendAccepted { matched: 16, stamp }, beyond);
+    assert_rejected(&mut replica, 3, 6, Body::AppendAccepted { matched: 16, stamp }, beyond);
     let prev = Mark::new(6, 16);
     let hint = Mark::ZERO;
-    refuse(&mut victim, 3, 6, Body::AppendRejected { prev, hint, stamp }, beyond);
+    assert_rejected(&mut replica, 3, 6, Body::AppendRejected { prev, hint, stamp }, beyond);
     // If the leader accepted this response, it would count as the confirmation of a future ReadIndex round.
     let round = Body::HeartbeatReply { read_round: 1, stamp };
-    refuse(&mut victim, 3, 6, round, Nonsense::UnknownRound(1));
+    assert_rejected(&mut replica, 3, 6, round, Nonsense::UnknownRound(1));
 }

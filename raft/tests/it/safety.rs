@@ -10,7 +10,7 @@ use floe_raft::{Change, Config, EntryKind, FeedState, Membership, MembershipChan
 const MS: u64 = 1_000_000;
 
 /// One randomized run. The seed also determines the fault rates, so some runs have few faults and others have many.
-struct Run {
+struct RandomRun {
     random: Random,
     cluster: Cluster,
     size: usize,
@@ -36,7 +36,7 @@ struct Stats {
     leased: usize,
 }
 
-impl Run {
+impl RandomRun {
     /// With `Some(n)`, the run changes memberships, and `n` of the `size` replicas start as non-members; `n` may be 0.
     /// With `None`, the membership is fixed.
     fn new(seed: u64, size: usize, spares: Option<usize>) -> Self {
@@ -87,7 +87,7 @@ impl Run {
                 let node = self.any_node();
                 self.cluster.apply_all(node);
             }
-            72..82 => self.time_passes(),
+            72..82 => self.advance_time(),
             82..86 if self.changes => self.change(),
             82..92 => self.propose(),
             92..95 => self.read(),
@@ -104,7 +104,7 @@ impl Run {
     fn network_event(&mut self) {
         let waiting = self.cluster.net.len();
         if waiting == 0 {
-            return self.time_passes();
+            return self.advance_time();
         }
         // Usually pick the oldest message, but sometimes a random one, which reorders them.
         let position = if self.random.one_in(4) { self.random.index(waiting) } else { 0 };
@@ -118,7 +118,7 @@ impl Run {
         }
     }
 
-    fn time_passes(&mut self) {
+    fn advance_time(&mut self) {
         self.cluster.now += (1 + self.random.below(20)) * MS;
         self.cluster.tick();
         if self.random.one_in(3) {
@@ -171,12 +171,12 @@ impl Run {
     fn read(&mut self) {
         let node = self.any_node();
         let context = self.next_context;
-        let asked = self.cluster.with(node, |raft, now| raft.read_index(now, context));
-        if asked.is_some_and(|result| result.is_ok()) {
+        let requested = self.cluster.with(node, |raft, now| raft.read_index(now, context));
+        if requested.is_some_and(|result| result.is_ok()) {
             self.next_context += 1;
         }
         // This is also recorded for a rejected read. The next read then reuses its context and overwrites the record.
-        let floor = self.cluster.truth.last_key_value().map_or(0, |(index, _)| *index);
+        let floor = self.cluster.committed.last_key_value().map_or(0, |(index, _)| *index);
         self.read_floor.truncate(context as usize);
         self.read_floor.push(floor);
     }
@@ -225,7 +225,7 @@ impl Run {
             }
             1 => {
                 let to = replica(self.any_node());
-                let _refused = self.cluster.with(node, |raft, now| raft.transfer_leadership(now, to));
+                let _may_fail = self.cluster.with(node, |raft, now| raft.transfer_leadership(now, to));
             }
             2 if self.random.one_in(4) => {
                 for side in &mut self.cluster.side {
@@ -248,8 +248,8 @@ impl Run {
         }
     }
 
-    /// Stops all faults, and then advances time by 10 ms per round while delivering every message.
-    fn calm(&mut self, rounds: usize) {
+    /// Stops all faults, and then advances time by 10 ms per tick while delivering every message.
+    fn run_without_faults(&mut self, ticks: usize) {
         self.cluster.auto_persist = true;
         self.cluster.auto_apply = true;
         self.cluster.side.fill(0);
@@ -262,7 +262,7 @@ impl Run {
             }
             self.cluster.apply_all(node);
         }
-        for _ in 0..rounds {
+        for _ in 0..ticks {
             self.cluster.now += 10 * MS;
             self.cluster.tick();
             self.cluster.beat();
@@ -304,35 +304,35 @@ impl Run {
         self.cluster.nodes.iter().map(line).collect()
     }
 
-    fn heals(&mut self) {
-        self.calm(150);
+    fn assert_recovers(&mut self) {
+        self.run_without_faults(150);
         let Some(leader) = self.cluster.leader() else {
-            panic!("no leader after 1.5 s of calm:\n{}", self.describe());
+            panic!("no leader after 1.5 s without faults:\n{}", self.describe());
         };
         let proposed = self
             .cluster
             .with(leader, |raft, now| raft.propose(now, EntryKind::Command, 0, Bytes::from_static(b"fresh")));
-        let mark = proposed.expect("it runs").expect("it leads, and nothing is in the way");
-        self.calm(20);
-        let leader = self.cluster.leader().expect("it leads on, or has handed over");
+        let mark = proposed.expect("the replica is running").expect("an idle leader accepts a proposal");
+        self.run_without_faults(20);
+        let leader = self.cluster.leader().expect("the group still has a leader");
         for id in self.cluster.node(leader).raft().membership().members() {
             let node = id.get() as usize;
             let raft = self.cluster.node(node).raft();
             assert!(raft.applied_index() >= mark.index, "r{node} lacks {mark}: {:#?}", raft.status());
         }
         let status = self.cluster.node(leader).raft().status();
-        let fed = status
+        let are_caught_up = status
             .peers
             .iter()
             .all(|peer| peer.state == FeedState::Replicate && peer.in_flight_messages == 0);
-        assert!(fed, "{status:#?}");
+        assert!(are_caught_up, "{status:#?}");
         self.stats.committed = mark.index;
         self.stats.elections = self.cluster.leaders.len();
     }
 }
 
 fn run(seed: u64, size: usize, spares: Option<usize>, steps: usize) -> Stats {
-    let mut run = Run::new(seed, size, spares);
+    let mut run = RandomRun::new(seed, size, spares);
     for step in 0..steps {
         run.step();
         if step % 50 == 0 {
@@ -345,7 +345,7 @@ fn run(seed: u64, size: usize, spares: Option<usize>, steps: usize) -> Stats {
         }
         run.cluster.trace.clear();
     }
-    run.heals();
+    run.assert_recovers();
     run.cluster.check_log_matching();
     run.stats
 }
@@ -367,7 +367,7 @@ fn run_seeds(seeds: std::ops::Range<u64>, size: usize, steps: usize) {
     println!("{size} replicas: {sum:?}");
     assert!(
         only.is_some() || (sum.elections > 100 && sum.reads > 100 && sum.snapshots > 10 && sum.leased > 1000),
-        "too calm: {sum:?}"
+        "too few events were exercised: {sum:?}"
     );
 }
 
@@ -382,7 +382,7 @@ fn five_replicas_stay_safe_under_faults_and_recover() {
 }
 
 /// Runs one seed with membership changes. It has 3 to 7 replicas, of which up to two thirds start as non-members.
-fn changing(seed: u64) -> Stats {
+fn run_with_membership_changes(seed: u64) -> Stats {
     let size = 3 + seed as usize % 5;
     let spares = (seed / 5) as usize % (2 * size / 3 + 1);
     run(seed, size, Some(spares), 4000)
@@ -393,7 +393,7 @@ fn groups_that_change_their_members_stay_safe_under_faults_and_recover() {
     let only = std::env::var("FLOE_SEED").ok().and_then(|seed| seed.parse().ok());
     let mut sum = Stats::default();
     for seed in only.map_or(0..400, |seed| seed..seed + 1) {
-        let result = std::panic::catch_unwind(|| changing(seed));
+        let result = std::panic::catch_unwind(|| run_with_membership_changes(seed));
         let Ok(stats) = result else { panic!("FLOE_SEED={seed} fails") };
         sum.elections += stats.elections;
         sum.committed += stats.committed;
@@ -402,7 +402,10 @@ fn groups_that_change_their_members_stay_safe_under_faults_and_recover() {
         sum.snapshots += stats.snapshots;
     }
     println!("{sum:?}");
-    assert!(only.is_some() || (sum.changes > 1200 && sum.joint > 400), "too calm: {sum:?}");
+    assert!(
+        only.is_some() || (sum.changes > 1200 && sum.joint > 400),
+        "too few events were exercised: {sum:?}"
+    );
 }
 
 /// Validates the checks above by verifying that they find each of these planted bugs.
@@ -410,15 +413,16 @@ fn groups_that_change_their_members_stay_safe_under_faults_and_recover() {
 #[test]
 fn planted_bugs_are_found() {
     use floe_raft::{Planted, plant};
-    let changing_is_needed = [
+    let membership_bugs = [
         Planted::SecondChangeUncommitted,
         Planted::MembershipNotRolledBack,
         Planted::JointAsUnion,
         Planted::RemovedVoteCounted,
     ];
-    for bug in changing_is_needed {
+    for bug in membership_bugs {
         plant(Some(bug));
-        let found = (0..3000).find(|seed| std::panic::catch_unwind(|| changing(*seed)).is_err());
+        let found =
+            (0..3000).find(|seed| std::panic::catch_unwind(|| run_with_membership_changes(*seed)).is_err());
         plant(None);
         println!("{bug:?} is found by seed {found:?}");
         assert!(found.is_some(), "{bug:?} is not found");
@@ -455,7 +459,7 @@ fn the_committed_index_is_the_highest_that_a_majority_holds() {
 }
 
 #[test]
-fn a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it() {
+fn vote_is_decided_as_soon_as_missing_votes_cannot_change_it() {
     for count in 1..=6_usize {
         let voters: Vec<ReplicaId> = (1..=count).map(replica).collect();
         for code in 0..3_usize.pow(count as u32) {
@@ -464,10 +468,12 @@ fn a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it() {
                 .collect();
             let yes = votes.iter().filter(|vote| **vote == Some(true)).count();
             let open = votes.iter().filter(|vote| vote.is_none()).count();
-            let expected = match (2 * yes > count, 2 * (yes + open) > count) {
-                (true, _) => VoteResult::Won,
-                (false, true) => VoteResult::Pending,
-                (false, false) => VoteResult::Lost,
+            let expected = if 2 * yes > count {
+                VoteResult::Won
+            } else if 2 * (yes + open) > count {
+                VoteResult::Pending
+            } else {
+                VoteResult::Lost
             };
             assert_eq!(vote_result(&voters, |id| votes[id.get() as usize - 1]), expected, "{votes:?}");
         }
@@ -478,7 +484,15 @@ fn a_vote_is_won_or_lost_as_soon_as_nothing_can_change_it() {
 fn a_joint_decision_needs_a_majority_of_each_half() {
     let mut random = Random::new(2);
     for _ in 0..3000 {
-        let mut half = || -> Vec<ReplicaId> { (1..=6).filter(|_| random.one_in(2)).map(replica).collect() };
+        let mut half = || {
+            let mut voters = Vec::new();
+            for number in 1..=6 {
+                if random.one_in(2) {
+                    voters.push(replica(number));
+                }
+            }
+            voters
+        };
         let membership = Membership { voters: half(), voters_outgoing: half(), ..Membership::default() };
         let acks: Vec<u64> = (0..6).map(|_| random.below(5)).collect();
         let votes: Vec<_> = (0..6).map(|_| [None, Some(true), Some(false)][random.index(3)]).collect();

@@ -26,8 +26,8 @@ fn duration(word: &str) -> Nanos {
     number(ms) as Nanos * MS
 }
 
-fn one_change(what: &str, whom: &str) -> Change {
-    let id = replica(number(whom));
+fn one_change(what: &str, target: &str) -> Change {
+    let id = replica(number(target));
     match what {
         "add-voter" => Change::AddVoter(id),
         "add-learner" => Change::AddLearner(id),
@@ -67,23 +67,23 @@ impl Script {
     fn run(&mut self, command: &str, words: Words) {
         match command {
             "campaign" | "timeout" | "propose" | "propose-size" | "read" | "transfer" | "wedge"
-            | "unwedge" | "full" | "roomy" | "promise" => self.ask(command, words),
+            | "unwedge" | "full" | "roomy" | "promise" => self.call_replica(command, words),
             "change" | "joint" | "leave" => self.change(command, words),
             "deliver" | "drop" | "repeat" | "partition" | "heal" | "net" => self.network(command, words),
             "auto-persist" | "auto-apply" | "persist" | "apply" => self.durability(command, words),
             "advance" | "run" | "beat" | "stabilize" | "settle" => self.time(command, words),
-            "crash" | "restart" | "load" => self.machine(command, words),
+            "crash" | "restart" | "load" => self.crash_or_restart(command, words),
             "compact" | "snapshot" | "snapshot-lost" | "snapshot-delivered" | "unreachable" => {
-                self.log_upkeep(command, words)
+                self.maintain_log(command, words)
             }
             "status" | "members" | "log" | "progress" | "deadline" | "lease" | "fresh" => {
-                self.look(command, words)
+                self.print_state(command, words)
             }
             _ => panic!("unknown command {command}"),
         }
     }
 
-    fn ask(&mut self, command: &str, words: Words) {
+    fn call_replica(&mut self, command: &str, words: Words) {
         let node = number(words[0]);
         let refused = match command {
             "campaign" => self.cluster.with(node, |raft, now| raft.campaign(now)).map(|()| None),
@@ -122,7 +122,7 @@ impl Script {
             }
         };
         if let Some(Some(refused)) = refused {
-            self.cluster.say(format!("refused: {refused}"));
+            self.cluster.log_line(format!("refused: {refused}"));
         }
     }
 
@@ -147,7 +147,7 @@ impl Script {
             .cluster
             .with(number(words[0]), |raft, now| raft.propose_membership(now, &change, force, b"").err());
         if let Some(Some(refused)) = refused {
-            self.cluster.say(format!("refused: {refused}"));
+            self.cluster.log_line(format!("refused: {refused}"));
         }
     }
 
@@ -189,7 +189,7 @@ impl Script {
             "net" => {
                 let lines: Vec<_> = self.cluster.net.iter().map(crate::cluster::describe).collect();
                 for line in lines {
-                    self.cluster.say(line);
+                    self.cluster.log_line(line);
                 }
             }
             "partition" => {
@@ -223,15 +223,15 @@ impl Script {
 
     fn time(&mut self, command: &str, words: Words) {
         match command {
-            "advance" => self.pass(duration(words[0]), false),
-            "run" => self.quietly(|script| script.pass(duration(words[0]), true)),
+            "advance" => self.advance_time(duration(words[0]), false),
+            "run" => self.without_message_trace(|script| script.advance_time(duration(words[0]), true)),
             "beat" => self.cluster.beat(),
             "stabilize" => self.deliver_all(),
-            _ => self.quietly(Self::deliver_all),
+            _ => self.without_message_trace(Self::deliver_all),
         }
     }
 
-    fn quietly(&mut self, act: impl FnOnce(&mut Self)) {
+    fn without_message_trace(&mut self, act: impl FnOnce(&mut Self)) {
         self.cluster.trace_messages = false;
         act(self);
         self.cluster.trace_messages = true;
@@ -248,7 +248,7 @@ impl Script {
     }
 
     /// Advances time by `ns`, stopping at each replica's deadlines and at the leaders' shared heartbeat interval.
-    fn pass(&mut self, ns: Nanos, with_delivery: bool) {
+    fn advance_time(&mut self, ns: Nanos, with_delivery: bool) {
         let end = self.cluster.now + ns;
         loop {
             let live = self.cluster.nodes.iter().filter_map(|node| node.raft.as_ref());
@@ -268,7 +268,7 @@ impl Script {
         }
     }
 
-    fn machine(&mut self, command: &str, words: Words) {
+    fn crash_or_restart(&mut self, command: &str, words: Words) {
         let node = number(words[0]);
         match command {
             "crash" => self.cluster.crash(node),
@@ -280,7 +280,7 @@ impl Script {
         }
     }
 
-    fn log_upkeep(&mut self, command: &str, words: Words) {
+    fn maintain_log(&mut self, command: &str, words: Words) {
         let node = number(words[0]);
         let other = number(words[1]);
         match command {
@@ -313,12 +313,12 @@ impl Script {
         }
     }
 
-    fn look(&mut self, command: &str, words: Words) {
+    fn print_state(&mut self, command: &str, words: Words) {
         let all: Vec<usize> = (1..=self.cluster.nodes.len()).collect();
         let nodes = words.first().map_or(all, |word| vec![number(word)]);
         for node in nodes {
             let Some(raft) = &self.cluster.node(node).raft else {
-                self.cluster.say(format!("r{node} is down"));
+                self.cluster.log_line(format!("r{node} is down"));
                 continue;
             };
             let status = raft.status();
@@ -370,7 +370,7 @@ impl Script {
                     .collect(),
             };
             for line in lines {
-                self.cluster.say(line);
+                self.cluster.log_line(line);
             }
         }
     }
@@ -433,7 +433,7 @@ fn every_script_gives_its_golden_output() {
     let rewrite = std::env::var_os("FLOE_REWRITE").is_some_and(|value| value == "1");
     let only = std::env::var("FLOE_SCRIPT").ok();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts");
-    let files = std::fs::read_dir(folder).expect("the scripts lie beside the sources");
+    let files = std::fs::read_dir(folder).expect("the crate has a testscripts directory");
     let mut paths: Vec<PathBuf> = files.map(|file| file.expect("readable").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.retain(|path| only.as_ref().is_none_or(|only| path.to_string_lossy().contains(only.as_str())));
@@ -447,7 +447,7 @@ fn every_script_gives_its_golden_output() {
 /// stamps from an earlier incarnation is covered by `freshness.rs`.
 #[cfg(feature = "planted")]
 #[test]
-fn scripts_find_each_rule_of_reading_by_the_clock_missing() {
+fn scripts_detect_planted_lease_and_freshness_bugs() {
     use floe_raft::{Planted, plant};
     for (bug, script) in [
         (Planted::LeaseWithoutDrift, "lease"),

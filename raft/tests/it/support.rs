@@ -15,30 +15,30 @@ fn id(number: u64) -> ReplicaId {
 }
 
 /// A replica, together with the support that its core grants to its leader's core.
-struct Tied {
+struct TiedReplica {
     raft: Raft,
-    given: Arc<GrantedSupport>,
+    granted: Arc<GrantedSupport>,
 }
 
-impl Tied {
-    /// Creates replica `me` in a group with voters 1 to 3 and learner 4.
-    fn new(me: u64) -> Self {
+impl TiedReplica {
+    /// Creates replica `own_id` in a group with voters 1 to 3 and learner 4.
+    fn new(own_id: u64) -> Self {
         let membership = Membership { learners: vec![id(4)], ..Membership::of_voters([1, 2, 3].map(id)) };
         let hard_state = HardState::default();
         let snapshot = Mark::ZERO;
         let restored = Restored { hard_state, snapshot, membership, entries: Vec::new(), applied: 0 };
-        Self { raft: Raft::new(id(me), Config::default(), restored, 0, 1), given: Arc::default() }
+        Self { raft: Raft::new(id(own_id), Config::default(), restored, 0, 1), granted: Arc::default() }
     }
 
     /// Creates a follower that has received a heartbeat from its leader in term 1.
-    fn following(me: u64) -> Self {
-        let mut tied = Self::new(me);
-        tied.given.set_running(true);
-        tied.hear_leader(1);
+    fn following(own_id: u64) -> Self {
+        let mut tied = Self::new(own_id);
+        tied.granted.set_running(true);
+        tied.receive_heartbeat(1);
         tied
     }
 
-    fn hear_leader(&mut self, term: Term) {
+    fn receive_heartbeat(&mut self, term: Term) {
         let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
         self.step(0, LEADER, term, body, None);
     }
@@ -52,7 +52,7 @@ impl Tied {
         support: Option<&Arc<Support>>,
     ) -> bool {
         let message = &mut Message { from: id(from), to: self.raft.id(), term, body };
-        self.raft.step_supported(now, message, &self.given, support).unwrap()
+        self.raft.step_supported(now, message, &self.granted, support).unwrap()
     }
 
     /// Makes the replica's writes durable, and returns the recipient and body of each message that it sends.
@@ -66,33 +66,33 @@ impl Tied {
         messages.map(|message| (message.to.get(), message.body)).collect()
     }
 
-    fn is_asked_to_vote(&mut self, transfer: bool) -> bool {
+    fn grants_vote(&mut self, transfer: bool) -> bool {
         self.step(SECOND, RIVAL, 2, Body::Vote { last: Mark::ZERO, transfer }, None);
         self.raft.vote() == Some(id(RIVAL))
     }
 
     fn is_bound_when_support_resumes(&self) -> bool {
-        self.given.set_running(true);
+        self.granted.set_running(true);
         self.raft.is_bound()
     }
 }
 
 #[test]
-fn a_bound_replica_has_no_timer_and_votes_only_for_a_successor() {
-    let mut tied = Tied::following(2);
-    assert_eq!((tied.raft.deadline(), tied.is_asked_to_vote(false)), (Nanos::MAX, false));
-    assert_eq!((tied.is_asked_to_vote(true), tied.given.epoch(), tied.raft.is_bound()), (true, 0, false));
+fn tied_replica_has_no_timer_and_votes_only_in_a_transfer() {
+    let mut tied = TiedReplica::following(2);
+    assert_eq!((tied.raft.deadline(), tied.grants_vote(false)), (Nanos::MAX, false));
+    assert_eq!((tied.grants_vote(true), tied.granted.epoch(), tied.raft.is_bound()), (true, 0, false));
 }
 
 #[test]
-fn a_late_request_of_a_successor_that_has_won_ends_no_tie() {
+fn late_transfer_vote_request_from_current_leader_keeps_the_tie() {
     for has_voted in [true, false] {
-        let mut tied = Tied::new(2);
+        let mut tied = TiedReplica::new(2);
         let request = Body::Vote { last: Mark::ZERO, transfer: true };
         if has_voted {
             tied.step(0, LEADER, 1, request.clone(), None);
         }
-        tied.hear_leader(1);
+        tied.receive_heartbeat(1);
         tied.raft.tick(SECOND);
         tied.step(SECOND, LEADER, 1, request, None);
         assert_eq!((tied.raft.vote(), tied.is_bound_when_support_resumes()), (Some(id(LEADER)), true));
@@ -100,20 +100,20 @@ fn a_late_request_of_a_successor_that_has_won_ends_no_tie() {
 }
 
 #[test]
-fn a_pre_vote_that_is_won_after_support_has_resumed_starts_no_term() {
-    let mut tied = Tied::following(2);
-    tied.given.set_running(false);
+fn pre_vote_won_after_support_resumed_starts_no_election() {
+    let mut tied = TiedReplica::following(2);
+    tied.granted.set_running(false);
     tied.raft.tick(SECOND);
-    tied.given.set_running(true);
+    tied.granted.set_running(true);
     tied.step(SECOND, RIVAL, 2, Body::PreVoteReply { granted: true }, None);
     assert_eq!((tied.raft.term(), tied.raft.leader()), (1, Some(id(LEADER))));
 }
 
 #[test]
-fn of_two_tied_replicas_whose_pre_votes_cross_only_one_stands() {
-    let terms = [(2, 3), (3, 2)].map(|(me, other)| {
-        let mut tied = Tied::following(me);
-        tied.given.set_running(false);
+fn only_lower_id_becomes_candidate_when_pre_votes_of_tied_replicas_cross() {
+    let terms = [(2, 3), (3, 2)].map(|(own_id, other)| {
+        let mut tied = TiedReplica::following(own_id);
+        tied.granted.set_running(false);
         tied.raft.tick(SECOND);
         tied.step(SECOND, other, 2, Body::PreVote { last: Mark::ZERO }, None);
         tied.step(SECOND, other, 2, Body::PreVoteReply { granted: true }, None);
@@ -125,89 +125,89 @@ fn of_two_tied_replicas_whose_pre_votes_cross_only_one_stands() {
 
 /// A transfer gives up the lease for the rest of the term, so the leader needs a new term to get it back.
 #[test]
-fn a_leader_whose_transfer_has_failed_begins_a_term_once_a_follower_is_confirmed() {
-    let mut leader = Tied::new(LEADER);
+fn leader_campaigns_after_failed_transfer_once_a_follower_is_confirmed() {
+    let mut leader = TiedReplica::new(LEADER);
     let timeout = Config::default().election_timeout_max_ns;
     leader.raft.campaign(0);
     leader.step(0, 2, 1, Body::PreVoteReply { granted: true }, None);
     leader.sent();
     leader.step(0, 2, 1, Body::VoteReply { granted: true }, None);
     leader.sent();
-    let answer = |echo_ns| Body::AppendAccepted {
+    let response = |echo_ns| Body::AppendAccepted {
         matched: 1,
         stamp: FollowerStamp { echo_ns, ..FollowerStamp::default() },
     };
-    leader.step(0, 2, 1, answer(0), None);
+    leader.step(0, 2, 1, response(0), None);
     leader.raft.transfer_leadership(0, id(2)).unwrap();
     assert!(leader.sent().contains(&(2, Body::TimeoutNow)));
-    leader.step(timeout - 1, 2, 1, answer(0), None);
+    leader.step(timeout - 1, 2, 1, response(0), None);
     leader.raft.tick(timeout);
     assert!(leader.raft.is_leader() && !leader.raft.is_waiting());
-    leader.step(timeout + 1, 2, 1, answer(timeout), Some(&Arc::new(Support::new(1))));
+    leader.step(timeout + 1, 2, 1, response(timeout), Some(&Arc::new(Support::new(1))));
     assert!(leader.raft.is_waiting());
     leader.raft.tick(leader.raft.deadline());
     assert_eq!((leader.raft.role(), leader.raft.term()), (RoleKind::Candidate, 2));
 }
 
-fn a_vote_begins_an_epoch() {
-    let mut tied = Tied::following(2);
-    tied.given.set_running(false);
-    assert_eq!((tied.is_asked_to_vote(false), tied.given.epoch()), (true, 1));
+fn vote_starts_new_support_epoch() {
+    let mut tied = TiedReplica::following(2);
+    tied.granted.set_running(false);
+    assert_eq!((tied.grants_vote(false), tied.granted.epoch()), (true, 1));
 }
 
-fn standing_begins_an_epoch() {
-    let mut tied = Tied::following(2);
-    tied.given.set_running(false);
+fn becoming_candidate_starts_new_support_epoch() {
+    let mut tied = TiedReplica::following(2);
+    tied.granted.set_running(false);
     tied.raft.tick(SECOND);
     tied.step(SECOND, RIVAL, 2, Body::PreVoteReply { granted: true }, None);
-    assert_eq!((tied.raft.role(), tied.given.epoch()), (RoleKind::Candidate, 1));
+    assert_eq!((tied.raft.role(), tied.granted.epoch()), (RoleKind::Candidate, 1));
 }
 
-fn a_tie_outlasts_a_pre_vote() {
-    let mut tied = Tied::following(2);
-    tied.given.set_running(false);
+fn tie_survives_own_pre_vote() {
+    let mut tied = TiedReplica::following(2);
+    tied.granted.set_running(false);
     tied.raft.tick(SECOND);
     assert_eq!(tied.raft.role(), RoleKind::PreCandidate);
     assert!(tied.is_bound_when_support_resumes());
 }
 
-fn a_tie_outlasts_a_higher_term() {
-    let mut tied = Tied::following(2);
-    tied.given.set_running(false);
+fn tie_survives_higher_term() {
+    let mut tied = TiedReplica::following(2);
+    tied.granted.set_running(false);
     tied.step(SECOND, RIVAL, 5, Body::PreVoteReply { granted: false }, None);
     assert_eq!(tied.raft.term(), 5);
     assert!(tied.is_bound_when_support_resumes());
 }
 
-fn a_learner_is_tied() {
-    assert!(!Tied::following(4).is_asked_to_vote(false));
+fn tied_learner_grants_no_vote() {
+    assert!(!TiedReplica::following(4).grants_vote(false));
 }
 
-fn only_an_answer_from_within_the_epoch_confirms() {
-    let mut leader = Tied::new(LEADER);
+fn only_response_to_message_sent_within_epoch_confirms_follower() {
+    let mut leader = TiedReplica::new(LEADER);
     leader.raft.campaign(0);
     leader.step(0, 2, 1, Body::PreVoteReply { granted: true }, None);
     leader.sent();
     leader.step(0, 2, 1, Body::VoteReply { granted: true }, None);
     let support = Arc::new(Support::new(100));
-    let mut answer = |echo_ns| {
+    let mut response = |echo_ns| {
         let stamp = FollowerStamp { echo_ns, ..FollowerStamp::default() };
         leader.step(200, 2, 1, Body::HeartbeatReply { read_round: 0, stamp }, Some(&support))
     };
-    assert_eq!([answer(100), answer(101)], [false, true]);
+    assert_eq!([response(100), response(101)], [false, true]);
 }
 
-fn a_release_ends_no_tie_of_a_later_term() {
-    let mut tied = Tied::following(2);
-    tied.hear_leader(2);
+fn release_keeps_tie_of_later_term() {
+    let mut tied = TiedReplica::following(2);
+    tied.receive_heartbeat(2);
     tied.raft.release(0, id(LEADER), 1);
     assert!(tied.raft.is_bound());
     tied.raft.release(0, id(LEADER), 2);
     assert!(!tied.raft.is_bound() && tied.raft.deadline() < SECOND);
 }
 
-fn a_pre_vote_has_the_leader_called() {
-    let mut tied = Tied::following(2);
+fn tied_replica_rejects_pre_vote_and_notifies_its_leader() {
+    let mut tied = TiedReplica::following(2);
     tied.sent();
     tied.step(SECOND, RIVAL, 2, Body::PreVote { last: Mark::ZERO }, None);
     let sent = tied.sent();
@@ -235,12 +235,12 @@ macro_rules! rules {
 }
 
 rules! {
-    a_vote_begins_an_epoch: VoteKeepsEpoch,
-    standing_begins_an_epoch: StandKeepsEpoch,
-    a_tie_outlasts_a_pre_vote: PreVoteUnties,
-    a_tie_outlasts_a_higher_term: TermUnties,
-    a_learner_is_tied: LearnerUntied,
-    only_an_answer_from_within_the_epoch_confirms: OldAnswerCounts,
-    a_release_ends_no_tie_of_a_later_term: ReleaseOfAnyTerm,
-    a_pre_vote_has_the_leader_called: NoCall,
+    vote_starts_new_support_epoch: VoteKeepsEpoch,
+    becoming_candidate_starts_new_support_epoch: StandKeepsEpoch,
+    tie_survives_own_pre_vote: PreVoteUnties,
+    tie_survives_higher_term: TermUnties,
+    tied_learner_grants_no_vote: LearnerUntied,
+    only_response_to_message_sent_within_epoch_confirms_follower: OldAnswerCounts,
+    release_keeps_tie_of_later_term: ReleaseOfAnyTerm,
+    tied_replica_rejects_pre_vote_and_notifies_its_leader: NoCall,
 }

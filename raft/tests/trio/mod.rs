@@ -45,7 +45,7 @@ impl Trio {
         };
         trio.replicas[0].campaign(0);
         trio.settle();
-        assert!(trio.replicas[0].is_leader(), "nobody else stands");
+        assert!(trio.replicas[0].is_leader(), "the only candidate must win");
         trio
     }
 
@@ -53,7 +53,7 @@ impl Trio {
     pub fn batch(&mut self, entries: u64, payload: &Bytes) {
         for _ in 0..entries {
             let proposed = self.replicas[0].propose(0, EntryKind::Command, 0, payload.clone());
-            proposed.expect("the leader stays, and all before it is committed");
+            proposed.expect("the leader is stable, and has no uncommitted entries");
         }
         self.proposed += entries;
         self.settle();
@@ -62,19 +62,19 @@ impl Trio {
     fn settle(&mut self) {
         loop {
             for at in 0..self.replicas.len() {
-                self.turn(at);
+                self.process_ready(at);
             }
             if self.net.is_empty() {
                 return;
             }
             while let Some(message) = self.net.pop_front() {
                 let to = message.to.get() as usize - 1;
-                self.replicas[to].step(0, message).expect("working replicas make sense");
+                self.replicas[to].step(0, message).expect("the message is valid");
             }
         }
     }
 
-    fn turn(&mut self, at: usize) {
+    fn process_ready(&mut self, at: usize) {
         let raft = &mut self.replicas[at];
         let ready = &mut self.ready;
         while raft.has_ready() {
@@ -92,8 +92,9 @@ impl Trio {
     /// Whether all three replicas have applied the leader's no-op entry and `entries` entries of `payload_len` bytes.
     pub fn all_have_applied(&self, entries: u64, payload_len: usize) -> bool {
         let bytes = entries * payload_len as u64;
-        let is_level = |raft: &Raft| raft.applied_index() == entries + 1;
-        self.replicas.iter().all(is_level) && self.applied_bytes.iter().all(|applied| *applied == bytes)
+        let has_applied_all = |raft: &Raft| raft.applied_index() == entries + 1;
+        self.replicas.iter().all(has_applied_all)
+            && self.applied_bytes.iter().all(|applied| *applied == bytes)
     }
 }
 
