@@ -5,7 +5,7 @@
 //! writes.
 
 use crate::reads;
-use crate::zeros::{self, LogWrites};
+use crate::zeros::{self, WalWriteStats};
 use floe_os::vfs::{Action, Call, DataPath, File, FileKind, OpenOptions, if_found};
 use floe_os::{environment, open_files};
 use floe_raft::if_planted;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The number of bytes that are written between two syncs.
-const PIECE: usize = 1 << 20;
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 /// This much of a snapshot for a follower is left in the page cache. The file is usually deleted before the kernel
 /// writes it back.
 const CACHED_BYTES: u64 = 64 << 20;
@@ -87,24 +87,28 @@ fn sync_dir(dir: &DataPath) -> Result<(), DiskError> {
 pub struct DiskExecutor {
     root: DataPath,
     /// Statistics of the core's WAL writes, which pace the preallocation of new segments.
-    log_writes: LogWrites,
+    wal_writes: WalWriteStats,
     /// Set when the core has ended, so that calls stop waiting for a file descriptor or for free space.
-    is_over: AtomicBool,
+    has_core_ended: AtomicBool,
 }
 
 impl DiskExecutor {
     pub fn new(root: &DataPath) -> Self {
-        Self { root: root.clone(), log_writes: LogWrites::default(), is_over: AtomicBool::new(false) }
+        Self {
+            root: root.clone(),
+            wal_writes: WalWriteStats::default(),
+            has_core_ended: AtomicBool::new(false),
+        }
     }
 
     /// Records the size of a WAL write, also of a direct one, in order to pace the preallocation of segments.
     pub fn record_write(&self, bytes: u64) {
-        self.log_writes.record(bytes);
+        self.wal_writes.record(bytes);
     }
 
     /// Makes calls fail instead of waiting for a file descriptor or for free space, because the core has ended.
     pub fn stop_waiting(&self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.has_core_ended.store(true, Ordering::Relaxed);
     }
 
     fn path(&self, path: &DiskPath) -> DataPath {
@@ -112,15 +116,20 @@ impl DiskExecutor {
     }
 
     /// Runs `attempt`, and retries while the process is out of file descriptors.
-    fn with_descriptor<T>(&self, attempt: impl FnMut() -> Result<T, DiskError>) -> Result<T, DiskError> {
-        open_files::patiently(|| self.is_over.load(Ordering::Relaxed), attempt)
+    fn retry_while_out_of_descriptors<T>(
+        &self,
+        attempt: impl FnMut() -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
+        open_files::patiently(|| self.has_core_ended.load(Ordering::Relaxed), attempt)
     }
 
     /// Retries while the disk is full. A copy-on-write file system needs free space even for an overwrite.
-    fn with_room(&self, mut attempt: impl FnMut() -> Result<(), DiskError>) -> Result<(), DiskError> {
+    fn retry_while_full(&self, mut attempt: impl FnMut() -> Result<(), DiskError>) -> Result<(), DiskError> {
         loop {
             match attempt() {
-                Err(error) if error.kind == DiskErrorKind::Full && !self.is_over.load(Ordering::Relaxed) => {
+                Err(error)
+                    if error.kind == DiskErrorKind::Full && !self.has_core_ended.load(Ordering::Relaxed) =>
+                {
                     environment::sleep(RETRY_PAUSE);
                 }
                 written => return written,
@@ -135,10 +144,10 @@ impl DiskExecutor {
             DiskCall::List { dir } => {
                 let dir = self.path(&dir);
                 let fail = |error| disk_error("listing", &dir, &error);
-                self.with_descriptor(|| reads::list(&dir).map_err(fail)).map(DiskDone::Listed)
+                self.retry_while_out_of_descriptors(|| reads::list(&dir).map_err(fail)).map(DiskDone::Listed)
             }
             DiskCall::Create { path, len } => {
-                done(self.with_descriptor(|| create(&self.path(&path), len, &self.log_writes)))
+                done(self.retry_while_out_of_descriptors(|| create(&self.path(&path), len, &self.wal_writes)))
             }
             DiskCall::Rename { from, to } => {
                 let old = self.path(&from);
@@ -147,21 +156,26 @@ impl DiskExecutor {
                 done(old.rename(&new).map_err(|error| disk_error(&what(), &new, &error)))
             }
             DiskCall::Remove { path } => done(remove(&self.path(&path))),
-            DiskCall::SyncDir { dir } => done(self.with_descriptor(|| sync_dir(&self.path(&dir)))),
+            DiskCall::SyncDir { dir } => {
+                done(self.retry_while_out_of_descriptors(|| sync_dir(&self.path(&dir))))
+            }
             DiskCall::Read { path, offset, len } => {
                 let path = self.path(&path);
                 let fail = |error| disk_error(&format!("reading at {offset} of"), &path, &error);
-                self.with_descriptor(|| reads::read(&path, offset, len).map_err(fail)).map(DiskDone::Read)
+                self.retry_while_out_of_descriptors(|| reads::read(&path, offset, len).map_err(fail))
+                    .map(DiskDone::Read)
             }
             DiskCall::Write { path, offset, data } => {
                 let mut bytes = vec![0; data.len()];
                 data.encode_into(&mut bytes);
                 let path = self.path(&path);
-                done(self.with_descriptor(|| self.with_room(|| write(&path, offset, &bytes))))
+                done(self.retry_while_out_of_descriptors(|| {
+                    self.retry_while_full(|| write(&path, offset, &bytes))
+                }))
             }
             DiskCall::Save { path, data, is_long } => {
                 let path = self.path(&path);
-                let file = self.with_descriptor(|| create_empty(&path))?;
+                let file = self.retry_while_out_of_descriptors(|| create_empty(&path))?;
                 save(&path, file, data, is_long).map(DiskDone::Saved)
             }
             DiskCall::Serialize { path, data } => {
@@ -176,9 +190,9 @@ impl DiskExecutor {
     }
 }
 
-fn create(path: &DataPath, len: u64, log_writes: &LogWrites) -> Result<(), DiskError> {
+fn create(path: &DataPath, len: u64, wal_writes: &WalWriteStats) -> Result<(), DiskError> {
     let file = create_empty(path)?;
-    let created = zeros::fill(path, len, log_writes).and_then(|()| file.sync_data());
+    let created = zeros::fill(path, len, wal_writes).and_then(|()| file.sync_data());
     created.map_err(|error: io::Error| disk_error("creating", path, &error))
 }
 
@@ -204,13 +218,16 @@ fn create_empty(path: &DataPath) -> Result<File, DiskError> {
     path.create().map_err(|error| disk_error("creating", path, &error))
 }
 
-fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_passing: bool) -> Result<u64, DiskError> {
+fn save(path: &DataPath, file: File, data: Box<dyn Dump>, is_temporary: bool) -> Result<u64, DiskError> {
     let write = || {
-        let mut out = BufWriter::with_capacity(PIECE, Synced { file, is_passing, unsynced: 0, len: 0 });
+        let mut out = BufWriter::with_capacity(
+            SYNC_INTERVAL_BYTES,
+            SyncingWriter { file, is_temporary, unsynced: 0, len: 0 },
+        );
         data.write(&mut out)?;
-        let Synced { file, len, .. } = out.into_inner()?;
+        let SyncingWriter { file, len, .. } = out.into_inner()?;
         if_planted!(Bug::SavedFileNotSynced => return Ok(len));
-        if is_passing { Ok(len) } else { file.sync_all().map(|()| len) }
+        if is_temporary { Ok(len) } else { file.sync_all().map(|()| len) }
     };
     write().map_err(|error: io::Error| save_error(path, &error))
 }
@@ -229,25 +246,26 @@ fn save_error(path: &DataPath, error: &io::Error) -> DiskError {
 }
 
 /// A file writer that syncs after each piece except the last.
-struct Synced {
+struct SyncingWriter {
     file: File,
     /// Whether the file is temporary and does not have to be durable. Its pieces are then written back only so that
     /// they do not all reach the disk at once.
-    is_passing: bool,
+    is_temporary: bool,
     unsynced: usize,
     len: u64,
 }
 
-impl Write for Synced {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.unsynced >= PIECE {
-            match self.is_passing {
-                true => self.file.write_back(CACHED_BYTES)?,
-                false => self.file.sync_data()?,
+        if self.unsynced >= SYNC_INTERVAL_BYTES {
+            if self.is_temporary {
+                self.file.write_back(CACHED_BYTES)?;
+            } else {
+                self.file.sync_data()?;
             }
             self.unsynced = 0;
         }
-        let written = self.file.write(&bytes[..bytes.len().min(PIECE)])?;
+        let written = self.file.write(&bytes[..bytes.len().min(SYNC_INTERVAL_BYTES)])?;
         self.unsynced += written;
         self.len += written as u64;
         Ok(written)
@@ -263,13 +281,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_without_room_is_tried_again_until_there_is_some_or_the_core_has_ended() {
+    fn write_to_full_disk_is_retried_until_the_core_ends() {
         let disk = DiskExecutor::new(&DataPath::open_root("/dev".as_ref()).unwrap());
         let mut tries = 0;
-        let written = disk.with_room(|| {
+        let written = disk.retry_while_full(|| {
             tries += 1;
-            // In the last round, the core has already ended.
-            disk.is_over.store(tries == 3, Ordering::Relaxed);
+            // At the last attempt, the core has already ended.
+            disk.has_core_ended.store(tries == 3, Ordering::Relaxed);
             write(&disk.path(&"full".into()), 0, b"block")
         });
         assert_eq!((tries, written.unwrap_err().kind), (3, DiskErrorKind::Full));

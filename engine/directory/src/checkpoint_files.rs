@@ -32,8 +32,11 @@ const DIR: &str = "checkpoints";
 /// A shard cannot flush until its checkpoint has been saved, so several are saved in parallel.
 const THREADS_MAX: usize = 4;
 
-/// The path of a checkpoint's file, and the state machine that holds its state.
-type Saved = (DataPath, Box<dyn StateMachine>);
+/// A checkpoint's file, and the state machine that holds its state.
+struct SavedCheckpoint {
+    path: DataPath,
+    machine: Box<dyn StateMachine>,
+}
 
 /// Why a saved checkpoint cannot be reopened.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +58,7 @@ pub struct CheckpointFiles {
     dir: DataPath,
     is_dir_durable: AtomicBool,
     cells: Arc<ReadCells>,
-    saved: Mutex<BTreeMap<u64, Saved>>,
+    saved: Mutex<BTreeMap<u64, SavedCheckpoint>>,
     threads: Arc<Pool>,
 }
 
@@ -116,7 +119,7 @@ impl CheckpointFiles {
             checkpoints.release(backup, Some(&[number]));
             return Err(CheckpointError::Restore(error));
         }
-        self.serve(number, head, (path.clone(), machine));
+        self.serve(number, head, SavedCheckpoint { path: path.clone(), machine });
         Ok(())
     }
 
@@ -140,7 +143,7 @@ impl CheckpointFiles {
 
             drop(flush_guard);
             // If the checkpoint has been released, `serve` removes its files again.
-            this.serve(number, head, (path, machine));
+            this.serve(number, head, SavedCheckpoint { path, machine });
         });
         if started.is_err() {
             self.cells.views.checkpoints.release(backup, Some(&[number]));
@@ -166,10 +169,11 @@ impl CheckpointFiles {
     }
 
     /// Makes a saved checkpoint readable, or removes it if it is no longer wanted.
-    fn serve(&self, number: u64, head: DumpHead, saved: Saved) {
-        let state = saved.1.view().map(|view| StateView { view, range: head.descriptor.range });
+    fn serve(&self, number: u64, head: DumpHead, saved: SavedCheckpoint) {
+        let state = saved.machine.view().map(|view| StateView { view, range: head.descriptor.range });
         self.saved.lock().insert(number, saved);
-        if !state.is_some_and(|state| self.cells.views.checkpoints.serve(number, state)) {
+        let is_served = state.is_some_and(|state| self.cells.views.checkpoints.serve(number, state));
+        if !is_served {
             self.remove_now(number);
         }
     }
@@ -184,7 +188,9 @@ impl CheckpointFiles {
     fn remove_now(&self, number: u64) {
         let saved = self.saved.lock().remove(&number);
         // Destroy the tree only if the file that refers to it is durably gone.
-        if let Some((_, mut machine)) = saved.filter(|(path, _)| self.unlink(path)) {
+        if let Some(SavedCheckpoint { path, mut machine }) = saved
+            && self.unlink(&path)
+        {
             machine.destroy();
         }
     }

@@ -69,22 +69,24 @@ struct SavedRecovery {
 impl SavedRecovery {
     /// Persists anything new. Of several consecutive failures, only the first is logged.
     fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &DataPath) {
-        match self.save_news(cluster_state, dir) {
-            Ok(()) => self.has_failed = false,
-            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
-            Err(error) => {
-                tracing::error!(%error, "can't record a recovery in {dir}; will retry")
-            }
+        let result = self.save_changes(cluster_state, dir);
+        if let Err(error) = &result
+            && !self.has_failed
+        {
+            tracing::error!(%error, "can't record a recovery in {dir}; will retry");
         }
+        self.has_failed = result.is_err();
     }
 
-    fn save_news(&mut self, cluster_state: &ClusterState, dir: &DataPath) -> io::Result<()> {
-        if let Some(why) = cluster_state.why_lost().filter(|_| !self.is_barred) {
+    fn save_changes(&mut self, cluster_state: &ClusterState, dir: &DataPath) -> io::Result<()> {
+        if let Some(reason) = cluster_state.why_lost()
+            && !self.is_barred
+        {
             // An empty file needs no data block, so this works on a full disk.
             dir.join(BARRED).write_synced(&[])?;
             dir.sync()?;
             self.is_barred = true;
-            tracing::error!("{why}");
+            tracing::error!("{reason}");
         }
 
         if let Some(plan) = cluster_state.unsaved_plan() {
@@ -120,8 +122,12 @@ impl SavedRegistry {
         }
         match notes::write(dir, COPY, &registry.encode()) {
             Ok(()) => *self = Self { nodes: registry.nodes.clone(), version, has_failed: false },
-            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
-            Err(error) => tracing::warn!(%error, "can't write {}; will retry", COPY.0),
+            Err(error) => {
+                if !self.has_failed {
+                    tracing::warn!(%error, "can't write {}; will retry", COPY.0);
+                }
+                self.has_failed = true;
+            }
         }
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 pub const LOCK: &str = "LOCK";
 /// Locking is retried, because a killed process keeps its locks until the kernel has completed its writes and freed
 /// its memory.
-const TRIES: u32 = 100;
-const PAUSE: Duration = Duration::from_millis(30);
+const ATTEMPTS_MAX: u32 = 100;
+const RETRY_PAUSE: Duration = Duration::from_millis(30);
 
 /// Why a directory cannot be locked.
 #[derive(Debug, thiserror::Error)]
@@ -58,10 +58,10 @@ pub fn lock_or_holder(
     path: &DataPath,
     mut try_lock: impl FnMut() -> Result<(), TryLockError>,
 ) -> io::Result<Option<String>> {
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         match try_lock() {
             Ok(()) => return Ok(None),
-            Err(TryLockError::WouldBlock) => environment::sleep(PAUSE),
+            Err(TryLockError::WouldBlock) => environment::sleep(RETRY_PAUSE),
             Err(TryLockError::Error(error)) => return Err(error),
         }
     }
@@ -74,18 +74,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_that_is_ending_is_waited_for() {
+    fn locking_waits_for_an_exiting_holder() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
-        let mut ending = lock_dir(&dir).ok();
+        let mut exiting_holder = lock_dir(&dir).ok();
         let path = dir.join(LOCK);
         let file = path.open().unwrap();
-        let holder = lock_or_holder(&path, || file.try_lock(false).inspect_err(|_| ending = None));
-        assert_eq!((holder.unwrap(), ending.is_none()), (None, true));
+        let holder = lock_or_holder(&path, || file.try_lock(false).inspect_err(|_| exiting_holder = None));
+        assert_eq!((holder.unwrap(), exiting_holder.is_none()), (None, true));
     }
 
     #[test]
-    fn a_directory_is_free_again_although_a_child_process_has_a_copy_of_its_lock() {
+    fn dropping_the_lock_unlocks_despite_a_duplicated_descriptor() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
         let lock = lock_dir(&dir).unwrap();

@@ -26,11 +26,11 @@ const REMEDY: &str = "Restore it, or remove it: it only guards against a start w
 
 /// Whether a directory has a record of its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Noted {
+pub(crate) enum KindRecord {
     /// The kind is recorded.
-    Yes,
+    Present,
     /// The kind is not recorded yet. Call [`record`] once the directory's snapshots have been restored.
-    AfterStart,
+    DueAfterStart,
     /// The kind is not recorded, and the directory has no snapshot that could confirm it.
     Unknown,
 }
@@ -40,7 +40,7 @@ pub(crate) enum Noted {
 pub(crate) enum KindError {
     #[error("{}", refusal(.recorded, .given))]
     Mismatch { recorded: String, given: String },
-    #[error("{FILE} can't be used: it is damaged, or not a Floe file. {REMEDY}")]
+    #[error("{FILE} can't be used: it is corrupt, or not a Floe file. {REMEDY}")]
     Corrupt,
     #[error("{FILE} can't be used: its format version is {0}; this build knows {VERSION}. {REMEDY}")]
     UnknownVersion(u32),
@@ -51,10 +51,10 @@ pub(crate) enum KindError {
 }
 
 /// Compares `kind` with the kind that wrote the directory. Records `kind` if the directory is new.
-pub(crate) fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
-    let holds = |name: &str| dir.join(name).exists();
-    if !["node.floe", "wal", "dump"].into_iter().any(holds) {
-        return record(dir, kind).map(|()| Noted::Yes);
+pub(crate) fn check(dir: &DataPath, kind: &str) -> Result<KindRecord, KindError> {
+    let exists = |name: &str| dir.join(name).exists();
+    if !["node.floe", "wal", "dump"].into_iter().any(exists) {
+        return record(dir, kind).map(|()| KindRecord::Present);
     }
 
     let bytes = match dir.join(FILE).read() {
@@ -65,21 +65,21 @@ pub(crate) fn check(dir: &DataPath, kind: &str) -> Result<Noted, KindError> {
         unusable => {
             if unusable.is_ok() {
                 tracing::warn!(
-                    "{FILE} is damaged, so only snapshots show whether the store is the right one"
+                    "{FILE} is corrupt, so only snapshots show whether the store is the right one"
                 );
             }
             let has_files = |name| dir.join(name).list().is_ok_and(|files| !files.is_empty());
             // The durable store's snapshots may all be in the WAL, but no other machine creates trees.
-            let has_snapshots = has_files("dump") || kind == LSM_KIND && has_files("store");
-            return Ok(if has_snapshots { Noted::AfterStart } else { Noted::Unknown });
+            let has_snapshots = has_files("dump") || (kind == LSM_KIND && has_files("store"));
+            return Ok(if has_snapshots { KindRecord::DueAfterStart } else { KindRecord::Unknown });
         }
     };
 
     let recorded = decode(&bytes)?;
     match recorded {
         // A custom machine that had no name may be given one later.
-        "" if !is_built_in(kind) => record(dir, kind).map(|()| Noted::Yes),
-        _ if recorded == kind => Ok(Noted::Yes),
+        "" if !is_built_in(kind) => record(dir, kind).map(|()| KindRecord::Present),
+        _ if recorded == kind => Ok(KindRecord::Present),
         _ => Err(KindError::Mismatch { recorded: recorded.into(), given: kind.into() }),
     }
 }
@@ -97,8 +97,11 @@ fn encode(kind: &str) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Result<&str, KindError> {
     let (body, crc) = bytes.split_last_chunk().ok_or(KindError::Corrupt)?;
-    let rest = body.strip_prefix(MAGIC).filter(|_| checksum(body) == u32::from_le_bytes(*crc));
-    let (version, name) = rest.and_then(<[u8]>::split_first_chunk).ok_or(KindError::Corrupt)?;
+    let rest = body.strip_prefix(MAGIC).ok_or(KindError::Corrupt)?;
+    if checksum(body) != u32::from_le_bytes(*crc) {
+        return Err(KindError::Corrupt);
+    }
+    let (version, name) = rest.split_first_chunk().ok_or(KindError::Corrupt)?;
     match u32::from_le_bytes(*version) {
         VERSION => std::str::from_utf8(name).map_err(|_| KindError::Corrupt),
         other => Err(KindError::UnknownVersion(other)),
@@ -111,7 +114,7 @@ mod tests {
     use floe_shard::MEMORY_KIND;
 
     #[test]
-    fn every_flipped_bit_and_every_cut_of_the_file_is_noticed() {
+    fn decode_rejects_any_flipped_bit_or_truncation() {
         let bytes = encode("counters");
         assert_eq!(decode(&bytes).unwrap(), "counters");
         for bit in 0..bytes.len() * 8 {
@@ -120,20 +123,20 @@ mod tests {
             assert!(decode(&bad).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(decode(&bytes[..len]).is_err(), "cut at {len}");
+            assert!(decode(&bytes[..len]).is_err(), "truncated to {len}");
         }
     }
 
     #[test]
-    fn an_empty_directory_takes_any_kind_until_something_is_founded_in_it() {
+    fn directory_accepts_any_machine_kind_until_it_has_data() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
-        assert_eq!(check(&dir, "counters").unwrap(), Noted::Yes);
-        assert_eq!(check(&dir, "").unwrap(), Noted::Yes, "the first start came to nothing");
+        assert_eq!(check(&dir, "counters").unwrap(), KindRecord::Present);
+        assert_eq!(check(&dir, "").unwrap(), KindRecord::Present, "the first start wrote no data");
         dir.join("node.floe").write(&[]).unwrap();
         let error = check(&dir, LSM_KIND).unwrap_err().to_string();
         assert!(error.contains("own state machine") && error.contains("store.kind = \"lsm\""), "{error}");
-        assert_eq!(check(&dir, "counters").unwrap(), Noted::Yes, "a machine may be given a name");
+        assert_eq!(check(&dir, "counters").unwrap(), KindRecord::Present, "a machine may be given a name");
         for other in ["", "gauges", MEMORY_KIND] {
             assert!(check(&dir, other).unwrap_err().to_string().contains("`counters`"), "{other}");
         }

@@ -53,18 +53,18 @@ pub fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Option<T>,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| NoteError::Read { name, error })?,
     };
-    let sound = bytes.split_last_chunk().filter(|(body, crc)| checksum(body).to_le_bytes() == **crc);
-    let noted = sound.and_then(|(body, _)| decode(body));
-    if noted.is_none() {
+    let verified = bytes.split_last_chunk().filter(|(body, crc)| checksum(body).to_le_bytes() == **crc);
+    let decoded = verified.and_then(|(body, _)| decode(body));
+    if decoded.is_none() {
         // A valid checksum with contents that cannot be decoded indicates a newer format, not corruption.
         if name == COPY.0
-            && sound.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
+            && verified.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
         {
             return Err(NoteError::NewerRelease { name });
         }
-        tracing::warn!("{name} is damaged, so the node continues without it");
+        tracing::warn!("{name} is corrupt, so the node continues without it");
     }
-    Ok(noted)
+    Ok(decoded)
 }
 
 pub fn write<T>(dir: &DataPath, Note(name, _): Note<T>, packed: &[u8]) -> io::Result<()> {

@@ -39,8 +39,8 @@ impl<F: Clone> OpenSegments<F> {
             DiskCall::Remove { path } => drop(self.0.remove(path)),
             DiskCall::Rename { from, to } => {
                 self.0.remove(to);
-                let _renamed = self.0.remove(from);
-                if_planted!(Bug::FailedRenameFollowed => self.0.extend(_renamed.map(|file| (to.clone(), file))));
+                if_planted!(Bug::FailedRenameFollowed => return planted::follow_rename(self, from, to));
+                self.0.remove(from);
             }
             _ => {}
         }
@@ -49,5 +49,17 @@ impl<F: Clone> OpenSegments<F> {
     /// Empties the cache, for a driver that has to close its files explicitly.
     pub fn take_all(&mut self) -> BTreeMap<DiskPath, F> {
         std::mem::take(&mut self.0)
+    }
+}
+
+/// The deliberately faulty logic of a planted bug.
+mod planted {
+    use super::{DiskPath, OpenSegments};
+
+    /// Keeps a file open under its new name, although the rename may still fail.
+    pub(super) fn follow_rename<F>(segments: &mut OpenSegments<F>, from: &DiskPath, to: &DiskPath) {
+        if let Some(file) = segments.0.remove(from) {
+            segments.0.insert(to.clone(), file);
+        }
     }
 }

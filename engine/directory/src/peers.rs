@@ -37,7 +37,7 @@ pub fn read(dir: &DataPath) -> Result<PeerIncarnations, PeerStoresError> {
             PeerIncarnations::decode(&bytes).map_err(PeerStoresError::Decode)
         }
         Some(_) => {
-            tracing::warn!("{FILE} is damaged, so it is recreated");
+            tracing::warn!("{FILE} is corrupt, so it is recreated");
             Ok(PeerIncarnations::default())
         }
         None => Ok(PeerIncarnations::default()),

@@ -21,17 +21,17 @@ pub fn list(dir: &DataPath) -> io::Result<Vec<DirEntry>> {
 /// Reads `len` bytes into aligned memory, or fewer at the end of the file.
 pub fn read(path: &DataPath, offset: u64, len: usize) -> io::Result<Bytes> {
     let file = path.open()?;
-    let left = file.stat()?.len.saturating_sub(offset);
-    let len = len.min(usize::try_from(left).unwrap_or(usize::MAX));
+    let remaining = file.stat()?.len.saturating_sub(offset);
+    let len = len.min(usize::try_from(remaining).unwrap_or(usize::MAX));
     let mut buffer = AlignedVec::<16>::with_capacity(len);
     buffer.resize(len, 0);
 
-    let mut have = 0;
-    while have < len {
-        match file.read_at(&mut buffer[have..], offset + have as u64)? {
+    let mut filled = 0;
+    while filled < len {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64)? {
             0 => break,
-            read => have += read,
+            read => filled += read,
         }
     }
-    Ok(Bytes::from_owner(buffer).slice(..have))
+    Ok(Bytes::from_owner(buffer).slice(..filled))
 }

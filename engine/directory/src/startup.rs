@@ -8,7 +8,7 @@
 //! A start that fails before the last step has deleted no data.
 
 use crate::lock::{DirLock, LockError, lock_dir};
-use crate::machine_kind::{self, Noted};
+use crate::machine_kind::{self, KindRecord};
 use floe_core::metrics::CoreMetrics;
 use floe_core::placement::{ClusterFeature, ClusterState};
 use floe_core::seam::Failure;
@@ -41,9 +41,9 @@ impl OpenDirectory {
 
     /// Checks that a state machine of this kind may open the directory.
     pub fn check_machine(&mut self, kind: &'static str) -> Result<(), Failure> {
-        let noted =
+        let record =
             machine_kind::check(&self.root, kind).map_err(|error| Failure::Boot(error.to_string()))?;
-        self.unrecorded_kind = (noted == Noted::AfterStart).then_some(kind);
+        self.unrecorded_kind = (record == KindRecord::DueAfterStart).then_some(kind);
         Ok(())
     }
 

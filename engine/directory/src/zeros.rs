@@ -5,8 +5,8 @@
 //! segments.
 //!
 //! A synced WAL write has to wait for all bytes that the disk accepted before it. The zeros are therefore written
-//! in small pieces, and only [`LEAD`] times as fast as the WAL is written. That is fast enough under any load,
-//! because a segment is at most twice as large as the previous one, which is still empty when the filling starts.
+//! in small pieces, and only [`ZEROS_PER_WAL_BYTE`] times as fast as the WAL is written. That is fast enough under any
+//! load, because a segment is at most twice as large as the previous one, which is still empty when the filling starts.
 //! While the WAL is not writing, the zeros are written without pauses. This includes the case in which the WAL is
 //! waiting for this very segment.
 
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The number of zeros written for each byte that the WAL writes.
-const LEAD: u64 = 3;
+const ZEROS_PER_WAL_BYTE: u64 = 3;
 /// The smallest piece. It corresponds to 21 minimum-size WAL writes, so most puts of a single caller do not wait
 /// for a piece.
 const PIECE_MIN: u64 = 256 << 10;
@@ -40,13 +40,13 @@ const LARGE_WRITE: u64 = 96 << 10;
 
 /// Statistics of a core's WAL writes. Only that core updates them.
 #[derive(Default)]
-pub(crate) struct LogWrites {
+pub(crate) struct WalWriteStats {
     bytes: AtomicU64,
     /// A moving average of the write size.
     mean_bytes: AtomicU64,
 }
 
-impl LogWrites {
+impl WalWriteStats {
     pub(crate) fn record(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mean = self.mean_bytes.load(Ordering::Relaxed);
@@ -60,33 +60,33 @@ impl LogWrites {
 }
 
 /// Decides when the next piece is due.
-struct Pace {
+struct FillPacer {
     /// The total that the WAL had written at the last check.
     log_bytes: u64,
     /// The number of zeros that are due.
-    owed: u64,
+    due_bytes: u64,
     /// The number of pauses since the WAL last wrote.
     pauses: u32,
 }
 
-impl Pace {
+impl FillPacer {
     fn new(log_bytes: u64) -> Self {
-        Self { log_bytes, owed: 0, pauses: if log_bytes == 0 { IDLE_PAUSES } else { 0 } }
+        Self { log_bytes, due_bytes: 0, pauses: if log_bytes == 0 { IDLE_PAUSES } else { 0 } }
     }
 
     /// Returns how many zeros to write next, or `None` to pause. `log_bytes` is the total that the WAL has written,
     /// and `write_bytes` is the recent size of its writes.
     fn next(&mut self, log_bytes: u64, write_bytes: u64) -> Option<u64> {
         if log_bytes > self.log_bytes {
-            self.owed += (log_bytes - self.log_bytes) * LEAD;
+            self.due_bytes += (log_bytes - self.log_bytes) * ZEROS_PER_WAL_BYTE;
             self.log_bytes = log_bytes;
             self.pauses = 0;
         }
 
-        let least = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
-        if self.owed >= least {
-            let piece = (self.owed / 4 / PIECE_MIN * PIECE_MIN).clamp(least, PIECE_MAX);
-            self.owed -= piece;
+        let piece_min = (PIECE_WRITES * write_bytes / PIECE_MIN * PIECE_MIN).clamp(PIECE_MIN, PIECE_MAX);
+        if self.due_bytes >= piece_min {
+            let piece = (self.due_bytes / 4 / PIECE_MIN * PIECE_MIN).clamp(piece_min, PIECE_MAX);
+            self.due_bytes -= piece;
             return Some(piece);
         }
 
@@ -100,7 +100,7 @@ impl Pace {
 ///
 /// Direct I/O is used where the file system supports it, because copying the zeros into the page cache is useless,
 /// and the WAL's direct writes would have to evict them again. Buffered zeros are synced piece by piece.
-pub(crate) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()> {
+pub(crate) fn fill(path: &DataPath, len: u64, log: &WalWriteStats) -> io::Result<()> {
     let mut zeros = AlignedVec::<BLOCK>::new();
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
     let direct = OpenOptions { is_direct: true, ..OpenOptions::WRITE };
@@ -110,13 +110,13 @@ pub(crate) fn fill(path: &DataPath, len: u64, log: &LogWrites) -> io::Result<()>
     };
 
     let mut at = 0;
-    let mut pace = Pace::new(log.bytes.load(Ordering::Relaxed));
+    let mut pacer = FillPacer::new(log.bytes.load(Ordering::Relaxed));
     while at < len {
         // If the space cannot be reserved, continue with zeros, which either works or reports the actual error.
         if log.are_large() && file.reserve(len).is_ok() {
             break;
         }
-        let Some(due) = pace.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
+        let Some(due) = pacer.next(log.bytes.load(Ordering::Relaxed), log.mean_bytes.load(Ordering::Relaxed))
         else {
             environment::sleep(PAUSE);
             continue;
@@ -149,16 +149,22 @@ mod tests {
 
     /// Fills a segment while a WAL writes `per_pause` bytes during each pause, in four writes. Returns how much the
     /// WAL wrote in that time, the number of pauses, and the largest piece.
-    fn fill_beside(per_pause: u64) -> (u64, u32, u64) {
-        let mut pace = Pace::new(1);
+    fn fill_during_writes(per_pause: u64) -> (u64, u32, u64) {
+        let mut pacer = FillPacer::new(1);
         let mut log = 1;
         let mut pauses = 0;
         let mut zeros = 0;
         let mut largest = 0;
         while zeros < SEGMENT {
-            match pace.next(log, per_pause / 4) {
-                Some(piece) => (zeros, largest) = (zeros + piece, largest.max(piece)),
-                None => (log, pauses) = (log + per_pause, pauses + 1),
+            match pacer.next(log, per_pause / 4) {
+                Some(piece) => {
+                    zeros += piece;
+                    largest = largest.max(piece);
+                }
+                None => {
+                    log += per_pause;
+                    pauses += 1;
+                }
             }
             assert!(pauses < 100_000, "the segment never gets ready");
         }
@@ -166,20 +172,20 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_ready_before_the_log_has_filled_one_of_half_its_length() {
+    fn zero_fill_finishes_before_wal_writes_half_the_segment_size() {
         for per_pause in [4 << 10, 100 << 10, 4 << 20] {
-            let (log, ..) = fill_beside(per_pause);
+            let (log, ..) = fill_during_writes(per_pause);
             assert!((SEGMENT / 4..SEGMENT / 2).contains(&log), "{log} bytes at {per_pause} per pause");
         }
     }
 
     #[test]
-    fn a_log_with_large_writes_gets_zeros_and_room_as_well() {
+    fn segment_for_large_writes_is_allocated_and_reads_as_zeros() {
         use std::os::unix::fs::MetadataExt;
-        let log = LogWrites::default();
+        let log = WalWriteStats::default();
         let file = tempfile::NamedTempFile::new().unwrap();
         log.record(4 << 20);
-        assert!(!log.are_large(), "one write decides nothing");
+        assert!(!log.are_large(), "a single large write must not dominate the mean");
         for _ in 0..32 {
             log.record(128 << 10);
         }
@@ -191,20 +197,20 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_log_meets_only_the_smallest_pieces() {
-        assert_eq!(fill_beside(16 << 10).2, PIECE_MIN);
+    fn zero_fill_uses_smallest_pieces_beside_a_slow_wal() {
+        assert_eq!(fill_during_writes(16 << 10).2, PIECE_MIN);
     }
 
     #[test]
-    fn pieces_grow_with_the_writes_of_the_log() {
-        let mut pace = Pace::new(1);
+    fn zero_fill_pieces_grow_with_wal_write_size() {
+        let mut pacer = FillPacer::new(1);
         let write = 64 << 10;
-        let pieces = (1..=64).filter_map(|writes| pace.next(1 + writes * write, write));
+        let pieces = (1..=64).filter_map(|writes| pacer.next(1 + writes * write, write));
         assert_eq!(Vec::from_iter(pieces), [PIECE_WRITES * write; 24]);
     }
 
     #[test]
-    fn a_log_that_waits_gets_its_segment_at_full_speed() {
-        assert_eq!(fill_beside(0), (1, IDLE_PAUSES, PIECE_MAX));
+    fn zero_fill_runs_at_full_speed_while_wal_is_idle() {
+        assert_eq!(fill_during_writes(0), (1, IDLE_PAUSES, PIECE_MAX));
     }
 }

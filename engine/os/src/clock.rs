@@ -18,13 +18,13 @@ use floe_raft::Nanos;
 /// Returns the nanoseconds since some time before this process started. The result is at least 1 s, so that 0 can
 /// mean "never".
 pub fn now() -> Nanos {
-    1_000_000_000 + if_simulated(|it| it.now()).unwrap_or_else(sys::raw_clock_ns)
+    1_000_000_000 + if_simulated(|simulation| simulation.now()).unwrap_or_else(sys::raw_clock_ns)
 }
 
 /// Nanoseconds since 1970 by the wall clock, which may jump.
 pub fn wall() -> Nanos {
     let system = || std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as Nanos);
-    if_simulated(|it| it.now()).unwrap_or_else(system)
+    if_simulated(|simulation| simulation.now()).unwrap_or_else(system)
 }
 
 /// Returns a random seed, for values that must differ between processes. Code below the driver never draws its own.

@@ -14,9 +14,9 @@ const OWNED_CELLS: usize = 128;
 static OWNED: Mutex<u128> = Mutex::new(0);
 
 /// The position of a thread's cell, which is `OWNED_CELLS` for the shared one.
-struct Owner(usize);
+struct CellOwner(usize);
 
-impl Owner {
+impl CellOwner {
     fn new() -> Self {
         let mut owned = OWNED.lock();
         let cell = owned.trailing_ones();
@@ -25,7 +25,7 @@ impl Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for CellOwner {
     fn drop(&mut self) {
         *OWNED.lock() &= !1_u128.checked_shl(self.0 as u32).unwrap_or(0);
     }
@@ -48,7 +48,7 @@ impl Counter {
     #[inline]
     pub fn add(&self, count: u64) {
         thread_local! {
-            static OWNER: Owner = Owner::new();
+            static OWNER: CellOwner = CellOwner::new();
         }
         // A thread that is exiting may already have given its cell back.
         let position = OWNER.try_with(|owner| owner.0).unwrap_or(OWNED_CELLS);
@@ -74,7 +74,7 @@ mod tests {
     fn no_count_is_lost_with_more_threads_than_cells() {
         const THREADS: usize = OWNED_CELLS + 20;
         let counter = Counter::default();
-        // The threads of the second round take over the cells of the first.
+        // The threads of the second pass take over the cells of the first.
         for _ in 0..2 {
             let all_have_cells = Barrier::new(THREADS);
             std::thread::scope(|scope| {
@@ -82,7 +82,9 @@ mod tests {
                     scope.spawn(|| {
                         counter.add(0);
                         all_have_cells.wait();
-                        (0..10_000).for_each(|_| counter.add(1));
+                        for _ in 0..10_000 {
+                            counter.add(1);
+                        }
                     });
                 }
             });

@@ -45,14 +45,18 @@ pub fn simulate(simulation: Option<Arc<dyn Simulation>>) {
 /// Calls `call` with this thread's simulation, if it has one.
 #[inline]
 pub(crate) fn if_simulated<T>(call: impl FnOnce(&dyn Simulation) -> T) -> Option<T> {
-    if IS_SIMULATED.get() { SIMULATION.with_borrow(|it| it.as_deref().map(call)) } else { None }
+    if IS_SIMULATED.get() {
+        SIMULATION.with_borrow(|simulation| simulation.as_deref().map(call))
+    } else {
+        None
+    }
 }
 
 /// Returns the time for delays and rates. Leases need [`crate::clock::now`] instead.
 pub fn now() -> Instant {
     // An `Instant` can only be derived from another one.
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    if_simulated(|it| *ORIGIN + Duration::from_nanos(it.now())).unwrap_or_else(Instant::now)
+    if_simulated(|simulation| *ORIGIN + Duration::from_nanos(simulation.now())).unwrap_or_else(Instant::now)
 }
 
 /// Returns the time that has passed since `earlier`, which [`now`] has returned.
@@ -61,14 +65,14 @@ pub fn since(earlier: Instant) -> Duration {
 }
 
 pub fn sleep(duration: Duration) {
-    if if_simulated(|it| it.sleep(duration)).is_none() {
+    if if_simulated(|simulation| simulation.sleep(duration)).is_none() {
         std::thread::sleep(duration);
     }
 }
 
 /// Like [`sleep`], but releases a lock meanwhile, and ends early if `condition` is notified.
 pub fn wait<T>(condition: &Condvar, guard: &mut MutexGuard<'_, T>, duration: Duration) {
-    if if_simulated(|it| it.sleep(duration)).is_none() {
+    if if_simulated(|simulation| simulation.sleep(duration)).is_none() {
         condition.wait_for(guard, duration);
     }
 }
@@ -76,7 +80,7 @@ pub fn wait<T>(condition: &Condvar, guard: &mut MutexGuard<'_, T>, duration: Dur
 /// Returns the value of a size limit that is not part of any format, so that every value from 1 to `usual` is correct.
 #[inline]
 pub fn limit(usual: u64) -> u64 {
-    if_simulated(|it| it.limit(usual)).unwrap_or(usual)
+    if_simulated(|simulation| simulation.limit(usual)).unwrap_or(usual)
 }
 
 /// Like [`limit`], for a length or a count.

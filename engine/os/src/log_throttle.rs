@@ -53,16 +53,16 @@ pub fn tick(now: Nanos) {
     if now >= due_at
         && NEXT_TICK_AT.compare_exchange(due_at, now + TICK_NS, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     {
-        summarize(Window::tick);
+        summarize(ThrottleWindow::tick);
     }
 }
 
 /// Logs all pending summaries. A node calls this when it stops.
 pub fn flush() {
-    summarize(Window::take_suppressed);
+    summarize(ThrottleWindow::take_suppressed);
 }
 
-fn summarize(take_suppressed: fn(&mut Window) -> u64) {
+fn summarize(take_suppressed: fn(&mut ThrottleWindow) -> u64) {
     // No lock is held while logging, because the subscriber may block.
     let throttles = THROTTLES.lock().clone();
     for throttle in throttles {
@@ -75,7 +75,7 @@ fn summarize(take_suppressed: fn(&mut Window) -> u64) {
 
 /// The state of one call site of [`throttled!`](crate::throttled).
 pub struct Throttle {
-    window: Mutex<Window>,
+    window: Mutex<ThrottleWindow>,
     log_summary: fn(u64),
     registered: Once,
 }
@@ -83,7 +83,11 @@ pub struct Throttle {
 impl Throttle {
     pub const fn new(level: Level, log_summary: fn(u64)) -> Self {
         let lines_max = if matches!(level, Level::INFO) { 20 } else { 5 };
-        Self { window: Mutex::new(Window::new(lines_max, lines_max)), log_summary, registered: Once::new() }
+        Self {
+            window: Mutex::new(ThrottleWindow::new(lines_max, lines_max)),
+            log_summary,
+            registered: Once::new(),
+        }
     }
 
     /// Counts an event, and returns whether it may be logged at its own level.
@@ -93,7 +97,7 @@ impl Throttle {
     }
 }
 
-struct Window {
+struct ThrottleWindow {
     /// The number of lines that a window admits, unless it continues a burst.
     lines_max: u64,
     /// The number of lines that this window admits.
@@ -105,7 +109,7 @@ struct Window {
     ticks: u32,
 }
 
-impl Window {
+impl ThrottleWindow {
     const fn new(lines_max: u64, allowance: u64) -> Self {
         Self { lines_max, allowance, events: 0, events_at_last_tick: 0, suppressed: 0, ticks: 0 }
     }
@@ -148,11 +152,13 @@ mod tests {
     /// Runs a window of 20 lines with this many events in each second. Returns the number of admitted lines, and
     /// the summaries.
     fn run(seconds: &[&[usize]]) -> (usize, Vec<u64>) {
-        let mut window = Window::new(20, 20);
+        let mut window = ThrottleWindow::new(20, 20);
         let mut lines = 0;
         let mut summaries = Vec::new();
         for events in seconds.concat() {
-            lines += (0..events).filter(|_| window.admit()).count();
+            for _ in 0..events {
+                lines += usize::from(window.admit());
+            }
             summaries.push(window.tick());
         }
         summaries.retain(|&suppressed| suppressed > 0);
@@ -165,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_summarized_although_nothing_follows_it() {
+    fn burst_is_summarized_even_without_later_events() {
         assert_eq!(run(&[&[10_000], &[0; 9]]), (20, vec![9_980]));
     }
 
@@ -192,7 +198,7 @@ mod tests {
         static SUPPRESSED: AtomicU64 = AtomicU64::new(0);
         static THROTTLE: Throttle =
             Throttle::new(Level::WARN, |suppressed| _ = SUPPRESSED.fetch_add(suppressed, Ordering::Relaxed));
-        let admit = || (0..100).filter(|_| THROTTLE.admit()).count();
+        let admit = || (0..100).map(|_| usize::from(THROTTLE.admit())).sum::<usize>();
         let threads = [(); 4].map(|()| std::thread::spawn(admit));
         let lines: usize = threads.into_iter().map(|thread| thread.join().expect("it does not panic")).sum();
         flush();

@@ -12,18 +12,18 @@ use std::time::Duration;
 pub const PAUSE: Duration = Duration::from_millis(50);
 /// Descriptors count as exhausted for this long after a call has failed for lack of one. Waiting calls retry more
 /// often than that.
-const LACKING_NS: Nanos = 1_000_000_000;
+const SHORTAGE_NS: Nanos = 1_000_000_000;
 /// Advice that ends the messages about missing descriptors.
 pub const REMEDY: &str = "; raise the limit of open files (`ulimit -n`, LimitNOFILE= in a systemd unit, --ulimit \
                                  nofile= for a container)";
 
 /// How many calls in this process have failed for lack of a descriptor.
-static LACKED: AtomicU64 = AtomicU64::new(0);
+static SHORTAGES: AtomicU64 = AtomicU64::new(0);
 /// When the last such call failed.
-static LACKED_AT: AtomicU64 = AtomicU64::new(0);
+static LAST_SHORTAGE_AT: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     /// How many calls on this thread have failed for lack of a descriptor.
-    static LACKED_HERE: Cell<u64> = const { Cell::new(0) };
+    static SHORTAGES_ON_THREAD: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The advice to append to an error that means "too many open files"; empty for any other error. It also counts such
@@ -32,11 +32,11 @@ pub fn note(error: &io::Error) -> &'static str {
     if !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) {
         return "";
     }
-    LACKED_HERE.set(LACKED_HERE.get() + 1);
-    LACKED.fetch_add(1, Ordering::Relaxed);
+    SHORTAGES_ON_THREAD.set(SHORTAGES_ON_THREAD.get() + 1);
+    SHORTAGES.fetch_add(1, Ordering::Relaxed);
     let now = clock::now();
     // Log only at the start of a shortage, not for every retry.
-    if now.saturating_sub(LACKED_AT.swap(now, Ordering::Relaxed)) > LACKING_NS {
+    if now.saturating_sub(LAST_SHORTAGE_AT.swap(now, Ordering::Relaxed)) > SHORTAGE_NS {
         tracing::error!(%error, "no file descriptor is left: files and connections are waiting for one{REMEDY}");
     }
     REMEDY
@@ -44,29 +44,29 @@ pub fn note(error: &io::Error) -> &'static str {
 
 /// Returns how many calls on this thread have failed for lack of a descriptor.
 pub fn lacked_here() -> u64 {
-    LACKED_HERE.get()
+    SHORTAGES_ON_THREAD.get()
 }
 
 /// Returns how many calls in this process have failed for lack of a descriptor.
 pub fn lacked() -> u64 {
-    LACKED.load(Ordering::Relaxed)
+    SHORTAGES.load(Ordering::Relaxed)
 }
 
 /// Whether a call in this process has run out of file descriptors within the last second.
 pub fn are_lacking() -> bool {
-    lacked() > 0 && clock::now().saturating_sub(LACKED_AT.load(Ordering::Relaxed)) < LACKING_NS
+    lacked() > 0 && clock::now().saturating_sub(LAST_SHORTAGE_AT.load(Ordering::Relaxed)) < SHORTAGE_NS
 }
 
-/// Repeats `attempt` while it fails for lack of file descriptors, until `is_over` returns true. `attempt` must pass its
-/// errors to [`note`].
+/// Repeats `attempt` while it fails for lack of file descriptors, until `should_give_up` returns true. `attempt` must
+/// pass its errors to [`note`].
 pub fn patiently<T, E>(
-    is_over: impl Fn() -> bool,
+    should_give_up: impl Fn() -> bool,
     mut attempt: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
     loop {
         let before = lacked_here();
         match attempt() {
-            Err(_) if lacked_here() > before && !is_over() => std::thread::sleep(PAUSE),
+            Err(_) if lacked_here() > before && !should_give_up() => std::thread::sleep(PAUSE),
             done => return done,
         }
     }

@@ -37,28 +37,28 @@ pub struct Pool {
     is_simulated: bool,
     /// The CPU affinity of the thread that created the pool. New threads would otherwise inherit that of the pinned
     /// core that starts them.
-    processors: Option<CpuSet>,
+    cpus: Option<CpuSet>,
     /// This is deliberately not parking_lot's mutex, which can hand the lock directly to a waiting thread. A core
     /// would then block until that thread has been scheduled.
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     tasks: VecDeque<Task>,
     /// The number of threads that will look for another task.
-    serving: usize,
+    live_threads: usize,
     /// How many of those are waiting for one.
-    idle: usize,
+    idle_threads: usize,
     /// Whether a thread was woken or started, and has not looked at the queue yet.
-    is_calling: bool,
+    is_thread_called: bool,
     threads: Vec<JoinHandle<()>>,
     is_closed: bool,
 }
 
-impl State {
-    fn keep(&mut self, thread: JoinHandle<()>) {
+impl PoolState {
+    fn add_thread(&mut self, thread: JoinHandle<()>) {
         self.threads.retain(|thread| !thread.is_finished());
         self.threads.push(thread);
     }
@@ -67,22 +67,22 @@ impl State {
 impl Pool {
     pub fn new(name: impl Into<String>, threads_max: usize) -> Arc<Self> {
         let name = name.into();
-        let processors = sched_getaffinity(None).ok();
+        let cpus = sched_getaffinity(None).ok();
         let is_simulated = if_simulated(|_| ()).is_some();
         let state = Mutex::default();
-        let pool =
-            Arc::new(Self { name, threads_max, is_simulated, processors, state, changed: Condvar::new() });
+        let pool = Arc::new(Self { name, threads_max, is_simulated, cpus, state, changed: Condvar::new() });
         if_simulated(|simulation| simulation.adopt(&pool));
         pool
     }
 
     /// Runs the oldest task of a simulated pool on the calling thread. Returns false if there is none.
     pub fn run_next(&self) -> bool {
-        let task = self.lock().tasks.pop_front();
-        task.map(|task| task()).is_some()
+        let Some(task) = self.lock().tasks.pop_front() else { return false };
+        task();
+        true
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         // No task runs under the lock, so a poisoned lock still guards a consistent state.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -92,12 +92,12 @@ impl Pool {
     /// # Errors
     /// If the pool is closed, or if it has no thread and none can be started.
     pub fn run(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) -> Result<(), String> {
-        self.hand_in(Box::new(task)).map_err(|(_, reason)| reason)
+        self.submit(Box::new(task)).map_err(|(_, reason)| reason)
     }
 
     /// Queues a task like `run`, but runs it on the calling thread if that fails.
     pub fn run_anyway(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
-        if let Err((task, reason)) = self.hand_in(Box::new(task)) {
+        if let Err((task, reason)) = self.submit(Box::new(task)) {
             throttled!(
                 WARN,
                 "a core is blocking on disk I/O because it has no I/O thread: raise the process limit",
@@ -107,7 +107,7 @@ impl Pool {
         }
     }
 
-    fn hand_in(self: &Arc<Self>, task: Task) -> Result<(), (Task, String)> {
+    fn submit(self: &Arc<Self>, task: Task) -> Result<(), (Task, String)> {
         let mut state = self.lock();
         if state.is_closed {
             return Err((task, "the node has shut down".into()));
@@ -119,13 +119,13 @@ impl Pool {
 
         // A task may be queued only if a thread is certain to take it, so the first thread is started under the
         // lock.
-        if state.serving == 0 {
+        if state.live_threads == 0 {
             match self.spawn() {
-                Ok(thread) => state.keep(thread),
+                Ok(thread) => state.add_thread(thread),
                 Err(error) => return Err((task, format!("cannot start a thread: {error}"))),
             }
-            state.serving = 1;
-            state.is_calling = true;
+            state.live_threads = 1;
+            state.is_thread_called = true;
         }
 
         state.tasks.push_back(task);
@@ -135,42 +135,47 @@ impl Pool {
 
     /// Wakes or starts a thread for the queued tasks, unless one has already been called or the pool is at its
     /// limit. It releases the lock before it does so.
-    fn maybe_call_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        if state.tasks.is_empty() || state.is_calling || state.idle == 0 && state.serving == self.threads_max
-        {
+    fn maybe_call_thread(self: &Arc<Self>, mut state: MutexGuard<'_, PoolState>) {
+        let are_all_busy = state.idle_threads == 0 && state.live_threads == self.threads_max;
+        if state.tasks.is_empty() || state.is_thread_called || are_all_busy {
             return;
         }
 
-        state.is_calling = true;
-        if state.idle > 0 {
+        state.is_thread_called = true;
+        if state.idle_threads > 0 {
             drop(state);
             return self.changed.notify_one();
         }
 
         // Count the thread before starting it, so that the lock is not held during the spawn and the limit still
         // holds.
-        state.serving += 1;
+        state.live_threads += 1;
         drop(state);
         let started = self.spawn();
         let mut state = self.lock();
         match started {
-            Ok(thread) => state.keep(thread),
+            Ok(thread) => state.add_thread(thread),
             // The existing threads will run the tasks.
-            Err(_) => (state.serving, state.is_calling) = (state.serving - 1, false),
+            Err(_) => {
+                state.live_threads -= 1;
+                state.is_thread_called = false;
+            }
         }
     }
 
     fn spawn(self: &Arc<Self>) -> io::Result<JoinHandle<()>> {
         let pool = Arc::clone(self);
-        thread::Builder::new().name(self.name.clone()).spawn(move || pool.serve())
+        thread::Builder::new().name(self.name.clone()).spawn(move || pool.run_tasks())
     }
 
-    fn serve(self: &Arc<Self>) {
-        if let Some(Err(error)) = self.processors.as_ref().map(|all| sched_setaffinity(None, all)) {
+    fn run_tasks(self: &Arc<Self>) {
+        if let Some(cpus) = &self.cpus
+            && let Err(error) = sched_setaffinity(None, cpus)
+        {
             tracing::debug!(%error, "cannot reset a thread's CPU affinity; it keeps that of the thread that started \
                                      it");
         }
-        self.lock().is_calling = false;
+        self.lock().is_thread_called = false;
         while let Some(task) = self.next_task() {
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
                 throttled!(ERROR, "a background job panicked; its requests will time out", pool = self.name);
@@ -181,25 +186,31 @@ impl Pool {
     /// Waits for the next task. Returns `None` if the calling thread should exit.
     fn next_task(self: &Arc<Self>) -> Option<Task> {
         let mut state = self.lock();
-        let mut has_waited_enough = false;
+        let mut has_timed_out = false;
         loop {
             if let Some(task) = state.tasks.pop_front() {
                 self.maybe_call_thread(state);
                 return Some(task);
             }
 
-            if state.is_closed || has_waited_enough {
-                state.serving -= 1;
+            if state.is_closed || has_timed_out {
+                state.live_threads -= 1;
                 return None;
             }
 
-            state.idle += 1;
+            state.idle_threads += 1;
+            debug_assert!(
+                state.idle_threads <= state.live_threads,
+                "{} of {} threads are idle",
+                state.idle_threads,
+                state.live_threads
+            );
             let (woken, wait) =
                 self.changed.wait_timeout(state, IDLE_MAX).unwrap_or_else(PoisonError::into_inner);
             state = woken;
-            has_waited_enough = wait.timed_out();
-            state.idle -= 1;
-            state.is_calling = false;
+            has_timed_out = wait.timed_out();
+            state.idle_threads -= 1;
+            state.is_thread_called = false;
         }
     }
 
@@ -218,12 +229,12 @@ impl Pool {
         loop {
             let mut state = self.lock();
             let thread = state.threads.pop();
-            let serving = state.serving;
+            let live_threads = state.live_threads;
             drop(state);
             match thread {
                 // The result can be ignored, because the threads catch their tasks' panics.
                 Some(thread) => drop(thread.join()),
-                None if serving == 0 => return,
+                None if live_threads == 0 => return,
                 // A thread is being started, and its handle is not stored yet.
                 None => thread::sleep(Duration::from_millis(1)),
             }
@@ -237,19 +248,19 @@ mod tests {
     use crate::sys;
     use std::sync::mpsc::channel;
 
-    const GUARD: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[test]
-    fn an_idle_thread_ends_and_the_next_task_gets_a_new_one() {
+    fn idle_thread_exits_and_next_task_starts_a_new_one() {
         let pool = Pool::new("test", 1);
         let (ran, runs) = channel();
         let threads = [(); 2].map(|()| {
             let ran = ran.clone();
             pool.run(move || ran.send(thread::current().id()).unwrap()).unwrap();
-            let id = runs.recv_timeout(GUARD).unwrap();
-            let until = std::time::Instant::now() + GUARD;
-            while pool.lock().serving > 0 {
-                assert!(std::time::Instant::now() < until, "the thread stays");
+            let id = runs.recv_timeout(TIMEOUT).unwrap();
+            let until = std::time::Instant::now() + TIMEOUT;
+            while pool.lock().live_threads > 0 {
+                assert!(std::time::Instant::now() < until, "the idle thread does not exit");
                 thread::sleep(IDLE_MAX / 100);
             }
             id
@@ -258,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn no_task_waits_behind_another_while_a_thread_may_be_started() {
+    fn blocking_tasks_run_concurrently_up_to_the_thread_limit() {
         let pool = Pool::new("test", 4);
         let (ran, runs) = channel();
         for at_once in [1, 4, 2, 4].repeat(50) {
@@ -268,13 +279,16 @@ mod tests {
                 let all_run = Arc::clone(&all_run);
                 pool.run(move || ran.send(all_run.wait().is_leader()).unwrap()).unwrap();
             }
-            let leaders = (0..at_once).filter(|_| runs.recv_timeout(GUARD).unwrap());
-            assert_eq!(leaders.count(), 1);
+            let mut leaders = 0;
+            for _ in 0..at_once {
+                leaders += usize::from(runs.recv_timeout(TIMEOUT).unwrap());
+            }
+            assert_eq!(leaders, 1);
         }
     }
 
     #[test]
-    fn threads_that_a_pinned_core_starts_may_use_all_processors() {
+    fn threads_started_by_a_pinned_core_may_use_all_cpus() {
         let pool = Pool::new("test", 1);
         let (ran, runs) = channel();
         let all = sched_getaffinity(None).unwrap();
@@ -283,6 +297,6 @@ mod tests {
             pool.run(move || ran.send(sched_getaffinity(None).unwrap()).unwrap()).unwrap();
         });
         core.join().unwrap();
-        assert!(runs.recv_timeout(GUARD).unwrap() == all);
+        assert!(runs.recv_timeout(TIMEOUT).unwrap() == all);
     }
 }

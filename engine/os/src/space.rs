@@ -28,15 +28,15 @@ use std::time::Duration;
 
 /// The assumed maximum rate at which the disk can fill, in bytes per second. The disk is polled again before it
 /// could have filled at this rate, within the bounds below.
-const FILLED_PER_SECOND: u64 = 2 << 30;
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const FILL_BYTES_PER_SECOND: u64 = 2 << 30;
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The polling interval while the disk is short, when only other programs can fill it.
-const PAUSE_SHORT: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_WHEN_SHORT: Duration = Duration::from_millis(200);
 /// One byte in this many is reserved for the WAL and for other small writes.
-const KEPT_PART: u64 = 32;
+const RESERVE_DIVISOR: u64 = 32;
 /// The upper limit of that reserve.
-const KEPT_BYTES_MAX: u64 = 64 << 20;
+const RESERVE_BYTES_MAX: u64 = 64 << 20;
 
 /// How full a node's disk is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +123,7 @@ impl Measured {
 
     /// Returns the fixed part of the reserve, which is kept in addition to what flushes and compactions need.
     pub fn kept(self) -> u64 {
-        (self.total / KEPT_PART).min(KEPT_BYTES_MAX)
+        (self.total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
     }
 
     /// Classifies the free space. The space that a compaction needs never makes the disk `Full`, because a
@@ -137,12 +137,13 @@ impl Measured {
     }
 
     /// Returns how long to wait before polling the disk again.
-    fn pause(self, needs: Needs) -> Duration {
+    fn poll_interval(self, needs: Needs) -> Duration {
         if self.fill(needs) > Fill::Roomy {
-            return PAUSE_SHORT;
+            return POLL_INTERVAL_WHEN_SHORT;
         }
         let left = self.free - needs.flushes - needs.merge - self.kept();
-        Duration::from_millis(left / (FILLED_PER_SECOND / 1000)).clamp(PAUSE_MIN, PAUSE_MAX)
+        Duration::from_millis(left / (FILL_BYTES_PER_SECOND / 1000))
+            .clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 }
 
@@ -179,16 +180,16 @@ impl SpaceMonitor {
             );
         }
 
-        let mut pause = look(&dir, &space, needs());
+        let mut poll_interval = poll(&dir, &space, needs());
         let (_until_dropped, dropped) = channel();
         let serve = move || {
-            while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            while dropped.recv_timeout(poll_interval) == Err(RecvTimeoutError::Timeout) {
                 // The layer logs the loss, and fails all further writes.
                 if dir.check_present().is_err() {
                     return;
                 }
                 retry_spare();
-                pause = look(&dir, &space, needs());
+                poll_interval = poll(&dir, &space, needs());
             }
         };
         thread::Builder::new().name("floe-space".into()).spawn(serve)?;
@@ -197,12 +198,12 @@ impl SpaceMonitor {
 }
 
 /// Polls the disk and publishes the result. Returns how long to wait before the next poll.
-fn look(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
+fn poll(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
     let measured = match Measured::of(dir) {
         Ok(measured) => measured,
         Err(error) => {
             throttled!(WARN, "cannot determine the disk's free space", %dir, %error);
-            return PAUSE_MAX;
+            return POLL_INTERVAL_MAX;
         }
     };
 
@@ -221,7 +222,7 @@ fn look(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
             ),
         }
     }
-    measured.pause(needs)
+    measured.poll_interval(needs)
 }
 
 #[cfg(test)]
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_short_before_flushes_and_a_merge_would_fill_it() {
+    fn disk_counts_as_short_before_flushes_and_compaction_would_fill_it() {
         let fill = |free_mib: u64, needs| Measured { free: free_mib << 20, total: 100 << 30 }.fill(needs);
         let none = Needs::default();
         assert_eq!([65, 64, 17, 16, 0].map(|free| fill(free, none)), {
@@ -244,7 +245,7 @@ mod tests {
         assert_eq!(
             Measured { free: 1 << 20, total: 16 << 20 }.fill(none),
             Fill::Roomy,
-            "of a small disk less is kept"
+            "a small disk has a smaller reserve"
         );
     }
 
@@ -254,20 +255,20 @@ mod tests {
         let dir = &DataPath::open_root("/proc".as_ref()).unwrap();
         let space = DiskSpace::default();
         let needs = Needs { flushes: 1 << 30, merge: 1 << 30 };
-        assert_eq!(look(dir, &space, needs), PAUSE_MAX);
+        assert_eq!(poll(dir, &space, needs), POLL_INTERVAL_MAX);
         assert_eq!(space.fill(), Fill::Roomy);
         assert_eq!([space.room_for_moves(), space.room_for_snapshots()], [u64::MAX; 2]);
         assert!(Measured::of(dir).unwrap().free > needs.merge, "compactions must find room");
     }
 
     #[test]
-    fn a_disk_is_looked_at_before_it_can_be_filled() {
-        let pause = |free: u64| Measured { free, total: 1 << 40 }.pause(Needs::default());
-        let kept = KEPT_BYTES_MAX;
-        assert_eq!(pause(kept + FILLED_PER_SECOND / 2), Duration::from_millis(500));
-        assert_eq!([kept + 1, 1 << 40].map(pause), [PAUSE_MIN, PAUSE_MAX]);
-        assert_eq!(pause(kept), PAUSE_SHORT);
-        let filled_meanwhile = FILLED_PER_SECOND / 1000 * PAUSE_MIN.as_millis() as u64;
-        assert!(filled_meanwhile < kept - kept / 4, "deletes would be refused at once");
+    fn disk_is_polled_again_before_it_could_fill_up() {
+        let poll_interval = |free: u64| Measured { free, total: 1 << 40 }.poll_interval(Needs::default());
+        let kept = RESERVE_BYTES_MAX;
+        assert_eq!(poll_interval(kept + FILL_BYTES_PER_SECOND / 2), Duration::from_millis(500));
+        assert_eq!([kept + 1, 1 << 40].map(poll_interval), [POLL_INTERVAL_MIN, POLL_INTERVAL_MAX]);
+        assert_eq!(poll_interval(kept), POLL_INTERVAL_WHEN_SHORT);
+        let filled_meanwhile = FILL_BYTES_PER_SECOND / 1000 * POLL_INTERVAL_MIN.as_millis() as u64;
+        assert!(filled_meanwhile < kept - kept / 4, "deletes would be rejected immediately");
     }
 }

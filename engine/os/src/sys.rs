@@ -42,7 +42,7 @@ fn check(result: libc::c_int) -> io::Result<libc::c_int> {
 #[inline]
 pub fn crc64(bytes: &[u8]) -> u64 {
     #[cfg(target_arch = "x86_64")]
-    if crc64::suits(bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
+    if crc64::is_preferred_for(bytes.len()) && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU has the only feature that the function enables.
         return unsafe { crc64::checksum(bytes) };
     }
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_go_by_a_clock_that_no_time_service_slews() {
+    fn node_clock_is_the_raw_monotonic_clock() {
         let raw_ns = || {
             let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
             // SAFETY: the kernel writes a single `timespec`, and the pointer refers to one.
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_of_accepted_connections_are_bounded_both_ways() {
+    fn tcp_segment_size_of_accepted_connections_is_limited_in_both_directions() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         bound_segments(listener.as_fd()).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -158,10 +158,11 @@ impl DataPath {
         if options.write {
             self.root.check_writable()?;
         }
-        let inner = match options.is_cached_only {
+        let inner = if options.is_cached_only {
             // This cannot block, and its errors only mean that another thread has to open the file.
-            true => self.file_system()?.open(self.name(), options)?,
-            false => self.call(action, |disk, path| disk.open(path, options))?,
+            self.file_system()?.open(self.name(), options)?
+        } else {
+            self.call(action, |disk, path| disk.open(path, options))?
         };
         Ok(File::new(inner, self.root.clone(), FileKind::of(&self.relative)))
     }
@@ -354,7 +355,7 @@ impl DataPath {
             let Some(Ok(open)) = weak.upgrade().map(|file| file.stat()) else { continue };
             let path = top.join(relative);
             let is_elsewhere =
-                if_found(path.stat()).is_ok_and(|named| named.is_none_or(|it| !it.is_same_file(&open)));
+                if_found(path.stat()).is_ok_and(|named| named.is_none_or(|stat| !stat.is_same_file(&open)));
             // A rename or a removal through this layer ends the watch before it changes the name.
             if is_elsewhere && self.root.watched.lock().iter().any(|(_, other)| other.ptr_eq(&weak)) {
                 self.declare_lost(format!("{path} has been removed, moved or replaced while it was in use"));

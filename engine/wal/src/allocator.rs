@@ -14,12 +14,12 @@
 
 mod planted;
 
-use super::ops::{Ops, Purpose};
+use super::ops::{OpPurpose, Ops};
 use super::segment::{FRAMES_AT, HeaderRecipe, SegmentFile, SegmentHeader, segment_path};
 use super::{FrameSeq, RecoveredSegments, StreamEnd, WalConfig};
 use crate::WalSettings;
 use crate::disk::{BLOCK, DiskCall, DiskCalls, DiskError, DiskErrorKind, DiskResult};
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Nanos, if_planted};
 use std::collections::VecDeque;
 
 /// The delay before retrying after the disk was full.
@@ -40,26 +40,28 @@ pub(super) struct SegmentAllocator {
     /// The id of this boot's first segment, the only one that records where the previous boot's log ends.
     first_id: u64,
     boot_start: StreamEnd,
-    bytes_last: u64,
-    pub grows_to: u64,
+    /// The size of the last segment that was prepared.
+    last_segment_bytes: u64,
+    /// New segments do not grow beyond this size.
+    pub growth_limit_bytes: u64,
     /// Files with lower ids were created under a larger `segment_bytes_max`.
-    shrunk_at: u64,
+    first_id_since_shrink: u64,
     /// Ascending ids, all above that of the segment in use.
     ready: VecDeque<SegmentFile>,
     pool: Vec<SegmentFile>,
     step: AllocationStep,
     /// When the disk call of `step` was issued.
-    step_at: Nanos,
+    step_started_at: Nanos,
     /// The size of the frame that is waiting for the next segment, or 0.
-    frame_waiting: u64,
-    full: bool,
+    waiting_frame_bytes: u64,
+    is_disk_full: bool,
     /// The number of consecutive renames that have failed. The first is retried at once, because writes are rejected in
     /// the meantime. After that, a file in the pool is no reason to retry early.
     failed_renames: u32,
     /// Whether the log is at rest. Spare segments should then be small, and no file is kept for reuse.
     at_rest: bool,
     /// Whether the disk is nearly full. New files are then as small as possible.
-    saves_room: bool,
+    is_disk_nearly_full: bool,
     /// No boot has needed more than one segment of [`LIGHT_BYTES`].
     is_light: bool,
     bytes_removing: u64,
@@ -68,54 +70,59 @@ pub(super) struct SegmentAllocator {
 }
 
 /// How long the disk may take per byte of a new file before it counts as stalled. 16 ns correspond to 62.5 MB/s.
-const ZERO_BYTE_NS: Nanos = 16;
+const ZERO_FILL_NS_PER_BYTE: Nanos = 16;
 
-/// The progress of the segment that is being prepared. `Heading` writes its header, and `Naming` syncs the
-/// directory.
+/// The progress of the segment that is being prepared.
 enum AllocationStep {
     Idle,
     Creating(SegmentFile),
     /// A file from the pool (the second field) is being renamed to the new segment (the first).
     Renaming(SegmentFile, SegmentFile),
-    Heading(SegmentFile),
-    Naming(SegmentFile),
+    WritingHeader(SegmentFile),
+    SyncingDirectory(SegmentFile),
     /// The disk is full. The file that `Create` left behind is being removed.
-    Clearing(SegmentFile),
+    RemovingPartialFile(SegmentFile),
     /// The disk is full. The next attempt comes at this time.
-    Waiting(SegmentFile, Nanos),
+    AwaitingRetry(SegmentFile, Nanos),
 }
 
 /// The state of the stream that a new segment's header records.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct StreamPosition {
     pub seq: FrameSeq,
     pub oldest: u64,
     pub in_use: u64,
 }
 
 impl SegmentAllocator {
-    /// Creates the allocator. `left` has the files of earlier boots, of which the unused ones go into the pool.
-    pub fn new(config: WalConfig, next_id: u64, boot_start: StreamEnd, left: &RecoveredSegments) -> Self {
+    /// Creates the allocator. `recovered` has the files of earlier boots, of which the unused ones go into the pool.
+    pub fn new(
+        config: WalConfig,
+        next_id: u64,
+        boot_start: StreamEnd,
+        recovered: &RecoveredSegments,
+    ) -> Self {
         assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
-        let are_short = left.used.iter().chain(&left.unused).all(|file| file.bytes <= LIGHT_BYTES);
+        let are_all_small =
+            recovered.used.iter().chain(&recovered.unused).all(|file| file.bytes <= LIGHT_BYTES);
         Self {
-            is_light: are_short && config.segment_bytes_min > LIGHT_BYTES,
+            is_light: are_all_small && config.segment_bytes_min > LIGHT_BYTES,
             config,
             next_id,
             first_id: next_id,
             boot_start,
-            bytes_last: 0,
-            grows_to: u64::MAX,
-            shrunk_at: 0,
+            last_segment_bytes: 0,
+            growth_limit_bytes: u64::MAX,
+            first_id_since_shrink: 0,
             ready: VecDeque::new(),
-            pool: left.unused.clone(),
+            pool: recovered.unused.clone(),
             step: AllocationStep::Idle,
-            step_at: 0,
-            frame_waiting: 0,
-            full: false,
+            step_started_at: 0,
+            waiting_frame_bytes: 0,
+            is_disk_full: false,
             failed_renames: 0,
             at_rest: false,
-            saves_room: false,
+            is_disk_nearly_full: false,
             bytes_removing: 0,
             trim_at: 0,
         }
@@ -124,22 +131,24 @@ impl SegmentAllocator {
     /// Changes the size and number of future segments.
     pub fn tune(&mut self, settings: &WalSettings) {
         if settings.segment_bytes_max < self.config.segment_bytes_max {
-            self.shrunk_at = self.next_id;
+            self.first_id_since_shrink = self.next_id;
         }
         self.config.segment_bytes_min = settings.segment_bytes_min;
         self.config.segment_bytes_max = settings.segment_bytes_max;
         self.config.spares = settings.spares;
     }
 
-    /// Takes the next segment, if it is ready and has room for a frame of `frame` bytes.
-    pub fn take(&mut self, frame: u64) -> Option<SegmentFile> {
-        self.frame_waiting = frame;
+    /// Takes the next segment, if it is ready and has room for a frame of `frame_bytes` bytes.
+    pub fn take(&mut self, frame_bytes: u64) -> Option<SegmentFile> {
+        self.waiting_frame_bytes = frame_bytes;
         let next = self.ready.front()?;
         // Segments must be used in the order of their ids, so wait if an earlier one is being prepared again.
-        if self.in_the_making().is_some_and(|it| it.id < next.id) || next.bytes - FRAMES_AT < frame {
+        if self.in_preparation().is_some_and(|file| file.id < next.id) || next.bytes - FRAMES_AT < frame_bytes
+        {
             return None;
         }
-        self.frame_waiting = 0;
+        self.waiting_frame_bytes = 0;
+        // The log stays light only while it uses this boot's first, small segment.
         self.is_light &= next.id == self.first_id && next.bytes <= LIGHT_BYTES;
         self.ready.pop_front()
     }
@@ -156,7 +165,9 @@ impl SegmentAllocator {
 
     /// Whether segments are ready and each has the smallest size.
     pub fn is_small(&self) -> bool {
-        matches!(self.step, AllocationStep::Idle) && !self.ready.is_empty() && self.too_large().is_none()
+        matches!(self.step, AllocationStep::Idle)
+            && !self.ready.is_empty()
+            && self.first_large_spare().is_none()
     }
 
     /// Whether files that were freed are still on the disk.
@@ -164,7 +175,7 @@ impl SegmentAllocator {
         !self.pool.is_empty() || self.bytes_removing > 0
     }
 
-    fn too_large(&self) -> Option<usize> {
+    fn first_large_spare(&self) -> Option<usize> {
         self.ready.iter().position(|file| file.bytes > self.config.segment_bytes_min)
     }
 
@@ -174,22 +185,22 @@ impl SegmentAllocator {
     }
 
     /// Starts to prepare the next segment and to remove surplus files, if either is due.
-    pub fn pump(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
-        self.remove_outsized(ops, calls);
-        if self.frame_waiting == 0 && matches!(self.step, AllocationStep::Creating(_)) {
+    pub fn advance(&mut self, now: Nanos, ops: &mut Ops, calls: &mut DiskCalls) {
+        self.remove_oversized(ops, calls);
+        if self.waiting_frame_bytes == 0 && matches!(self.step, AllocationStep::Creating(_)) {
             // A driver may create a file slowly while no frame is waiting for it, so that time does not count as a
             // stall.
-            self.step_at = now;
+            self.step_started_at = now;
         }
 
-        if let AllocationStep::Waiting(file, at) = &self.step
-            && (now >= *at || self.failed_renames <= 1 && self.spare_for(file).is_some())
+        if let AllocationStep::AwaitingRetry(file, at) = &self.step
+            && (now >= *at || (self.failed_renames <= 1 && self.find_reusable_file(file).is_some()))
         {
             let file = file.clone();
             self.start(now, file, ops, calls);
         }
         if matches!(self.step, AllocationStep::Idle)
-            && let Some(file) = self.next_job()
+            && let Some(file) = self.plan_next_segment()
         {
             self.start(now, file, ops, calls);
         }
@@ -197,8 +208,8 @@ impl SegmentAllocator {
     }
 
     /// Chooses the id and the size of the next segment to prepare, if one is needed.
-    fn next_job(&mut self) -> Option<SegmentFile> {
-        let needed = FRAMES_AT + self.frame_waiting;
+    fn plan_next_segment(&mut self) -> Option<SegmentFile> {
+        let needed = FRAMES_AT + self.waiting_frame_bytes;
         if self.ready.front().is_some_and(|next| next.bytes < needed) {
             // The waiting frame does not fit. The segment holds nothing yet, so it is recreated at a larger size
             // with the same id.
@@ -208,9 +219,9 @@ impl SegmentAllocator {
 
         // A log at rest replaces its large spares with small ones.
         if self.at_rest
-            && self.frame_waiting == 0
+            && self.waiting_frame_bytes == 0
             && self.pool.is_empty()
-            && let Some(at) = self.too_large()
+            && let Some(at) = self.first_large_spare()
         {
             let large = self.ready.remove(at)?;
             return Some(SegmentFile { bytes: self.config.segment_bytes_min, ..large });
@@ -220,14 +231,15 @@ impl SegmentAllocator {
             return None;
         }
 
-        let is_awaited = self.ready.is_empty() && self.frame_waiting > 0;
+        let is_awaited = self.ready.is_empty() && self.waiting_frame_bytes > 0;
         // If a frame is already waiting, choose a small segment, because it is ready sooner.
-        let is_short = is_awaited || self.at_rest || self.saves_room;
-        let wanted = if is_short { 0 } else { self.grows_to.min(self.bytes_last * 2) };
-        let usual = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
-        let usual = if self.is_light { usual.min(LIGHT_BYTES) } else { usual };
+        let should_be_small = is_awaited || self.at_rest || self.is_disk_nearly_full;
+        let wanted =
+            if should_be_small { 0 } else { self.growth_limit_bytes.min(self.last_segment_bytes * 2) };
+        let preferred = wanted.clamp(self.config.segment_bytes_min, self.config.segment_bytes_max);
+        let preferred = if self.is_light { preferred.min(LIGHT_BYTES) } else { preferred };
         let needed = if self.ready.is_empty() { needed } else { 0 };
-        let bytes = usual.max(needed).max(FRAMES_AT + BLOCK as u64).next_multiple_of(BLOCK as u64);
+        let bytes = preferred.max(needed).max(FRAMES_AT + BLOCK as u64).next_multiple_of(BLOCK as u64);
 
         let id = self.next_id;
         self.next_id += 1;
@@ -236,24 +248,28 @@ impl SegmentAllocator {
 
     /// Finds the smallest file in the pool that is large enough. While the disk is full, any file with room for a
     /// frame will do.
-    fn spare_for(&self, file: &SegmentFile) -> Option<usize> {
-        let least = if self.full { FRAMES_AT + self.frame_waiting.max(BLOCK as u64) } else { file.bytes };
-        let fits = self.pool.iter().enumerate().filter(|(_, spare)| spare.bytes >= least);
+    fn find_reusable_file(&self, file: &SegmentFile) -> Option<usize> {
+        let bytes_min = if self.is_disk_full {
+            FRAMES_AT + self.waiting_frame_bytes.max(BLOCK as u64)
+        } else {
+            file.bytes
+        };
+        let fits = self.pool.iter().enumerate().filter(|(_, spare)| spare.bytes >= bytes_min);
         fits.min_by_key(|(_, spare)| (spare.bytes < file.bytes, spare.bytes.abs_diff(file.bytes)))
             .map(|(at, _)| at)
     }
 
     fn start(&mut self, now: Nanos, mut file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
-        self.step_at = now;
-        if let Some(at) = self.spare_for(&file) {
+        self.step_started_at = now;
+        if let Some(at) = self.find_reusable_file(&file) {
             let spare = self.pool.swap_remove(at);
             file.bytes = spare.bytes;
             let call = DiskCall::Rename { from: spare.path.clone(), to: file.path.clone() };
-            ops.issue(Purpose::SegmentAllocator, call, calls);
+            ops.issue(OpPurpose::SegmentAllocator, call, calls);
             self.step = AllocationStep::Renaming(file, spare);
         } else {
             let call = DiskCall::Create { path: file.path.clone(), len: file.bytes };
-            ops.issue(Purpose::SegmentAllocator, call, calls);
+            ops.issue(OpPurpose::SegmentAllocator, call, calls);
             self.step = AllocationStep::Creating(file);
         }
     }
@@ -266,61 +282,65 @@ impl SegmentAllocator {
         &mut self,
         now: Nanos,
         result: DiskResult,
-        position: Position,
+        position: StreamPosition,
         ops: &mut Ops,
         calls: &mut DiskCalls,
     ) -> Result<(), DiskError> {
         let step = std::mem::replace(&mut self.step, AllocationStep::Idle);
-        self.step_at = now;
-        let full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
-        let is_failed_rename = full && matches!(step, AllocationStep::Renaming(..));
+        self.step_started_at = now;
+        let is_full = matches!(&result, Err(error) if error.kind == DiskErrorKind::Full);
+        let is_failed_rename = is_full && matches!(step, AllocationStep::Renaming(..));
         self.failed_renames = if is_failed_rename { self.failed_renames.saturating_add(1) } else { 0 };
         self.step = match step {
-            AllocationStep::Creating(file) if full => {
-                self.full = true;
-                ops.issue(Purpose::SegmentAllocator, DiskCall::Remove { path: file.path.clone() }, calls);
-                AllocationStep::Clearing(file)
+            AllocationStep::Creating(file) if is_full => {
+                self.is_disk_full = true;
+                ops.issue(OpPurpose::SegmentAllocator, DiskCall::Remove { path: file.path.clone() }, calls);
+                AllocationStep::RemovingPartialFile(file)
             }
-            AllocationStep::Renaming(file, spare) if full => {
-                self.full = true;
+            AllocationStep::Renaming(file, spare) if is_full => {
+                self.is_disk_full = true;
                 self.pool.push(spare);
-                AllocationStep::Waiting(file, now + RETRY_NS)
+                AllocationStep::AwaitingRetry(file, now + RETRY_NS)
             }
             AllocationStep::Creating(file) | AllocationStep::Renaming(file, _) => {
                 result?;
-                self.full = false;
+                self.is_disk_full = false;
                 self.write_header(&file, position, ops, calls);
-                AllocationStep::Heading(file)
+                AllocationStep::WritingHeader(file)
             }
-            AllocationStep::Heading(file) if is_planted(Planted::SegmentNameNotSynced) => {
-                self.skip_sync(file, result)?
-            }
-            AllocationStep::Heading(file) => {
+            AllocationStep::WritingHeader(file) => {
+                if_planted!(Planted::SegmentNameNotSynced => return self.skip_sync(file, result));
                 result?;
                 ops.issue(
-                    Purpose::SegmentAllocator,
+                    OpPurpose::SegmentAllocator,
                     DiskCall::SyncDir { dir: self.config.dir.clone() },
                     calls,
                 );
-                AllocationStep::Naming(file)
+                AllocationStep::SyncingDirectory(file)
             }
-            AllocationStep::Naming(file) => {
+            AllocationStep::SyncingDirectory(file) => {
                 result?;
                 self.on_ready(file);
                 AllocationStep::Idle
             }
-            AllocationStep::Clearing(file) => {
+            AllocationStep::RemovingPartialFile(file) => {
                 result?;
-                AllocationStep::Waiting(file, now + RETRY_NS)
+                AllocationStep::AwaitingRetry(file, now + RETRY_NS)
             }
-            AllocationStep::Idle | AllocationStep::Waiting(..) => {
+            AllocationStep::Idle | AllocationStep::AwaitingRetry(..) => {
                 unreachable!("no allocation step was in flight")
             }
         };
         Ok(())
     }
 
-    fn write_header(&self, file: &SegmentFile, position: Position, ops: &mut Ops, calls: &mut DiskCalls) {
+    fn write_header(
+        &self,
+        file: &SegmentFile,
+        position: StreamPosition,
+        ops: &mut Ops,
+        calls: &mut DiskCalls,
+    ) {
         let header = SegmentHeader {
             bytes: file.bytes,
             store_uuid: self.config.store_uuid,
@@ -335,15 +355,16 @@ impl SegmentAllocator {
         };
         let data = Box::new(HeaderRecipe(header));
         ops.issue(
-            Purpose::SegmentAllocator,
+            OpPurpose::SegmentAllocator,
             DiskCall::Write { path: file.path.clone(), offset: 0, data },
             calls,
         );
     }
 
     fn on_ready(&mut self, file: SegmentFile) {
-        self.bytes_last = file.bytes;
+        self.last_segment_bytes = file.bytes;
         let at = self.ready.partition_point(|other| other.id < file.id);
+        assert!(self.ready.get(at).is_none_or(|other| other.id != file.id), "{file:?} was prepared twice");
         self.ready.insert(at, file);
     }
 
@@ -353,11 +374,12 @@ impl SegmentAllocator {
         if self.pool.len() <= keep {
             self.trim_at = now + SURPLUS_NS;
             return;
-        } else if self.saves_room {
+        }
+        if self.is_disk_nearly_full {
             self.trim_at = self.trim_at.min(now + TRIM_NS);
         }
         self.pool.sort_by_key(|file| (std::cmp::Reverse(file.bytes), file.id));
-        while self.pool.len() > keep && (self.full || self.at_rest || now >= self.trim_at) {
+        while self.pool.len() > keep && (self.is_disk_full || self.at_rest || now >= self.trim_at) {
             self.trim_at = now + TRIM_NS;
             let file = self.pool.pop().expect("the pool has more files than it keeps");
             self.remove(file, ops, calls);
@@ -366,11 +388,12 @@ impl SegmentAllocator {
 
     /// Removes freed files from before the maximum segment size was lowered, which would otherwise be reused
     /// forever. They are kept while the disk is nearly full, because other files might take their space.
-    fn remove_outsized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
-        let shrunk_at = self.shrunk_at;
-        let most = self.config.segment_bytes_max;
-        while !(self.full || self.saves_room)
-            && let Some(at) = self.pool.iter().position(|file| file.id < shrunk_at && file.bytes > most)
+    fn remove_oversized(&mut self, ops: &mut Ops, calls: &mut DiskCalls) {
+        let first_id_since_shrink = self.first_id_since_shrink;
+        let bytes_max = self.config.segment_bytes_max;
+        while !(self.is_disk_full || self.is_disk_nearly_full)
+            && let Some(at) =
+                self.pool.iter().position(|file| file.id < first_id_since_shrink && file.bytes > bytes_max)
         {
             let file = self.pool.swap_remove(at);
             self.remove(file, ops, calls);
@@ -379,7 +402,7 @@ impl SegmentAllocator {
 
     fn remove(&mut self, file: SegmentFile, ops: &mut Ops, calls: &mut DiskCalls) {
         self.bytes_removing += file.bytes;
-        ops.issue(Purpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
+        ops.issue(OpPurpose::Remove(file.bytes), DiskCall::Remove { path: file.path }, calls);
     }
 
     /// Records that a file was removed.
@@ -387,15 +410,15 @@ impl SegmentAllocator {
         self.bytes_removing -= bytes;
     }
 
-    fn in_the_making(&self) -> Option<&SegmentFile> {
+    fn in_preparation(&self) -> Option<&SegmentFile> {
         match &self.step {
             AllocationStep::Idle => None,
             AllocationStep::Creating(file)
             | AllocationStep::Renaming(file, _)
-            | AllocationStep::Heading(file)
-            | AllocationStep::Naming(file)
-            | AllocationStep::Clearing(file)
-            | AllocationStep::Waiting(file, _) => Some(file),
+            | AllocationStep::WritingHeader(file)
+            | AllocationStep::SyncingDirectory(file)
+            | AllocationStep::RemovingPartialFile(file)
+            | AllocationStep::AwaitingRetry(file, _) => Some(file),
         }
     }
 
@@ -405,19 +428,19 @@ impl SegmentAllocator {
             AllocationStep::Renaming(_, spare) => Some(spare),
             _ => None,
         };
-        self.ready.iter().chain(&self.pool).chain(self.in_the_making()).chain(renamed)
+        self.ready.iter().chain(&self.pool).chain(self.in_preparation()).chain(renamed)
     }
 
     /// Bytes of all files that aren't in use.
     pub fn bytes(&self) -> u64 {
-        let making = self.in_the_making().map_or(0, |file| file.bytes);
+        let preparing = self.in_preparation().map_or(0, |file| file.bytes);
         let spare: u64 = self.ready.iter().chain(&self.pool).map(|file| file.bytes).sum();
-        making + spare + self.bytes_removing
+        preparing + spare + self.bytes_removing
     }
 
     /// Whether the disk is too full to prepare all spare segments.
     pub fn is_tight(&self) -> bool {
-        self.full && !self.has_all_spares()
+        self.is_disk_full && !self.has_all_spares()
     }
 
     /// Whether all spare segments are ready.
@@ -426,24 +449,24 @@ impl SegmentAllocator {
     }
 
     /// Tells the allocator whether the disk is nearly full.
-    pub fn save_room(&mut self, saves_room: bool) {
-        self.saves_room = saves_room;
+    pub fn save_room(&mut self, is_disk_nearly_full: bool) {
+        self.is_disk_nearly_full = is_disk_nearly_full;
     }
 
     /// Returns when the disk call was issued that the next segment is waiting for. For a new file, the time allowed
     /// for filling it with zeros is added.
     pub fn waiting_since(&self) -> Option<Nanos> {
         match &self.step {
-            AllocationStep::Idle | AllocationStep::Waiting(..) => None,
-            AllocationStep::Creating(file) => Some(self.step_at + file.bytes * ZERO_BYTE_NS),
-            _ => Some(self.step_at),
+            AllocationStep::Idle | AllocationStep::AwaitingRetry(..) => None,
+            AllocationStep::Creating(file) => Some(self.step_started_at + file.bytes * ZERO_FILL_NS_PER_BYTE),
+            _ => Some(self.step_started_at),
         }
     }
 
     /// When to try again after the disk was full.
     pub fn deadline(&self) -> Nanos {
         match self.step {
-            AllocationStep::Waiting(_, at) => at,
+            AllocationStep::AwaitingRetry(_, at) => at,
             _ => Nanos::MAX,
         }
     }
@@ -458,20 +481,20 @@ mod tests {
         let config = crate::tests::crash::config(1);
         let spare =
             SegmentFile { id: 1, path: segment_path(&config.dir, 1), bytes: config.segment_bytes_max };
-        let left = RecoveredSegments { unused: vec![spare], ..RecoveredSegments::default() };
-        let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &left);
+        let recovered = RecoveredSegments { unused: vec![spare], ..RecoveredSegments::default() };
+        let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &recovered);
         let mut ops = Ops::default();
         let mut calls = DiskCalls::default();
         for _ in 0..2 {
-            allocator.pump(0, &mut ops, &mut calls);
+            allocator.advance(0, &mut ops, &mut calls);
             assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
             let full = DiskError { kind: DiskErrorKind::Full, message: String::new() };
-            let position = Position { seq: 1, oldest: 0, in_use: 0 };
+            let position = StreamPosition { seq: 1, oldest: 0, in_use: 0 };
             allocator.on_disk(0, Err(full), position, &mut ops, &mut calls).unwrap();
         }
-        allocator.pump(RETRY_NS - 1, &mut ops, &mut calls);
+        allocator.advance(RETRY_NS - 1, &mut ops, &mut calls);
         assert!(calls.is_empty(), "{calls:?}");
-        allocator.pump(RETRY_NS, &mut ops, &mut calls);
+        allocator.advance(RETRY_NS, &mut ops, &mut calls);
         assert!(matches!(calls.pop(), Some((_, DiskCall::Rename { .. }))));
     }
 }

@@ -4,18 +4,18 @@
 //! up to the highest one in this stream. Very high ids are kept in a B-tree instead.
 
 use super::ShardState;
-use super::bounds::Bounds;
+use super::bounds::ShardBounds;
 use super::record::bare_reset_len;
 use crate::disk::BLOCK;
 use floe_shard::ShardId;
 use std::collections::BTreeMap;
 
 /// Shards with ids below this are stored in the vector.
-const INDEXED: u64 = 1 << 20;
+const TABLE_IDS_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Debug)]
 struct Base {
-    bounds: Bounds,
+    bounds: ShardBounds,
     /// The size of the shard's last reset, without its snapshot and its entries.
     bytes: u32,
     /// The [`snapshot_space`] of the snapshot in that reset.
@@ -26,7 +26,7 @@ struct Base {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bases {
     table: Vec<Option<Box<Base>>>,
-    others: BTreeMap<ShardId, Box<Base>>,
+    high_ids: BTreeMap<ShardId, Box<Base>>,
     /// The sum of all [`Base::bytes`].
     bytes: u64,
     /// The sum of all [`Base::snapshot_bytes`].
@@ -39,19 +39,22 @@ impl Bases {
     /// # Panics
     /// If the state is inconsistent.
     pub fn set(&mut self, state: &ShardState, snapshot_len: usize) {
-        let bounds = Bounds::of(state).unwrap_or_else(|reason| panic!("{}: {reason}", state.shard));
+        let bounds = ShardBounds::of(state).unwrap_or_else(|reason| panic!("{}: {reason}", state.shard));
         self.set_checked(state, snapshot_len, bounds);
     }
 
     /// Like [`Bases::set`], for a state whose bounds are already known.
-    pub fn set_checked(&mut self, state: &ShardState, snapshot_len: usize, bounds: Bounds) {
+    pub fn set_checked(&mut self, state: &ShardState, snapshot_len: usize, bounds: ShardBounds) {
         let shard = state.shard;
         let bytes = bare_reset_len(state) as u32;
         let base = Box::new(Base { bounds, bytes, snapshot_bytes: snapshot_space(snapshot_len) as u32 });
         self.remove(shard);
         self.bytes += u64::from(base.bytes);
         self.snapshot_bytes += u64::from(base.snapshot_bytes);
-        let Some(at) = place(shard) else { return drop(self.others.insert(shard, base)) };
+        let Some(at) = table_index(shard) else {
+            self.high_ids.insert(shard, base);
+            return;
+        };
         if self.table.len() <= at {
             self.table.resize_with(at + 1, || None);
         }
@@ -60,10 +63,10 @@ impl Bases {
 
     /// Returns the bounds that the shard's next record must satisfy.
     #[inline]
-    pub fn bounds_mut(&mut self, shard: ShardId) -> Option<&mut Bounds> {
-        let base = match place(shard) {
+    pub fn bounds_mut(&mut self, shard: ShardId) -> Option<&mut ShardBounds> {
+        let base = match table_index(shard) {
             Some(at) => self.table.get_mut(at)?.as_mut(),
-            None => self.others.get_mut(&shard),
+            None => self.high_ids.get_mut(&shard),
         };
         Some(&mut base?.bounds)
     }
@@ -71,18 +74,18 @@ impl Bases {
     /// Prefetches the shard's slot in the vector at depth 1, and its bounds at depth 2.
     #[inline]
     pub fn prefetch(&self, shard: ShardId, depth: u8) {
-        match place(shard).and_then(|at| self.table.get(at)) {
-            Some(place) if depth == 1 => floe_raft::prefetch(place),
+        match table_index(shard).and_then(|at| self.table.get(at)) {
+            Some(slot) if depth == 1 => floe_raft::prefetch(slot),
             Some(Some(base)) => floe_raft::prefetch(&base.bounds),
             _ => {}
         }
     }
 
     /// Forgets a shard, and returns its last bounds.
-    pub fn remove(&mut self, shard: ShardId) -> Option<Bounds> {
-        let base = match place(shard) {
+    pub fn remove(&mut self, shard: ShardId) -> Option<ShardBounds> {
+        let base = match table_index(shard) {
             Some(at) => self.table.get_mut(at)?.take(),
-            None => self.others.remove(&shard),
+            None => self.high_ids.remove(&shard),
         }?;
         self.bytes -= u64::from(base.bytes);
         self.snapshot_bytes -= u64::from(base.snapshot_bytes);
@@ -102,9 +105,9 @@ impl Bases {
 
     /// Returns one shard's share of [`Bases::snapshot_bytes`].
     pub fn snapshot_bytes_of(&self, shard: ShardId) -> u64 {
-        let base = match place(shard) {
+        let base = match table_index(shard) {
             Some(at) => self.table.get(at).and_then(Option::as_ref),
-            None => self.others.get(&shard),
+            None => self.high_ids.get(&shard),
         };
         base.map_or(0, |base| u64::from(base.snapshot_bytes))
     }
@@ -116,6 +119,6 @@ pub(super) fn snapshot_space(len: usize) -> u64 {
     len.next_multiple_of(BLOCK) as u64
 }
 
-fn place(shard: ShardId) -> Option<usize> {
-    (shard.0 < INDEXED).then_some(shard.0 as usize)
+fn table_index(shard: ShardId) -> Option<usize> {
+    (shard.0 < TABLE_IDS_MAX).then_some(shard.0 as usize)
 }

@@ -7,7 +7,7 @@ use floe_raft::{Entries, Index, Mark, ReplicaId, Term};
 
 /// The part of a shard's state that its next record is checked against. Invariant: `flushed.index <= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Bounds {
+pub(super) struct ShardBounds {
     pub replica: ReplicaId,
     pub flushed: Mark,
     pub last: Index,
@@ -17,21 +17,21 @@ pub(super) struct Bounds {
 
 /// Whether a record changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
-    Counts,
+pub(super) enum RecordEffect {
+    Applied,
     /// The record reports a flush of a state that a snapshot has since replaced.
     Ignored,
 }
 
-type Checked = Result<Effect, &'static str>;
+type CheckResult = Result<RecordEffect, &'static str>;
 
-impl Bounds {
+impl ShardBounds {
     /// The bounds of a complete state.
     pub fn of(state: &ShardState) -> Result<Self, &'static str> {
         if state.flushed.index > INDEX_MAX {
             return Err("the flushed index exceeds the maximum index");
         }
-        contiguous(Entries::of(&state.entries), state.flushed.index + 1)?;
+        check_contiguous(Entries::of(&state.entries), state.flushed.index + 1)?;
         if state.replica.get() < state.lowest_replica {
             return Err("a reset's replica id is below its own minimum replica id");
         }
@@ -45,7 +45,8 @@ impl Bounds {
     }
 
     /// Checks the shard's next record, and updates the bounds.
-    pub fn step(&mut self, record: &Record) -> Checked {
+    pub fn step(&mut self, record: &Record) -> CheckResult {
+        debug_assert!(self.flushed.index <= self.last, "flushed beyond the end of the Raft log: {self:?}");
         match record {
             Record::Entries { replica, entries, .. } => self.on_entries(*replica, Entries::of(entries)),
             Record::HardState { replica, state, .. } => {
@@ -54,7 +55,7 @@ impl Bounds {
                     return Err("a hard state's term decreases");
                 }
                 self.term = state.term;
-                Ok(Effect::Counts)
+                Ok(RecordEffect::Applied)
             }
             Record::TruncatePrefix { replica, flushed, generation, .. } => {
                 self.on_truncate(*replica, *flushed, *generation)
@@ -79,9 +80,9 @@ impl Bounds {
         }
     }
 
-    /// [`Bounds::step`] for a record of entries.
+    /// [`ShardBounds::step`] for a record of entries.
     #[inline(always)]
-    pub fn on_entries(&mut self, replica: ReplicaId, entries: Entries<'_>) -> Checked {
+    pub fn on_entries(&mut self, replica: ReplicaId, entries: Entries<'_>) -> CheckResult {
         self.check_replica(replica)?;
         let first = entries.iter().next().ok_or("an entries record is empty")?.mark.index;
         if first <= self.flushed.index {
@@ -90,15 +91,15 @@ impl Bounds {
         if first > self.last + 1 {
             return Err("entries leave a gap in their shard's Raft log");
         }
-        contiguous(entries, first)?;
+        check_contiguous(entries, first)?;
         self.last = first + entries.len() as u64 - 1;
-        Ok(Effect::Counts)
+        Ok(RecordEffect::Applied)
     }
 
-    fn on_truncate(&mut self, replica: ReplicaId, flushed: Mark, generation: u64) -> Checked {
+    fn on_truncate(&mut self, replica: ReplicaId, flushed: Mark, generation: u64) -> CheckResult {
         self.check_replica(replica)?;
         if generation < self.generation {
-            return Ok(Effect::Ignored);
+            return Ok(RecordEffect::Ignored);
         }
         if flushed.index < self.flushed.index {
             return Err("the flushed index decreases");
@@ -108,10 +109,16 @@ impl Bounds {
         }
         self.flushed = flushed;
         self.generation = generation;
-        Ok(Effect::Counts)
+        Ok(RecordEffect::Applied)
     }
 
-    fn on_install(&mut self, replica: ReplicaId, mark: Mark, generation: u64, keep: bool) -> Checked {
+    fn on_install(
+        &mut self,
+        replica: ReplicaId,
+        mark: Mark,
+        generation: u64,
+        keep_suffix: bool,
+    ) -> CheckResult {
         self.check_replica(replica)?;
         if generation < self.generation {
             return Err("a snapshot's generation decreases");
@@ -122,19 +129,19 @@ impl Bounds {
         if mark.index < self.flushed.index {
             return Err("a snapshot's index is below the flushed index");
         }
-        if keep && mark.index > self.last {
+        if keep_suffix && mark.index > self.last {
             return Err("a snapshot keeps a suffix of the Raft log, but is beyond its end");
         }
         self.flushed = mark;
         self.generation = generation;
-        self.last = if keep { self.last } else { mark.index };
-        Ok(Effect::Counts)
+        self.last = if keep_suffix { self.last } else { mark.index };
+        Ok(RecordEffect::Applied)
     }
 }
 
 /// Checks that entries start at `first` and have no gap, and that their terms never decrease.
 #[inline(always)]
-fn contiguous(entries: Entries<'_>, first: Index) -> Result<(), &'static str> {
+fn check_contiguous(entries: Entries<'_>, first: Index) -> Result<(), &'static str> {
     let mut term = 0;
     for (index, entry) in (first..).zip(entries.iter()) {
         if entry.mark.index != index {

@@ -115,11 +115,11 @@ pub fn parse_frame_header(salt: u64, offset: u64, bytes: &[u8]) -> Option<FrameH
         records_crc: u32_at(bytes, 68),
     };
 
-    let room = header.body_bytes as usize / RECORD_HEAD;
-    let sound = header.durable < header.seq
+    let records_max = header.body_bytes as usize / RECORD_HEAD;
+    let is_valid = header.durable < header.seq
         && header.seq - header.durable <= u64::from(header.frames_in_flight)
-        && header.records as usize <= room;
-    sound.then_some(header)
+        && header.records as usize <= records_max;
+    is_valid.then_some(header)
 }
 
 /// Why a frame with a valid header cannot be used.
@@ -155,16 +155,16 @@ pub(super) fn parse_frame_for(
     bytes: &[u8],
 ) -> Result<Vec<Item>, FrameFault> {
     let body_end = FRAME_HEAD + header.body_bytes as usize;
-    let damaged = |reason, shards| Err(FrameFault { fault: RecordFault::Damaged(reason), shards });
+    let corrupt = |reason, shards| Err(FrameFault { fault: RecordFault::Damaged(reason), shards });
     if bytes.len() as u64 != header.frame_bytes() {
-        return damaged("the file ends in the middle of a frame", Vec::new());
+        return corrupt("the file ends in the middle of a frame", Vec::new());
     }
     if header.flags != 0 {
         let fault = RecordFault::Unknown(format!("frame flags {:#x}", header.flags));
         return Err(FrameFault { fault, shards: Vec::new() });
     }
     if !all_zero(&bytes[body_end..]) {
-        return damaged("a frame's padding is not zero", Vec::new());
+        return corrupt("a frame's padding is not zero", Vec::new());
     }
 
     let mut items = Vec::with_capacity(header.records as usize);
@@ -185,7 +185,7 @@ pub(super) fn parse_frame_for(
 
     // Each record may be valid by itself, so also check that together they are the ones that the header covers.
     if items.len() != header.records as usize || checksum(salt, &crcs) != header.records_crc {
-        return damaged("a frame's records do not match the count or checksum in its header", Vec::new());
+        return corrupt("a frame's records do not match the count or checksum in its header", Vec::new());
     }
     Ok(items)
 }
@@ -198,8 +198,12 @@ const SHARDS_NAMED_MAX: usize = 64;
 pub(super) fn claimed_shards(mut bytes: &[u8]) -> Vec<ShardId> {
     let mut shards = Vec::new();
     while let Some(len) = record::claimed_len(bytes) {
-        let shard = record::claimed_shard(bytes).filter(|shard| !shards.contains(shard));
-        shards.extend(shard.filter(|_| shards.len() < SHARDS_NAMED_MAX));
+        if let Some(shard) = record::claimed_shard(bytes)
+            && !shards.contains(&shard)
+            && shards.len() < SHARDS_NAMED_MAX
+        {
+            shards.push(shard);
+        }
         bytes = &bytes[len..];
     }
     shards

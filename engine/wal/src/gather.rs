@@ -94,10 +94,14 @@ impl Gather {
         let Self { copied, shared } = std::mem::replace(self, Self::expecting(self.copied.len()));
         let copied = Bytes::from(copied);
         for (at, payload) in shared {
-            parts.extend((from < at).then(|| copied.slice(from..at)));
+            if from < at {
+                parts.push(copied.slice(from..at));
+            }
             parts.push(payload);
             from = at;
         }
-        parts.extend((from < copied.len()).then(|| copied.slice(from..)));
+        if from < copied.len() {
+            parts.push(copied.slice(from..));
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// What a call was for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum OpPurpose {
     /// The frame with this sequence.
     Frame(u64),
     /// A step in preparing a segment.
@@ -17,7 +17,7 @@ pub(super) enum Purpose {
 /// A call in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Op {
-    pub purpose: Purpose,
+    pub purpose: OpPurpose,
     pub path: DiskPath,
     pub offset: u64,
 }
@@ -25,16 +25,16 @@ pub(super) struct Op {
 /// The calls in flight, by number.
 #[derive(Debug, Default)]
 pub(super) struct Ops {
-    last: u64,
-    open: BTreeMap<u64, Op>,
+    last_number: u64,
+    in_flight: BTreeMap<u64, Op>,
 }
 
 impl Ops {
-    pub fn issue(&mut self, purpose: Purpose, call: DiskCall, calls: &mut DiskCalls) {
-        self.last += 1;
+    pub fn issue(&mut self, purpose: OpPurpose, call: DiskCall, calls: &mut DiskCalls) {
+        self.last_number += 1;
         let (path, offset) = target(&call);
-        self.open.insert(self.last, Op { purpose, path, offset });
-        calls.push((OpId { owner: OpOwner::Wal, number: self.last }, call));
+        self.in_flight.insert(self.last_number, Op { purpose, path, offset });
+        calls.push((OpId { owner: OpOwner::Wal, number: self.last_number }, call));
     }
 
     /// Removes a completed call and returns it.
@@ -42,12 +42,12 @@ impl Ops {
     /// # Panics
     /// If no call with this number is in flight.
     pub fn complete(&mut self, number: u64) -> Op {
-        self.open.remove(&number).unwrap_or_else(|| panic!("the WAL has no call {number} in flight"))
+        self.in_flight.remove(&number).unwrap_or_else(|| panic!("the WAL has no call {number} in flight"))
     }
 
     /// Returns how many calls have completed.
     pub fn completed(&self) -> u64 {
-        self.last - self.open.len() as u64
+        self.last_number - self.in_flight.len() as u64
     }
 }
 

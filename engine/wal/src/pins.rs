@@ -11,49 +11,49 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maps each shard to one segment, and each segment to its shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SegmentIndex {
-    of: BTreeMap<ShardId, u64>,
-    by: BTreeMap<u64, BTreeSet<ShardId>>,
+    segment_of: BTreeMap<ShardId, u64>,
+    shards_in: BTreeMap<u64, BTreeSet<ShardId>>,
 }
 
 impl SegmentIndex {
     pub fn set(&mut self, shard: ShardId, segment: u64) {
         self.remove(shard);
-        self.of.insert(shard, segment);
-        self.by.entry(segment).or_default().insert(shard);
+        self.segment_of.insert(shard, segment);
+        self.shards_in.entry(segment).or_default().insert(shard);
     }
 
     pub fn remove(&mut self, shard: ShardId) {
-        let Some(segment) = self.of.remove(&shard) else { return };
-        let shards = self.by.get_mut(&segment).expect("both maps hold the same pairs");
+        let Some(segment) = self.segment_of.remove(&shard) else { return };
+        let shards = self.shards_in.get_mut(&segment).expect("both maps hold the same pairs");
         shards.remove(&shard);
         if shards.is_empty() {
-            self.by.remove(&segment);
+            self.shards_in.remove(&segment);
         }
     }
 
     /// Returns the oldest segment that has any shards, with those shards.
     pub fn oldest(&self) -> Option<(u64, &BTreeSet<ShardId>)> {
-        self.by.first_key_value().map(|(&segment, shards)| (segment, shards))
+        self.shards_in.first_key_value().map(|(&segment, shards)| (segment, shards))
     }
 
     /// How many shards there are.
     pub fn len(&self) -> usize {
-        self.of.len()
+        self.segment_of.len()
     }
 
     /// How many shards are in `segment`.
     pub fn count_in(&self, segment: u64) -> usize {
-        self.by.get(&segment).map_or(0, BTreeSet::len)
+        self.shards_in.get(&segment).map_or(0, BTreeSet::len)
     }
 
     /// How many shards are in segments below `segment`.
     pub fn count_below(&self, segment: u64) -> usize {
-        self.by.range(..segment).map(|(_, shards)| shards.len()).sum()
+        self.shards_in.range(..segment).map(|(_, shards)| shards.len()).sum()
     }
 
     /// Shards in segments below `segment`, the oldest segment first.
     pub fn below(&self, segment: u64) -> impl Iterator<Item = ShardId> + '_ {
-        self.by.range(..segment).flat_map(|(_, shards)| shards.iter().copied())
+        self.shards_in.range(..segment).flat_map(|(_, shards)| shards.iter().copied())
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Pins {
     /// The segment of each shard's durable base.
     pub bases: SegmentIndex,
     /// The first segment of each reset that is not durable yet, by shard and reset id.
-    starts: BTreeMap<(ShardId, u64), u64>,
+    pending_reset_starts: BTreeMap<(ShardId, u64), u64>,
     /// The segment of each shard's durable tombstone.
     pub tombstones: SegmentIndex,
     /// The segment of the latest durable promise.
@@ -86,19 +86,19 @@ pub(super) struct Pins {
 
 impl Pins {
     /// Records that a frame with this move was issued to `segment`.
-    pub fn on_issued(&mut self, moved: PinMove, segment: u64) {
-        if let PinMove::ResetBegins { shard, id } = moved {
-            self.starts.insert((shard, id), segment);
+    pub fn on_issued(&mut self, pin_move: PinMove, segment: u64) {
+        if let PinMove::ResetBegins { shard, id } = pin_move {
+            self.pending_reset_starts.insert((shard, id), segment);
         }
     }
 
     /// Applies a move whose frame in `segment` has become durable.
-    pub fn on_durable(&mut self, moved: PinMove, segment: u64) {
-        match moved {
+    pub fn on_durable(&mut self, pin_move: PinMove, segment: u64) {
+        match pin_move {
             PinMove::ResetBegins { .. } => {}
             PinMove::ResetEnds { shard, id, clears_tombstone } => {
                 // A reset may span segments, and recovery needs all its parts, so the base pins the first segment.
-                let start = self.starts.remove(&(shard, id));
+                let start = self.pending_reset_starts.remove(&(shard, id));
                 self.bases.set(shard, start.expect("a reset's first part is durable before its last"));
                 if clears_tombstone {
                     self.tombstones.remove(shard);
@@ -117,7 +117,7 @@ impl Pins {
     /// The oldest segment that a shard needs.
     pub fn oldest_of_shards(&self) -> Option<u64> {
         let base = self.bases.oldest().map(|(segment, _)| segment);
-        self.starts.values().copied().chain(base).min()
+        self.pending_reset_starts.values().copied().chain(base).min()
     }
 
     /// Returns the oldest segment that holds a needed tombstone or promise.

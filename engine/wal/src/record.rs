@@ -17,13 +17,13 @@ pub const RECORD_HEAD: usize = 48;
 pub const TABLE_ROW: usize = 16;
 /// The highest index that a record may contain. No log gets this long, and adding to such an index cannot overflow.
 pub(super) const INDEX_MAX: u64 = u64::MAX / 2;
-const RESET_FIXED: usize = 80;
+const RESET_FIXED_BYTES: usize = 80;
 /// Bytes of a tombstone.
 pub(super) const TOMBSTONE_BYTES: u64 = RECORD_HEAD as u64 + 8;
 const MUST_UNDERSTAND: u8 = 1;
 /// A payload of at least this size is shared until its frame is issued. A smaller one is copied twice: when it is
 /// appended, and when the frame is issued.
-const SHARED_FROM: usize = 512;
+const SHARED_BYTES_MIN: usize = 512;
 
 /// Kind numbers; part of the format. 7 and 9 are reserved.
 mod kind {
@@ -109,7 +109,7 @@ pub fn item_len(item: &Item) -> usize {
             Item::Record(Record::SnapshotInstall { descriptor, .. }) => 16 + aligned(descriptor.len()),
             Item::Reset(part) => {
                 let payloads = aligned(part.state.descriptor.len()) + aligned(part.snapshot.len());
-                RESET_FIXED + payloads + entries_len(&part.state.entries)
+                RESET_FIXED_BYTES + payloads + entries_len(&part.state.entries)
             }
             Item::Record(
                 Record::HardState { .. }
@@ -126,7 +126,7 @@ pub fn item_len(item: &Item) -> usize {
 
 /// Bytes of a shard's reset without its snapshot and its entries.
 pub(super) fn bare_reset_len(state: &ShardState) -> usize {
-    RECORD_HEAD + RESET_FIXED + aligned(state.descriptor.len())
+    RECORD_HEAD + RESET_FIXED_BYTES + aligned(state.descriptor.len())
 }
 
 /// Writes a record into exactly [`item_len`] bytes and returns its checksum.
@@ -150,7 +150,7 @@ pub(super) fn put_item(item: &Item, out: &mut Gather) {
     match item {
         Item::Record(record) => put_record(record, len, out),
         Item::Reset(part) => put_reset(part, len, out),
-        Item::Seal => Head::of_stream(kind::SEAL).put(len, out),
+        Item::Seal => RecordHeader::of_stream(kind::SEAL).put(len, out),
         Item::Skipped => unreachable!("a skipped record is never written"),
     }
 }
@@ -168,11 +168,12 @@ pub(super) fn put_entries_record(
         panic!("{shard}: an entries record is empty");
     };
     let mark = Mark::new(last.mark.term, first.mark.index);
-    Head { count: entries.len() as u32, ..Head::of(kind::ENTRIES, shard, replica, mark) }.put(len, out);
+    RecordHeader { count: entries.len() as u32, ..RecordHeader::of(kind::ENTRIES, shard, replica, mark) }
+        .put(len, out);
     put_entries(entries, out);
 }
 
-struct Head {
+struct RecordHeader {
     kind: u8,
     count: u32,
     shard: ShardId,
@@ -180,7 +181,7 @@ struct Head {
     mark: Mark,
 }
 
-impl Head {
+impl RecordHeader {
     fn of_stream(kind: u8) -> Self {
         Self { kind, count: 0, shard: ShardId(0), replica: 0, mark: Mark::ZERO }
     }
@@ -210,19 +211,21 @@ fn put_record(record: &Record, len: usize, out: &mut Gather) {
             return put_entries_record(*shard, *replica, Entries::of(entries), len, out);
         }
         Record::HardState { shard, replica, state } => {
-            let head = Head::of(kind::HARD_STATE, *shard, *replica, Mark::new(state.term, state.commit));
+            let head =
+                RecordHeader::of(kind::HARD_STATE, *shard, *replica, Mark::new(state.term, state.commit));
             (head, state.vote.map_or(0, ReplicaId::get))
         }
         Record::TruncatePrefix { shard, replica, flushed, generation } => {
-            (Head::of(kind::TRUNCATE_PREFIX, *shard, *replica, *flushed), *generation)
+            (RecordHeader::of(kind::TRUNCATE_PREFIX, *shard, *replica, *flushed), *generation)
         }
         Record::SnapshotInstall { shard, replica, mark, generation, .. } => {
-            (Head::of(kind::SNAPSHOT_INSTALL, *shard, *replica, *mark), *generation)
+            (RecordHeader::of(kind::SNAPSHOT_INSTALL, *shard, *replica, *mark), *generation)
         }
-        Record::ShardTombstone { shard, lowest_replica } => {
-            (Head { shard: *shard, ..Head::of_stream(kind::SHARD_TOMBSTONE) }, *lowest_replica)
-        }
-        Record::Promise { largest_ns } => (Head::of_stream(kind::PROMISE), *largest_ns),
+        Record::ShardTombstone { shard, lowest_replica } => (
+            RecordHeader { shard: *shard, ..RecordHeader::of_stream(kind::SHARD_TOMBSTONE) },
+            *lowest_replica,
+        ),
+        Record::Promise { largest_ns } => (RecordHeader::of_stream(kind::PROMISE), *largest_ns),
         Record::ShardReset(_) | Record::SnapshotReset(..) => unreachable!("a reset is written in parts"),
     };
     head.put(len, out);
@@ -230,7 +233,7 @@ fn put_record(record: &Record, len: usize, out: &mut Gather) {
     if let Record::SnapshotInstall { descriptor, keep_suffix, .. } = record {
         out.put(&u32::from(*keep_suffix).to_le_bytes());
         out.put(&(descriptor.len() as u32).to_le_bytes());
-        out.put_payload(descriptor, SHARED_FROM);
+        out.put_payload(descriptor, SHARED_BYTES_MIN);
     }
 }
 
@@ -238,8 +241,8 @@ fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     let state = &part.state;
     let count = state.entries.len() as u32;
     let kind = if part.snapshot.is_empty() { kind::SHARD_RESET } else { kind::SNAPSHOT_RESET };
-    Head { count, ..Head::of(kind, state.shard, state.replica, state.flushed) }.put(len, out);
-    let body = &mut [0; RESET_FIXED];
+    RecordHeader { count, ..RecordHeader::of(kind, state.shard, state.replica, state.flushed) }.put(len, out);
+    let body = &mut [0; RESET_FIXED_BYTES];
     put_u64(body, 0, part.id);
     put_u32(body, 8, part.part);
     put_u32(body, 12, u32::from(part.last));
@@ -253,8 +256,8 @@ fn put_reset(part: &ResetPart, len: usize, out: &mut Gather) {
     put_u32(body, 72, state.descriptor.len() as u32);
     put_u32(body, 76, part.snapshot.len() as u32);
     out.put(body);
-    out.put_payload(&state.descriptor, SHARED_FROM);
-    out.put_payload(&part.snapshot, SHARED_FROM);
+    out.put_payload(&state.descriptor, SHARED_BYTES_MIN);
+    out.put_payload(&part.snapshot, SHARED_BYTES_MIN);
     put_entries(Entries::of(&state.entries), out);
 }
 
@@ -268,7 +271,7 @@ fn put_entries(entries: Entries<'_>, out: &mut Gather) {
         out.put(row);
     }
     for entry in entries.iter() {
-        out.put_payload(&entry.data, SHARED_FROM);
+        out.put_payload(&entry.data, SHARED_BYTES_MIN);
     }
 }
 
@@ -312,34 +315,34 @@ pub(super) fn parse_item_for(
     if u32_at(bytes, 0) != crc {
         return Err(Damaged("a record's checksum does not match"));
     }
-    Ok((parse_sound(bytes, needs_entries(shard_field(bytes)))?, crc, len))
+    Ok((parse_verified(bytes, needs_entries(shard_field(bytes)))?, crc, len))
 }
 
-fn parse_sound(bytes: &[u8], needs_entries: bool) -> Result<Item, RecordFault> {
+fn parse_verified(bytes: &[u8], needs_entries: bool) -> Result<Item, RecordFault> {
     let shard = shard_field(bytes);
     let mark = Mark::new(u64_at(bytes, 40), u64_at(bytes, 32));
     let body = &bytes[RECORD_HEAD..];
     let record = match bytes[4] {
         kind::SEAL => return Ok(Item::Seal),
-        kind::PROMISE => Record::Promise { largest_ns: number(body, 0)? },
-        kind::SHARD_TOMBSTONE => Record::ShardTombstone { shard, lowest_replica: number(body, 0)? },
+        kind::PROMISE => Record::Promise { largest_ns: parse_u64(body, 0)? },
+        kind::SHARD_TOMBSTONE => Record::ShardTombstone { shard, lowest_replica: parse_u64(body, 0)? },
         kind::ENTRIES if !needs_entries => {
-            Record::Entries { shard, replica: replica(bytes)?, entries: Vec::new() }
+            Record::Entries { shard, replica: parse_replica(bytes)?, entries: Vec::new() }
         }
         kind::ENTRIES => {
             let entries = parse_entries(body, u32_at(bytes, 12), mark.index)?;
-            Record::Entries { shard, replica: replica(bytes)?, entries }
+            Record::Entries { shard, replica: parse_replica(bytes)?, entries }
         }
         kind::HARD_STATE => {
-            let vote = ReplicaId::new(number(body, 0)?);
+            let vote = ReplicaId::new(parse_u64(body, 0)?);
             let state = HardState { term: mark.term, vote, commit: mark.index };
-            Record::HardState { shard, replica: replica(bytes)?, state }
+            Record::HardState { shard, replica: parse_replica(bytes)?, state }
         }
         kind::TRUNCATE_PREFIX => {
-            let generation = number(body, 0)?;
-            Record::TruncatePrefix { shard, replica: replica(bytes)?, flushed: mark, generation }
+            let generation = parse_u64(body, 0)?;
+            Record::TruncatePrefix { shard, replica: parse_replica(bytes)?, flushed: mark, generation }
         }
-        kind::SNAPSHOT_INSTALL => parse_install(body, shard, replica(bytes)?, mark)?,
+        kind::SNAPSHOT_INSTALL => parse_install(body, shard, parse_replica(bytes)?, mark)?,
         kind::SHARD_RESET | kind::SNAPSHOT_RESET => return parse_reset(bytes, shard, mark),
         _ if bytes[5] & MUST_UNDERSTAND == 0 => return Ok(Item::Skipped),
         other => return Err(RecordFault::Unknown(format!("record kind {other}"))),
@@ -347,20 +350,20 @@ fn parse_sound(bytes: &[u8], needs_entries: bool) -> Result<Item, RecordFault> {
     Ok(Item::Record(record))
 }
 
-fn number(body: &[u8], at: usize) -> Result<u64, RecordFault> {
+fn parse_u64(body: &[u8], at: usize) -> Result<u64, RecordFault> {
     if body.len() < at + 8 {
         return Err(Damaged("a record is too short for its kind"));
     }
     Ok(u64_at(body, at))
 }
 
-fn replica(bytes: &[u8]) -> Result<ReplicaId, RecordFault> {
+fn parse_replica(bytes: &[u8]) -> Result<ReplicaId, RecordFault> {
     ReplicaId::new(u64_at(bytes, 24)).ok_or(Damaged("a record has no replica id"))
 }
 
 fn parse_install(body: &[u8], shard: ShardId, replica: ReplicaId, mark: Mark) -> Result<Record, RecordFault> {
-    let generation = number(body, 0)?;
-    let keep_suffix = u32::try_from(number(body, 8)? & 0xffff_ffff).is_ok_and(|flags| flags & 1 != 0);
+    let generation = parse_u64(body, 0)?;
+    let keep_suffix = u32::try_from(parse_u64(body, 8)? & 0xffff_ffff).is_ok_and(|flags| flags & 1 != 0);
     let descriptor = slice(&body[16..], u32_at(body, 12))?;
     let descriptor = Bytes::copy_from_slice(descriptor);
     Ok(Record::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix })
@@ -379,11 +382,11 @@ fn split_payload(bytes: &[u8], len: u32) -> Result<(&[u8], &[u8]), RecordFault> 
 
 fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, RecordFault> {
     let body = &bytes[RECORD_HEAD..];
-    if body.len() < RESET_FIXED {
+    if body.len() < RESET_FIXED_BYTES {
         return Err(Damaged("a reset record is too short"));
     }
     let snapshot_len = if bytes[4] == kind::SNAPSHOT_RESET { u32_at(body, 76) } else { 0 };
-    let (descriptor, rest) = split_payload(&body[RESET_FIXED..], u32_at(body, 72))?;
+    let (descriptor, rest) = split_payload(&body[RESET_FIXED_BYTES..], u32_at(body, 72))?;
     let (snapshot, entries) = split_payload(rest, snapshot_len)?;
     let hard_state = HardState {
         term: u64_at(body, 32),
@@ -392,7 +395,7 @@ fn parse_reset(bytes: &[u8], shard: ShardId, flushed: Mark) -> Result<Item, Reco
     };
     let state = ShardState {
         shard,
-        replica: replica(bytes)?,
+        replica: parse_replica(bytes)?,
         home_epoch: u64_at(body, 24),
         descriptor: Bytes::copy_from_slice(descriptor),
         hard_state,

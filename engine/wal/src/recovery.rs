@@ -17,9 +17,9 @@
 
 use super::frame::{FRAME_HEAD, FrameFault, FrameHeader, parse_frame_for, parse_frame_header};
 use super::record::{Item, RecordFault};
-use super::recovered::{Recovered, RecoveredSegments, RecoveryError};
+use super::recovered::{Recovered, RecoveryError};
 use super::replay::{Contradiction, Replay};
-use super::scan::{Cursor, FoundSegment, HeaderCopies, Run, read_header, runs};
+use super::scan::{BootRun, HeaderCopies, ScanCursor, ScannedSegment, read_header, runs};
 use super::segment::{FRAMES_AT, SegmentHeader, segment_files};
 use super::{FrameSeq, StreamEnd, salt};
 use crate::disk::{
@@ -29,20 +29,21 @@ use crate::disk::{
 use bytes::Bytes;
 use floe_raft::if_planted;
 use floe_shard::ShardId;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+mod result;
 mod tail;
 
 /// The size of each read.
-const CHUNK: u64 = 2 << 20;
+const READ_BYTES: u64 = 2 << 20;
 
-enum Phase {
+enum RecoveryPhase {
     Listing,
     /// Reading the segment headers, with this many reads still in flight.
     Headers(usize),
     Scanning,
     LookingAhead(LookAhead),
-    Settling(Settle),
+    Settling(TailRewrites),
     Done,
 }
 
@@ -50,13 +51,13 @@ enum Phase {
 struct LookAhead {
     /// The bad frame.
     bad: BadFrame,
-    /// The files left to search: indexes into `Recovery::found`, each with the offset to start at.
-    places: VecDeque<(usize, u64)>,
+    /// The files left to search: indexes into `Recovery::scanned`, each with the offset to start at.
+    remaining: VecDeque<(usize, u64)>,
 }
 
 #[derive(Clone)]
 struct BadFrame {
-    found: usize,
+    file_index: usize,
     offset: u64,
     seq: FrameSeq,
     reason: &'static str,
@@ -65,38 +66,38 @@ struct BadFrame {
 }
 
 /// The writes that remain to make the tail durable.
-struct Settle {
+struct TailRewrites {
     calls: VecDeque<DiskCall>,
-    frames: VecDeque<Tail>,
+    frames: VecDeque<TailFrame>,
 }
 
 /// A frame that is not known to be durable.
 #[derive(Clone)]
-struct Tail {
-    found: usize,
+struct TailFrame {
+    file_index: usize,
     offset: u64,
     header: FrameHeader,
 }
 
 /// What was found at a position where a frame is expected.
-enum Probe {
+enum FrameProbe {
     /// These bytes have to be read first.
-    Unread(Wanted),
-    Sound(FrameHeader, Vec<Item>),
+    NeedsRead(FileRange),
+    Valid(FrameHeader, Vec<Item>),
     Bad(BadFrame),
 }
 
 /// A byte range of a segment file.
 #[derive(Clone, Copy)]
-struct Wanted {
-    found: usize,
+struct FileRange {
+    file_index: usize,
     offset: u64,
     len: u64,
 }
 
 /// The result of the most recent read.
-struct Window {
-    found: usize,
+struct ReadBuffer {
+    file_index: usize,
     offset: u64,
     bytes: Bytes,
 }
@@ -106,26 +107,26 @@ pub struct Recovery {
     dir: DiskPath,
     stream: u32,
     store_uuid: u128,
-    op_last: u64,
-    phase: Phase,
-    /// All segment files in ascending order. Elsewhere in this module, a `found` number is an index into this.
-    found: Vec<FoundSegment>,
-    runs: Vec<Run>,
-    cursor: Cursor,
-    window: Option<Window>,
+    last_op_number: u64,
+    phase: RecoveryPhase,
+    /// All segment files in ascending order. A `file_index` refers to this list.
+    scanned: Vec<ScannedSegment>,
+    runs: Vec<BootRun>,
+    cursor: ScanCursor,
+    buffer: Option<ReadBuffer>,
     /// The bad frame at the cursor, remembered while the start of the next segment is being read.
-    stuck: Option<BadFrame>,
-    reading: Option<Wanted>,
+    bad_at_cursor: Option<BadFrame>,
+    pending_read: Option<FileRange>,
     replay: Replay,
     /// Frames of the newest run above `durable_known`.
-    tail: VecDeque<Tail>,
+    tail: VecDeque<TailFrame>,
     durable_known: FrameSeq,
     /// Segments below this id are not needed, according to what was read so far.
     oldest: u64,
     frames: u64,
     bytes: u64,
     torn_bytes: u64,
-    /// Files with frames beyond the end of the log, as indices into `found`.
+    /// Files with frames beyond the end of the log, as indexes into `scanned`.
     torn_files: BTreeSet<usize>,
 }
 
@@ -136,14 +137,14 @@ impl Recovery {
             dir: dir.clone(),
             stream,
             store_uuid,
-            op_last: 0,
-            phase: Phase::Listing,
-            found: Vec::new(),
+            last_op_number: 0,
+            phase: RecoveryPhase::Listing,
+            scanned: Vec::new(),
             runs: Vec::new(),
-            cursor: Cursor { run: 0, segment: 0, offset: FRAMES_AT, seq: None, link: None },
-            window: None,
-            stuck: None,
-            reading: None,
+            cursor: ScanCursor { run: 0, segment: 0, offset: FRAMES_AT, seq: None, link: None },
+            buffer: None,
+            bad_at_cursor: None,
+            pending_read: None,
             replay: Replay::default(),
             tail: VecDeque::new(),
             durable_known: 0,
@@ -158,8 +159,13 @@ impl Recovery {
     }
 
     fn issue(&mut self, call: DiskCall, calls: &mut DiskCalls) {
-        self.op_last += 1;
-        calls.push((OpId { owner: OpOwner::Recovery(self.stream), number: self.op_last }, call));
+        assert!(
+            matches!(call, DiskCall::List { .. } | DiskCall::Read { .. })
+                || matches!(self.phase, RecoveryPhase::Settling(_)),
+            "recovery issues {call:?} before it knows where the log ends"
+        );
+        self.last_op_number += 1;
+        calls.push((OpId { owner: OpOwner::Recovery(self.stream), number: self.last_op_number }, call));
     }
 
     /// Handles the result of a disk call. Returns the recovered stream once it has been read completely and its
@@ -174,20 +180,23 @@ impl Recovery {
         calls: &mut DiskCalls,
     ) -> Result<Option<Recovered>, RecoveryError> {
         match (&mut self.phase, result?) {
-            (Phase::Listing, DiskDone::Listed(listed)) => self.on_listed(&listed, calls),
-            (Phase::Headers(left), DiskDone::Read(bytes)) => {
-                *left -= 1;
+            (RecoveryPhase::Listing, DiskDone::Listed(listed)) => self.on_listed(&listed, calls),
+            (RecoveryPhase::Headers(reads_left), DiskDone::Read(bytes)) => {
+                *reads_left -= 1;
                 // The listing was call 1, and the header reads follow in the order of the files.
                 self.on_header(number as usize - 2, &bytes)?;
-                if !matches!(self.phase, Phase::Headers(0)) {
+                if !matches!(self.phase, RecoveryPhase::Headers(0)) {
                     return Ok(None);
                 }
                 self.become_scanning()?;
             }
-            (Phase::Scanning | Phase::LookingAhead(_) | Phase::Settling(_), DiskDone::Read(bytes)) => {
+            (
+                RecoveryPhase::Scanning | RecoveryPhase::LookingAhead(_) | RecoveryPhase::Settling(_),
+                DiskDone::Read(bytes),
+            ) => {
                 self.on_read(bytes)?;
             }
-            (Phase::Settling(_), DiskDone::Done) => {}
+            (RecoveryPhase::Settling(_), DiskDone::Done) => {}
             (_, done) => panic!("recovery did not ask for {done:?}"),
         }
         self.advance(calls)
@@ -199,10 +208,11 @@ impl Recovery {
             let len = file.bytes.min(FRAMES_AT + BLOCK as u64) as usize;
             self.issue(DiskCall::Read { path: file.path.clone(), offset: 0, len }, calls);
         }
-        self.phase = if files.is_empty() { Phase::Scanning } else { Phase::Headers(files.len()) };
-        self.found = files
+        self.phase =
+            if files.is_empty() { RecoveryPhase::Scanning } else { RecoveryPhase::Headers(files.len()) };
+        self.scanned = files
             .into_iter()
-            .map(|file| FoundSegment {
+            .map(|file| ScannedSegment {
                 file,
                 header: None,
                 copies: [false; 2],
@@ -214,14 +224,15 @@ impl Recovery {
 
     fn on_header(&mut self, at: usize, bytes: &[u8]) -> Result<(), RecoveryError> {
         let salt = self.salt(at);
-        let found = &mut self.found[at];
-        let unknown = |what| RecoveryError::UnknownFormat { file: found.file.path.clone(), offset: 0, what };
-        let HeaderCopies { header, sound, other } = read_header(&found.file, bytes).map_err(unknown)?;
+        let scanned = &mut self.scanned[at];
+        let unknown =
+            |what| RecoveryError::UnknownFormat { file: scanned.file.path.clone(), offset: 0, what };
+        let HeaderCopies { header, valid, other } = read_header(&scanned.file, bytes).map_err(unknown)?;
         if let Some(header) = &header
             && (header.store_uuid, header.stream) != (self.store_uuid, self.stream)
         {
             return Err(RecoveryError::WrongStore {
-                file: found.file.path.clone(),
+                file: scanned.file.path.clone(),
                 found: (header.store_uuid, header.stream),
                 expected: (self.store_uuid, self.stream),
             });
@@ -229,18 +240,18 @@ impl Recovery {
 
         // A crash can undo the rename of a recycled file but keep its new header. That is harmless if the header
         // shows that the old segment was no longer needed.
-        let me = (self.store_uuid, self.stream);
-        let is_next_life = |next: SegmentHeader| {
-            (next.store_uuid, next.stream) == me
-                && next.segment > found.file.id
-                && next.oldest > found.file.id
+        let own_identity = (self.store_uuid, self.stream);
+        let is_reuse_of_file = |next: SegmentHeader| {
+            (next.store_uuid, next.stream) == own_identity
+                && next.segment > scanned.file.id
+                && next.oldest > scanned.file.id
         };
-        found.recycled = header.is_none() && other.is_some_and(is_next_life);
-        found.header = header;
-        found.copies = sound;
+        scanned.recycled = header.is_none() && other.is_some_and(is_reuse_of_file);
+        scanned.header = header;
+        scanned.copies = valid;
 
         let first = bytes.get(FRAMES_AT as usize..).unwrap_or_default();
-        found.holds_frames = parse_frame_header(salt, FRAMES_AT, first).is_some();
+        scanned.holds_frames = parse_frame_header(salt, FRAMES_AT, first).is_some();
         Ok(())
     }
 
@@ -248,18 +259,19 @@ impl Recovery {
         // Only frames free segments, and a spare may be removed later, so a spare's `oldest` counts only if no
         // segment holds a frame. The `oldest` in a boot's first segment does count, because that boot may have
         // discarded the torn segment from whose header it took the value.
-        let has_frames = self.found.iter().any(|found| found.holds_frames);
-        let begins_boot =
-            |found: &FoundSegment| found.header.as_ref().is_some_and(|it| it.boot_start.is_some());
-        let counts =
-            self.found.iter().filter(|found| found.holds_frames || begins_boot(found) || !has_frames);
-        self.oldest = counts.filter_map(|found| Some(found.header.as_ref()?.oldest)).max().unwrap_or(0);
+        let has_frames = self.scanned.iter().any(|scanned| scanned.holds_frames);
+        let begins_boot = |scanned: &ScannedSegment| {
+            scanned.header.as_ref().is_some_and(|header| header.boot_start.is_some())
+        };
+        let trusted =
+            self.scanned.iter().filter(|scanned| scanned.holds_frames || begins_boot(scanned) || !has_frames);
+        self.oldest = trusted.filter_map(|scanned| Some(scanned.header.as_ref()?.oldest)).max().unwrap_or(0);
 
-        self.runs = runs(&self.found, self.oldest);
+        self.runs = runs(&self.scanned, self.oldest);
         for &at in self.runs.iter().flat_map(|run| &run.files) {
-            let found = &self.found[at];
-            let stated = found.header.as_ref().expect("segments in a run have valid headers").bytes;
-            if stated != found.file.bytes {
+            let scanned = &self.scanned[at];
+            let header_bytes = scanned.header.as_ref().expect("segments in a run have valid headers").bytes;
+            if header_bytes != scanned.file.bytes {
                 return Err(self.corruption(
                     at,
                     0,
@@ -270,16 +282,16 @@ impl Recovery {
         }
 
         self.enter_run(0);
-        self.phase = Phase::Scanning;
+        self.phase = RecoveryPhase::Scanning;
         Ok(())
     }
 
     fn enter_run(&mut self, run: usize) {
-        self.stuck = None;
-        self.cursor = Cursor { run, segment: 0, offset: FRAMES_AT, seq: None, link: None };
+        self.bad_at_cursor = None;
+        self.cursor = ScanCursor { run, segment: 0, offset: FRAMES_AT, seq: None, link: None };
         if let Some(run) = self.runs.get(run) {
             let header =
-                self.found[run.files[0]].header.as_ref().expect("segments in a run have valid headers");
+                self.scanned[run.files[0]].header.as_ref().expect("segments in a run have valid headers");
             if let Some(start) = header.boot_start {
                 self.cursor.seq = Some(header.first_seq);
                 self.cursor.link = Some(start.link);
@@ -287,24 +299,30 @@ impl Recovery {
         }
     }
 
-    fn corruption(&self, found: usize, offset: u64, seq: FrameSeq, reason: &'static str) -> RecoveryError {
-        let file = self.found[found].file.path.clone();
+    fn corruption(
+        &self,
+        file_index: usize,
+        offset: u64,
+        seq: FrameSeq,
+        reason: &'static str,
+    ) -> RecoveryError {
+        let file = self.scanned[file_index].file.path.clone();
         RecoveryError::Corruption { file, offset, seq, shards: Vec::new(), reason }
     }
 
     fn on_read(&mut self, bytes: Bytes) -> Result<(), RecoveryError> {
-        let wanted = self.reading.take().expect("a read was issued");
-        if (bytes.len() as u64) < wanted.len {
-            let file = &self.found[wanted.found].file.path;
+        let range = self.pending_read.take().expect("a read was issued");
+        if (bytes.len() as u64) < range.len {
+            let file = &self.scanned[range.file_index].file.path;
             let message = format!(
                 "{file}: read only {} of {} bytes at offset {}",
                 bytes.len(),
-                wanted.len,
-                wanted.offset
+                range.len,
+                range.offset
             );
             return Err(RecoveryError::Disk(DiskError { kind: DiskErrorKind::Io, message }));
         }
-        self.window = Some(Window { found: wanted.found, offset: wanted.offset, bytes });
+        self.buffer = Some(ReadBuffer { file_index: range.file_index, offset: range.offset, bytes });
         Ok(())
     }
 
@@ -312,11 +330,11 @@ impl Recovery {
     fn advance(&mut self, calls: &mut DiskCalls) -> Result<Option<Recovered>, RecoveryError> {
         loop {
             let call = match &self.phase {
-                Phase::Listing | Phase::Headers(_) => return Ok(None),
-                Phase::Scanning => self.scan()?,
-                Phase::LookingAhead(_) => self.look_ahead()?,
-                Phase::Settling(_) => self.settle()?,
-                Phase::Done => return self.finish().map(Some),
+                RecoveryPhase::Listing | RecoveryPhase::Headers(_) => return Ok(None),
+                RecoveryPhase::Scanning => self.scan()?,
+                RecoveryPhase::LookingAhead(_) => self.look_ahead()?,
+                RecoveryPhase::Settling(_) => self.settle()?,
+                RecoveryPhase::Done => return self.finish().map(Some),
             };
             if let Some(call) = call {
                 self.issue(call, calls);
@@ -326,56 +344,57 @@ impl Recovery {
     }
 
     /// Returns the wanted bytes, if the last read covers them.
-    fn at_hand(&self, wanted: Wanted) -> Option<Bytes> {
-        let window = self.window.as_ref().filter(|window| window.found == wanted.found)?;
-        let from = wanted.offset.checked_sub(window.offset)?;
-        let end = from + wanted.len;
-        (end <= window.bytes.len() as u64).then(|| window.bytes.slice(from as usize..end as usize))
+    fn buffered(&self, range: FileRange) -> Option<Bytes> {
+        let buffer = self.buffer.as_ref().filter(|buffer| buffer.file_index == range.file_index)?;
+        let from = range.offset.checked_sub(buffer.offset)?;
+        let end = from + range.len;
+        (end <= buffer.bytes.len() as u64).then(|| buffer.bytes.slice(from as usize..end as usize))
     }
 
     /// Builds a read of the wanted bytes, which reads ahead up to a whole chunk.
-    fn read(&mut self, wanted: Wanted) -> DiskCall {
-        let file = &self.found[wanted.found].file;
-        let len = wanted.len.max(CHUNK).min(file.bytes - wanted.offset);
-        assert!(len >= wanted.len, "{}: read beyond the end of the file", file.path);
-        self.reading = Some(Wanted { len, ..wanted });
-        self.window = None;
-        DiskCall::Read { path: file.path.clone(), offset: wanted.offset, len: len as usize }
+    fn read(&mut self, range: FileRange) -> DiskCall {
+        let file = &self.scanned[range.file_index].file;
+        let len = range.len.max(READ_BYTES).min(file.bytes - range.offset);
+        assert!(len >= range.len, "{}: read beyond the end of the file", file.path);
+        debug_assert!(self.pending_read.is_none(), "{}: another read is in flight", file.path);
+        self.pending_read = Some(FileRange { len, ..range });
+        self.buffer = None;
+        DiskCall::Read { path: file.path.clone(), offset: range.offset, len: len as usize }
     }
 
     /// Checks whether this position holds the frame that the cursor expects.
-    fn probe(&self, found: usize, offset: u64) -> Result<Probe, RecoveryError> {
-        let file = &self.found[found].file;
-        let first_seq = self.found[found].header.as_ref().map_or(0, |header| header.first_seq);
+    fn probe(&self, file_index: usize, offset: u64) -> Result<FrameProbe, RecoveryError> {
+        let file = &self.scanned[file_index].file;
+        let first_seq = self.scanned[file_index].header.as_ref().map_or(0, |header| header.first_seq);
         let seq = self.cursor.seq.unwrap_or(first_seq);
-        let bad = |reason, bytes| BadFrame { found, offset, seq, reason, shards: Vec::new(), bytes };
+        let bad = |reason, bytes| BadFrame { file_index, offset, seq, reason, shards: Vec::new(), bytes };
         if offset + BLOCK as u64 > file.bytes {
-            return Ok(Probe::Bad(bad("unexpected end of the segment", 0)));
+            return Ok(FrameProbe::Bad(bad("unexpected end of the segment", 0)));
         }
 
-        let block = Wanted { found, offset, len: BLOCK as u64 };
-        let Some(bytes) = self.at_hand(block) else { return Ok(Probe::Unread(block)) };
-        let salt = self.salt(found);
+        let block = FileRange { file_index, offset, len: BLOCK as u64 };
+        let Some(bytes) = self.buffered(block) else { return Ok(FrameProbe::NeedsRead(block)) };
+        let salt = self.salt(file_index);
         let Some(header) = parse_frame_header(salt, offset, &bytes[..FRAME_HEAD]) else {
-            return Ok(Probe::Bad(bad("no valid frame header", 0)));
+            return Ok(FrameProbe::Bad(bad("no valid frame header", 0)));
         };
-        if !self.is_expected(&header, found, seq) {
-            return Ok(Probe::Bad(bad("the frame is out of sequence", 0)));
+        if !self.is_expected(&header, file_index, seq) {
+            return Ok(FrameProbe::Bad(bad("the frame is out of sequence", 0)));
         }
 
         let len = header.frame_bytes();
         if len > file.bytes - offset {
-            return Ok(Probe::Bad(bad("the file ends in the middle of a frame", 0)));
+            return Ok(FrameProbe::Bad(bad("the file ends in the middle of a frame", 0)));
         }
 
-        let whole = Wanted { found, offset, len };
-        let Some(bytes) = self.at_hand(whole) else { return Ok(Probe::Unread(whole)) };
+        let whole = FileRange { file_index, offset, len };
+        let Some(bytes) = self.buffered(whole) else { return Ok(FrameProbe::NeedsRead(whole)) };
         // Entries that precede their shard's first remaining base are superseded by it, so they are only verified.
         match parse_frame_for(|shard| self.replay.shards.contains_key(&shard), &header, salt, offset, &bytes)
         {
-            Ok(items) => Ok(Probe::Sound(header, items)),
+            Ok(items) => Ok(FrameProbe::Valid(header, items)),
             Err(FrameFault { fault: RecordFault::Damaged(reason), shards }) => {
-                Ok(Probe::Bad(BadFrame { shards, ..bad(reason, len) }))
+                Ok(FrameProbe::Bad(BadFrame { shards, ..bad(reason, len) }))
             }
             Err(FrameFault { fault: RecordFault::Unknown(what), .. }) => {
                 Err(RecoveryError::UnknownFormat { file: file.path.clone(), offset, what })
@@ -383,12 +402,14 @@ impl Recovery {
         }
     }
 
-    fn salt(&self, found: usize) -> u64 {
-        salt(self.store_uuid, self.stream, self.found[found].file.id)
+    fn salt(&self, file_index: usize) -> u64 {
+        salt(self.store_uuid, self.stream, self.scanned[file_index].file.id)
     }
 
-    fn is_expected(&self, header: &FrameHeader, found: usize, seq: FrameSeq) -> bool {
-        let FoundSegment { file, header: Some(segment), .. } = &self.found[found] else { return false };
+    fn is_expected(&self, header: &FrameHeader, file_index: usize, seq: FrameSeq) -> bool {
+        let ScannedSegment { file, header: Some(segment), .. } = &self.scanned[file_index] else {
+            return false;
+        };
         // If the start of this run was freed, its first remaining frame can only be checked against the lower bound
         // in the segment header.
         let in_sequence = if self.cursor.seq.is_some() { header.seq == seq } else { header.seq >= seq };
@@ -405,62 +426,71 @@ impl Recovery {
             return Ok(None);
         };
 
-        let found = run.files[self.cursor.segment];
+        let file_index = run.files[self.cursor.segment];
         let offset = self.cursor.offset;
         let next = run.files.get(self.cursor.segment + 1).copied();
         // An earlier boot's log stops where the next boot says, even if discarded frames follow.
         if let (Some(end), Some(seq)) = (run.end, self.cursor.seq)
             && seq == end.seq
         {
-            return self.leave_run(end, found).map(|()| None);
+            self.leave_run(end, file_index)?;
+            return Ok(None);
         }
 
-        let mut place = (found, offset, self.cursor.segment);
-        let mut probe = match self.stuck.clone() {
-            Some(bad) => Probe::Bad(bad),
-            None => self.probe(found, offset)?,
+        let mut moves_to_next = None;
+        let mut probe = match self.bad_at_cursor.clone() {
+            Some(bad) => FrameProbe::Bad(bad),
+            None => self.probe(file_index, offset)?,
         };
-        if let (Probe::Bad(here), Some(next)) = (&probe, next) {
+        if let (FrameProbe::Bad(here), Some(next)) = (&probe, next) {
             // The writer moves to the next segment when a frame does not fit, so the log may continue there.
             let here = here.clone();
-            if self.cursor.seq.is_none() && self.found[next].holds_frames {
+            if self.cursor.seq.is_none() && self.scanned[next].holds_frames {
                 // The log before this segment was freed, so this segment's first frame must have been durable.
                 // Continuing without it would silently lose whole shards.
                 return Err(self.corrupt_frame(here, next));
             }
 
-            self.stuck = Some(here.clone());
+            self.bad_at_cursor = Some(here.clone());
             probe = self.probe(next, FRAMES_AT)?;
-            place = (next, FRAMES_AT, self.cursor.segment + 1);
+            moves_to_next = Some(next);
             // If the next segment does not start with the expected header either, report the original position.
-            if matches!(&probe, Probe::Bad(there) if there.bytes == 0) {
-                probe = Probe::Bad(here);
+            if matches!(&probe, FrameProbe::Bad(there) if there.bytes == 0) {
+                probe = FrameProbe::Bad(here);
             }
         }
 
         match probe {
-            Probe::Unread(wanted) => Ok(Some(self.read(wanted))),
-            Probe::Sound(header, items) => {
-                self.cursor.segment = place.2;
-                self.on_frame(place.0, place.1, header, items).map(|()| None)
+            FrameProbe::NeedsRead(range) => Ok(Some(self.read(range))),
+            FrameProbe::Valid(header, items) => {
+                if let Some(next) = moves_to_next {
+                    self.cursor.segment += 1;
+                    self.on_frame(next, FRAMES_AT, header, items)?;
+                } else {
+                    self.on_frame(file_index, offset, header, items)?;
+                }
+                Ok(None)
             }
-            Probe::Bad(bad) => self.on_bad_frame(bad).map(|()| None),
+            FrameProbe::Bad(bad) => {
+                self.on_bad_frame(bad)?;
+                Ok(None)
+            }
         }
     }
 
     fn on_frame(
         &mut self,
-        found: usize,
+        file_index: usize,
         offset: u64,
         header: FrameHeader,
         items: Vec<Item>,
     ) -> Result<(), RecoveryError> {
-        self.stuck = None;
-        let segment = self.found[found].file.id;
+        self.bad_at_cursor = None;
+        let segment = self.scanned[file_index].file.id;
         for item in items {
             if let Err(Contradiction { shard, reason }) = self.replay.apply(item, segment) {
                 if_planted!(Planted::TornTailIgnored => continue);
-                let file = self.found[found].file.path.clone();
+                let file = self.scanned[file_index].file.path.clone();
                 return Err(RecoveryError::Corruption {
                     file,
                     offset,
@@ -476,12 +506,12 @@ impl Recovery {
         self.oldest = self.oldest.max(header.oldest);
         self.cursor.offset = offset + header.frame_bytes();
         self.cursor.seq = Some(header.seq + 1);
-        self.cursor.link = Some(header.link(self.salt(found), offset));
+        self.cursor.link = Some(header.link(self.salt(file_index), offset));
 
         // Keep the newest boot's frames until a later header proves them durable. Those that remain are settled.
         if self.cursor.run + 1 == self.runs.len() {
             self.durable_known = self.durable_known.max(header.durable);
-            self.tail.push_back(Tail { found, offset, header });
+            self.tail.push_back(TailFrame { file_index, offset, header });
             self.trim_tail();
         }
         Ok(())
@@ -493,11 +523,11 @@ impl Recovery {
         }
     }
 
-    fn leave_run(&mut self, end: StreamEnd, found: usize) -> Result<(), RecoveryError> {
-        let here = (self.found[found].file.id, self.cursor.offset);
+    fn leave_run(&mut self, end: StreamEnd, file_index: usize) -> Result<(), RecoveryError> {
+        let here = (self.scanned[file_index].file.id, self.cursor.offset);
         if here != (end.segment, end.offset) || self.cursor.link.is_some_and(|link| link != end.link) {
             let reason = "the WAL does not end at the position recorded by the next boot";
-            return Err(self.corruption(found, self.cursor.offset, end.seq, reason));
+            return Err(self.corruption(file_index, self.cursor.offset, end.seq, reason));
         }
         self.enter_run(self.cursor.run + 1);
         Ok(())
@@ -510,29 +540,36 @@ impl Recovery {
         }
         // A later boot has recorded that the log continues beyond this frame, so it cannot be a torn write.
         if_planted!(Planted::TornTailIgnored => { self.enter_run(self.cursor.run + 1); return Ok(()) });
-        let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(bad.found);
+        let last = self.runs[self.cursor.run].files.last().copied().unwrap_or(bad.file_index);
         Err(self.corrupt_frame(bad, last))
     }
 
     /// Reports a bad frame in a log that is known to continue up to the file `up_to`. If a segment in between has
     /// no valid first frame, that position is reported instead of the end of the preceding segment.
     fn corrupt_frame(&self, mut bad: BadFrame, up_to: usize) -> RecoveryError {
-        let headless = |at: &usize| self.found[*at].header.is_some() && !self.found[*at].holds_frames;
-        if let Some(at) = (bad.found + 1..=up_to).find(headless) {
-            bad.found = at;
+        let lacks_first_frame =
+            |at: &usize| self.scanned[*at].header.is_some() && !self.scanned[*at].holds_frames;
+        if let Some(at) = (bad.file_index + 1..=up_to).find(lacks_first_frame) {
+            bad.file_index = at;
             bad.offset = FRAMES_AT;
             bad.reason = "no valid frame header";
         }
-        let BadFrame { found, offset, seq, reason, shards, .. } = bad;
-        RecoveryError::Corruption { file: self.found[found].file.path.clone(), offset, seq, shards, reason }
+        let BadFrame { file_index, offset, seq, reason, shards, .. } = bad;
+        RecoveryError::Corruption {
+            file: self.scanned[file_index].file.path.clone(),
+            offset,
+            seq,
+            shards,
+            reason,
+        }
     }
 
     fn end(&self) -> StreamEnd {
         let Some(run) = self.runs.last() else { return StreamEnd::START };
-        let found = &self.found[run.files[self.cursor.segment]];
-        let first_seq = found.header.as_ref().map_or(1, |header| header.first_seq);
+        let scanned = &self.scanned[run.files[self.cursor.segment]];
+        let first_seq = scanned.header.as_ref().map_or(1, |header| header.first_seq);
         StreamEnd {
-            segment: found.file.id,
+            segment: scanned.file.id,
             offset: self.cursor.offset,
             seq: self.cursor.seq.unwrap_or(first_seq),
             link: self.cursor.link.unwrap_or(0),
@@ -541,62 +578,6 @@ impl Recovery {
 
     /// Returns the newest segment that was in use according to the headers of the spares.
     fn last_in_use(&self) -> u64 {
-        self.found.iter().filter_map(|found| Some(found.header.as_ref()?.in_use)).max().unwrap_or(0)
-    }
-
-    fn finish(&mut self) -> Result<Recovered, RecoveryError> {
-        let end = self.end();
-        let headers = || self.found.iter().filter_map(|found| found.header.as_ref());
-        let in_flight = self.runs.last().and_then(|run| self.found[run.files[0]].header.as_ref());
-        let in_flight = in_flight.map_or(0, |header| u64::from(header.frames_in_flight));
-        let boot_epoch = headers().map(|header| header.boot_epoch).max().unwrap_or(0);
-
-        // Sort the files into those that hold the log, those that can be reused now, and those that must wait until
-        // this boot has recorded where the log ends.
-        let in_runs: Vec<usize> = self.runs.iter().flat_map(|run| run.files.iter().copied()).collect();
-        let mut segments = RecoveredSegments::default();
-        let begun = end.segment + 1..=self.last_in_use();
-        for (at, found) in self.found.iter().enumerate() {
-            let kind = match in_runs.contains(&at) {
-                true if self.is_used(&found.file) => &mut segments.used,
-                true if found.file.id > end.segment => &mut segments.discarded,
-                // Its first frame is lost. With a new header in front of the remaining frames, it would look
-                // corrupt.
-                false if self.torn_files.contains(&at) => &mut segments.discarded,
-                // A spare names it, so it must stay until this boot has recorded where the log ends.
-                false if begun.contains(&found.file.id) => &mut segments.discarded,
-                _ => &mut segments.unused,
-            };
-            kind.push(found.file.clone());
-        }
-        segments.next_id = self.found.last().map_or(1, |found| found.file.id + 1);
-
-        let replay = std::mem::take(&mut self.replay);
-        segments.pins.promise = replay.promise.map(|(_, segment)| segment);
-        for (&shard, &(_, segment)) in &replay.tombstones {
-            segments.pins.tombstones.set(shard, segment);
-        }
-        let mut snapshots = BTreeMap::new();
-        for (&shard, live) in &replay.shards {
-            segments.pins.bases.set(shard, live.base);
-            segments.bases.set_checked(&live.state, live.snapshot.len(), live.bounds);
-            if !live.snapshot.is_empty() {
-                snapshots.insert(shard, live.snapshot.clone());
-            }
-        }
-
-        Ok(Recovered {
-            shards: replay.shards.into_iter().map(|(shard, live)| (shard, live.finish())).collect(),
-            snapshots,
-            tombstones: replay.tombstones.iter().map(|(&shard, &(lowest, _))| (shard, lowest)).collect(),
-            promise_ns: replay.promise.map_or(0, |(ns, _)| ns),
-            boot_epoch,
-            end,
-            seq_next: end.seq + in_flight,
-            segments,
-            frames: self.frames,
-            bytes: self.bytes,
-            torn_bytes: self.torn_bytes,
-        })
+        self.scanned.iter().filter_map(|scanned| Some(scanned.header.as_ref()?.in_use)).max().unwrap_or(0)
     }
 }

@@ -3,36 +3,50 @@
 //! A shard's state starts from its base, which is its last complete `ShardReset`. The oldest remaining segments may
 //! hold records whose base has been freed. These are skipped, because a later base or a tombstone supersedes them.
 
-use super::bounds::{Bounds, Effect};
+use super::bounds::{RecordEffect, ShardBounds};
 use super::record::{Item, ResetPart};
 use super::{Record, ShardState};
 use bytes::{Bytes, BytesMut};
-use floe_raft::{Bug, Entry, Index, Mark, if_planted};
+use floe_raft::{Entry, Index, Mark, if_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The state that results from the records replayed so far.
 #[derive(Default)]
 pub(super) struct Replay {
-    pub shards: BTreeMap<ShardId, Shard>,
-    /// For each shard with a tombstone, the lowest accepted replica and the segment of that record.
-    pub tombstones: BTreeMap<ShardId, (u64, u64)>,
-    /// The latest promise and the segment of its record.
-    pub promise: Option<(u64, u64)>,
-    parts: BTreeMap<ShardId, (ResetPart, u64)>,
+    pub shards: BTreeMap<ShardId, ReplayedShard>,
+    pub tombstones: BTreeMap<ShardId, Tombstone>,
+    /// The latest promise.
+    pub promise: Option<Promise>,
+    /// The resets whose last part has not been read yet, each with the segment of its first part.
+    partial_resets: BTreeMap<ShardId, (ResetPart, u64)>,
     /// Shards that have records, but neither a base nor a tombstone. If any remain at the end, part of the log is
     /// lost.
     pub orphans: BTreeSet<ShardId>,
 }
 
+/// A shard's tombstone, and the segment of its record.
+#[derive(Clone, Copy)]
+pub(super) struct Tombstone {
+    pub lowest_replica: u64,
+    pub segment: u64,
+}
+
+/// A lease promise, and the segment of its record.
+#[derive(Clone, Copy)]
+pub(super) struct Promise {
+    pub largest_ns: u64,
+    pub segment: u64,
+}
+
 /// One shard while it is replayed.
-pub(super) struct Shard {
+pub(super) struct ReplayedShard {
     pub state: ShardState,
     /// The snapshot `state.generation` if the base contains it, and otherwise empty.
     pub snapshot: Bytes,
     /// The segment of its base.
     pub base: u64,
-    pub bounds: Bounds,
+    pub bounds: ShardBounds,
     /// The first index and the size of each buffer that live entries point into.
     buffers: VecDeque<(Index, usize)>,
 }
@@ -53,7 +67,7 @@ impl Replay {
                 self.on_part(*part, segment).map_err(|reason| Contradiction { shard, reason })
             }
             Item::Record(Record::Promise { largest_ns }) => {
-                self.promise = Some((largest_ns, segment));
+                self.promise = Some(Promise { largest_ns, segment });
                 Ok(())
             }
             Item::Record(Record::ShardTombstone { shard, lowest_replica }) => {
@@ -70,7 +84,7 @@ impl Replay {
             (part, segment)
         } else {
             // The earlier parts were in a segment that has been freed, so this reset is obsolete.
-            let Some((mut whole, base)) = self.parts.remove(&shard) else { return Ok(()) };
+            let Some((mut whole, base)) = self.partial_resets.remove(&shard) else { return Ok(()) };
             if whole.id != part.id || whole.part + 1 != part.part {
                 return Err("parts of a reset are out of order");
             }
@@ -82,14 +96,14 @@ impl Replay {
         if whole.last {
             self.on_reset(whole.state, whole.snapshot, base)
         } else {
-            self.parts.insert(shard, (whole, base));
+            self.partial_resets.insert(shard, (whole, base));
             Ok(())
         }
     }
 
     fn on_reset(&mut self, state: ShardState, snapshot: Bytes, base: u64) -> Result<(), &'static str> {
-        let bounds = Bounds::of(&state)?;
-        if let Some(&(lowest, _)) = self.tombstones.get(&state.shard) {
+        let bounds = ShardBounds::of(&state)?;
+        if let Some(&Tombstone { lowest_replica: lowest, .. }) = self.tombstones.get(&state.shard) {
             if state.replica.get() < lowest {
                 return Err("a reset recreates a destroyed replica");
             }
@@ -99,15 +113,15 @@ impl Replay {
         }
         self.orphans.remove(&state.shard);
         let buffers = VecDeque::from([(state.flushed.index + 1, payload_bytes(&state.entries))]);
-        self.shards.insert(state.shard, Shard { state, snapshot, base, bounds, buffers });
+        self.shards.insert(state.shard, ReplayedShard { state, snapshot, base, bounds, buffers });
         Ok(())
     }
 
     fn on_tombstone(&mut self, shard: ShardId, lowest: u64, segment: u64) {
-        self.parts.remove(&shard);
+        self.partial_resets.remove(&shard);
         self.orphans.remove(&shard);
-        let known = self.tombstones.get(&shard).map_or(0, |&(known, _)| known);
-        self.tombstones.insert(shard, (lowest.max(known), segment));
+        let known = self.tombstones.get(&shard).map_or(0, |tombstone| tombstone.lowest_replica);
+        self.tombstones.insert(shard, Tombstone { lowest_replica: lowest.max(known), segment });
         // A rewritten tombstone may follow the reset of a newer replica, which it must not destroy.
         if self.shards.get(&shard).is_some_and(|live| live.state.replica.get() < lowest) {
             self.shards.remove(&shard);
@@ -126,10 +140,10 @@ impl Replay {
     }
 }
 
-impl Shard {
+impl ReplayedShard {
     fn apply(&mut self, record: Record) -> Result<(), &'static str> {
         self.check_terms(&record)?;
-        if self.bounds.step(&record)? == Effect::Ignored {
+        if self.bounds.step(&record)? == RecordEffect::Ignored {
             return Ok(());
         }
         match record {
@@ -154,6 +168,12 @@ impl Shard {
                 unreachable!("{record:?} was handled earlier")
             }
         }
+        debug_assert_eq!(
+            (self.state.flushed, self.state.flushed.index + self.state.entries.len() as u64),
+            (self.bounds.flushed, self.bounds.last),
+            "{}: the replayed state differs from its bounds",
+            self.state.shard
+        );
         Ok(())
     }
 
@@ -168,7 +188,7 @@ impl Shard {
     }
 
     fn check_terms(&self, record: &Record) -> Result<(), &'static str> {
-        let matches = |mark: Mark| self.term(mark.index).is_none_or(|term| term == mark.term);
+        let matches_log = |mark: Mark| self.term(mark.index).is_none_or(|term| term == mark.term);
         match record {
             Record::Entries { entries, .. } => {
                 let first = entries.first().ok_or("an entries record is empty")?.mark;
@@ -176,11 +196,11 @@ impl Shard {
                 if first.term < before { Err("entry terms decrease") } else { Ok(()) }
             }
             Record::TruncatePrefix { flushed, generation, .. }
-                if *generation >= self.state.generation && !matches(*flushed) =>
+                if *generation >= self.state.generation && !matches_log(*flushed) =>
             {
                 Err("a flushed mark's term does not match the Raft log")
             }
-            Record::SnapshotInstall { mark, keep_suffix: true, .. } if !matches(*mark) => {
+            Record::SnapshotInstall { mark, keep_suffix: true, .. } if !matches_log(*mark) => {
                 Err("a snapshot's term does not match the Raft log whose suffix it keeps")
             }
             _ => Ok(()),
@@ -201,7 +221,9 @@ impl Shard {
     fn drop_prefix(&mut self, flushed: Mark, generation: u64) {
         let dropped = (flushed.index - self.state.flushed.index) as usize;
         self.state.entries.drain(..dropped.min(self.state.entries.len()));
-        if generation != self.state.generation && !Bug::StaleWalSnapshotRestored.is_planted() {
+        let mut is_snapshot_replaced = generation != self.state.generation;
+        if_planted!(Bug::StaleWalSnapshotRestored if is_snapshot_replaced => is_snapshot_replaced = false);
+        if is_snapshot_replaced {
             self.snapshot = Bytes::new();
         }
         self.state.flushed = flushed;
@@ -217,7 +239,7 @@ impl Shard {
         let pinned: usize = self.buffers.iter().map(|&(_, bytes)| bytes).sum();
         let live = payload_bytes(&self.state.entries);
         if live < pinned / 2 {
-            compact(&mut self.state.entries, live);
+            copy_into_one_buffer(&mut self.state.entries, live);
         }
         self.state
     }
@@ -227,7 +249,7 @@ fn payload_bytes(entries: &[Entry]) -> usize {
     entries.iter().map(|entry| entry.data.len().next_multiple_of(8)).sum()
 }
 
-fn compact(entries: &mut [Entry], live: usize) {
+fn copy_into_one_buffer(entries: &mut [Entry], live: usize) {
     let mut buffer = BytesMut::with_capacity(live);
     for entry in entries.iter() {
         buffer.extend_from_slice(&entry.data);

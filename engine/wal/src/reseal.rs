@@ -64,7 +64,8 @@ pub fn reseal(
     recipe.encode_into(&mut resealed);
 
     // The second case is that of a header that has been resealed already.
-    let is_complete = [checksum(salt, &stored_crcs), u32_at(&resealed, 68)].contains(&header.records_crc);
+    let is_complete =
+        header.records_crc == checksum(salt, &stored_crcs) || header.records_crc == u32_at(&resealed, 68);
     parse_frame(&parse_frame_header(salt, offset, &resealed)?, salt, offset, &resealed).ok()?;
     (is_complete && !replicas.is_empty()).then_some(ResealedFrame { bytes: resealed, replicas })
 }

@@ -10,7 +10,7 @@ use crate::disk::BLOCK;
 
 /// A segment file and what its header copies say.
 #[derive(Clone, Debug)]
-pub(super) struct FoundSegment {
+pub(super) struct ScannedSegment {
     pub file: SegmentFile,
     /// `None` if neither copy is valid, which means that the file is unused or corrupt.
     pub header: Option<SegmentHeader>,
@@ -25,7 +25,7 @@ pub(super) struct FoundSegment {
 
 /// The segments of one boot, as far as they are needed.
 #[derive(Clone, Debug)]
-pub(super) struct Run {
+pub(super) struct BootRun {
     /// Indexes into the list of files. It is never empty, and the segment ids are contiguous.
     pub files: Vec<usize>,
     /// The exact end that the next boot has recorded, or `None` for the newest boot.
@@ -38,7 +38,7 @@ pub(super) struct HeaderCopies {
     /// The header, if it has the segment id in the file's name.
     pub header: Option<SegmentHeader>,
     /// Which copies are valid.
-    pub sound: [bool; 2],
+    pub valid: [bool; 2],
     /// A header with a different segment id, from another use of the file.
     pub other: Option<SegmentHeader>,
 }
@@ -48,9 +48,9 @@ pub(super) fn read_header(file: &SegmentFile, bytes: &[u8]) -> Result<HeaderCopi
     let mut copies = HeaderCopies::default();
     for (copy, block) in bytes.chunks_exact(BLOCK).take(2).enumerate() {
         match parse_segment_header(copy, block) {
-            Ok(found) if found.segment == file.id => {
-                copies.sound[copy] = true;
-                copies.header.get_or_insert(found);
+            Ok(header) if header.segment == file.id => {
+                copies.valid[copy] = true;
+                copies.header.get_or_insert(header);
             }
             Ok(other) => copies.other = Some(other),
             Err(HeaderFault::Absent) => {}
@@ -61,23 +61,23 @@ pub(super) fn read_header(file: &SegmentFile, bytes: &[u8]) -> Result<HeaderCopi
 }
 
 /// The runs to replay, oldest first. Segments below `oldest` aren't needed.
-pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
-    let sound: Vec<(usize, &SegmentHeader)> =
-        found.iter().enumerate().filter_map(|(at, file)| Some((at, file.header.as_ref()?))).collect();
+pub(super) fn runs(scanned: &[ScannedSegment], oldest: u64) -> Vec<BootRun> {
+    let headers: Vec<(usize, &SegmentHeader)> =
+        scanned.iter().enumerate().filter_map(|(at, file)| Some((at, file.header.as_ref()?))).collect();
     let in_use =
-        |&(at, header): &(usize, &SegmentHeader)| header.boot_start.is_some() || found[at].holds_frames;
+        |&(at, header): &(usize, &SegmentHeader)| header.boot_start.is_some() || scanned[at].holds_frames;
     let mut runs = Vec::new();
-    let Some(newest_at) = sound.iter().rposition(in_use) else { return runs };
+    let Some(newest_at) = headers.iter().rposition(in_use) else { return runs };
 
     let mut last = newest_at;
     let mut end = None;
     loop {
-        let first = first_of_run(&sound, last, oldest);
-        runs.push(Run { files: sound[first..=last].iter().map(|&(at, _)| at).collect(), end });
-        let header = sound[first].1;
+        let first = first_of_run(&headers, last, oldest);
+        runs.push(BootRun { files: headers[first..=last].iter().map(|&(at, _)| at).collect(), end });
+        let header = headers[first].1;
         let before = header.boot_start.filter(|start| start.segment >= oldest.max(1));
         let Some(start) = before else { break };
-        let Some(at) = sound[..first].iter().position(|(_, header)| header.segment == start.segment) else {
+        let Some(at) = headers[..first].iter().position(|(_, header)| header.segment == start.segment) else {
             break;
         };
         last = at;
@@ -89,13 +89,13 @@ pub(super) fn runs(found: &[FoundSegment], oldest: u64) -> Vec<Run> {
 
 /// Walks back from `last` over the segments of the same boot, no further than the id `oldest`, and returns the
 /// first.
-fn first_of_run(sound: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> usize {
+fn first_of_run(headers: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> usize {
     let mut first = last;
     while first > 0 {
-        let this = sound[first].1;
-        let before = sound[first - 1].1;
-        let joined = before.segment + 1 == this.segment && before.boot_epoch == this.boot_epoch;
-        if this.boot_start.is_some() || !joined || this.segment <= oldest {
+        let this = headers[first].1;
+        let before = headers[first - 1].1;
+        let is_same_boot = before.segment + 1 == this.segment && before.boot_epoch == this.boot_epoch;
+        if this.boot_start.is_some() || !is_same_boot || this.segment <= oldest {
             break;
         }
         first -= 1;
@@ -105,7 +105,7 @@ fn first_of_run(sound: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -> 
 
 /// Where the next frame is expected.
 #[derive(Clone, Debug)]
-pub(super) struct Cursor {
+pub(super) struct ScanCursor {
     pub run: usize,
     /// Position in the run's files.
     pub segment: usize,
@@ -123,7 +123,7 @@ mod tests {
     /// A process ended after it had prepared its first segment, but before it wrote a frame. That segment's header
     /// says that an older segment is no longer needed, but only frames may free segments.
     #[test]
-    fn a_boot_without_a_frame_frees_nothing() {
+    fn header_of_boot_without_frames_frees_no_segment() {
         let end = StreamEnd { segment: 6, offset: 12288, seq: 9, link: 1 };
         let segment = |id: u64, boot_epoch, oldest, boot_start: Option<StreamEnd>| {
             let bytes = 65536;
@@ -142,10 +142,10 @@ mod tests {
             };
             let file = SegmentFile { id, path, bytes };
             let holds_frames = boot_start.is_none();
-            FoundSegment { file, header: Some(header), copies: [true; 2], holds_frames, recycled: false }
+            ScannedSegment { file, header: Some(header), copies: [true; 2], holds_frames, recycled: false }
         };
-        let found = [segment(5, 1, 5, None), segment(6, 1, 5, None), segment(7, 2, 6, Some(end))];
-        let files: Vec<_> = runs(&found, 5).into_iter().map(|run| run.files).collect();
+        let scanned = [segment(5, 1, 5, None), segment(6, 1, 5, None), segment(7, 2, 6, Some(end))];
+        let files: Vec<_> = runs(&scanned, 5).into_iter().map(|run| run.files).collect();
         assert_eq!(files, [vec![0, 1], vec![2]]);
     }
 }

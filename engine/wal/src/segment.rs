@@ -57,7 +57,7 @@ pub enum HeaderFault {
     Unknown(String),
 }
 
-fn place_seed(copy: usize) -> u64 {
+fn copy_seed(copy: usize) -> u64 {
     assert!(copy < 2, "invalid header copy {copy}: a segment has only two");
     super::layout::mix(MAGIC, copy as u64)
 }
@@ -87,7 +87,7 @@ impl SegmentHeader {
             put_u32(block, 120, end.link);
         }
         put_u64(block, 128, self.in_use);
-        let crc = checksum(place_seed(copy), &block[..CRC_AT]);
+        let crc = checksum(copy_seed(copy), &block[..CRC_AT]);
         put_u32(block, CRC_AT, crc);
     }
 }
@@ -97,7 +97,7 @@ pub fn parse_segment_header(copy: usize, block: &[u8]) -> Result<SegmentHeader, 
     if block.len() != BLOCK || u64_at(block, 0) != MAGIC {
         return Err(HeaderFault::Absent);
     }
-    if u32_at(block, CRC_AT) != checksum(place_seed(copy), &block[..CRC_AT]) {
+    if u32_at(block, CRC_AT) != checksum(copy_seed(copy), &block[..CRC_AT]) {
         return Err(HeaderFault::Absent);
     }
     check_format(block)?;
@@ -175,8 +175,11 @@ pub fn segment_path(dir: &DiskPath, id: u64) -> DiskPath {
 /// Returns the segment id in a file name, or `None` if the file is not a segment.
 pub fn segment_id(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
-    let plain = digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    let id = plain.then(|| u64::from_str_radix(digits, 16).ok()).flatten()?;
+    let is_canonical = digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if !is_canonical {
+        return None;
+    }
+    let id = u64::from_str_radix(digits, 16).ok()?;
     (id > 0).then_some(id)
 }
 
@@ -211,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_copy_is_valid_in_its_own_place_only() {
+    fn header_copy_is_invalid_at_the_other_copys_offset() {
         let mut block = vec![1; BLOCK];
         for copy in 0..2 {
             header().encode(copy, &mut block);
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_of_a_header_is_noticed() {
+    fn any_flipped_byte_invalidates_a_segment_header() {
         let mut block = vec![0; BLOCK];
         header().encode(0, &mut block);
         for at in 0..BLOCK {
@@ -232,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_we_write_are_segments() {
+    fn segment_id_accepts_only_canonical_file_names() {
         let dir: DiskPath = "wal/00000001".into();
         assert_eq!(&*segment_path(&dir, 0x2a), "wal/00000001/000000000000002a.seg");
         assert_eq!(segment_id("000000000000002a.seg"), Some(0x2a));

@@ -82,10 +82,10 @@ impl Survey {
 }
 
 /// A frame with a valid header.
-struct Frame {
+struct SurveyedFrame {
     header: FrameHeader,
     /// Index into `Survey::segments`.
-    at: usize,
+    segment_index: usize,
     offset: u64,
     /// What is wrong with its records.
     fault: Option<(String, Vec<ShardId>)>,
@@ -96,10 +96,10 @@ struct Frame {
 struct Surveyor {
     survey: Survey,
     headers: Vec<SegmentHeader>,
-    frames: Vec<Frame>,
+    frames: Vec<SurveyedFrame>,
     /// For each position where a frame was expected but no valid header was found, the shards that the bytes there
     /// name.
-    headless: BTreeMap<(DiskPath, u64), Vec<ShardId>>,
+    shards_at_bad_headers: BTreeMap<(DiskPath, u64), Vec<ShardId>>,
     /// For each shard whose replica the stream records as destroyed, the lowest replica id that may still exist.
     tombstones: BTreeMap<ShardId, u64>,
 }
@@ -162,13 +162,13 @@ fn run_surveyor(
     for file in segment_files(dir, &listed) {
         let salt = salt(store_uuid, stream, file.id);
         match read(&file, disk) {
-            Ok(bytes) => surveyor.walk(file, salt, &bytes),
+            Ok(bytes) => surveyor.scan_segment(file, salt, &bytes),
             Err(error) => surveyor.record_loss(&file.path, 0, 0, Vec::new(), &error.message),
         }
     }
 
-    surveyor.judge();
-    surveyor.take_outcome(dir, recover(dir, stream, store_uuid, disk));
+    surveyor.report_lost_frames();
+    surveyor.record_recovery_outcome(dir, recover(dir, stream, store_uuid, disk));
     surveyor.survey.findings.sort_by(|one, other| (&one.file, one.offset).cmp(&(&other.file, other.offset)));
     Ok(surveyor)
 }
@@ -213,7 +213,7 @@ impl Surveyor {
         if self.survey.findings.iter().any(is_known) {
             return;
         }
-        let named = || self.headless.get(&(file.clone(), offset)).cloned().unwrap_or_default();
+        let named = || self.shards_at_bad_headers.get(&(file.clone(), offset)).cloned().unwrap_or_default();
         let shards = if shards.is_empty() { named() } else { shards };
         let file = file.clone();
         let what = what.to_owned();
@@ -221,10 +221,10 @@ impl Surveyor {
     }
 
     /// Finds every valid frame header in a segment, and checks the frames and the header copies.
-    fn walk(&mut self, file: SegmentFile, salt: u64, bytes: &[u8]) {
-        let HeaderCopies { header, sound: copies, .. } = read_header(&file, bytes).unwrap_or_else(|what| {
-            self.record_loss(&file.path, 0, 0, Vec::new(), &later(&what));
-            HeaderCopies { sound: [true; 2], ..HeaderCopies::default() }
+    fn scan_segment(&mut self, file: SegmentFile, salt: u64, bytes: &[u8]) {
+        let HeaderCopies { header, valid: copies, .. } = read_header(&file, bytes).unwrap_or_else(|what| {
+            self.record_loss(&file.path, 0, 0, Vec::new(), &newer_version_message(&what));
+            HeaderCopies { valid: [true; 2], ..HeaderCopies::default() }
         });
 
         let first = self.frames.len();
@@ -235,17 +235,23 @@ impl Surveyor {
             if let Some(header) = found {
                 let len = header.frame_bytes().min(rest.len() as u64);
                 let fault = self.check_frame(&header, salt, offset, &rest[..len as usize]);
-                self.frames.push(Frame { header, at: self.survey.segments.len(), offset, fault });
+                self.frames.push(SurveyedFrame {
+                    header,
+                    segment_index: self.survey.segments.len(),
+                    offset,
+                    fault,
+                });
                 offset += len;
                 expected = offset;
             } else {
                 if offset == expected {
-                    self.headless.insert((file.path.clone(), offset), claimed_shards(&rest[FRAME_HEAD..]));
+                    self.shards_at_bad_headers
+                        .insert((file.path.clone(), offset), claimed_shards(&rest[FRAME_HEAD..]));
                 }
                 offset += BLOCK as u64;
             }
         }
-        self.close_segment(file, header, copies, first);
+        self.finish_segment(file, header, copies, first);
     }
 
     /// Checks a frame's records, and counts them.
@@ -264,11 +270,13 @@ impl Surveyor {
                 None
             }
             Err(FrameFault { fault: RecordFault::Damaged(what), shards }) => Some((what.to_owned(), shards)),
-            Err(FrameFault { fault: RecordFault::Unknown(what), shards }) => Some((later(&what), shards)),
+            Err(FrameFault { fault: RecordFault::Unknown(what), shards }) => {
+                Some((newer_version_message(&what), shards))
+            }
         }
     }
 
-    fn close_segment(
+    fn finish_segment(
         &mut self,
         file: SegmentFile,
         header: Option<SegmentHeader>,
@@ -276,11 +284,11 @@ impl Surveyor {
         first: usize,
     ) {
         let frames = &self.frames[first..];
-        let sound = || frames.iter().filter(|frame| frame.fault.is_none());
+        let valid_frames = || frames.iter().filter(|frame| frame.fault.is_none());
         self.survey.segments.push(SegmentSurvey {
             boot_epoch: header.as_ref().map(|header| header.boot_epoch),
-            frames: sound().count() as u64,
-            frame_bytes: sound().map(|frame| frame.header.frame_bytes()).sum(),
+            frames: valid_frames().count() as u64,
+            frame_bytes: valid_frames().map(|frame| frame.header.frame_bytes()).sum(),
             seqs: frames.first().zip(frames.last()).map(|(first, last)| (first.header.seq, last.header.seq)),
             file: file.clone(),
         });
@@ -299,7 +307,7 @@ impl Surveyor {
     }
 
     /// Reports the bad and missing frames that are proven to have been durable.
-    fn judge(&mut self) {
+    fn report_lost_frames(&mut self) {
         let mut frames = std::mem::take(&mut self.frames);
         // Ignore frames in freed segments, and frames that a later boot has discarded.
         let oldest = frames.iter().map(|frame| frame.header.oldest).max().unwrap_or(0);
@@ -312,7 +320,7 @@ impl Surveyor {
             if let Some((what, shards)) = &frame.fault
                 && rest.iter().any(|later| later.header.proves(seq))
             {
-                let path = self.survey.segments[frame.at].file.path.clone();
+                let path = self.survey.segments[frame.segment_index].file.path.clone();
                 self.record_loss(&path, frame.offset, seq, shards.clone(), what);
             }
             if let Some(next) = rest.first()
@@ -332,17 +340,18 @@ impl Surveyor {
         later.any(|header| header.boot_start.is_some_and(|end| end.seq <= frame.seq))
     }
 
-    fn record_missing(&mut self, before: &Frame, after: &Frame) {
+    fn record_missing(&mut self, before: &SurveyedFrame, after: &SurveyedFrame) {
         let first = before.header.seq + 1;
         let last = after.header.seq - 1;
-        let starts_next = before.at != after.at && after.offset > FRAMES_AT;
+        let starts_next = before.segment_index != after.segment_index && after.offset > FRAMES_AT;
         let end = before.offset + before.header.frame_bytes();
-        let (at, offset) = if starts_next { (after.at, FRAMES_AT) } else { (before.at, end) };
+        let (at, offset) =
+            if starts_next { (after.segment_index, FRAMES_AT) } else { (before.segment_index, end) };
         let path = self.survey.segments[at].file.path.clone();
         self.record_loss(&path, offset, first, Vec::new(), &format!("frames {first} to {last} are missing"));
     }
 
-    fn take_outcome(&mut self, dir: &DiskPath, outcome: Result<Recovered, RecoveryError>) {
+    fn record_recovery_outcome(&mut self, dir: &DiskPath, outcome: Result<Recovered, RecoveryError>) {
         match outcome {
             Ok(recovered) => {
                 self.survey.shards = recovered.shards;
@@ -355,7 +364,7 @@ impl Surveyor {
                 self.record_loss(&file, offset, seq, shards, reason);
             }
             Err(RecoveryError::UnknownFormat { file, offset, what }) => {
-                self.record_loss(&file, offset, 0, Vec::new(), &later(&what));
+                self.record_loss(&file, offset, 0, Vec::new(), &newer_version_message(&what));
             }
             Err(RecoveryError::WrongStore { file, found: (store, stream), .. }) => {
                 let what = format!("the file belongs to stream {stream} of directory id {store:032x}");
@@ -366,6 +375,6 @@ impl Surveyor {
     }
 }
 
-fn later(what: &str) -> String {
+fn newer_version_message(what: &str) -> String {
     format!("written by a later version of floe: {what}. Use that version to read it")
 }

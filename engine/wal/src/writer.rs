@@ -42,10 +42,10 @@
 //! is in flight, up to a group commit delay, which the setting `wal.frame_gap` calls the *gap* (`commit_delay.rs`). As
 //! a result, a fast disk has one small write in flight, and a slow disk or a heavy load has K.
 
-use super::allocator::{Position, SegmentAllocator};
+use super::allocator::{SegmentAllocator, StreamPosition};
 use super::bases::Bases;
 use super::frame::{FrameHeader, FrameRecipe, frame_bytes};
-use super::ops::{Ops, Purpose};
+use super::ops::{OpPurpose, Ops};
 use super::pins::{PinMove, Pins};
 use super::record::Item;
 use super::recovered::Recovered;
@@ -55,7 +55,7 @@ use super::{FrameSeq, StreamEnd, WalConfig, salt};
 use crate::commit_delay::{DiskQueue, GroupCommitDelay};
 use crate::disk::{DiskCall, DiskCalls, DiskErrorKind, DiskPath, DiskResult};
 use crate::{Gather, WalSettings};
-use floe_raft::{Nanos, Planted, if_planted, is_planted};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::ShardId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -69,17 +69,17 @@ mod trimming;
 const LATENCIES_MAX: usize = 65_536;
 /// A frame smaller than this waits for the group commit delay.
 const SMALL_FRAME_BYTES: usize = 64 << 10;
-/// A disk with more than this many bytes to write is allowed [`BYTE_NS`] for each further byte before it counts as
-/// stalled.
-const ALLOWANCE_FROM: usize = 256 << 10;
-const BYTE_NS: Nanos = 200;
+/// A disk with more than this many bytes to write is allowed [`ALLOWANCE_NS_PER_BYTE`] for each further byte
+/// before it counts as stalled.
+const ALLOWANCE_FROM_BYTES: usize = 256 << 10;
+const ALLOWANCE_NS_PER_BYTE: Nanos = 200;
 const ALLOWANCE_NS_MAX: Nanos = 1_000_000_000;
 /// A log is *at rest* after this long without a new entry. It then uses as little disk space as it can.
 const REST_NS: Nanos = 15_000_000_000;
 
 /// A frame that has not been issued yet.
 #[derive(Default)]
-struct Open {
+struct OpenFrame {
     seq: FrameSeq,
     /// The records, encoded except for their checksums.
     body: Gather,
@@ -87,13 +87,13 @@ struct Open {
     records: u32,
     ends_with_seal: bool,
     entries: u64,
-    moves: Vec<PinMove>,
+    pin_moves: Vec<PinMove>,
 }
 
 /// A frame that has been issued, and is not yet part of the durable prefix.
-struct InFlight {
+struct InFlightFrame {
     seq: FrameSeq,
-    done: bool,
+    is_written: bool,
     issued_at: Nanos,
     /// Extra time that the write may take before the disk counts as stalled, based on the bytes that were queued
     /// when it was issued.
@@ -104,11 +104,11 @@ struct InFlight {
     entries: u64,
     segment: u64,
     oldest: u64,
-    moves: Vec<PinMove>,
+    pin_moves: Vec<PinMove>,
 }
 
 /// The segment that frames are currently written to.
-struct Current {
+struct CurrentSegment {
     file: SegmentFile,
     salt: u64,
     offset: u64,
@@ -127,15 +127,15 @@ pub struct Wal {
     allocator: SegmentAllocator,
     /// The segments that hold frames, in ascending order. The current one is last.
     segments: VecDeque<SegmentFile>,
-    current: Option<Current>,
+    current: Option<CurrentSegment>,
     /// The frame that new records are appended to.
-    open: Option<Open>,
+    open: Option<OpenFrame>,
     /// How many bytes were copied into the last issued frame, used to size the next frame's buffer.
-    copied_last: usize,
+    last_copied_bytes: usize,
     /// Closed frames that could not be issued yet.
-    waiting: VecDeque<Open>,
+    closed: VecDeque<OpenFrame>,
     /// The issued frames, with contiguous sequence numbers starting at `durable + 1`.
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightFrame>,
     /// The sequence of the next frame to be opened.
     seq_next: FrameSeq,
     durable: FrameSeq,
@@ -153,13 +153,13 @@ pub struct Wal {
     /// How many resets of each shard are appended but not durable.
     resets_pending: BTreeMap<ShardId, u32>,
     /// The last frame with rewritten tombstones or promises. None are rewritten again until it is durable.
-    repeated: FrameSeq,
+    last_rewrite_seq: FrameSeq,
     queued_bytes: usize,
     sealed: bool,
     sealing: bool,
     trimming: Trimming,
     /// Whether the next frame is waiting for a segment.
-    blocked: bool,
+    is_awaiting_segment: bool,
     active_at: Nanos,
     /// Whether entries were appended since the last `submit`.
     has_entries: bool,
@@ -178,41 +178,41 @@ impl Wal {
     /// If the configuration is invalid, or the boot epoch is not higher than all earlier ones.
     pub fn new(config: WalConfig, recovered: Option<&Recovered>, now: Nanos, calls: &mut DiskCalls) -> Wal {
         assert!(config.frames_in_flight > 0, "frames_in_flight must be at least 1");
-        let epoch = recovered.map_or(0, |found| found.boot_epoch);
+        let epoch = recovered.map_or(0, |recovered| recovered.boot_epoch);
         assert!(config.boot_epoch > epoch, "boot epoch {} does not exceed {epoch}", config.boot_epoch);
 
-        let end = recovered.map_or(StreamEnd::START, |found| found.end);
-        let seq_next = recovered.map_or(1, |found| found.seq_next);
-        let next_id = recovered.map_or(1, |found| found.segments.next_id);
-        let left = recovered.map(|found| found.segments.clone()).unwrap_or_default();
+        let end = recovered.map_or(StreamEnd::START, |recovered| recovered.end);
+        let seq_next = recovered.map_or(1, |recovered| recovered.seq_next);
+        let next_id = recovered.map_or(1, |recovered| recovered.segments.next_id);
+        let recovered_segments = recovered.map(|recovered| recovered.segments.clone()).unwrap_or_default();
         let mut wal = Wal {
             frames_in_flight_max: config.frames_in_flight,
             commit_delay: GroupCommitDelay::default(),
             commit_delay_ends_at: None,
             ops: Ops::default(),
-            allocator: SegmentAllocator::new(config.clone(), next_id, end, &left),
-            oldest: left.used.first().map_or(next_id, |file| file.id),
-            segments: left.used.into(),
+            allocator: SegmentAllocator::new(config.clone(), next_id, end, &recovered_segments),
+            oldest: recovered_segments.used.first().map_or(next_id, |file| file.id),
+            segments: recovered_segments.used.into(),
             current: None,
             open: None,
-            copied_last: 0,
-            waiting: VecDeque::new(),
+            last_copied_bytes: 0,
+            closed: VecDeque::new(),
             in_flight: VecDeque::new(),
             seq_next,
             durable: seq_next - 1,
             link: end.link,
-            pins: left.pins,
-            bases: left.bases,
-            tombstones: recovered.map(|found| found.tombstones.clone()).unwrap_or_default(),
-            promise: recovered.map(|found| found.promise_ns),
-            discarded: left.discarded,
+            pins: recovered_segments.pins,
+            bases: recovered_segments.bases,
+            tombstones: recovered.map(|recovered| recovered.tombstones.clone()).unwrap_or_default(),
+            promise: recovered.map(|recovered| recovered.promise_ns),
+            discarded: recovered_segments.discarded,
             resets_pending: BTreeMap::new(),
-            repeated: 0,
+            last_rewrite_seq: 0,
             queued_bytes: 0,
             sealed: true,
             sealing: false,
             trimming: Trimming::Off,
-            blocked: false,
+            is_awaiting_segment: false,
             active_at: now,
             has_entries: false,
             has_entries_since_reset: false,
@@ -222,7 +222,7 @@ impl Wal {
             config,
         };
 
-        wal.allocator.pump(now, &mut wal.ops, calls);
+        wal.allocator.advance(now, &mut wal.ops, calls);
         wal
     }
 
@@ -233,25 +233,26 @@ impl Wal {
     /// If K is 0, or above the K that the log was opened with.
     pub fn tune(&mut self, settings: &WalSettings, seal_after_ns: Nanos, frame_gap_ns: Nanos) {
         let wanted = settings.frames_in_flight;
-        let most = self.frames_in_flight_max;
-        assert!((1..=most).contains(&wanted), "frames_in_flight {wanted} is outside 1..={most}");
+        let limit = self.frames_in_flight_max;
+        assert!((1..=limit).contains(&wanted), "frames_in_flight {wanted} is outside 1..={limit}");
         self.config.frames_in_flight = wanted;
         self.config.frame_bytes_max = settings.frame_bytes_max;
         self.config.segment_bytes_min = settings.segment_bytes_min;
         self.config.seal_idle_ns = seal_after_ns;
-        self.commit_delay.ns = frame_gap_ns;
+        self.commit_delay.gap_ns = frame_gap_ns;
         self.allocator.tune(settings);
     }
 
     /// Tells the writer that `logs` WALs share its disk, and coordinate through `queue`. Call it before the first
     /// frame.
     pub fn share_disk(&mut self, queue: Arc<DiskQueue>, logs: u16) {
-        self.commit_delay.disk = (queue, logs);
+        self.commit_delay.disk = queue;
+        self.commit_delay.logs = logs;
     }
 
     /// Keeps new segments from growing beyond `bytes`, unless their minimum size is larger.
     pub fn limit_segments(&mut self, bytes: u64) {
-        self.allocator.grows_to = bytes;
+        self.allocator.growth_limit_bytes = bytes;
     }
 
     /// Issues frames as far as K and the segments allow. Call it at the end of every turn.
@@ -268,47 +269,47 @@ impl Wal {
 
         self.commit_delay_ends_at = None;
         // Closed frames go first, because they have lower sequence numbers than the open one.
-        while let Some(frame) = self.waiting.front().or(self.open.as_ref()) {
+        while let Some(frame) = self.closed.front().or(self.open.as_ref()) {
             let bytes = frame_bytes(frame.body_bytes);
-            let more = if is_planted(Planted::FrameBeyondLimit) { 2 } else { 0 };
             // Count K from the durable prefix, not from the writes that have completed. Recovery relies on this: a
             // frame proves that the one K before it was durable.
-            let allowed = frame.seq <= self.durable + u64::from(self.config.frames_in_flight) + more;
-            if !allowed {
+            let mut seq_max = self.durable + u64::from(self.config.frames_in_flight);
+            if_planted!(Planted::FrameBeyondLimit => seq_max += 2);
+            if frame.seq > seq_max {
                 break;
             }
 
             // Delay only a small open frame, which can still grow. Closed frames are full already.
-            let is_small = self.waiting.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
-            self.commit_delay_ends_at =
-                Some(self.commit_delay.ends_at(now)).filter(|&at| is_small && now < at);
-            if self.commit_delay_ends_at.is_some() {
+            let is_small = self.closed.is_empty() && frame.body_bytes < SMALL_FRAME_BYTES;
+            let delay_ends_at = self.commit_delay.ends_at(now);
+            if is_small && now < delay_ends_at {
+                self.commit_delay_ends_at = Some(delay_ends_at);
                 break;
             }
 
             // If no segment is ready, the frame stays queued until the allocator has prepared one.
-            self.blocked = !self.make_room(bytes);
-            if self.blocked {
+            self.is_awaiting_segment = !self.ensure_room(bytes);
+            if self.is_awaiting_segment {
                 break;
             }
 
             let frame =
-                self.waiting.pop_front().or_else(|| self.open.take()).expect("a frame was found above");
+                self.closed.pop_front().or_else(|| self.open.take()).expect("a frame was found above");
             self.issue(frame, now, calls);
         }
 
-        self.allocator.pump(now, &mut self.ops, calls);
+        self.allocator.advance(now, &mut self.ops, calls);
     }
 
     /// Whether records are waiting for [`Wal::submit`].
     #[inline]
     pub fn has_unissued_frames(&self) -> bool {
-        self.open.is_some() || !self.waiting.is_empty()
+        self.open.is_some() || !self.closed.is_empty()
     }
 
     /// Whether the next frame has room. If it does not fit into the current segment, this moves on to the next one,
     /// provided that it is ready.
-    fn make_room(&mut self, bytes: u64) -> bool {
+    fn ensure_room(&mut self, bytes: u64) -> bool {
         if self.current.as_ref().is_some_and(|current| current.offset + bytes <= current.file.bytes) {
             return true;
         }
@@ -321,14 +322,22 @@ impl Wal {
         // overwritten.
         self.allocator.recycle(self.discarded.drain(..));
         self.segments.push_back(file.clone());
-        self.current = Some(Current { file, salt, offset: FRAMES_AT });
+        self.current = Some(CurrentSegment { file, salt, offset: FRAMES_AT });
         true
     }
 
     /// Assigns the frame its position in the current segment, and starts its write.
-    fn issue(&mut self, frame: Open, now: Nanos, calls: &mut DiskCalls) {
+    fn issue(&mut self, frame: OpenFrame, now: Nanos, calls: &mut DiskCalls) {
         assert_eq!(frame.seq, self.seq_unissued(), "frames are issued in sequence");
+        assert!(self.failure.is_none(), "frame {} is issued after {:?}", frame.seq, self.failure);
         let current = self.current.as_mut().expect("make_room has opened a segment");
+        assert!(
+            self.oldest <= current.file.id,
+            "frame {} would free its own segment {}: the oldest needed one is {}",
+            frame.seq,
+            current.file.id,
+            self.oldest
+        );
 
         // `durable` lets recovery tell corruption from a torn write, and `oldest` allows older segments to be freed
         // once this frame is durable. The record checksums are added later, by `FrameRecipe`.
@@ -350,19 +359,26 @@ impl Wal {
         // encoded.
         self.link = header.link(current.salt, current.offset);
         let frame_bytes = header.frame_bytes();
+        assert!(
+            current.offset + frame_bytes <= current.file.bytes,
+            "{frame_bytes} bytes at offset {} do not fit into {:?}",
+            current.offset,
+            current.file
+        );
         self.sealed = frame.ends_with_seal;
-        self.copied_last = frame.body.copied_len();
+        self.last_copied_bytes = frame.body.copied_len();
 
         // A reset pins its first segment from now on, so that this is not freed before the last part is durable.
-        for &moved in &frame.moves {
-            self.pins.on_issued(moved, current.file.id);
+        for &pin_move in &frame.pin_moves {
+            self.pins.on_issued(pin_move, current.file.id);
         }
 
-        self.in_flight.push_back(InFlight {
+        self.in_flight.push_back(InFlightFrame {
             seq: frame.seq,
-            done: false,
+            is_written: false,
             issued_at: now,
-            allowance_ns: (self.queued_bytes.saturating_sub(ALLOWANCE_FROM) as Nanos * BYTE_NS)
+            allowance_ns: (self.queued_bytes.saturating_sub(ALLOWANCE_FROM_BYTES) as Nanos
+                * ALLOWANCE_NS_PER_BYTE)
                 .min(ALLOWANCE_NS_MAX),
             body_bytes: frame.body_bytes,
             frame_bytes,
@@ -370,7 +386,7 @@ impl Wal {
             entries: frame.entries,
             segment: current.file.id,
             oldest: self.oldest,
-            moves: frame.moves,
+            pin_moves: frame.pin_moves,
         });
 
         let path = current.file.path.clone();
@@ -379,7 +395,7 @@ impl Wal {
         current.offset += frame_bytes;
         self.commit_delay.on_issued(now);
         self.active_at = now;
-        self.ops.issue(Purpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);
+        self.ops.issue(OpPurpose::Frame(frame.seq), DiskCall::Write { path, offset, data }, calls);
     }
 
     /// Returns the sequence number to wait for: everything appended so far is durable once [`Wal::durable`] reaches
@@ -416,18 +432,18 @@ impl Wal {
         }
 
         let outcome = match op.purpose {
-            Purpose::Frame(seq) => {
+            OpPurpose::Frame(seq) => {
                 let mut written = result.map(drop);
                 if_planted!(Planted::FailedWriteIgnored if written.is_err() => written = Ok(()));
                 written.map(|()| self.on_written(seq, now))
             }
-            Purpose::SegmentAllocator => {
-                self.blocked = false;
+            OpPurpose::SegmentAllocator => {
+                self.is_awaiting_segment = false;
                 let in_use = self.current.as_ref().map_or(0, |current| current.file.id);
-                let position = Position { seq: self.seq_unissued(), oldest: self.oldest, in_use };
+                let position = StreamPosition { seq: self.seq_unissued(), oldest: self.oldest, in_use };
                 self.allocator.on_disk(now, result, position, &mut self.ops, calls)
             }
-            Purpose::Remove(bytes) => match result {
+            OpPurpose::Remove(bytes) => match result {
                 Err(error) if error.kind != DiskErrorKind::NotFound => Err(error),
                 _ => {
                     self.allocator.on_removed(bytes);
@@ -450,8 +466,8 @@ impl Wal {
     }
 
     fn submit_closed(&mut self, now: Nanos, calls: &mut DiskCalls) {
-        if self.waiting.is_empty() {
-            return self.allocator.pump(now, &mut self.ops, calls);
+        if self.closed.is_empty() {
+            return self.allocator.advance(now, &mut self.ops, calls);
         }
         // Hide the open frame from `submit`, so that only closed frames are issued.
         let open = self.open.take();
@@ -468,11 +484,11 @@ impl Wal {
         let at = usize::try_from(seq - self.durable - 1).expect("at most K frames are in flight");
         let frame = &mut self.in_flight[at];
         assert!(
-            frame.seq == seq && !frame.done,
+            frame.seq == seq && !frame.is_written,
             "frame {seq} completed twice, or its slot holds frame {}",
             frame.seq
         );
-        frame.done = true;
+        frame.is_written = true;
 
         let took_ns = now.saturating_sub(frame.issued_at);
         if self.stats.write_latencies_ns.len() < LATENCIES_MAX {
@@ -482,7 +498,7 @@ impl Wal {
 
         // A frame counts as durable only when all earlier ones are, because recovery discards everything after a
         // missing frame.
-        while self.in_flight.front().is_some_and(|frame| frame.done) {
+        while self.in_flight.front().is_some_and(|frame| frame.is_written) {
             let frame = self.in_flight.pop_front().expect("the front frame was just checked");
             self.on_durable(frame);
         }
@@ -490,8 +506,9 @@ impl Wal {
     }
 
     /// Adds the next frame to the durable prefix, and applies its effects on the pins and the segments.
-    fn on_durable(&mut self, frame: InFlight) {
+    fn on_durable(&mut self, frame: InFlightFrame) {
         assert_eq!(frame.seq, self.durable + 1, "frames must become durable in sequence");
+        assert!(self.failure.is_none(), "frame {} is acknowledged after {:?}", frame.seq, self.failure);
         self.durable = frame.seq;
         self.queued_bytes -= frame.body_bytes;
 
@@ -501,11 +518,11 @@ impl Wal {
         self.stats.entries += frame.entries;
 
         // Only now can the records that this frame supersedes be given up.
-        for moved in frame.moves {
-            if let PinMove::ResetEnds { shard, .. } = moved {
+        for pin_move in frame.pin_moves {
+            if let PinMove::ResetEnds { shard, .. } = pin_move {
                 self.on_reset_durable(shard);
             }
-            self.pins.on_durable(moved, frame.segment);
+            self.pins.on_durable(pin_move, frame.segment);
         }
 
         // Use the `oldest` in this durable frame rather than the writer's current value. Recovery only knows what
@@ -525,10 +542,10 @@ impl Wal {
     /// Does the work that is due at `now`: it seals an idle log, shrinks one that is at rest, or retries after the
     /// disk was full. It ends with [`Wal::submit`].
     pub fn tick(&mut self, now: Nanos, calls: &mut DiskCalls) {
-        let idle = self.in_flight.is_empty() && self.waiting.is_empty() && self.open.is_none();
-        let due = self.sealing || now >= self.seal_at();
+        let is_idle = self.in_flight.is_empty() && self.closed.is_empty() && self.open.is_none();
+        let is_seal_due = self.sealing || now >= self.seal_at();
         // A seal is written only when nothing is in flight, so that its header proves every earlier frame.
-        if idle && due && !self.sealed || idle && self.may_shrink(now) {
+        if is_idle && ((is_seal_due && !self.sealed) || self.prepare_shrink(now)) {
             self.push(Item::Seal, None);
         }
         self.submit(now, calls);
@@ -550,14 +567,15 @@ impl Wal {
 
     /// Makes a log at rest move from a large segment to a small one, and free the segments that it no longer needs.
     /// Returns whether a new frame is needed for that.
-    fn may_shrink(&mut self, now: Nanos) -> bool {
+    fn prepare_shrink(&mut self, now: Nanos) -> bool {
         if !self.wants_to_shrink(now) {
             return false;
         }
 
         let is_small = self.allocator.is_small();
-        let least = self.config.segment_bytes_min;
-        if let Some(current) = self.current.as_mut().filter(|current| is_small && current.file.bytes > least)
+        if is_small
+            && let Some(current) = &mut self.current
+            && current.file.bytes > self.config.segment_bytes_min
         {
             // Treat the segment as full, so that the next frame goes to a small one.
             current.offset = current.file.bytes;
@@ -573,11 +591,13 @@ impl Wal {
         if self.failure.is_some() {
             return Nanos::MAX;
         }
-        let unsealed = !self.sealed && self.in_flight.is_empty() && !self.blocked;
-        let seal = self.seal_at();
-        self.allocator
-            .deadline()
-            .min(self.commit_delay_ends_at.or(unsealed.then_some(seal)).unwrap_or(Nanos::MAX))
+        let needs_seal = !self.sealed && self.in_flight.is_empty() && !self.is_awaiting_segment;
+        let frame_due_at = match self.commit_delay_ends_at {
+            Some(ends_at) => ends_at,
+            None if needs_seal => self.seal_at(),
+            None => Nanos::MAX,
+        };
+        self.allocator.deadline().min(frame_due_at)
     }
 
     /// Starts a clean shutdown, which seals the stream as soon as everything appended is durable. Keep calling
@@ -621,8 +641,8 @@ impl Wal {
     }
 
     /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
-    pub fn save_room(&mut self, saves_room: bool) {
-        self.allocator.save_room(saves_room);
+    pub fn save_room(&mut self, is_disk_nearly_full: bool) {
+        self.allocator.save_room(is_disk_nearly_full);
     }
 
     /// Returns since when records have been waiting for the disk, to detect a stall. That is when the oldest call
@@ -631,7 +651,7 @@ impl Wal {
     pub fn waiting_since(&self) -> Option<Nanos> {
         match self.in_flight.front() {
             Some(frame) => Some(frame.issued_at + frame.allowance_ns),
-            None if self.blocked => self.allocator.waiting_since(),
+            None if self.is_awaiting_segment => self.allocator.waiting_since(),
             None => None,
         }
     }

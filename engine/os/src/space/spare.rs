@@ -20,7 +20,7 @@ pub struct Spare(Arc<Shared>);
 struct Shared {
     path: DataPath,
     /// Whether the last attempt to renew the reserve has failed, and should be repeated.
-    is_short: Mutex<bool>,
+    needs_retry: Mutex<bool>,
 }
 
 impl Spare {
@@ -33,14 +33,14 @@ impl Spare {
         {
             tracing::warn!(%dir, %error, "can't remove spare.floe, which reserves space for a start on a full disk");
         }
-        Self(Arc::new(Shared { path, is_short: Mutex::new(false) }))
+        Self(Arc::new(Shared { path, needs_retry: Mutex::new(false) }))
     }
 
     /// Reserves the blocks again, or as many of them as are free.
     pub fn renew(&self) {
-        let mut is_short = self.0.is_short.lock();
+        let mut needs_retry = self.0.needs_retry.lock();
         if let Err(error) = fill(&self.0.path) {
-            *is_short = true;
+            *needs_retry = true;
             tracing::warn!(path = %self.0.path, %error, "can't reserve space for the next start yet; will retry");
         }
     }
@@ -49,16 +49,18 @@ impl Spare {
     pub(super) fn retrier(&self) -> impl Fn() + use<> {
         let shared = Arc::clone(&self.0);
         move || {
-            let mut is_short = shared.is_short.lock();
-            *is_short = *is_short && fill(&shared.path).is_err();
+            let mut needs_retry = shared.needs_retry.lock();
+            if *needs_retry && fill(&shared.path).is_ok() {
+                *needs_retry = false;
+            }
         }
     }
 }
 
 impl Drop for Spare {
     fn drop(&mut self) {
-        let mut is_short = self.0.is_short.lock();
-        *is_short = false;
+        let mut needs_retry = self.0.needs_retry.lock();
+        *needs_retry = false;
         if let Err(error) = fill(&self.0.path) {
             tracing::warn!(path = %self.0.path, %error, "can't reserve space for the next start");
         }

@@ -20,7 +20,7 @@ const INITIAL: u128 = u64::MAX as u128;
 
 /// Whether [`checksum`] should be used for an input of this length.
 #[inline]
-pub(super) fn suits(len: usize) -> bool {
+pub(super) fn is_preferred_for(len: usize) -> bool {
     // `crc-fast` touches 512-bit registers if it can. The first CPUs that had them, such as Skylake, then lower their
     // clock rate for a while, which costs the whole core far more than the faster checksum saves.
     let would_throttle = || is_x86_feature_detected!("avx512vl") && !is_x86_feature_detected!("vpclmulqdq");
@@ -62,7 +62,7 @@ mod tests {
     use floe_checker::random::Random;
 
     #[test]
-    fn every_length_has_the_checksum_that_the_library_gives() {
+    fn crc64_matches_the_library_for_every_length() {
         let mut random = Random::new(1);
         for len in (0..super::LONG_BYTES + 20).chain([100_003]) {
             let bytes = Vec::from_iter((0..len).map(|_| random.below(256) as u8));

@@ -163,7 +163,12 @@ impl Monitor {
 
     /// Returns the series of errors that have not ended by `now`.
     pub fn failures(&self, now: Nanos) -> Vec<Failure> {
-        self.failures.lock().values().filter(|it| now < it.last_at + FAILURE_GAP_NS).cloned().collect()
+        self.failures
+            .lock()
+            .values()
+            .filter(|failure| now < failure.last_at + FAILURE_GAP_NS)
+            .cloned()
+            .collect()
     }
 
     /// Makes a call, and records it.
@@ -197,6 +202,7 @@ impl Monitor {
 
     pub(super) fn vacate(&self, slot: Slot) {
         if let Some(slot) = slot {
+            debug_assert_ne!(self.slots[slot].0.load(Relaxed), 0, "slot {slot} is already free");
             self.slots[slot].0.store(0, Relaxed);
         }
     }
@@ -208,8 +214,8 @@ impl Monitor {
         }
         let now = clock::now();
         let mut failures = self.failures.lock();
-        let ongoing = failures.get(&call).filter(|it| now < it.last_at + FAILURE_GAP_NS);
-        let first_at = ongoing.map_or(now, |it| it.first_at);
+        let ongoing = failures.get(&call).filter(|failure| now < failure.last_at + FAILURE_GAP_NS);
+        let first_at = ongoing.map_or(now, |failure| failure.first_at);
         failures.insert(call, Failure { call, first_at, last_at: now, error: error.to_string() });
     }
 }

@@ -31,7 +31,8 @@ impl Native {
 
     /// Opens a directory, after durably creating it and its ancestors if necessary.
     pub fn create(dir: &Path) -> io::Result<Self> {
-        let missing = dir.ancestors().take_while(|it| !it.as_os_str().is_empty() && !it.exists()).count();
+        let missing =
+            dir.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).count();
         fs::create_dir_all(dir)?;
         for parent in dir.ancestors().skip(1).take(missing) {
             match File::open(Path::new(".").join(parent)) {
@@ -59,9 +60,12 @@ impl FileSystem for Native {
             // Rustix defines `DSYNC` as `O_SYNC`, which also waits for the modification time.
             flags |= OFlags::from_bits_retain(libc::O_DSYNC as u32);
         }
-        let opened = retry_on_intr(|| match options.is_cached_only {
-            true => raw::openat2(&self.0, path, flags, Mode::empty(), ResolveFlags::CACHED),
-            false => raw::openat(&self.0, path, flags, Mode::from_raw_mode(0o666)),
+        let opened = retry_on_intr(|| {
+            if options.is_cached_only {
+                raw::openat2(&self.0, path, flags, Mode::empty(), ResolveFlags::CACHED)
+            } else {
+                raw::openat(&self.0, path, flags, Mode::from_raw_mode(0o666))
+            }
         });
         Ok(Box::new(NativeFile(opened?.into())))
     }
@@ -107,9 +111,10 @@ impl FileSystem for Native {
     fn disk_bytes(&self, path: &Path) -> io::Result<(u64, u64)> {
         // Open the path only if it is on another disk, because the process may be out of descriptors.
         let is_on_same_disk = self.stat(path, true)?.device == convert(&raw::fstat(&self.0)?).device;
-        let found = match is_on_same_disk {
-            true => raw::fstatvfs(&self.0)?,
-            false => raw::fstatvfs(raw::openat(&self.0, path, ANCHOR, Mode::empty())?)?,
+        let found = if is_on_same_disk {
+            raw::fstatvfs(&self.0)?
+        } else {
+            raw::fstatvfs(raw::openat(&self.0, path, ANCHOR, Mode::empty())?)?
         };
         Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
     }

@@ -45,7 +45,7 @@ fn a_removed_directory_is_not_created_again_and_accepts_no_writes() {
 }
 
 #[test]
-fn a_watched_file_may_lose_its_name_only_through_the_layer() {
+fn external_removal_or_rename_of_watched_file_marks_directory_lost() {
     let harms: [fn(&Path); 3] = [
         |path| fs::remove_file(path).unwrap(),
         |path| fs::rename(path.parent().unwrap(), path.with_file_name("../old")).unwrap(),
@@ -71,7 +71,7 @@ fn a_watched_file_may_lose_its_name_only_through_the_layer() {
 }
 
 #[test]
-fn a_read_only_view_changes_nothing() {
+fn read_only_view_rejects_all_changes() {
     let parent = tempfile::tempdir().unwrap();
     let dir = root_in(&parent);
     dir.join("file").write(b"row").unwrap();
@@ -120,7 +120,7 @@ fn the_monitor_keeps_a_series_of_errors_until_they_stop_recurring() {
     let parent = tempfile::tempdir().unwrap();
     let dir = root_in(&parent);
     assert!(dir.join("absent").read().is_err());
-    assert_eq!(dir.monitor().failures(clock::now()), [], "a missing file is an answer");
+    assert_eq!(dir.monitor().failures(clock::now()), [], "a missing file is not a failure of the disk");
 
     assert!(dir.join("store/1").create().is_err());
     assert!(dir.join("store/2").create().is_err());

@@ -1,6 +1,6 @@
 //! Crashes: recovery must find every acknowledged record, followed by a prefix of the unacknowledged ones.
 
-use super::disk::{Disk, Pending, Rng, take};
+use super::disk::{Disk, Pending, Rng, queue_calls};
 use super::model::{Model, append, entries, random_record, state};
 use crate::disk::{DiskCall, DiskErrorKind};
 use crate::{Record, Recovered, Recovery, RecoveryError, Wal, WalConfig, WalSettings};
@@ -21,7 +21,8 @@ pub fn config(boot_epoch: u64) -> WalConfig {
 
 /// Runs recovery to completion, without a crash.
 pub fn recover(disk: &mut Disk) -> Result<Recovered, RecoveryError> {
-    recover_or_crash(disk, &mut Rng::new(1), u64::MAX).map(|found| found.expect("nothing interrupts it"))
+    recover_or_crash(disk, &mut Rng::new(1), u64::MAX)
+        .map(|recovered| recovered.expect("nothing interrupts it"))
 }
 
 /// Runs recovery, but crashes after `calls_max` disk calls have completed. Any other issued calls are then in flight.
@@ -34,16 +35,16 @@ fn recover_or_crash(
     let mut pending = Vec::new();
     let mut recovery = Recovery::new(DIR.into(), 1, STORE, &mut calls);
     for _ in 0..calls_max {
-        take(&mut calls, &mut pending);
+        queue_calls(&mut calls, &mut pending);
         let at = rng.below(pending.len() as u64) as usize;
         let Pending { id, call, data } = pending.remove(at);
         let result = disk.execute(&call, &data);
-        if let Some(found) = recovery.on_disk(id.number, result, &mut calls)? {
-            assert!(calls.is_empty() && pending.is_empty(), "recovery is done when it says so");
-            return Ok(Some(found));
+        if let Some(recovered) = recovery.on_disk(id.number, result, &mut calls)? {
+            assert!(calls.is_empty() && pending.is_empty(), "a finished recovery has no calls in flight");
+            return Ok(Some(recovered));
         }
     }
-    take(&mut calls, &mut pending);
+    queue_calls(&mut calls, &mut pending);
     crash(disk, pending, rng);
     Ok(None)
 }
@@ -69,18 +70,18 @@ pub struct Node {
 
 impl Node {
     pub fn boot(mut disk: Disk, config: impl Fn(u64) -> WalConfig) -> Node {
-        let found = recover(&mut disk).unwrap_or_else(|error| panic!("{error}"));
-        Self::boot_on(disk, &found, config)
+        let recovered = recover(&mut disk).unwrap_or_else(|error| panic!("{error}"));
+        Self::boot_on(disk, &recovered, config)
     }
 
-    fn boot_on(disk: Disk, found: &Recovered, config: impl Fn(u64) -> WalConfig) -> Node {
+    fn boot_on(disk: Disk, recovered: &Recovered, config: impl Fn(u64) -> WalConfig) -> Node {
         let mut calls = Vec::new();
-        let wal = Wal::new(config(found.boot_epoch + 1), Some(found), 0, &mut calls);
-        let model = Model::of(found);
+        let wal = Wal::new(config(recovered.boot_epoch + 1), Some(recovered), 0, &mut calls);
+        let model = Model::of(recovered);
         let acked = model.clone();
         let mut node =
             Node { disk, wal, pending: vec![], now: 0, model, acked, unacked: vec![], failed: false };
-        take(&mut calls, &mut node.pending);
+        queue_calls(&mut calls, &mut node.pending);
         node
     }
 
@@ -93,13 +94,13 @@ impl Node {
     pub fn submit(&mut self) {
         let mut calls = Vec::new();
         self.wal.submit(self.now, &mut calls);
-        take(&mut calls, &mut self.pending);
+        queue_calls(&mut calls, &mut self.pending);
     }
 
     pub fn tick(&mut self) {
         let mut calls = Vec::new();
         self.wal.tick(self.now, &mut calls);
-        take(&mut calls, &mut self.pending);
+        queue_calls(&mut calls, &mut self.pending);
     }
 
     /// Completes the in-flight disk call at position `at`.
@@ -110,7 +111,7 @@ impl Node {
         let mut calls = Vec::new();
         self.failed |= self.wal.on_disk(self.now, id.number, result, &mut calls).is_err();
         assert!(!self.failed || calls.is_empty(), "nothing is issued after a failure");
-        take(&mut calls, &mut self.pending);
+        queue_calls(&mut calls, &mut self.pending);
         self.record_acked();
     }
 
@@ -135,17 +136,17 @@ impl Node {
         self.settle();
         let mut calls = Vec::new();
         self.wal.seal(self.now, &mut calls);
-        take(&mut calls, &mut self.pending);
+        queue_calls(&mut calls, &mut self.pending);
         self.settle();
         assert!(self.wal.is_sealed(), "all is durable");
     }
 
     /// Checks that a recovered stream has all acknowledged records, followed by a prefix of the rest.
-    pub fn check(&self, found: &Recovered) {
-        let found = Model::of(found);
-        found.check();
+    pub fn check(&self, recovered: &Recovered) {
+        let recovered = Model::of(recovered);
+        recovered.check();
         let mut model = self.acked.clone();
-        if model == found {
+        if model == recovered {
             return;
         }
         for (_, record) in &self.unacked {
@@ -155,23 +156,26 @@ impl Node {
                     for entry in entries {
                         let entries = vec![entry.clone()];
                         model.apply(&Record::Entries { shard: *shard, replica: *replica, entries });
-                        if model == found {
+                        if model == recovered {
                             return;
                         }
                     }
                 }
                 record => model.apply(record),
             }
-            if model == found {
+            if model == recovered {
                 return;
             }
         }
-        panic!("recovered neither what was acknowledged nor a prefix beyond:\n{found:?}\n{:?}", self.acked);
+        panic!(
+            "recovered neither what was acknowledged nor a prefix beyond:\n{recovered:?}\n{:?}",
+            self.acked
+        );
     }
 }
 
 /// Runs a node for some turns, with random records and disk calls that complete in random order, and then crashes it.
-fn live_and_crash(mut node: Node, rng: &mut Rng) -> Node {
+fn run_and_crash(mut node: Node, rng: &mut Rng) -> Node {
     for _ in 0..rng.below(120) {
         if node.failed {
             break;
@@ -207,22 +211,26 @@ fn live_and_crash(mut node: Node, rng: &mut Rng) -> Node {
     node
 }
 
-fn boots_of(seed: u64) {
+fn run_boots(seed: u64) {
     let mut rng = Rng::new(seed);
     let mut node = Node::boot(Disk::default(), config);
     for _boot in 0..1 + rng.below(10) {
-        node = live_and_crash(node, &mut rng);
+        node = run_and_crash(node, &mut rng);
         let calls_max = rng.below(30);
         let crashes = rng.below(3);
         for _ in 0..crashes {
-            let found = recover_or_crash(&mut node.disk, &mut rng, calls_max);
-            drop(found.unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+            let recovered = recover_or_crash(&mut node.disk, &mut rng, calls_max);
+            drop(recovered.unwrap_or_else(|error| panic!("seed {seed}: {error}")));
         }
-        let found = recover(&mut node.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        node.check(&found);
+        let recovered = recover(&mut node.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        node.check(&recovered);
         let again = recover(&mut node.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        assert_eq!(Model::of(&found), Model::of(&again), "recovery is idempotent");
-        assert_eq!((found.end, found.seq_next), (again.end, again.seq_next), "recovery is idempotent");
+        assert_eq!(Model::of(&recovered), Model::of(&again), "recovery is idempotent");
+        assert_eq!(
+            (recovered.end, recovered.seq_next),
+            (again.end, again.seq_next),
+            "recovery is idempotent"
+        );
         let frames_in_flight = 1 + rng.below(6) as u32;
         let configured = |epoch| WalConfig { frames_in_flight, ..config(epoch) };
         if rng.one_in(3) {
@@ -230,10 +238,10 @@ fn boots_of(seed: u64) {
             // peers.
             node.disk.power_failure(Vec::new(), &mut rng);
             let after = recover(&mut node.disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-            assert_eq!(Model::of(&found), Model::of(&after), "recovery makes durable what it replays");
+            assert_eq!(Model::of(&recovered), Model::of(&after), "recovery makes durable what it replays");
         }
-        let found = recover(&mut node.disk).expect("it worked before");
-        node = Node::boot_on(node.disk, &found, configured);
+        let recovered = recover(&mut node.disk).expect("it worked before");
+        node = Node::boot_on(node.disk, &recovered, configured);
     }
 }
 
@@ -250,13 +258,13 @@ fn for_seeds(count: u64, test: impl Fn(u64) + std::panic::RefUnwindSafe) {
 }
 
 #[test]
-fn what_was_acknowledged_survives_any_crash() {
+fn acknowledged_records_survive_random_crashes() {
     let seeds = std::env::var("FLOE_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(400);
-    for_seeds(seeds, boots_of);
+    for_seeds(seeds, run_boots);
 }
 
 /// Runs a fixed workload that fills several segments, frees them and recycles them.
-fn scripted(node: &mut Node, turns: u64) {
+fn run_fixed_workload(node: &mut Node, turns: u64) {
     let mut rng = Rng::new(99);
     for _ in 0..turns {
         for _ in 0..3 {
@@ -281,16 +289,16 @@ fn scripted(node: &mut Node, turns: u64) {
 /// Fails each disk call of a workload in turn, with each kind of error. A failed stream must issue and acknowledge
 /// nothing more, and recovery after a power failure must find every acknowledged record.
 #[test]
-fn a_failing_call_never_leads_to_a_false_ack() {
+fn failed_disk_call_never_acknowledges_a_lost_record() {
     let mut whole = Node::boot(Disk::default(), config);
-    scripted(&mut whole, 60);
+    run_fixed_workload(&mut whole, 60);
     assert!(whole.disk.renames > 0, "the workload recycles segments");
     for kind in [DiskErrorKind::Io, DiskErrorKind::Full, DiskErrorKind::ReadOnly] {
         for at in 2..whole.disk.calls {
             let mut disk = Disk { fail: Some((at, kind)), ..Disk::default() };
-            let Ok(found) = recover(&mut disk) else { continue };
-            let mut node = Node::boot_on(disk, &found, config);
-            scripted(&mut node, 60);
+            let Ok(recovered) = recover(&mut disk) else { continue };
+            let mut node = Node::boot_on(disk, &recovered, config);
+            run_fixed_workload(&mut node, 60);
             assert!(node.failed || kind == DiskErrorKind::Full, "{kind:?} of call {at} went unnoticed");
             let before = node.wal.durable();
             if node.failed {
@@ -299,31 +307,35 @@ fn a_failing_call_never_leads_to_a_false_ack() {
                 node.now += 1 << 40;
                 node.submit();
                 node.tick();
-                assert_eq!(node.pending.len(), in_flight, "{kind:?} of call {at}: a stopped stream goes on");
+                assert_eq!(
+                    node.pending.len(),
+                    in_flight,
+                    "{kind:?} of call {at}: a failed stream issued a call"
+                );
             }
             assert_eq!(node.wal.durable(), before, "a stream that failed acknowledges nothing");
             let pending = std::mem::take(&mut node.pending);
             node.disk.power_failure(pending, &mut Rng::new(at));
-            let found =
+            let recovered =
                 recover(&mut node.disk).unwrap_or_else(|error| panic!("{kind:?} of call {at}: {error}"));
-            node.check(&found);
+            node.check(&recovered);
         }
     }
 }
 
 #[test]
-fn a_failure_during_recovery_changes_nothing() {
+fn recovery_finds_same_state_after_an_attempt_failed_with_io_error() {
     let mut node = Node::boot(Disk::default(), config);
-    scripted(&mut node, 20);
+    run_fixed_workload(&mut node, 20);
     let disk = node.disk.clone();
     let calls = node.disk.calls;
     let mut clean = disk.clone();
-    let expected = Model::of(&recover(&mut clean).expect("nothing is wrong"));
+    let expected = Model::of(&recover(&mut clean).expect("the log is intact"));
     for at in calls + 1..=clean.calls {
         let mut disk = Disk { fail: Some((at, DiskErrorKind::Io)), ..disk.clone() };
         assert!(matches!(recover(&mut disk), Err(RecoveryError::Disk(_))), "call {at}");
         disk.fail = None;
-        assert_eq!(Model::of(&recover(&mut disk).expect("it was the disk")), expected);
+        assert_eq!(Model::of(&recover(&mut disk).expect("the failure was transient")), expected);
     }
 }
 
@@ -365,7 +377,7 @@ fn frames_are_issued_up_to_k_and_acknowledged_in_order() {
     assert_eq!(node.wal.barrier(), durable + 5, "the rest waits in one frame");
     let last = node.pending.len() - 1;
     node.complete(last);
-    assert_eq!(node.wal.durable(), durable, "a later frame alone counts for nothing");
+    assert_eq!(node.wal.durable(), durable, "a frame is not durable before all earlier ones are");
     node.settle();
     assert_eq!(node.wal.durable(), durable + 5);
     assert_eq!(node.wal.queued_bytes(), 0);
@@ -373,7 +385,7 @@ fn frames_are_issued_up_to_k_and_acknowledged_in_order() {
 }
 
 #[test]
-fn a_small_frame_gathers_records_while_the_one_before_is_young() {
+fn small_frame_waits_for_group_commit_delay_while_another_is_in_flight() {
     const GAP: u64 = 500_000;
     let mut node =
         Node::boot(Disk::default(), |epoch| WalConfig { segment_bytes_min: 192 << 10, ..config(epoch) });
@@ -389,13 +401,13 @@ fn a_small_frame_gathers_records_while_the_one_before_is_young() {
     assert_eq!(write(&mut node, 2, 1), 1);
     node.now += GAP;
     assert_eq!(node.wal.deadline(), node.now);
-    assert_eq!(write(&mut node, 3, 1), 2, "a slow disk gets several");
+    assert_eq!(write(&mut node, 3, 1), 2, "after the gap, a second frame is issued");
     assert_eq!(node.wal.deadline(), u64::MAX);
     assert_eq!(write(&mut node, 4, 64 << 10), 3, "a large frame doesn't wait");
 }
 
 #[test]
-fn a_disk_with_much_to_write_gets_more_time() {
+fn large_write_gets_more_time_before_it_counts_as_stalled() {
     let large = |epoch| WalConfig { segment_bytes_min: 4 << 20, segment_bytes_max: 4 << 20, ..config(epoch) };
     let mut node = Node::boot(Disk::default(), large);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
@@ -412,7 +424,7 @@ fn a_disk_with_much_to_write_gets_more_time() {
 /// A power cut loses the first frame of a segment but keeps the second. Another power cut then interrupts the next
 /// boot.
 #[test]
-fn a_segment_with_only_torn_frames_is_not_reused_before_the_log_goes_on() {
+fn segment_with_only_torn_frames_is_not_reused_until_the_end_is_recorded() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
     node.append(append(1, 1, entries(1, 1, 1, &[1; 20 << 10])));
@@ -433,7 +445,7 @@ fn a_segment_with_only_torn_frames_is_not_reused_before_the_log_goes_on() {
 }
 
 #[test]
-fn a_destroyed_shard_stays_destroyed_when_its_segments_are_gone() {
+fn tombstone_and_promise_survive_freeing_of_their_segments() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
     node.append(Record::ShardReset(Box::new(state(2, 1))));
@@ -449,15 +461,15 @@ fn a_destroyed_shard_stays_destroyed_when_its_segments_are_gone() {
         }
         node.settle();
     }
-    let found = recover(&mut node.disk).expect("nothing is wrong");
-    assert!(found.segments.used[0].id > 2, "the first segments are gone");
-    assert_eq!(found.promise_ns, 77);
-    assert_eq!(found.tombstones[&ShardId(2)], 5);
-    node.check(&found);
+    let recovered = recover(&mut node.disk).expect("the log is intact");
+    assert!(recovered.segments.used[0].id > 2, "the first segments are gone");
+    assert_eq!(recovered.promise_ns, 77);
+    assert_eq!(recovered.tombstones[&ShardId(2)], 5);
+    node.check(&recovered);
 }
 
 #[test]
-fn a_reset_in_parts_is_void_until_its_last_part() {
+fn multi_part_reset_takes_effect_only_with_its_last_part() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
     node.append(append(1, 1, entries(1, 1, 30, &[5; 2000])));
@@ -471,14 +483,14 @@ fn a_reset_in_parts_is_void_until_its_last_part() {
     let writes = node.pending.iter().position(|call| matches!(call.call, DiskCall::Write { .. }));
     node.complete(writes.expect("a frame is in flight"));
     let mut disk = node.disk.clone();
-    assert_eq!(Model::of(&recover(&mut disk).expect("nothing is wrong")), before);
+    assert_eq!(Model::of(&recover(&mut disk).expect("the log is intact")), before);
     node.settle();
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 #[cfg(feature = "planted")]
 #[test]
-fn the_planted_bugs_break_their_promises() {
+fn planted_ack_before_durable_acknowledges_a_write_in_flight() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
     node.settle();

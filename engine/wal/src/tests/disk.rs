@@ -79,7 +79,7 @@ pub struct Disk {
 
 /// Moves a state machine's calls to `pending`, and encodes their data. It encodes them in reverse, because encoders
 /// must not depend on the order.
-pub fn take(calls: &mut DiskCalls, pending: &mut Vec<Pending>) {
+pub fn queue_calls(calls: &mut DiskCalls, pending: &mut Vec<Pending>) {
     let first = pending.len();
     for (id, call) in calls.drain(..).rev() {
         let mut data = Vec::new();

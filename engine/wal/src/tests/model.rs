@@ -16,10 +16,10 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn of(found: &Recovered) -> Self {
-        let shards = found.shards.clone();
-        let tombstones = found.tombstones.clone();
-        Self { shards, snapshots: found.snapshots.clone(), tombstones, promise_ns: found.promise_ns }
+    pub fn of(recovered: &Recovered) -> Self {
+        let shards = recovered.shards.clone();
+        let tombstones = recovered.tombstones.clone();
+        Self { shards, snapshots: recovered.snapshots.clone(), tombstones, promise_ns: recovered.promise_ns }
     }
 
     pub fn apply(&mut self, record: &Record) {

@@ -14,7 +14,7 @@ use crate::{Gather, Record, StreamEnd, salt};
 use bytes::Bytes;
 
 /// Corrupts a few bytes, often with boundary values, or truncates the input.
-fn spoil(bytes: &mut Vec<u8>, rng: &mut Rng) {
+fn corrupt(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..=rng.below(3) {
         let at = rng.below(bytes.len() as u64) as usize;
         match rng.below(4) {
@@ -48,22 +48,22 @@ fn item(model: &mut Model, rng: &mut Rng) -> Item {
 }
 
 #[test]
-fn spoiled_records_under_right_checksums_never_panic() {
+fn corrupted_records_with_valid_checksums_cause_no_panic() {
     let mut rng = Rng::new(11);
-    let mut read = 0;
-    let mut refused = 0;
+    let mut parsed = 0;
+    let mut rejected = 0;
     for _ in 0..100 {
         let mut model = Model::default();
         for _ in 0..40 {
             let item = item(&mut model, &mut rng);
-            let mut sound = vec![0; item_len(&item)];
-            encode_item(&item, 0, &mut sound);
-            if sound.len() > 4096 {
+            let mut intact = vec![0; item_len(&item)];
+            encode_item(&item, 0, &mut intact);
+            if intact.len() > 4096 {
                 continue;
             }
             for _ in 0..30 {
-                let mut bytes = sound.clone();
-                spoil(&mut bytes, &mut rng);
+                let mut bytes = intact.clone();
+                corrupt(&mut bytes, &mut rng);
                 // Recompute the checksum over the length that the record claims, if that many bytes exist.
                 let claimed = if bytes.len() < 12 { 0 } else { u32_at(&bytes, 8) as usize };
                 if (12..=bytes.len()).contains(&claimed) {
@@ -72,25 +72,25 @@ fn spoiled_records_under_right_checksums_never_panic() {
                 }
                 match parse_item(&bytes, 0) {
                     Ok((item, _, _)) => {
-                        read += 1;
+                        parsed += 1;
                         let mut replay = Replay::default();
                         let _ = replay.apply(item, 1);
                     }
-                    Err(_) => refused += 1,
+                    Err(_) => rejected += 1,
                 }
             }
         }
     }
-    assert!(read > 20_000 && refused > 20_000, "{read} read, {refused} refused");
+    assert!(parsed > 20_000 && rejected > 20_000, "{parsed} read, {rejected} rejected");
 }
 
 #[test]
-fn spoiled_frames_under_right_checksums_never_panic() {
+fn corrupted_frames_with_valid_checksums_cause_no_panic() {
     let mut rng = Rng::new(12);
     let salt = salt(STORE, 1, 1);
     let offset = 2 * BLOCK as u64;
-    let mut read = 0;
-    let mut refused = 0;
+    let mut parsed = 0;
+    let mut rejected = 0;
     for _ in 0..40 {
         let mut model = Model::default();
         let items: Vec<Item> = (0..4).map(|_| item(&mut model, &mut rng)).collect();
@@ -112,29 +112,29 @@ fn spoiled_frames_under_right_checksums_never_panic() {
             put_item(item, &mut body);
         }
         let recipe = FrameRecipe { header, salt, offset, body };
-        let mut sound = vec![0; recipe.len()];
-        recipe.encode_into(&mut sound);
+        let mut intact = vec![0; recipe.len()];
+        recipe.encode_into(&mut intact);
         for _ in 0..500 {
-            let mut bytes = sound.clone();
+            let mut bytes = intact.clone();
             let mut head = bytes[..FRAME_HEAD].to_vec();
-            spoil(&mut head, &mut rng);
+            corrupt(&mut head, &mut rng);
             bytes[..head.len()].copy_from_slice(&head);
             let crc = checksum(mix(salt, offset), &bytes[8..FRAME_HEAD]);
             put_u32(&mut bytes, 4, crc);
             let Some(header) = parse_frame_header(salt, offset, &bytes) else {
-                refused += 1;
+                rejected += 1;
                 continue;
             };
-            read += 1;
+            parsed += 1;
             let len = header.frame_bytes().min(bytes.len() as u64) as usize;
             let _ = parse_frame(&header, salt, offset, &bytes[..len]);
         }
     }
-    assert!(read > 5_000 && refused > 1_000, "{read} read, {refused} refused");
+    assert!(parsed > 5_000 && rejected > 1_000, "{parsed} read, {rejected} rejected");
 }
 
 #[test]
-fn spoiled_segment_headers_under_right_checksums_never_panic() {
+fn corrupted_segment_headers_with_valid_checksums_cause_no_panic() {
     let mut rng = Rng::new(13);
     let header = SegmentHeader {
         bytes: 1 << 20,
@@ -148,23 +148,23 @@ fn spoiled_segment_headers_under_right_checksums_never_panic() {
         frames_in_flight: 4,
         boot_start: Some(StreamEnd::START),
     };
-    let mut sound = vec![0; BLOCK];
-    header.encode(0, &mut sound);
-    let crc_seed = u32_at(&sound, BLOCK - 4) ^ checksum(0, &sound[..BLOCK - 4]);
-    let mut read = 0;
+    let mut intact = vec![0; BLOCK];
+    header.encode(0, &mut intact);
+    let crc_seed = u32_at(&intact, BLOCK - 4) ^ checksum(0, &intact[..BLOCK - 4]);
+    let mut parsed = 0;
     let mut unknown = 0;
     for _ in 0..10_000 {
-        let mut block = sound.clone();
+        let mut block = intact.clone();
         let mut front = block[8..128].to_vec();
-        spoil(&mut front, &mut rng);
+        corrupt(&mut front, &mut rng);
         block[8..8 + front.len()].copy_from_slice(&front);
         let crc = checksum(0, &block[..BLOCK - 4]) ^ crc_seed;
         put_u32(&mut block, BLOCK - 4, crc);
         match parse_segment_header(0, &block) {
-            Ok(_) => read += 1,
+            Ok(_) => parsed += 1,
             Err(HeaderFault::Unknown(_)) => unknown += 1,
-            Err(HeaderFault::Absent) => panic!("the checksum is right"),
+            Err(HeaderFault::Absent) => panic!("a header with a valid checksum counts as absent"),
         }
     }
-    assert!(read > 1_000 && unknown > 1_000, "{read} read, {unknown} of another format");
+    assert!(parsed > 1_000 && unknown > 1_000, "{parsed} read, {unknown} of another format");
 }

@@ -24,7 +24,7 @@ fn flush_and_reset(node: &mut Node, shards: Vec<ShardId>) {
     }
 }
 
-fn write_much(node: &mut Node, turns: u64, bytes_max: u64) -> u64 {
+fn write_entries(node: &mut Node, turns: u64, bytes_max: u64) -> u64 {
     let mut used_max = 0;
     for turn in 0..turns {
         let shard = turn % 5;
@@ -45,24 +45,24 @@ fn write_much(node: &mut Node, turns: u64, bytes_max: u64) -> u64 {
 fn space_stays_bounded_while_shards_are_reset() {
     let mut node = Node::boot(Disk::default(), config);
     node.append(Record::Promise { largest_ns: 9 });
-    let used = write_much(&mut node, 3000, 600 << 10);
+    let used = write_entries(&mut node, 3000, 600 << 10);
     assert!(used < 2 << 20, "{used} bytes");
-    assert_eq!(node.wal.bytes_used(), node.disk.used(), "what is counted is what is there");
+    assert_eq!(node.wal.bytes_used(), node.disk.used(), "bytes_used must match the files on the disk");
     let renames = node.disk.renames;
     let creates = node.disk.creates;
     assert!(renames > creates, "freed segments are reused: {renames} renamed, {creates} made");
-    let found = recover(&mut node.disk).expect("nothing is wrong");
-    assert_eq!(Model::of(&found), node.model, "nothing of a file's former life is replayed");
+    let recovered = recover(&mut node.disk).expect("the log is intact");
+    assert_eq!(Model::of(&recovered), node.model, "old frames in recycled files must not be replayed");
     let node = Node::boot(node.disk, config);
     assert!(node.wal.bytes_used() < 3 << 20, "{} bytes after a boot", node.wal.bytes_used());
 }
 
 #[test]
-fn a_log_to_which_nobody_writes_gives_its_space_back() {
+fn idle_log_shrinks_to_its_smallest_size() {
     let mut node = Node::boot(Disk::default(), config);
-    write_much(&mut node, 3000, 600 << 10);
+    write_entries(&mut node, 3000, 600 << 10);
     let busy = node.wal.bytes_used();
-    let later = |node: &mut Node| {
+    let idle_for_20_s = |node: &mut Node| {
         node.now += 20_000_000_000;
         for _ in 0..10 {
             unpin(node, 0);
@@ -71,32 +71,39 @@ fn a_log_to_which_nobody_writes_gives_its_space_back() {
         }
         node.wal.bytes_used()
     };
-    let least = later(&mut node);
-    assert!(least <= 4 * config(1).segment_bytes_min && least < busy / 4, "{least} of {busy} bytes");
-    assert_eq!(node.wal.bytes_used(), node.disk.used(), "what is counted is what is there");
+    let idle_bytes = idle_for_20_s(&mut node);
+    assert!(
+        idle_bytes <= 4 * config(1).segment_bytes_min && idle_bytes < busy / 4,
+        "{idle_bytes} of {busy} bytes"
+    );
+    assert_eq!(node.wal.bytes_used(), node.disk.used(), "bytes_used must match the files on the disk");
     let frames = node.wal.stats().frames;
-    assert_eq!((later(&mut node), node.wal.stats().frames), (least, frames), "there is no more to do");
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
-    write_much(&mut node, 300, 600 << 10);
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    assert_eq!(
+        (idle_for_20_s(&mut node), node.wal.stats().frames),
+        (idle_bytes, frames),
+        "there is no more to do"
+    );
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
+    write_entries(&mut node, 300, 600 << 10);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 #[test]
-fn a_cold_shard_pins_the_log_and_is_named() {
+fn pinning_lists_idle_shards_until_they_are_reset() {
     let mut node = Node::boot(Disk::default(), config);
     for shard in [8, 9] {
         node.append(Record::ShardReset(Box::new(state(shard, 1))));
     }
-    write_much(&mut node, 200, u64::MAX);
+    write_entries(&mut node, 200, u64::MAX);
     let pinning = node.wal.pinning(300 << 10);
     assert!(pinning.contains(&ShardId(8)) && pinning.contains(&ShardId(9)), "{pinning:?}");
     assert!(node.wal.pinning(u64::MAX).is_empty(), "there is room enough");
     unpin(&mut node, 300 << 10);
-    assert!(node.wal.pinning(300 << 10).is_empty(), "their resets are on the way");
+    assert!(node.wal.pinning(300 << 10).is_empty(), "shards with a pending reset are not listed again");
 }
 
 #[test]
-fn tombstones_in_flight_keep_their_segment_while_the_next_one_is_begun() {
+fn segment_is_not_freed_while_its_tombstones_are_in_flight() {
     let mut node = Node::boot(Disk::default(), config);
     node.settle();
     for shard in 1..=8000 {
@@ -106,59 +113,59 @@ fn tombstones_in_flight_keep_their_segment_while_the_next_one_is_begun() {
     // Complete the newest write first, so that the oldest finishes last.
     for _ in 0..200 {
         node.submit();
-        let Some(newest) = node.pending.len().checked_sub(1).filter(|_| node.wal.durable() < barrier) else {
+        if node.pending.is_empty() || node.wal.durable() >= barrier {
             break;
-        };
-        node.complete(newest);
+        }
+        node.complete(node.pending.len() - 1);
     }
     assert!(node.wal.durable() >= barrier);
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 /// Leaves the WAL idle, and resets the shards that are due for a new base. Fails unless it eventually stops writing.
-fn come_to_rest(node: &mut Node, bytes_max: u64) {
+fn assert_stops_writing(node: &mut Node, bytes_max: u64) {
     node.now += 20_000_000_000;
     for _ in 0..5000 {
         flush_and_reset(node, node.wal.bases_due(bytes_max));
         node.tick();
         if node.pending.is_empty() {
-            return assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+            return assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
         }
         node.complete(0);
     }
-    panic!("the log goes on writing: {} frames so far", node.wal.stats().frames);
+    panic!("the idle log keeps writing: {} frames so far", node.wal.stats().frames);
 }
 
 #[test]
-fn tombstones_that_fill_many_segments_come_to_rest_and_still_let_later_segments_go() {
+fn many_tombstones_are_not_rewritten_forever_and_space_stays_bounded() {
     let mut node = Node::boot(Disk::default(), config);
     for shard in 100..8100 {
         node.append(Record::ShardTombstone { shard: ShardId(shard), lowest_replica: 2 });
     }
-    come_to_rest(&mut node, 600 << 10);
+    assert_stops_writing(&mut node, 600 << 10);
     // The tombstones take 0.43 MiB. The WAL holds one lap (the amount of log that it may keep) of four times that size,
     // as much again before it, the copies of the tombstones, and the spare segments.
-    let used = write_much(&mut node, 6000, 600 << 10);
+    let used = write_entries(&mut node, 6000, 600 << 10);
     assert!(used < 6 << 20, "{used} bytes after more than 20 MiB were written");
-    come_to_rest(&mut node, 600 << 10);
+    assert_stops_writing(&mut node, 600 << 10);
 }
 
 #[test]
-fn bases_that_take_more_than_the_log_may_have_come_to_rest() {
+fn bases_larger_than_the_size_limit_are_not_rewritten_forever() {
     let mut node = Node::boot(Disk::default(), config);
     for shard in (0..3000).chain([u64::MAX - 1]) {
         node.append(Record::ShardReset(Box::new(state(shard, 1))));
     }
-    come_to_rest(&mut node, 200 << 10);
+    assert_stops_writing(&mut node, 200 << 10);
     let mut node = Node::boot(node.disk, config);
     node.append(Record::ShardTombstone { shard: ShardId(u64::MAX - 1), lowest_replica: 2 });
-    come_to_rest(&mut node, 200 << 10);
+    assert_stops_writing(&mut node, 200 << 10);
 }
 
 /// A lap is the amount of log that the WAL may keep, and each shard needs a new base once per lap. Even if all shards
 /// were created at once, their resets must be spread over the lap rather than come in a burst.
 #[test]
-fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap() {
+fn resets_of_shards_created_together_are_spread_evenly() {
     const SHARDS: u64 = 1000;
     const LAP: u64 = 8 * (192 << 10);
     let mut node = Node::boot(Disk::default(), config);
@@ -177,14 +184,14 @@ fn shards_that_were_created_together_get_their_new_bases_evenly_and_once_per_lap
         node.settle();
         assert!(node.wal.bytes_in_use() <= LAP + 2 * (192 << 10));
     }
-    assert!(resets.iter().all(|&count| count <= SHARDS / 8), "a wave: {resets:?}");
-    assert!(resets.iter().sum::<u64>() <= 8 * SHARDS, "too often: {resets:?}");
-    assert_eq!(resets[..2], [0, 0], "a young log is left alone");
+    assert!(resets.iter().all(|&count| count <= SHARDS / 8), "resets come in a burst: {resets:?}");
+    assert!(resets.iter().sum::<u64>() <= 8 * SHARDS, "too many resets: {resets:?}");
+    assert_eq!(resets[..2], [0, 0], "no base is rewritten early in the first lap");
 }
 
 /// Regression test: an idle WAL kept writing one base after another, forever.
 #[test]
-fn bases_that_are_spread_over_more_blocks_than_a_lap_has_come_to_rest() {
+fn idle_log_stops_rewriting_bases_that_fill_one_block_each() {
     const LAP: u64 = 1 << 20;
     let mut node = Node::boot(Disk::default(), config);
     for shard in 0..400 {
@@ -196,10 +203,10 @@ fn bases_that_are_spread_over_more_blocks_than_a_lap_has_come_to_rest() {
         flush_and_reset(&mut node, due);
         node.settle();
     }
-    assert_eq!(node.wal.bases_due(LAP), [], "resets alone make none due");
+    assert_eq!(node.wal.bases_due(LAP), [], "without a new entry, no base is due early");
     node.append(append(0, 1, entries(1, 500, 1, b"")));
     assert!(!node.wal.bases_due(LAP).is_empty());
-    come_to_rest(&mut node, LAP);
+    assert_stops_writing(&mut node, LAP);
 }
 
 #[test]
@@ -210,11 +217,11 @@ fn a_record_of_16_mib_gets_a_segment_of_its_size() {
     node.append(append(1, 1, entries(1, 2, 1, b"after")));
     node.settle();
     assert_eq!(node.wal.durable(), node.wal.barrier());
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 #[test]
-fn a_full_disk_is_tight_and_resumes_by_itself() {
+fn writer_waits_on_full_disk_and_resumes_when_space_returns() {
     let disk = Disk { capacity: 300 << 10, ..Disk::default() };
     let mut node = Node::boot(disk, config);
     node.append(Record::ShardReset(Box::new(state(1, 1))));
@@ -238,30 +245,30 @@ fn a_full_disk_is_tight_and_resumes_by_itself() {
     node.settle();
     assert!(!node.wal.is_tight());
     assert_eq!(node.wal.queued_bytes(), 0);
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 #[test]
-fn new_segments_are_short_where_room_is_short() {
-    let longest = |saves_room| {
+fn new_segments_have_minimum_size_on_nearly_full_disk() {
+    let longest = |is_disk_nearly_full| {
         let mut node = Node::boot(Disk::default(), config);
-        node.wal.save_room(saves_room);
-        write_much(&mut node, 300, u64::MAX);
-        let found = recover(&mut node.disk).expect("nothing is wrong");
-        found.segments.used.iter().map(|file| file.bytes).max()
+        node.wal.save_room(is_disk_nearly_full);
+        write_entries(&mut node, 300, u64::MAX);
+        let recovered = recover(&mut node.disk).expect("the log is intact");
+        recovered.segments.used.iter().map(|file| file.bytes).max()
     };
     assert_eq!([longest(false), longest(true)], [192 << 10, 48 << 10].map(Some));
 }
 
 #[test]
-fn a_missing_first_segment_is_noticed() {
+fn recovery_reports_any_missing_segment_before_the_newest() {
     let mut node = Node::boot(Disk::default(), config);
-    write_much(&mut node, 300, 500 << 10);
-    let found = recover(&mut node.disk).expect("nothing is wrong");
-    for file in &found.segments.used {
+    write_entries(&mut node, 300, 500 << 10);
+    let recovered = recover(&mut node.disk).expect("the log is intact");
+    for file in &recovered.segments.used {
         let mut disk = node.disk.clone();
         disk.remove(&file.path);
-        let newest = Some(file) == found.segments.used.last();
+        let newest = Some(file) == recovered.segments.used.last();
         match recover(&mut disk) {
             Err(RecoveryError::Corruption { .. }) => {}
             Ok(_) => assert!(newest, "{file:?}"),
@@ -271,32 +278,32 @@ fn a_missing_first_segment_is_noticed() {
 }
 
 #[test]
-fn another_k_and_other_sizes_at_the_next_boot_change_nothing() {
+fn log_recovers_when_each_boot_has_other_limits() {
     let mut disk = Disk::default();
     for (boot, frames_in_flight) in [4, 1, 7, 2].into_iter().enumerate() {
         let minimum = (20 << 10) << boot;
         let configured = |epoch| WalConfig { frames_in_flight, segment_bytes_min: minimum, ..config(epoch) };
         let mut node = Node::boot(disk, configured);
-        write_much(&mut node, 60, 400 << 10);
-        let found = recover(&mut node.disk).expect("nothing is wrong");
-        assert_eq!(Model::of(&found), node.model);
+        write_entries(&mut node, 60, 400 << 10);
+        let recovered = recover(&mut node.disk).expect("the log is intact");
+        assert_eq!(Model::of(&recovered), node.model);
         disk = node.disk;
     }
 }
 
 #[test]
-fn segments_follow_new_settings() {
+fn new_segments_use_changed_size_settings() {
     let mut node = Node::boot(Disk::default(), config);
     for bytes in [512 << 10, 64 << 10] {
         let settings =
             crate::WalSettings { segment_bytes_min: bytes, segment_bytes_max: bytes, ..Default::default() };
         node.wal.tune(&settings, 10_000_000, 1_000_000);
-        write_much(&mut node, 1500, 4 * bytes);
+        write_entries(&mut node, 1500, 4 * bytes);
         let newest = node.disk.paths().pop().expect("the log has files");
         assert_eq!(node.disk.bytes(&newest).len() as u64, bytes);
     }
-    assert!(node.wal.bytes_used() < 1 << 20, "the long files are gone");
-    node.check(&recover(&mut node.disk.clone()).expect("the log is sound"));
+    assert!(node.wal.bytes_used() < 1 << 20, "the large files must be removed");
+    node.check(&recover(&mut node.disk.clone()).expect("the log is intact"));
 }
 
 fn default_sizes(boot_epoch: u64) -> WalConfig {
@@ -304,19 +311,19 @@ fn default_sizes(boot_epoch: u64) -> WalConfig {
 }
 
 /// Returns the size of each file in KiB, in the order of their segment ids.
-fn lengths(node: &mut Node) -> Vec<usize> {
+fn file_sizes_kib(node: &mut Node) -> Vec<usize> {
     node.disk.paths().iter().map(|path| node.disk.bytes(path).len() >> 10).collect()
 }
 
 #[test]
-fn a_log_with_little_in_it_stays_short_through_many_boots_also_on_a_full_disk() {
+fn light_log_keeps_small_segments_across_boots_even_on_full_disk() {
     let mut disk = Disk::default();
     for boot in 0..12 {
         let mut node = Node::boot(disk, default_sizes);
-        write_much(&mut node, 10, 512 << 20);
+        write_entries(&mut node, 10, 512 << 20);
         assert_eq!((node.wal.durable(), node.wal.queued_bytes()), (node.wal.barrier(), 0), "boot {boot}");
-        assert_eq!(lengths(&mut node), vec![768; if boot == 0 { 3 } else { 4 }], "boot {boot}");
-        assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+        assert_eq!(file_sizes_kib(&mut node), vec![768; if boot == 0 { 3 } else { 4 }], "boot {boot}");
+        assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
         disk = node.disk;
         if boot == 6 {
             disk.capacity = disk.used();
@@ -325,14 +332,14 @@ fn a_log_with_little_in_it_stays_short_through_many_boots_also_on_a_full_disk() 
 }
 
 #[test]
-fn a_log_that_has_filled_a_short_segment_has_the_usual_ones_for_good() {
+fn log_switches_permanently_to_normal_segments_after_filling_a_small_one() {
     let mut node = Node::boot(Disk::default(), default_sizes);
-    write_much(&mut node, 400, 512 << 20);
-    assert_eq!(lengths(&mut node), [768, 768, 768, 4096, 8192]);
+    write_entries(&mut node, 400, 512 << 20);
+    assert_eq!(file_sizes_kib(&mut node), [768, 768, 768, 4096, 8192]);
     let mut node = Node::boot(node.disk, default_sizes);
-    write_much(&mut node, 1, 512 << 20);
-    assert_eq!(lengths(&mut node), [768, 768, 768, 4096, 8192, 16_384]);
-    assert_eq!(Model::of(&recover(&mut node.disk).expect("nothing is wrong")), node.model);
+    write_entries(&mut node, 1, 512 << 20);
+    assert_eq!(file_sizes_kib(&mut node), [768, 768, 768, 4096, 8192, 16_384]);
+    assert_eq!(Model::of(&recover(&mut node.disk).expect("the log is intact")), node.model);
 }
 
 #[test]
@@ -360,7 +367,7 @@ fn snapshots_may_take_a_quarter_of_the_limit_and_may_not_grow_on_a_full_disk() {
 }
 
 #[test]
-fn rewriting_snapshots_on_a_full_disk_comes_to_an_end() {
+fn snapshots_are_not_rewritten_forever_on_full_disk() {
     let mut node = Node::boot(Disk::default(), config);
     let rewrite = |node: &mut Node, shards: Vec<ShardId>| {
         for shard in shards {

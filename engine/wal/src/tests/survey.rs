@@ -1,6 +1,6 @@
 //! The read-only survey of a WAL reports all corruption, and nothing else.
 
-use super::corruption::{frames, small_log};
+use super::corruption::{StoredFrame, frames, small_log};
 use super::crash::{DIR, Node, STORE, config};
 use super::disk::Disk;
 use super::model::Model;
@@ -8,7 +8,7 @@ use crate::disk::{BLOCK, DiskCall};
 use crate::{Record, Survey, survey};
 
 /// Surveys the disk, and checks that the survey writes nothing.
-fn look(disk: &mut Disk) -> Survey {
+fn run_survey(disk: &mut Disk) -> Survey {
     let only_reads = |call: &DiskCall| {
         assert!(matches!(call, DiskCall::List { .. } | DiskCall::Read { .. }), "{call:?} changes something");
         disk.execute(call, &[])
@@ -25,41 +25,41 @@ fn sealed_log() -> Node {
 }
 
 #[test]
-fn a_sound_log_has_no_findings_and_the_state_of_its_model() {
+fn survey_of_intact_log_returns_its_state_and_no_findings() {
     let mut node = sealed_log();
     let before: Vec<_> = node.disk.paths().iter().map(|path| node.disk.bytes(path).clone()).collect();
-    let found = look(&mut node.disk);
-    assert_eq!(found.findings, []);
-    assert_eq!(found.shards, node.model.shards);
+    let report = run_survey(&mut node.disk);
+    assert_eq!(report.findings, []);
+    assert_eq!(report.shards, node.model.shards);
     let after: Vec<_> = node.disk.paths().iter().map(|path| node.disk.bytes(path).clone()).collect();
-    assert!(before == after, "looking changes nothing");
-    assert!(found.records["Entries"] > 5 && found.records["Seal"] == 1, "{:?}", found.records);
-    let counted: u64 = found.segments.iter().map(|segment| segment.frames).sum();
+    assert!(before == after, "a survey must not write");
+    assert!(report.records["Entries"] > 5 && report.records["Seal"] == 1, "{:?}", report.records);
+    let counted: u64 = report.segments.iter().map(|segment| segment.frames).sum();
     assert_eq!(counted, frames(&mut node.disk).len() as u64);
 }
 
 #[test]
-fn every_flipped_byte_of_a_durable_frame_is_found_with_file_offset_and_shard() {
+fn survey_reports_file_offset_and_shard_of_any_flipped_byte() {
     let disk = sealed_log().disk;
     let all = frames(&mut disk.clone());
     let (_, durable) = all.split_last().expect("there are frames");
     let mut found_shards = 0;
-    for (path, _, offset, header) in durable {
+    for StoredFrame { path, offset, header, .. } in durable {
         let used = 72 + header.body_bytes as usize;
         let padding = (used..header.frame_bytes() as usize).step_by(509);
         for at in (0..used.min(400)).step_by(5).chain((400..used).step_by(97)).chain(padding) {
             let mut disk = disk.clone();
             disk.bytes(path)[*offset as usize + at] ^= 0x10;
-            let found = look(&mut disk);
-            let [finding] = &found.findings[..] else {
-                panic!("byte {at} of {header:?}: {:?}", found.findings)
+            let report = run_survey(&mut disk);
+            let [finding] = &report.findings[..] else {
+                panic!("byte {at} of {header:?}: {:?}", report.findings)
             };
             assert_eq!(
                 (&*finding.file, finding.offset, finding.is_loss),
                 (&**path, *offset, true),
                 "byte {at}"
             );
-            assert!(!found.is_sound());
+            assert!(!report.is_sound());
             found_shards += usize::from(!finding.shards.is_empty());
         }
     }
@@ -67,43 +67,43 @@ fn every_flipped_byte_of_a_durable_frame_is_found_with_file_offset_and_shard() {
 }
 
 #[test]
-fn every_one_of_several_damages_is_found() {
+fn survey_reports_each_of_several_corrupt_frames() {
     let mut disk = sealed_log().disk;
     let all = frames(&mut disk);
     let body = &all[2];
     let head = &all[5];
     let gone = &all[9];
-    disk.bytes(&body.0)[body.2 as usize + 80] ^= 1;
-    disk.bytes(&head.0)[head.2 as usize + 20] ^= 1;
-    disk.bytes(&gone.0)[gone.2 as usize..][..gone.3.frame_bytes() as usize].fill(0);
-    let found = look(&mut disk);
-    let places: Vec<_> =
-        found.findings.iter().map(|finding| (finding.file.to_string(), finding.offset)).collect();
-    let mut expected: Vec<_> = [body, head, gone].map(|frame| (frame.0.clone(), frame.2)).into();
+    disk.bytes(&body.path)[body.offset as usize + 80] ^= 1;
+    disk.bytes(&head.path)[head.offset as usize + 20] ^= 1;
+    disk.bytes(&gone.path)[gone.offset as usize..][..gone.header.frame_bytes() as usize].fill(0);
+    let report = run_survey(&mut disk);
+    let positions: Vec<_> =
+        report.findings.iter().map(|finding| (finding.file.to_string(), finding.offset)).collect();
+    let mut expected: Vec<_> = [body, head, gone].map(|frame| (frame.path.clone(), frame.offset)).into();
     expected.sort();
-    assert_eq!(places, expected, "{:?}", found.findings);
+    assert_eq!(positions, expected, "{:?}", report.findings);
 }
 
 #[test]
-fn a_lost_header_copy_is_told_but_is_no_loss() {
+fn survey_reports_one_lost_header_copy_but_not_as_data_loss() {
     let mut disk = sealed_log().disk;
-    let path = frames(&mut disk)[0].0.clone();
+    let path = frames(&mut disk)[0].path.clone();
     disk.bytes(&path)[BLOCK + 7] ^= 1;
-    let found = look(&mut disk);
-    let [finding] = &found.findings[..] else { panic!("{:?}", found.findings) };
+    let report = run_survey(&mut disk);
+    let [finding] = &report.findings[..] else { panic!("{:?}", report.findings) };
     assert_eq!((&*finding.file, finding.offset, finding.is_loss), (&*path, BLOCK as u64, false));
-    assert!(found.is_sound());
+    assert!(report.is_sound());
     disk.bytes(&path)[7] ^= 1;
-    assert!(!look(&mut disk).is_sound(), "without either copy the segment can't be used");
+    assert!(!run_survey(&mut disk).is_sound(), "without either copy the segment can't be used");
 }
 
 #[test]
-fn what_a_crash_has_torn_is_no_damage() {
+fn survey_does_not_report_a_torn_tail() {
     let mut node = sealed_log();
-    let sound = Model::of(&super::crash::recover(&mut node.disk.clone()).expect("nothing is wrong"));
+    let intact = Model::of(&super::crash::recover(&mut node.disk.clone()).expect("the log is intact"));
     let last = frames(&mut node.disk).pop().expect("there are frames");
-    node.disk.bytes(&last.0)[last.2 as usize + 75] ^= 1;
-    let found = look(&mut node.disk);
-    assert_eq!(found.findings, []);
-    assert_eq!(found.shards, sound.shards);
+    node.disk.bytes(&last.path)[last.offset as usize + 75] ^= 1;
+    let report = run_survey(&mut node.disk);
+    assert_eq!(report.findings, []);
+    assert_eq!(report.shards, intact.shards);
 }

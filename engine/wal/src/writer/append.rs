@@ -1,8 +1,8 @@
 //! Appends records to the WAL. Each record is checked against the shard's earlier records, split if it is too large
 //! for a frame, and encoded into the open frame.
 
-use super::{Open, Wal};
-use crate::bounds::{Bounds, Effect};
+use super::{OpenFrame, Wal};
+use crate::bounds::{RecordEffect, ShardBounds};
 use crate::frame::FRAME_HEAD;
 use crate::layout::mix;
 use crate::pins::PinMove;
@@ -39,7 +39,7 @@ impl Wal {
             }
             record => {
                 let shard = record.shard().expect("records without a shard are handled above");
-                self.check(shard, &record, |bounds| bounds.step(&record));
+                self.check_bounds(shard, &record, |bounds| bounds.step(&record));
                 self.push(Item::Record(record), None);
             }
         }
@@ -51,17 +51,17 @@ impl Wal {
             None => {}
             // With thousands of shards, this is the usual case. The compiler removes all loops from this copy.
             Some(only) if entries.len() == 1 => {
-                self.append_some_entries(shard, replica, Entries::of(std::slice::from_ref(only)));
+                self.append_nonempty_entries(shard, replica, Entries::of(std::slice::from_ref(only)));
             }
-            Some(_) => self.append_some_entries(shard, replica, entries),
+            Some(_) => self.append_nonempty_entries(shard, replica, entries),
         }
     }
 
     #[inline(always)]
-    fn append_some_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
+    fn append_nonempty_entries(&mut self, shard: ShardId, replica: ReplicaId, entries: Entries<'_>) {
         self.has_entries = true;
         self.has_entries_since_reset = true;
-        self.check(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
+        self.check_bounds(shard, &(replica, entries), |bounds| bounds.on_entries(replica, entries));
         let last = entries.iter().next_back();
         assert!(last.is_some_and(|entry| entry.mark.index <= INDEX_MAX), "{shard}: {last:?}");
 
@@ -70,8 +70,8 @@ impl Wal {
         if bytes <= room {
             return self.push_entries(shard, replica, entries, bytes);
         }
-        for (run, bytes) in split_entries(entries, room) {
-            self.push_entries(shard, replica, run, bytes);
+        for (chunk, bytes) in split_entries(entries, room) {
+            self.push_entries(shard, replica, chunk, bytes);
         }
     }
 
@@ -90,11 +90,11 @@ impl Wal {
     }
 
     #[inline(always)]
-    fn check(
+    fn check_bounds(
         &mut self,
         shard: ShardId,
         record: &dyn Debug,
-        step: impl FnOnce(&mut Bounds) -> Result<Effect, &'static str>,
+        step: impl FnOnce(&mut ShardBounds) -> Result<RecordEffect, &'static str>,
     ) {
         let bounds = self.bases.bounds_mut(shard);
         let bounds = bounds.unwrap_or_else(|| panic!("{shard} has no base: append a ShardReset first"));
@@ -132,22 +132,23 @@ impl Wal {
         let shard = state.shard;
         let entries = std::mem::take(&mut state.entries);
         let room = self.body_bytes_max().saturating_sub(bare_reset_len(&state)).max(1);
-        let mut shares: Vec<_> =
-            split_entries(Entries::of(&entries), room).map(|(run, _)| run.to_vec()).collect();
+        let mut part_entries: Vec<_> =
+            split_entries(Entries::of(&entries), room).map(|(chunk, _)| chunk.to_vec()).collect();
         // A snapshot gets a part of its own if the first entries would not fit beside it.
-        if shares
-            .first()
-            .is_none_or(|first| !snapshot.is_empty() && snapshot.len() + entries_len(first) > room)
-        {
-            shares.insert(0, Vec::new());
+        let needs_empty_part = match part_entries.first() {
+            Some(first) => !snapshot.is_empty() && snapshot.len() + entries_len(first) > room,
+            None => true,
+        };
+        if needs_empty_part {
+            part_entries.insert(0, Vec::new());
         }
 
         // The position in the stream gives the reset an id that its shard's other resets do not have.
         let records_open = self.open.as_ref().map_or(0, |open| u64::from(open.records));
         let id = mix(mix(0, self.seq_next), records_open);
-        let parts = shares.len();
-        for (part, entries) in shares.into_iter().enumerate() {
-            let begins = part == 0;
+        let parts = part_entries.len();
+        for (part, entries) in part_entries.into_iter().enumerate() {
+            let is_first = part == 0;
             let last = part + 1 == parts;
             // Only the first part carries the descriptor and the snapshot.
             let descriptor = std::mem::take(&mut state.descriptor);
@@ -158,12 +159,9 @@ impl Wal {
                 part: part as u32,
                 last,
             }));
-            let begin = PinMove::ResetBegins { shard, id };
-            let end = PinMove::ResetEnds { shard, id, clears_tombstone };
-            self.push(
-                item,
-                [(begins, begin), (last, end)].into_iter().filter(|(is, _)| *is).map(|(_, moved)| moved),
-            );
+            let begin = is_first.then_some(PinMove::ResetBegins { shard, id });
+            let end = last.then_some(PinMove::ResetEnds { shard, id, clears_tombstone });
+            self.push(item, [begin, end].into_iter().flatten());
         }
     }
 
@@ -193,23 +191,23 @@ impl Wal {
         self.config.frame_bytes_max.min(RECORD_BYTES_MAX).saturating_sub(FRAME_HEAD).max(RECORD_HEAD + 8)
     }
 
-    pub(super) fn push(&mut self, item: Item, moves: impl IntoIterator<Item = PinMove>) {
+    pub(super) fn push(&mut self, item: Item, pin_moves: impl IntoIterator<Item = PinMove>) {
         let open = self.begin_record(item_len(&item));
         if let Item::Reset(part) = &item {
             open.entries += part.state.entries.len() as u64;
         }
         open.ends_with_seal = matches!(item, Item::Seal);
-        open.moves.extend(moves);
+        open.pin_moves.extend(pin_moves);
         put_item(&item, &mut open.body);
     }
 
     /// Accounts for a record of `len` bytes, and returns the frame to encode it into. If the open frame has no room
     /// for it, that frame is closed and a new one is opened.
-    fn begin_record(&mut self, len: usize) -> &mut Open {
+    fn begin_record(&mut self, len: usize) -> &mut OpenFrame {
         assert!(len <= RECORD_BYTES_MAX, "a record of {len} bytes exceeds {RECORD_BYTES_MAX}");
         if self.open.as_ref().is_some_and(|open| open.body_bytes + len > self.body_bytes_max()) {
             let full = self.open.take();
-            self.waiting.extend(full);
+            self.closed.extend(full);
         }
 
         self.queued_bytes += len;
@@ -217,8 +215,8 @@ impl Wal {
         let open = self.open.get_or_insert_with(|| {
             self.seq_next += 1;
             let seq = self.seq_next - 1;
-            let body = Gather::expecting(self.copied_last);
-            Open { seq, body, ..Open::default() }
+            let body = Gather::expecting(self.last_copied_bytes);
+            OpenFrame { seq, body, ..OpenFrame::default() }
         });
         open.body_bytes += len;
         open.records += 1;
@@ -227,8 +225,8 @@ impl Wal {
     }
 }
 
-/// Splits entries into runs of at most `room` encoded bytes, and returns each with its size. A larger entry gets a
-/// run of its own.
+/// Splits entries into chunks of at most `room` encoded bytes, and returns each with its size. A larger entry gets a
+/// chunk of its own.
 fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (Entries<'_>, usize)> {
     std::iter::from_fn(move || {
         let mut count = 0;
@@ -241,8 +239,8 @@ fn split_entries(mut rest: Entries<'_>, room: usize) -> impl Iterator<Item = (En
             count += 1;
             bytes += entry_len(entry);
         }
-        let (run, after) = rest.split_at(count);
+        let (chunk, after) = rest.split_at(count);
         rest = after;
-        (count > 0).then_some((run, bytes))
+        (count > 0).then_some((chunk, bytes))
     })
 }

@@ -15,7 +15,7 @@ use crate::allocator::LIGHT_BYTES;
 use crate::bases::snapshot_space;
 use crate::pins::PinMove;
 use crate::record::{Item, TOMBSTONE_BYTES};
-use floe_raft::{Planted, is_planted};
+use floe_raft::if_planted;
 use floe_shard::ShardId;
 
 /// Records are rewritten only if their segments are at least this many times as large as the records. The margin is
@@ -32,30 +32,35 @@ impl Wal {
     /// rewrites those records. The segments are freed later, once a durable frame has declared them unnecessary.
     pub(super) fn advance_oldest(&mut self) {
         let Some(current) = &self.current else { return };
-        let pinned = self.pins.oldest_of_shards().filter(|_| !is_planted(Planted::FreedTooEarly));
-        let of_shards = pinned.unwrap_or(current.file.id);
-        let of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
+        let mut pinned = self.pins.oldest_of_shards();
+        if_planted!(Planted::FreedTooEarly if pinned.is_some() => pinned = None);
+        let oldest_of_shards = pinned.unwrap_or(current.file.id);
+        let oldest_of_stream = self.pins.oldest_of_stream().unwrap_or(current.file.id);
 
         // Tombstones and promises become pins only once they are durable, so the segments of frames in flight must
         // be kept too.
-        let in_flight = self.in_flight.iter().find(|frame| !frame.moves.is_empty());
-        let oldest = of_shards.min(of_stream).min(in_flight.map_or(current.file.id, |frame| frame.segment));
+        let in_flight = self.in_flight.iter().find(|frame| !frame.pin_moves.is_empty());
+        let oldest_in_flight = in_flight.map_or(current.file.id, |frame| frame.segment);
+        let oldest = oldest_of_shards.min(oldest_of_stream).min(oldest_in_flight);
         assert!(oldest >= self.oldest, "the oldest needed segment fell to {oldest} from {}", self.oldest);
         self.oldest = oldest;
 
-        let needed = of_shards.min(current.file.id);
-        if of_stream < needed && self.durable >= self.repeated && self.pays_to_repeat_below(needed) {
-            self.repeat_below(needed);
+        let needed = oldest_of_shards.min(current.file.id);
+        if oldest_of_stream < needed
+            && self.durable >= self.last_rewrite_seq
+            && self.is_worth_rewriting_below(needed)
+        {
+            self.rewrite_stream_records_below(needed);
         }
     }
 
-    fn pays_to_repeat_below(&self, segment: u64) -> bool {
+    fn is_worth_rewriting_below(&self, segment: u64) -> bool {
         let freed = self.segments.iter().filter(|file| (self.oldest..segment).contains(&file.id));
-        let repeated = self.pins.tombstones.count_below(segment) as u64 * TOMBSTONE_BYTES;
-        freed.map(|file| file.bytes).sum::<u64>() >= GAIN_MIN * repeated
+        let rewritten_bytes = self.pins.tombstones.count_below(segment) as u64 * TOMBSTONE_BYTES;
+        freed.map(|file| file.bytes).sum::<u64>() >= GAIN_MIN * rewritten_bytes
     }
 
-    fn repeat_below(&mut self, segment: u64) {
+    fn rewrite_stream_records_below(&mut self, segment: u64) {
         if self.pins.promise.is_some_and(|at| at < segment)
             && let Some(largest_ns) = self.promise
         {
@@ -65,7 +70,7 @@ impl Wal {
         for shard in shards {
             self.push_tombstone(shard, false);
         }
-        self.repeated = self.barrier();
+        self.last_rewrite_seq = self.barrier();
     }
 
     /// Returns the shards with the oldest bases if the segments from theirs onward exceed `bytes_max`, and
@@ -75,7 +80,7 @@ impl Wal {
     /// A nonzero `bytes_max` is raised to at least four times the size of all tombstones and of all bases without
     /// their entries.
     pub fn pinning(&self, bytes_max: u64) -> Vec<ShardId> {
-        self.oldest_bases(self.bases_overdue(self.lap_bytes(bytes_max))).collect()
+        self.oldest_bases(self.count_overdue_bases(self.lap_bytes(bytes_max))).collect()
     }
 
     /// Returns the shards that should get a new base now: those of [`Wal::pinning`], or otherwise those that are
@@ -85,8 +90,8 @@ impl Wal {
     /// and thereby make the next one due, even in an idle log.
     pub fn bases_due(&self, bytes_max: u64) -> Vec<ShardId> {
         let lap = self.lap_bytes(bytes_max);
-        let count = match self.bases_overdue(lap) {
-            0 if self.has_entries_since_reset => self.bases_early(lap),
+        let count = match self.count_overdue_bases(lap) {
+            0 if self.has_entries_since_reset => self.count_early_bases(lap),
             overdue => overdue,
         };
         self.oldest_bases(count).take(DUE_MAX).collect()
@@ -120,27 +125,30 @@ impl Wal {
         })
     }
 
-    fn bases_overdue(&self, lap: u64) -> usize {
+    fn count_overdue_bases(&self, lap: u64) -> usize {
         let oldest = self.past_segments().find(|&(bases, _)| bases > 0);
-        oldest.filter(|&(_, bytes)| bytes > lap).map_or(0, |(bases, _)| bases)
+        match oldest {
+            Some((bases, bytes)) if bytes > lap => bases,
+            _ => 0,
+        }
     }
 
     /// Returns how many of the oldest bases must move now, so that the others can move at an even pace and still in
     /// time.
-    fn bases_early(&self, lap: u64) -> usize {
+    fn count_early_bases(&self, lap: u64) -> usize {
         let Some(current) = &self.current else { return 0 };
-        let all = self.pins.bases.len() as u128;
+        let all_bases = self.pins.bases.len() as u128;
         let spread = u128::from(lap / 4 * SPREAD_QUARTERS).max(1);
-        let mut older = 0;
+        let mut older_bases = 0;
         let mut early = 0;
         for (bases, bytes) in self.past_segments() {
-            older += bases as u128;
+            older_bases += bases as u128;
             // How much can still be written before this segment is overdue.
-            let left =
+            let bytes_left =
                 u128::from(lap.saturating_sub(bytes)) + u128::from(current.file.bytes - current.offset);
-            // At an even pace, `all * left / spread` bases move in that time. Any more in this and older segments
-            // must move now.
-            early = early.max(older.saturating_sub((all * left).div_ceil(spread)));
+            // At an even pace, `all_bases * bytes_left / spread` bases move in that time. Any more in this and older
+            // segments must move now.
+            early = early.max(older_bases.saturating_sub((all_bases * bytes_left).div_ceil(spread)));
         }
         early as usize
     }
@@ -148,10 +156,14 @@ impl Wal {
     fn lap_bytes(&self, bytes_max: u64) -> u64 {
         // Each boot starts a new segment, so without this limit a light log would grow with every restart.
         let bytes_max = if self.allocator.is_light() { bytes_max.min(LIGHT_BYTES) } else { bytes_max };
-        let restated = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
+        let rewritten_bytes = self.bases.bytes() + self.tombstones.len() as u64 * TOMBSTONE_BYTES;
         // Even on a full disk, the lap must be long enough for the rewriting of the snapshots to come to an end. Twice
         // their space is enough, because a frame is never split and so a segment may be half empty.
-        if bytes_max == 0 { 2 * self.bases.snapshot_bytes() } else { bytes_max.max(GAIN_MIN * restated) }
+        if bytes_max == 0 {
+            2 * self.bases.snapshot_bytes()
+        } else {
+            bytes_max.max(GAIN_MIN * rewritten_bytes)
+        }
     }
 
     /// Whether the writer has moved on from this segment.

@@ -8,6 +8,6 @@ impl Wal {
     }
 
     pub(super) fn last_done(&self) -> FrameSeq {
-        self.in_flight.iter().rfind(|frame| frame.done).map_or(self.durable, |frame| frame.seq)
+        self.in_flight.iter().rfind(|frame| frame.is_written).map_or(self.durable, |frame| frame.seq)
     }
 }

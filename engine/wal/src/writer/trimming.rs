@@ -43,13 +43,8 @@ impl Wal {
         if are_freed && self.allocator.is_small() && !self.allocator.has_freed_files() {
             return None;
         }
-        Some(
-            self.pins
-                .bases
-                .below(first_kept)
-                .filter(|shard| !self.resets_pending.contains_key(shard))
-                .collect(),
-        )
+        let pinning = self.pins.bases.below(first_kept);
+        Some(pinning.filter(|shard| !self.resets_pending.contains_key(shard)).collect())
     }
 
     /// Returns to normal operation, whether or not trimming has finished.
