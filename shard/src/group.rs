@@ -32,7 +32,7 @@ mod work;
 pub(crate) use context::Context;
 pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
-pub(crate) use members::{Asked, AskedChange, encode_newcomers};
+pub(crate) use members::{ChangeAttempt, RequestedChange, encode_newcomers};
 pub(crate) use reads::{PendingRead, Reading};
 pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OWN_WRITE, OnDurable, Replica};
 pub(crate) use routes::Routes;

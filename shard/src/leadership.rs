@@ -40,7 +40,7 @@ pub mod support;
 mod transfers;
 
 pub use health::CoreHealth;
-pub(crate) use heartbeat::post;
+pub(crate) use heartbeat::send_raft_message;
 pub(crate) use peers::Peers;
 pub(crate) use stall::probe_wal;
 pub(crate) use transfers::{LeaderTransfers, Successor, successors};
@@ -53,9 +53,9 @@ use apply_stall::ApplyStalls;
 use elections::Elections;
 use floe_raft::{Entries, Nanos, ReplicaId};
 use health::HealthSampler;
-use lists::Lists;
+use lists::LeaderLists;
 use pauses::Pauses;
-use stall::Stall;
+use stall::WalStall;
 use support::{Boot, Supports};
 
 /// Counters of a core's support, and the lengths of its leaders' lists.
@@ -89,7 +89,7 @@ pub(crate) struct Leadership {
     is_pass_due: bool,
     /// How many replicas lead.
     leading: usize,
-    lists: Lists,
+    lists: LeaderLists,
     pub(crate) elections: Elections,
     pauses: Pauses,
     health_sampler: HealthSampler,
@@ -98,7 +98,7 @@ pub(crate) struct Leadership {
     pub(crate) apply_stalls: ApplyStalls,
     pub(crate) older: Older,
     /// Present while the WAL's disk is not responding.
-    stall: Option<Stall>,
+    stall: Option<WalStall>,
     /// Whether the core has given up leading because of a disk stall.
     is_wedged: bool,
 }
@@ -112,7 +112,7 @@ impl Leadership {
             heartbeat_at: 0,
             is_pass_due: false,
             leading: 0,
-            lists: Lists::default(),
+            lists: LeaderLists::default(),
             elections: Elections::default(),
             pauses: Pauses::default(),
             health_sampler: HealthSampler::default(),
@@ -148,13 +148,13 @@ impl Leadership {
             retrying,
             settling,
             health: self.health_sampler.announced(),
-            takes_hand_overs: self.takes_hand_overs(),
+            takes_hand_overs: self.accepts_transfers(),
         }
     }
 
     /// Whether the core's next turn has heartbeats to send or leadership transfers to start.
     pub(crate) fn has_work(&self) -> bool {
-        self.older.is_heartbeat_due() || self.transfers.may_hand_over()
+        self.older.is_heartbeat_due() || self.transfers.may_start_next()
     }
 
     // --- peers
@@ -190,13 +190,13 @@ impl Leadership {
         let replica = &mut table[slot];
         replica.raft.set_wedged(now, self.is_wedged || replica.has_missed_split());
         if replica.head_starts > 0 {
-            self.elections.add_starter(slot);
+            self.elections.add_head_start(slot);
         }
     }
 
     /// Queues the replica's campaign if it has a head start to use (see `elections.rs`).
-    pub(crate) fn maybe_start_ahead(&mut self, slot: usize, table: &ReplicaTable) {
-        if table[slot].may_start_ahead() {
+    pub(crate) fn maybe_use_head_start(&mut self, slot: usize, table: &ReplicaTable) {
+        if table[slot].may_use_head_start() {
             self.elections.on_due(slot);
         }
     }
@@ -243,7 +243,7 @@ impl Leadership {
 
     /// Whether this core accepts leadership transfers. It does not while its node is stopping or its disk is
     /// stalled, and the sender then soon abandons the transfer.
-    pub(crate) fn takes_hand_overs(&self) -> bool {
+    pub(crate) fn accepts_transfers(&self) -> bool {
         !self.transfers.is_leaving() && self.stall.is_none()
     }
 
@@ -254,9 +254,9 @@ impl Leadership {
     }
 
     /// Checks the outcome of the leadership transfers in progress, and starts the next queued ones.
-    pub(crate) fn hand_over_next(&mut self, table: &mut ReplicaTable) {
-        if self.transfers.is_handing_over() {
-            self.transfers.hand_over_next(&self.peers, table);
+    pub(crate) fn advance_transfers(&mut self, table: &mut ReplicaTable) {
+        if self.transfers.has_pending() {
+            self.transfers.advance(&self.peers, table);
         }
     }
 
@@ -266,7 +266,7 @@ impl Leadership {
 
     /// Handles the start or the end of a stall of the WAL's disk.
     pub(crate) fn set_stalled(&mut self, is_stalled: bool, timeout_ns: Nanos, table: &mut ReplicaTable) {
-        self.stall = is_stalled.then(|| Stall::new(table.now(), timeout_ns));
+        self.stall = is_stalled.then(|| WalStall::new(table.now(), timeout_ns));
         if self.is_wedged && !is_stalled {
             self.set_wedged(false, table);
         }
@@ -285,14 +285,14 @@ impl Leadership {
     }
 
     /// Lets the replica campaign, unless it or the core has given up leading.
-    pub(crate) fn maybe_let_lead(&self, slot: usize, table: &mut ReplicaTable) {
+    pub(crate) fn maybe_allow_leading(&self, slot: usize, table: &mut ReplicaTable) {
         if self.may_lead(slot) {
             set_wedged(slot, false, table);
         }
     }
 
     fn may_lead(&self, slot: usize) -> bool {
-        !self.is_wedged && !self.apply_stalls.is_benched(slot)
+        !self.is_wedged && !self.apply_stalls.is_barred(slot)
     }
 
     /// Makes replicas that cannot apply entries give up leading. Called with each heartbeat.

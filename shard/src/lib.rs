@@ -30,7 +30,7 @@
 //! | `ReplicaTable` | `table` | the replicas, their ready queue and timers; the current time and the settings |
 //! | `TurnOutbox` | `outbox` | the output of the next turn; open requests and background jobs |
 //! | `Leadership` | `leadership` | heartbeats between cores, elections, and leader balancing |
-//! | `Snapshots` | `snapshot` | `Schedule`, `Sender`, `Receiver`, and the `LogBudget` for Raft logs in memory |
+//! | `Snapshots` | `snapshot` | snapshots being saved, sent and received; the `LogBudget` for Raft logs in memory |
 //! | `Repairs` | `repair` | corrupt replicas, until snapshots have replaced them |
 //! | `Splits` | `split` | unfinished splits, and the `Finder` of split keys |
 //! | `Placement` | `placement` | tombstones, membership changes and moves |
@@ -53,7 +53,9 @@
 //! The caller first passes in all pending input ([`MultiRaft::receive`], [`MultiRaft::submit`],
 //! [`MultiRaft::persisted`], [`MultiRaft::tick`] and so on), and then calls [`MultiRaft::collect`] once. That call
 //! steps each affected replica once. The log records of all replicas form one group commit, and all messages for
-//! one peer core form one [`PeerBatch`]. Batches grow with the load, so no batching timer is needed.
+//! one peer core form one [`PeerBatch`]. This crate has no batching timer: a batch is whatever the caller has
+//! passed in since the last turn. To get larger batches under load, the engine holds new writes back for a bounded
+//! time before it submits them (`Pacer` in `engine/src/driver`).
 //!
 //! Floe's own worker calls hidden variants of these methods: `submit_write` and its siblings, `receive_in_place`,
 //! and `collect_into`, which lends the entries to an encoder instead of cloning them. The public methods are thin

@@ -36,7 +36,7 @@ use crate::output::PersistToken;
 use crate::placement::Placement;
 use crate::repair::Repairs;
 use crate::sessions::Sessions;
-use crate::snapshot::{RETRY_AFTER_NS, Saved, Snapshots, finish_install, with_outgoing};
+use crate::snapshot::{RETRY_AFTER_NS, SavedSnapshot, Snapshots, finish_install, with_outgoing};
 use crate::split::{self, Splits};
 use crate::table::ReplicaTable;
 use crate::transaction::LockMonitor;
@@ -45,7 +45,7 @@ use std::io;
 use std::sync::Arc;
 use steady::FastPath;
 use submit::Admission;
-use turn::Turn;
+use turn::TurnState;
 
 /// All replicas of one core, as a deterministic state machine without I/O.
 ///
@@ -63,7 +63,7 @@ pub struct MultiRaft {
     transactions: LockMonitor,
     recorders: Recorders,
     admission: Admission,
-    turn: Turn,
+    turn: TurnState,
     fast_path: FastPath,
 }
 
@@ -89,7 +89,7 @@ impl MultiRaft {
             transactions: LockMonitor::default(),
             recorders: Recorders::default(),
             admission: Admission::default(),
-            turn: Turn::new(boot_epoch),
+            turn: TurnState::new(boot_epoch),
             fast_path: FastPath::default(),
         }
     }
@@ -136,7 +136,8 @@ impl MultiRaft {
             let raft = &self.table[slot].raft;
             let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
             // Only messages in flight can have been lost, so idle groups do not need to be woken.
-            if let Some(id) = replica.routes.member_at(peer).filter(|&id| lags(id) || replica.has_business())
+            if let Some(id) = replica.routes.member_at(peer)
+                && (lags(id) || replica.has_business())
             {
                 self.table[slot].raft.report_unreachable(id);
                 self.snapshots.on_unreachable(slot, id, &mut self.table, &mut self.outbox);
@@ -161,7 +162,7 @@ impl MultiRaft {
         if self.leadership.is_heartbeat_due(now) {
             self.heartbeat();
         }
-        self.leadership.hold_elections(&mut self.table, &mut self.outbox.stats);
+        self.leadership.start_campaigns(&mut self.table, &mut self.outbox.stats);
         self.sessions.expire(&mut self.table);
         self.transactions.tick(&mut self.table);
         self.maybe_propose_cleanups();
@@ -180,14 +181,14 @@ impl MultiRaft {
         }
 
         let Self { table, outbox, leadership, snapshots, placement, .. } = self;
-        placement.ask_members(table, outbox);
+        placement.query_membership(table, outbox);
         leadership.place_leaders(table);
 
         // Replicas with slow work in progress have no timers of their own. They are checked here instead, and stay
         // on the list for as long as the work lasts.
         for slot in table.take_watched() {
             snapshots.check_transfers(slot, table, outbox);
-            table[slot].check_hand_over(outbox);
+            table[slot].check_leadership_transfer(outbox);
             placement.check_changes(slot, &leadership.peers, table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
@@ -207,7 +208,7 @@ impl MultiRaft {
 
     /// The latest time at which [`MultiRaft::tick`] must be called.
     pub fn deadline(&self) -> Nanos {
-        if self.leadership.may_hold_election(self.table.config()) {
+        if self.leadership.may_start_campaign(self.table.config()) {
             return self.table.now();
         }
         self.table
@@ -266,13 +267,14 @@ impl MultiRaft {
     fn own_persisted(&mut self, slot: usize, write: WriteId) {
         // These ids are 32-bit counters that wrap around, so compare them by their signed difference.
         let is_durable = |own: WriteId| write.0.wrapping_sub(own.0) as i32 >= 0;
-        while let Some((_, what)) = self.table[slot].work.own_writes.pop_front_if(|(own, _)| is_durable(*own))
+        while let Some((_, action)) =
+            self.table[slot].work.own_writes.pop_front_if(|(own, _)| is_durable(*own))
         {
-            match what {
+            match action {
                 OnDurable::Boot => self.finish_boot(slot),
                 OnDurable::Remove(generation) => {
-                    with_outgoing(slot, &mut self.table, &mut self.outbox, |it, cx| {
-                        it.release(generation, cx)
+                    with_outgoing(slot, &mut self.table, &mut self.outbox, |outgoing, leader| {
+                        outgoing.release(generation, leader)
                     })
                 }
                 OnDurable::Leave => self.finish_leave(slot),
@@ -285,7 +287,7 @@ impl MultiRaft {
         finish_install(slot, &mut self.table, &mut self.outbox);
         self.repairs.on_installed(slot, &self.leadership.peers, &mut self.table, &mut self.outbox);
         // A replica that was created empty now has a state and may campaign, even if the snapshot predates a split.
-        self.leadership.maybe_let_lead(slot, &mut self.table);
+        self.leadership.maybe_allow_leading(slot, &mut self.table);
     }
 
     /// Reports the result of a `DumpSave`: the file's length in bytes once it is durable, or the error.
@@ -297,7 +299,7 @@ impl MultiRaft {
         generation: u64,
         ok: Result<u64, String>,
     ) {
-        self.on_snapshot_saved(shard, replica, generation, ok.ok().map(Saved::File));
+        self.on_snapshot_saved(shard, replica, generation, ok.ok().map(SavedSnapshot::File));
     }
 
     /// Handles the result of a `DumpSave`, which is `None` if it has failed.
@@ -306,7 +308,7 @@ impl MultiRaft {
         shard: ShardId,
         replica: ReplicaId,
         generation: u64,
-        saved: Option<Saved>,
+        saved: Option<SavedSnapshot>,
     ) {
         let is_saved = saved.is_some();
         let Self { table, outbox, snapshots, .. } = self;
@@ -324,7 +326,7 @@ impl MultiRaft {
             {
                 // Writers are being throttled, so start the next flush now instead of at the worker's next periodic
                 // check.
-                snapshots.schedule.want_largest_unflushed(table);
+                snapshots.schedule.request_largest_unflushed(table);
             }
             split::advance_order(slot, self.placement.awaits_meta(&table[slot]), table);
         } else {
@@ -351,12 +353,12 @@ impl MultiRaft {
 
         match outbox.finish_job(token) {
             Waiter::Command(shard, replica) => {
-                let again_at = table.now().saturating_add(RETRY_AFTER_NS);
+                let retry_at = table.now().saturating_add(RETRY_AFTER_NS);
                 // The replica may be gone, or a leader's snapshot may have replaced the state that the job was for.
                 if let Some(slot) = table.slot_of(shard, replica)
-                    && matches!(table[slot].work.fetching, Some(Fetching::Runs(runs)) if runs == token)
+                    && matches!(table[slot].work.fetching, Some(Fetching::Running(running)) if running == token)
                 {
-                    table[slot].work.fetching = done.err().map(|why| Fetching::Failed { why, again_at });
+                    table[slot].work.fetching = done.err().map(|why| Fetching::Failed { why, retry_at });
                     table.touch(slot);
                 }
             }
@@ -373,20 +375,22 @@ impl MultiRaft {
                 }
             }
             Waiter::Read { id, query, state } => {
-                outbox.answer_read(id, done, |it| it.into_answer(&query, || state))
+                outbox.answer_read(id, done, |found| found.into_answer(&query, || state))
             }
-            Waiter::Query(id) => outbox.answer_read(id, done, |it| it.into_own_answer()),
+            Waiter::Query(id) => outbox.answer_read(id, done, |found| found.into_own_answer()),
             Waiter::Page(shard, page) => {
-                let slot = table.running(shard).inspect(|&slot| table.enqueue(slot));
-                let now = table.now();
-                let dated = slot.and_then(|slot| {
-                    table[slot].with_participant(now, outbox, |it, cx| it.end_page(&page, cx))
-                });
-                page.finish(dated, done.err(), outbox);
+                let mut ended = None;
+                if let Some(slot) = table.running(shard) {
+                    table.enqueue(slot);
+                    let now = table.now();
+                    ended = table[slot]
+                        .with_participant(now, outbox, |participant, cx| participant.end_page(&page, cx));
+                }
+                page.finish(ended, done.err(), outbox);
             }
             Waiter::FileRead(shard) => {
                 let Some(slot) = table.running(shard) else { return };
-                with_outgoing(slot, table, outbox, |it, leader| it.on_file_read(token, leader));
+                with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.on_file_read(token, leader));
             }
             Waiter::SplitKey(shard, key) => {
                 self.splits.finder.on_job(shard, token, done.map(|_| key.get()?.clone()), table)
@@ -403,11 +407,11 @@ impl MultiRaft {
             }
             Waiter::Size(id, size) => match size.get() {
                 Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),
-                None => outbox.answer_read(id, done, |it| it.into_own_answer()),
+                None => outbox.answer_read(id, done, |found| found.into_own_answer()),
             },
             Waiter::Rows(id, version, page) => match Arc::unwrap_or_clone(page).into_inner() {
                 Some(page) => outbox.reply_changes(id, version, Found::Page(page)),
-                None => outbox.answer_read(id, done, |it| it.into_own_answer()),
+                None => outbox.answer_read(id, done, |found| found.into_own_answer()),
             },
             Waiter::Nobody => {}
         }

@@ -33,7 +33,7 @@ use read_budget::ReadBudget;
 use std::collections::BTreeMap;
 
 /// The most invalid messages that one turn reports individually.
-const REFUSED_TOLD_MAX: usize = 4;
+const REFUSED_REPORTED_MAX: usize = 4;
 
 /// Output of a turn in addition to [`Output`]. That struct is part of the released API and cannot get new fields.
 pub enum Event {
@@ -81,6 +81,13 @@ pub(crate) enum Waiter {
     Nobody,
 }
 
+impl Waiter {
+    /// Whether the job's result holds rows, so that the job needs a place in the read budget.
+    fn needs_read_budget(&self) -> bool {
+        matches!(self, Self::Read { .. } | Self::Query(_) | Self::Page(..) | Self::Rows(..))
+    }
+}
+
 /// The pending output of the next turn ([`Output`]), the open requests, and the jobs in progress.
 #[derive(Default)]
 pub(crate) struct TurnOutbox {
@@ -115,7 +122,9 @@ pub(crate) struct TurnOutbox {
 impl TurnOutbox {
     /// Queues a message, or drops it if there is no route.
     pub(crate) fn send(&mut self, route: Option<CoreAddr>, message: PeerMessage) {
-        self.sends.extend(route.map(|to| (to, message)));
+        if let Some(to) = route {
+            self.sends.push((to, message));
+        }
     }
 
     pub(crate) fn answer(&mut self, id: RequestId, answer: Answer) {
@@ -166,7 +175,9 @@ impl TurnOutbox {
     /// Whether the disk has room for a snapshot. If not, the shard is recorded for a warning to the operator.
     pub(crate) fn has_room_for(&mut self, shard: ShardId, bytes: u64) -> bool {
         let has_room = self.disk_room.is_none_or(|room| bytes <= room);
-        self.out_of_room = if has_room { self.out_of_room } else { Some((shard, bytes)) };
+        if !has_room {
+            self.out_of_room = Some((shard, bytes));
+        }
         has_room
     }
 
@@ -189,7 +200,7 @@ impl TurnOutbox {
     /// Counts a message that no correct peer would send. The first few of each turn are reported.
     pub(crate) fn refuse(&mut self, refused: RefusedMessage) {
         self.stats.messages_refused += 1;
-        if self.next.refused.len() < REFUSED_TOLD_MAX {
+        if self.next.refused.len() < REFUSED_REPORTED_MAX {
             self.next.refused.push(refused);
         }
     }
@@ -200,8 +211,10 @@ impl TurnOutbox {
         let job = (self.last_job, job);
         match waiter {
             Waiter::Chunk(..) => self.next.stagings.push(job),
-            Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) | Waiter::Rows(..) => {
-                self.next.jobs.extend(self.read_budget.admit_job(job))
+            _ if waiter.needs_read_budget() => {
+                if let Some(job) = self.read_budget.admit_job(job) {
+                    self.next.jobs.push(job);
+                }
             }
             _ => self.next.jobs.push(job),
         }
@@ -212,8 +225,10 @@ impl TurnOutbox {
     /// Returns what was waiting for a finished job, and starts a queued read job if this one has freed a place.
     pub(crate) fn finish_job(&mut self, token: u64) -> Waiter {
         let waiter = self.jobs.remove(&token).unwrap_or_else(|| panic!("job {token} was never requested"));
-        if let Waiter::Read { .. } | Waiter::Query(_) | Waiter::Page(..) | Waiter::Rows(..) = waiter {
-            self.next.jobs.extend(self.read_budget.on_job_done());
+        if waiter.needs_read_budget()
+            && let Some(job) = self.read_budget.on_job_done()
+        {
+            self.next.jobs.push(job);
         }
         waiter
     }

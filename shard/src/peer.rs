@@ -37,7 +37,7 @@ impl PeerBatch {
     /// A [`GroupQuiet`] stays in this batch, because any message that it overtook would wake the group again.
     pub fn take_urgent(&mut self) -> Self {
         let mut beat = self.beat.take();
-        if let Some(heartbeat) = beat.as_mut().filter(|it| !it.quiet.is_empty()) {
+        if let Some(heartbeat) = beat.as_mut().filter(|heartbeat| !heartbeat.quiet.is_empty()) {
             let quiet = std::mem::take(&mut heartbeat.quiet);
             self.beat = Some(Beat { quiet, ..Beat::of(heartbeat.boot_epoch) });
         }

@@ -6,32 +6,32 @@
 //! never existed (see `split/child.rs`).
 //!
 //! - `moves` replaces one replica with another.
-//! - `meta_birth` bootstraps the meta shard, whose leader plans the moves.
+//! - `meta_bootstrap` bootstraps the meta shard, whose leader plans the moves.
 //!
 //! Invariant: a replica that was destroyed here never comes back. Its *tombstone* records the lowest replica id
 //! that may still be created.
 
-mod meta_birth;
+mod meta_bootstrap;
 mod moves;
 
-pub(crate) use meta_birth::meta_founders;
+pub(crate) use meta_bootstrap::meta_founders;
 pub use moves::Move;
 pub(crate) use moves::order_move;
 
 use crate::descriptor::{Descriptor, ReplicaPlace, ReplicaRole};
-use crate::group::{Asked, AskedChange, Lifecycle, Replica};
+use crate::group::{ChangeAttempt, Lifecycle, Replica, RequestedChange};
 use crate::ids::{CoreAddr, ShardId};
 use crate::leadership::Peers;
 use crate::outbox::TurnOutbox;
 use crate::ownership::Service;
 use crate::peer::PeerMessage;
 use crate::request::{Answer, BusyReason, Refusal};
-use crate::table::{Lap, ReplicaTable};
+use crate::table::{ReplicaTable, RoundRobinCursor};
 use floe_raft::ReplicaId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many times a restored replica asks whether it is still a member, if it may have been removed.
-const MEMBERSHIP_ASKS: u8 = 32;
+const MEMBERSHIP_QUERIES: u8 = 32;
 
 /// A core's tombstones, and its replicas that may have been removed.
 pub(crate) struct Placement {
@@ -40,18 +40,24 @@ pub(crate) struct Placement {
     tombstones: BTreeMap<ShardId, u64>,
     /// Shards whose replicas were destroyed since the worker last asked.
     destroyed: BTreeSet<ShardId>,
-    /// The slots of [leaderless](Replica::is_unled) replicas, and how many more times each will ask the other
-    /// members.
-    unled: BTreeMap<usize, u8>,
-    unled_lap: Lap,
+    /// The slots of replicas that [may have been removed](Replica::may_have_missed_removal), and how many more times
+    /// each will ask the other members.
+    maybe_removed: BTreeMap<usize, u8>,
+    maybe_removed_cursor: RoundRobinCursor,
     /// Whether the meta shard is known to have committed an entry.
     is_meta_alive: bool,
 }
 
 impl Placement {
     pub(crate) fn new(me: CoreAddr) -> Self {
-        let (tombstones, destroyed, unled, unled_lap) = Default::default();
-        Self { me, tombstones, destroyed, unled, unled_lap, is_meta_alive: false }
+        Self {
+            me,
+            tombstones: BTreeMap::new(),
+            destroyed: BTreeSet::new(),
+            maybe_removed: BTreeMap::new(),
+            maybe_removed_cursor: RoundRobinCursor::default(),
+            is_meta_alive: false,
+        }
     }
 
     pub(crate) fn forbid(&mut self, shard: ShardId, lowest: u64) {
@@ -73,30 +79,37 @@ impl Placement {
         let shard = descriptor.shard;
         let place = descriptor.replica_on(self.me.node)?;
         let is_home = shard.core(table.config().cores) == self.me.core;
-        let may_come = self.tombstones.get(&shard).is_none_or(|&lowest| place.replica.get() >= lowest);
-        (is_home && table.slot(shard).is_none() && may_come).then_some(*place)
+        let is_allowed = self.tombstones.get(&shard).is_none_or(|&lowest| place.replica.get() >= lowest);
+        (is_home && table.slot(shard).is_none() && is_allowed).then_some(*place)
     }
 
     /// Drops the tombstone of a shard that gets a new replica. From now on, that replica's own records hold the
     /// lowest id.
-    pub(crate) fn on_created(&mut self, shard: ShardId) {
-        self.tombstones.remove(&shard);
+    pub(crate) fn on_created(&mut self, shard: ShardId, replica: ReplicaId) {
+        let lowest = self.tombstones.remove(&shard).unwrap_or(0);
+        // A replica that came back would have forgotten its vote.
+        assert!(
+            replica.get() >= lowest,
+            "{shard}: {replica} is created despite a tombstone for ids below {lowest}"
+        );
     }
 
     pub(crate) fn on_restored(&mut self, slot: usize, replica: &Replica) {
-        self.unled.extend(replica.is_unled().then_some((slot, MEMBERSHIP_ASKS)));
+        if replica.may_have_missed_removal() {
+            self.maybe_removed.insert(slot, MEMBERSHIP_QUERIES);
+        }
     }
 
     /// Called when the replica campaigns or gets a request. If it may have been removed, it asks the other members
     /// once more.
     pub(crate) fn on_needs_leader(&mut self, slot: usize, replica: &Replica) {
-        if replica.is_unled() {
-            self.unled.entry(slot).or_insert(1);
+        if replica.may_have_missed_removal() {
+            self.maybe_removed.entry(slot).or_insert(1);
         }
     }
 
     pub(crate) fn on_leaving(&mut self, slot: usize) {
-        self.unled.remove(&slot);
+        self.maybe_removed.remove(&slot);
     }
 
     pub(crate) fn on_destroyed(&mut self, shard: ShardId, replica: ReplicaId) {
@@ -110,43 +123,49 @@ impl Placement {
 
     /// Makes the replicas that may have been removed send their descriptors to the other members. It is called once
     /// per heartbeat interval.
-    pub(crate) fn ask_members(&mut self, table: &ReplicaTable, outbox: &mut TurnOutbox) {
-        for slot in self.unled_lap.next(|from| self.unled.range(from..).map(|(&slot, _)| slot)) {
-            let (Some(left), replica) = (self.unled.remove(&slot), &table[slot]) else { continue };
+    pub(crate) fn query_membership(&mut self, table: &ReplicaTable, outbox: &mut TurnOutbox) {
+        for slot in
+            self.maybe_removed_cursor.next(|from| self.maybe_removed.range(from..).map(|(&slot, _)| slot))
+        {
+            let Some(queries_left) = self.maybe_removed.remove(&slot) else { continue };
+            let replica = &table[slot];
             if replica.lifecycle == Lifecycle::Booting {
-                self.unled.insert(slot, left);
-            } else if replica.takes_part() && replica.is_unled() {
-                replica.show_descriptor(outbox);
-                self.unled.extend((left > 1).then(|| (slot, left - 1)));
+                self.maybe_removed.insert(slot, queries_left);
+            } else if replica.takes_part() && replica.may_have_missed_removal() {
+                replica.broadcast_descriptor(outbox);
+                if queries_left > 1 {
+                    self.maybe_removed.insert(slot, queries_left - 1);
+                }
             }
         }
     }
 
     /// Proposes a membership change. If that is not possible yet, for example because it is unknown which voters
     /// are alive, the change is retried at each heartbeat.
-    pub(crate) fn ask_change(
+    pub(crate) fn request_change(
         &self,
         slot: usize,
-        asked: AskedChange,
+        requested: RequestedChange,
         table: &mut ReplicaTable,
     ) -> Result<(), Refusal> {
         let now = table.now();
         let replica = &mut table[slot];
-        if replica.work.asked_change.is_some() {
+        if replica.work.requested_change.is_some() {
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
 
         // The members must not change while another shard is being created from them, or while a recovery holds the
         // shard.
-        let founds_a_shard = replica.raft.is_leader()
+        let must_keep_members = replica.raft.is_leader()
             && (self.awaits_meta(replica)
                 || replica.is_splitting()
                 || replica.system.ownership.service == Service::Held);
-        let is_too_early = founds_a_shard || matches!(replica.change_members(now, &asked)?, Asked::TooEarly);
+        let is_too_early =
+            must_keep_members || matches!(replica.change_members(now, &requested)?, ChangeAttempt::TooEarly);
         // A step of a move is not stored, because the move derives it from the descriptor again before each
         // attempt.
-        if is_too_early && asked.id.is_some() {
-            replica.work.asked_change = Some(asked);
+        if is_too_early && requested.id.is_some() {
+            replica.work.requested_change = Some(requested);
             table.watch(slot);
         }
         Ok(())
@@ -160,8 +179,10 @@ impl Placement {
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
-        if let Some(asked @ AskedChange { id: Some(id), .. }) = table[slot].work.asked_change.take() {
-            match self.ask_change(slot, asked, table) {
+        if let Some(requested @ RequestedChange { id: Some(id), .. }) =
+            table[slot].work.requested_change.take()
+        {
+            match self.request_change(slot, requested, table) {
                 Ok(()) => table.touch(slot),
                 Err(refusal) => outbox.answer(id, Answer::Refused(refusal)),
             }
@@ -177,14 +198,14 @@ impl Replica {
     }
 
     /// Sends the replica's descriptor to all members that can be reached.
-    pub(crate) fn show_descriptor(&self, outbox: &mut TurnOutbox) {
+    pub(crate) fn broadcast_descriptor(&self, outbox: &mut TurnOutbox) {
         for &(_, addr) in self.routes.iter() {
             outbox.send(Some(addr), self.placement(self.id));
         }
     }
 
     /// Tells `from` that it was removed, if it was. It has asked for votes, or asked whether it is still a member.
-    pub(crate) fn tell_removed(&self, addr: CoreAddr, from: ReplicaId, outbox: &mut TurnOutbox) {
+    pub(crate) fn notify_if_removed(&self, addr: CoreAddr, from: ReplicaId, outbox: &mut TurnOutbox) {
         if self.descriptor.has_removed(from) {
             outbox.send(Some(addr), self.placement(from));
         }
@@ -200,20 +221,20 @@ impl Replica {
             }
         }
 
-        for at in 0..self.work.farewells.len() {
-            if let Some(addr) = peers.route(self.work.farewells[at].node, self.shard) {
-                outbox.send(Some(addr), self.placement(self.work.farewells[at].replica));
-                self.work.farewells[at].left -= 1;
+        for at in 0..self.work.removal_notices.len() {
+            if let Some(addr) = peers.route(self.work.removal_notices[at].node, self.shard) {
+                outbox.send(Some(addr), self.placement(self.work.removal_notices[at].replica));
+                self.work.removal_notices[at].sends_left -= 1;
             }
         }
-        if !self.work.farewells.is_empty() {
-            self.work.farewells.retain(|farewell| farewell.left > 0);
+        if !self.work.removal_notices.is_empty() {
+            self.work.removal_notices.retain(|notice| notice.sends_left > 0);
         }
     }
 
     /// Whether a reachable removed replica still has to be notified. The leader stays on a work list until then,
     /// because a replica without a timer would never find out otherwise.
     pub(crate) fn owes_farewell(&self, peers: &Peers) -> bool {
-        self.work.farewells.iter().any(|gone| peers.route(gone.node, self.shard).is_some())
+        self.work.removal_notices.iter().any(|notice| peers.route(notice.node, self.shard).is_some())
     }
 }

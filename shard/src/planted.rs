@@ -1,17 +1,25 @@
 //! The deliberately wrong logic of planted bugs, which check that the simulator finds such bugs.
 //! `raft/src/planted.rs` lists them.
 
-use crate::group::Replica;
+use crate::group::{Applied, Replica};
 use crate::split::SavedState;
 use crate::table::ReplicaTable;
 use crate::transaction::Change;
-use crate::{KeyRange, QueryResult};
+use crate::{CommandResult, KeyRange, QueryResult, StateMachine};
 use floe_raft::Mark;
 
 /// Omits a row from a page.
 pub(crate) fn skip_row(found: &mut QueryResult, key: &[u8]) {
     if let QueryResult::Rows(rows, _) = found {
         rows.retain(|row| row.key != key);
+    }
+}
+
+/// Applies a command without checking that its keys are in the shard's range.
+pub(crate) fn execute_in_any_range(machine: &mut dyn StateMachine, at: Mark, payload: &[u8]) -> Applied {
+    match machine.apply(at, payload, &KeyRange::all()) {
+        CommandResult::Pending => Applied::Awaits(machine.fetch()),
+        result => Applied::Command(result),
     }
 }
 

@@ -48,7 +48,7 @@ use crate::request::{Answer, Refusal};
 use crate::table::ReplicaTable;
 
 /// A corrupt replica becomes the last resort after this many election timeouts without a leader.
-const UNLED_TIMEOUTS: u64 = 3;
+const LEADERLESS_TIMEOUTS: u64 = 3;
 /// A replica that could not help is not asked again for this many election timeouts.
 const UNABLE_TIMEOUTS: u64 = 20;
 /// The sender of a repair request counts as corrupt for this many election timeouts. It repeats the request once
@@ -57,7 +57,7 @@ const REQUEST_VALID_TIMEOUTS: u64 = 3;
 /// I/O errors that last this long make the whole core give up its leaderships.
 const PERSISTENT_AFTER_NS: Nanos = 3_000_000_000;
 /// The replicas that wait for a repair may together use the core's log memory divided by this.
-const LOG_PART: usize = 8;
+const LOG_MEMORY_DIVISOR: usize = 8;
 
 /// A message between two replicas about a repair. Its rkyv layout is part of protocol version 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,9 +120,9 @@ pub(crate) struct Damage {
     /// The replica has stopped applying, so that the leader's snapshot will not be behind it.
     awaits_snapshot: bool,
     /// When it last knew of a leader.
-    led_at: Nanos,
+    leader_known_at: Nanos,
     /// When it may ask for a snapshot again.
-    ask_at: Nanos,
+    next_request_at: Nanos,
     /// Until when other replicas count as unable to lead or to send a snapshot.
     unable: BTreeMap<ReplicaId, Nanos>,
     /// The voters that were offered the leadership, and when they may be offered it again.
@@ -134,7 +134,7 @@ pub(crate) struct Damage {
 pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
     /// The replicas that know of corrupt members.
-    asked_slots: BTreeSet<usize>,
+    with_damaged_members: BTreeSet<usize>,
     /// The value of [`crate::StoreInternals::damage_count`] when all machines were last examined.
     count_seen: u64,
     pub(crate) events: Vec<RepairEvent>,
@@ -148,7 +148,9 @@ impl Repairs {
     /// Whether a replica has had I/O errors for so long that they are unlikely to be transient.
     pub(crate) fn has_persistent_io_errors(&self, table: &ReplicaTable) -> bool {
         let mut all = self.slots().filter_map(|slot| table[slot].work.damage.as_ref());
-        all.any(|it| it.severity == Severity::IoErrors && table.now() >= it.found_at + PERSISTENT_AFTER_NS)
+        all.any(|damage| {
+            damage.severity == Severity::IoErrors && table.now() >= damage.found_at + PERSISTENT_AFTER_NS
+        })
     }
 
     /// Records that a replica is impaired. The first reason is kept, except that corruption replaces an I/O error.
@@ -164,6 +166,12 @@ impl Repairs {
         let now = table.now();
         let replica = &mut table[slot];
         let is_new = self.slots.insert(slot);
+        debug_assert_eq!(
+            is_new,
+            replica.work.damage.is_none(),
+            "{}: slot {slot} is tracked wrongly",
+            replica.shard
+        );
         let is_first_damage = severity > Severity::IoErrors && !replica.is_damaged();
         if is_first_damage {
             self.events.push(RepairEvent::Found(replica.shard, reason.clone()));
@@ -171,7 +179,7 @@ impl Repairs {
             self.events.push(RepairEvent::IoErrorsBegan(replica.shard, reason.clone()));
         }
 
-        let new = || Box::new(Damage { found_at: now, led_at: now, ..Damage::default() });
+        let new = || Box::new(Damage { found_at: now, leader_known_at: now, ..Damage::default() });
         let damage = replica.work.damage.get_or_insert_with(new);
         damage.severity = damage.severity.max(severity);
         if is_new || is_first_damage {
@@ -206,10 +214,12 @@ impl Repairs {
         }
         let now = table.now();
         let replica = &mut table[slot];
-        self.events.push(match replica.is_damaged() {
-            true => RepairEvent::Repaired(replica.shard),
-            false => RepairEvent::IoErrorsCleared(replica.shard),
-        });
+        let event = if replica.is_damaged() {
+            RepairEvent::Repaired(replica.shard)
+        } else {
+            RepairEvent::IoErrorsCleared(replica.shard)
+        };
+        self.events.push(event);
         replica.work.damage = None;
         replica.raft.set_damaged(now, false, true);
         table.touch(slot);
@@ -241,9 +251,9 @@ impl Repairs {
     ) {
         let replica = &mut table[slot];
         let Some(reason) = replica.machine.internals().damage() else { return };
-        let is_lost = replica.work.is_unborn && replica.other_voters().next().is_some();
+        let is_lost = replica.work.awaits_first_snapshot && replica.other_voters().next().is_some();
         if is_lost {
-            replica.work.is_unborn = false;
+            replica.work.awaits_first_snapshot = false;
             replica.base.generation = generation;
             replica.write_reset(Some(OnDurable::Boot));
         }
@@ -257,7 +267,7 @@ impl Repairs {
             self.advance(slot, peers, table, outbox);
         }
         let now = table.now();
-        self.asked_slots.retain(|&slot| {
+        self.with_damaged_members.retain(|&slot| {
             let members = &mut table[slot].work.damaged_members;
             members.retain(|_, until| now < *until);
             !members.is_empty()
@@ -267,7 +277,7 @@ impl Repairs {
     /// Advances one repair: decides whether the replica may lead, transfers its leadership, and asks for a
     /// snapshot.
     fn advance(&mut self, slot: usize, peers: &Peers, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
-        let able = successors(slot, peers, table);
+        let successors = successors(slot, peers, table);
         let now = table.now();
         let (replica, config) = table.with_config(slot);
         let Some(mut damage) = replica.work.damage.take() else { return };
@@ -275,33 +285,34 @@ impl Repairs {
         damage.unable.retain(|_, until| now < *until);
         damage.offered.retain(|_, until| now < *until);
         if replica.summary(now, &config.raft, None).knows_leader {
-            damage.led_at = now;
+            damage.leader_known_at = now;
         }
 
         // An impaired replica campaigns only if the shard needs it. One that already leads continues until it has
         // found a successor.
-        let is_unled = now - damage.led_at >= timeout.saturating_mul(UNLED_TIMEOUTS);
-        let is_needed = is_unled || replica.other_voters().next().is_none();
+        let is_leaderless = now - damage.leader_known_at >= timeout.saturating_mul(LEADERLESS_TIMEOUTS);
+        let is_needed = is_leaderless || replica.other_voters().next().is_none();
         let needs_repair = damage.severity > Severity::IoErrors;
         let may_lead =
             damage.severity != Severity::Lost && (is_needed || replica.raft.role() != RoleKind::Follower);
         let before = (replica.raft.deadline(), damage.awaits_snapshot);
         replica.raft.set_damaged(now, needs_repair, may_lead);
-        damage.is_last_resort = match replica.is_leading() {
-            true => !damage.maybe_abdicate(now, timeout, &able, replica),
-            false => is_unled,
+        damage.is_last_resort = if replica.is_leading() {
+            !damage.maybe_transfer_leadership(now, timeout, &successors, replica)
+        } else {
+            is_leaderless
         };
 
         // Only corruption needs a snapshot, and only a healthy leader can send one. Reads would wait for entries
         // that are no longer applied, so they are sent elsewhere.
-        let source = damage.source_of_repair(replica).filter(|_| needs_repair && !is_unled);
+        let source = if needs_repair && !is_leaderless { damage.source_of_repair(replica) } else { None };
         damage.awaits_snapshot = source.is_some();
         if let Some((leader, core)) = source {
             for read in replica.work.reads.drain() {
                 outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: replica.shard }));
             }
-            if now >= damage.ask_at && replica.incoming.is_idle() {
-                damage.ask_at = now.saturating_add(timeout);
+            if now >= damage.next_request_at && replica.incoming.is_idle() {
+                damage.next_request_at = now.saturating_add(timeout);
                 let shard = replica.shard.0;
                 let body = RepairBody::Request(replica.applied.index);
                 let message = RepairMessage { shard, from: replica.id.get(), to: leader.get(), body };
@@ -342,14 +353,15 @@ impl Repairs {
         // request is due. That request comes much later if this one is declined.
         let timeouts = if replica.is_damaged() { 2 * UNABLE_TIMEOUTS } else { REQUEST_VALID_TIMEOUTS };
         replica.work.damaged_members.insert(from, now.saturating_add(timeout.saturating_mul(timeouts)));
-        self.asked_slots.insert(slot);
+        self.with_damaged_members.insert(slot);
         if replica.is_damaged() {
             self.events.push(RepairEvent::Send(core, message.declined()));
             return false;
         }
 
         // Until a split is finished, followers get the state before it.
-        let sendable = replica.work.splitting.as_ref().map_or(replica.applied, |it| it.before.mark);
+        let sendable =
+            replica.work.splitting.as_ref().map_or(replica.applied, |splitting| splitting.before.mark);
         replica.is_leading() && sendable.index >= applied
     }
 
@@ -368,12 +380,12 @@ impl Repairs {
     /// Forgets a replica that was destroyed.
     pub(crate) fn forget(&mut self, slot: usize) {
         self.slots.remove(&slot);
-        self.asked_slots.remove(&slot);
+        self.with_damaged_members.remove(&slot);
     }
 
     /// Whether the replica is waiting for a repair, and its unapplied log has reached its share of memory.
     pub(crate) fn is_log_full(&self, slot: usize, table: &ReplicaTable) -> bool {
-        let share = || table.config().core_log_bytes_max / LOG_PART / self.slots.len().max(1);
+        let share = || table.config().core_log_bytes_max / LOG_MEMORY_DIVISOR / self.slots.len().max(1);
         table[slot].awaits_repair() && table[slot].raft.log_bytes() >= share()
     }
 }
@@ -384,18 +396,18 @@ fn unable_until(now: Nanos, election_timeout: Nanos) -> Nanos {
 
 impl Damage {
     /// Offers the leadership to the next voter that may be healthy. Returns false if none is left.
-    fn maybe_abdicate(
+    fn maybe_transfer_leadership(
         &mut self,
         now: Nanos,
         timeout: Nanos,
-        able: &[Successor],
+        successors: &[Successor],
         replica: &mut Replica,
     ) -> bool {
         if replica.raft.transfer_target().is_some() {
             return true;
         }
         let is_untried = |id: &ReplicaId| !self.unable.contains_key(id) && !self.offered.contains_key(id);
-        let Some(to) = able.iter().map(|it| it.id).find(is_untried) else { return false };
+        let Some(to) = successors.iter().map(|successor| successor.id).find(is_untried) else { return false };
         self.offered.insert(to, unable_until(now, timeout));
         replica.raft.transfer_leadership(now, to).is_ok()
     }
@@ -406,7 +418,10 @@ impl Damage {
         let is_stuck = self.severity == Severity::Lost || replica.has_failed_fetch();
         let owes_answers = replica.proposals.len() > 0 && !is_stuck;
         let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;
-        (replica.takes_part() && !owes_answers).then_some(leader).zip(replica.routes.to(leader))
+        if !replica.takes_part() || owes_answers {
+            return None;
+        }
+        Some((leader, replica.routes.to(leader)?))
     }
 }
 
@@ -445,10 +460,11 @@ impl Replica {
     /// Whether the message is an append with an uncommitted change that would make this replica the only voter.
     /// Such a change cannot be committed without it.
     #[cold]
-    pub(crate) fn is_left_alone_by(&self, body: &Body) -> bool {
+    pub(crate) fn would_become_sole_voter(&self, body: &Body) -> bool {
         let Body::Append { entries, commit, .. } = body else { return false };
-        let changes = entries.iter().filter(|it| it.kind == EntryKind::Membership && it.mark.index > *commit);
-        changes.filter_map(|it| Membership::decode(&it.data)).any(|(next, _)| next.voters == [self.id])
+        let changes =
+            entries.iter().filter(|entry| entry.kind == EntryKind::Membership && entry.mark.index > *commit);
+        changes.filter_map(|entry| Membership::decode(&entry.data)).any(|(next, _)| next.voters == [self.id])
     }
 
     /// Rejects a membership change that removes voters and leaves only corrupt ones.
@@ -494,22 +510,21 @@ impl Replica {
             ));
         }
         let is_declined = self.raft.leader().is_some_and(|leader| damage.unable.contains_key(&leader));
-        let outlook = match damage.is_last_resort || is_declined {
-            true => {
-                "no healthy replica can replace it now: bring one back, restore the file and restart the node, \
+        let outlook = if damage.is_last_resort || is_declined {
+            "no healthy replica can replace it now: bring one back, restore the file and restart the node, \
                  restore a backup, or see `floe salvage`"
-            }
-            false => "a healthy replica's snapshot will replace it",
+        } else {
+            "a healthy replica's snapshot will replace it"
         };
         Some(format!("the replica is damaged: {}; {outlook}", damage.reason))
     }
 
     /// The refusal for a request that the replica cannot serve because it is impaired.
     pub(crate) fn damage_refusal(&self) -> Refusal {
-        match self.defers_to_others() {
-            true => Refusal::AskAnother { shard: self.shard },
-            false => Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() },
+        if self.defers_to_others() {
+            return Refusal::AskAnother { shard: self.shard };
         }
+        Refusal::Unavailable { reason: self.damage_report().unwrap_or_default() }
     }
 
     pub(crate) fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {

@@ -6,7 +6,7 @@
 //!
 //! - `schedule` decides when a shard is saved and how many are saved at a time. `saved` handles the finished file.
 //! - `in_wal` stores a small snapshot in the WAL instead of a file.
-//! - `log_cut` truncates the log afterwards.
+//! - `log_truncation` truncates the log afterwards.
 //! - `log_budget` limits the memory of all logs of a core, and decides which shard to save or truncate first.
 //! - `sender` and `receiver` are the two sides of a transfer, and `download` assembles the chunks on the follower.
 //! - `file_reads` and `file_pulls` are the two sides of a transfer of a machine's files.
@@ -53,7 +53,7 @@ mod file_pulls;
 mod file_reads;
 mod in_wal;
 mod log_budget;
-mod log_cut;
+mod log_truncation;
 mod receiver;
 mod saved;
 mod schedule;
@@ -62,7 +62,7 @@ mod sender;
 pub(crate) use file::SnapshotFile;
 pub use file::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 pub(crate) use receiver::{Incoming, finish_install};
-pub(crate) use saved::Saved;
+pub(crate) use saved::SavedSnapshot;
 pub(crate) use schedule::{RETRY_AFTER_NS, SaveState};
 pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 
@@ -74,9 +74,9 @@ use crate::peer::PeerMessage;
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, ReplicaId};
 use log_budget::LogBudget;
-use receiver::{Offer, Receiver};
-use schedule::Schedule;
-use sender::{Chunk, Sender};
+use receiver::{Offer, SnapshotReceiver};
+use schedule::SnapshotSchedule;
+use sender::{ChunkId, SnapshotSender};
 
 /// The position of a chunk: in the snapshot itself, or in one of the files that its manifest lists.
 #[derive(Clone, Copy)]
@@ -91,17 +91,22 @@ const SILENT_ELECTION_TIMEOUTS_MAX: u64 = 4;
 /// The four components that manage a core's snapshots and logs. The methods here handle the events that concern
 /// more than one of them.
 pub(crate) struct Snapshots {
-    pub(crate) schedule: Schedule,
-    pub(crate) sender: Sender,
-    pub(crate) receiver: Receiver,
+    pub(crate) schedule: SnapshotSchedule,
+    pub(crate) sender: SnapshotSender,
+    pub(crate) receiver: SnapshotReceiver,
     pub(crate) log_budget: LogBudget,
 }
 
 impl Snapshots {
     pub(crate) fn new(config: &ShardConfig) -> Self {
-        let receiver = Receiver::new(config.dump_chunk_bytes);
+        let receiver = SnapshotReceiver::new(config.dump_chunk_bytes);
         let log_budget = LogBudget::default();
-        Self { schedule: Schedule::default(), sender: Sender::default(), receiver, log_budget }
+        Self {
+            schedule: SnapshotSchedule::default(),
+            sender: SnapshotSender::default(),
+            receiver,
+            log_budget,
+        }
     }
 
     /// Dispatches a message of a snapshot transfer.
@@ -134,14 +139,14 @@ impl Snapshots {
             PeerMessage::DumpPull { from, generation, offset, len, .. } => {
                 self.sender.on_pull(
                     slot,
-                    Chunk { peer: from, generation, place: ChunkPosition::decode(offset) },
+                    ChunkId { peer: from, generation, position: ChunkPosition::decode(offset) },
                     len,
                     table,
                     outbox,
                 );
             }
             PeerMessage::DumpChunk { from, generation, offset, data, .. } => {
-                let chunk = Chunk { peer: from, generation, place: ChunkPosition::decode(offset) };
+                let chunk = ChunkId { peer: from, generation, position: ChunkPosition::decode(offset) };
                 self.receiver.on_chunk(now, &mut table[slot], chunk, data, outbox);
             }
             _ => {}
@@ -154,15 +159,16 @@ impl Snapshots {
         &mut self,
         slot: usize,
         to: ReplicaId,
-        takes_files: bool,
+        accepts_manifest: bool,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
         if table[slot].routes.to(to).is_some() {
             table.watch(slot);
         }
-        if with_outgoing(slot, table, outbox, |it, leader| it.begin(to, takes_files, leader)) {
-            self.schedule.want_for_follower(slot, table);
+        if with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.begin(to, accepts_manifest, leader))
+        {
+            self.schedule.request_for_follower(slot, table);
         }
     }
 
@@ -171,7 +177,7 @@ impl Snapshots {
     pub(crate) fn begin_repair(&mut self, slot: usize, to: ReplicaId, table: &mut ReplicaTable) {
         if table[slot].work.outgoing.add_waiting(to, true) {
             table.watch(slot);
-            self.schedule.want_for_follower(slot, table);
+            self.schedule.request_for_follower(slot, table);
         }
     }
 
@@ -180,7 +186,7 @@ impl Snapshots {
         let silent_since = table
             .now()
             .saturating_sub(SILENT_ELECTION_TIMEOUTS_MAX * table.config().raft.election_timeout_max_ns);
-        with_outgoing(slot, table, outbox, |it, leader| it.check(silent_since, leader));
+        with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.check(silent_since, leader));
         self.receiver.check(&mut table[slot], silent_since, outbox);
     }
 

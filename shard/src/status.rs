@@ -154,7 +154,7 @@ impl Replica {
         let raft = &self.raft;
         // Raft forgets a silent leader only when it campaigns, which a learner never does.
         let is_long_ago = |at| now.saturating_sub(at) > LATE_MAX * config.election_timeout_max_ns;
-        let is_forsaken =
+        let is_leader_silent =
             !raft.is_quiet() && !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
 
         let newcomer = self.work.moving.and_then(|order| self.descriptor.replica_on(order.to?));
@@ -163,7 +163,7 @@ impl Replica {
         Glance {
             descriptor: &self.descriptor,
             leads_in: self.is_leading().then(|| raft.term()),
-            knows_leader: raft.leader().is_some() && !is_forsaken,
+            knows_leader: raft.leader().is_some() && !is_leader_silent,
             bytes: if self.is_leading() { self.machine.size_bytes() } else { 0 },
             percent: newcomer.and_then(|place| percent(place.replica)).unwrap_or(0),
             split_at,

@@ -9,15 +9,15 @@
 //! of the core steps only the queued replicas, which is why idle replicas cost no CPU time.
 
 mod idle_sweep;
-mod lap;
 mod planted;
 mod prefetch;
 mod ready_queue;
+mod round_robin;
 mod slots;
 mod timers;
 
-pub(crate) use lap::Lap;
 pub(crate) use ready_queue::ReadyQueue;
+pub(crate) use round_robin::RoundRobinCursor;
 
 use crate::config::{BatchLimits, ShardConfig};
 use crate::descriptor::Descriptor;
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use timers::Timers;
 
 /// The number of unchanged replicas that [`ReplicaTable::take_changed`] adds to the changed ones.
-const UNCHANGED_PER_LOOK: usize = 1024;
+const UNCHANGED_PER_CALL: usize = 1024;
 
 /// The replicas of one core, indexed by slot.
 #[derive(Default)]
@@ -162,7 +162,11 @@ impl ReplicaTable {
 
     /// Makes one replica reject or accept commands, independently of the others.
     pub(crate) fn set_throttled(&mut self, slot: usize, is_throttled: bool) {
-        _ = if is_throttled { self.throttled.insert(slot) } else { self.throttled.remove(&slot) };
+        if is_throttled {
+            self.throttled.insert(slot);
+        } else {
+            self.throttled.remove(&slot);
+        }
         self.replicas[slot].raft.set_full(self.is_full || is_throttled);
     }
 
@@ -281,6 +285,11 @@ impl ReplicaTable {
 
     /// Marks the replica as waiting for its first record to become durable.
     pub(crate) fn begin_boot(&mut self, slot: usize) {
+        debug_assert!(
+            self[slot].lifecycle != Lifecycle::Booting,
+            "{} would be counted twice",
+            self[slot].shard
+        );
         self[slot].lifecycle = Lifecycle::Booting;
         self.booting += 1;
     }
@@ -296,6 +305,8 @@ impl ReplicaTable {
 
     /// Destroys the replica's state, and frees its slot.
     pub(crate) fn remove(&mut self, slot: usize) {
+        debug_assert!(!self[slot].takes_part(), "{} is destroyed while it is running", self[slot].shard);
+        debug_assert_eq!(self.slot(self[slot].shard), Some(slot), "{} is destroyed twice", self[slot].shard);
         self.slots.remove(self[slot].shard);
         self[slot].machine.destroy();
         self[slot].machine = Box::new(MemoryStore::new());
@@ -321,7 +332,7 @@ impl ReplicaTable {
     }
 
     /// The cores with which this one shares a group. It takes O(replicas) if routes have changed.
-    pub(crate) fn count_partners(&mut self) -> &BTreeSet<CoreAddr> {
+    pub(crate) fn refresh_partners(&mut self) -> &BTreeSet<CoreAddr> {
         if std::mem::take(&mut self.has_stale_partners) {
             let mut partners = BTreeSet::new();
             partners
@@ -372,7 +383,9 @@ impl ReplicaTable {
 
     /// Takes the next replica from the ready queue.
     pub(crate) fn pop_ready(&mut self) -> Option<usize> {
-        self.queue.pop().inspect(|&slot| self.record_changed(slot))
+        let slot = self.queue.pop()?;
+        self.record_changed(slot);
+        Some(slot)
     }
 
     /// A lower bound on the deadlines of all replicas.
@@ -403,9 +416,9 @@ impl ReplicaTable {
         self.changed[slot / 64] |= 1 << (slot % 64);
     }
 
-    /// The shards that were marked as changed since the last call, and the next [`UNCHANGED_PER_LOOK`] in rotation.
+    /// The shards that were marked as changed since the last call, and the next [`UNCHANGED_PER_CALL`] in rotation.
     pub(crate) fn take_changed(&mut self) -> Vec<ShardId> {
-        for _ in 0..UNCHANGED_PER_LOOK.min(self.replicas.len()) {
+        for _ in 0..UNCHANGED_PER_CALL.min(self.replicas.len()) {
             self.unchanged_at = (self.unchanged_at + 1) % self.replicas.len();
             self.record_changed(self.unchanged_at);
         }

@@ -34,21 +34,19 @@ impl<'a> Context<'a> {
         let applied_by = replica.applied_by;
         let Replica { raft, descriptor, machine, system, work, last_write, .. } = replica;
         let machine = &mut **machine;
-        (
-            Self {
-                now,
-                raft,
-                is_leading,
-                applied,
-                applied_by,
-                last_write,
-                descriptor,
-                machine,
-                system,
-                outbox,
-            },
-            work,
-        )
+        let context = Self {
+            now,
+            raft,
+            is_leading,
+            applied,
+            applied_by,
+            last_write,
+            descriptor,
+            machine,
+            system,
+            outbox,
+        };
+        (context, work)
     }
 
     /// A view of the current state. The machine must support transactions.

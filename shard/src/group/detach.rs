@@ -8,8 +8,8 @@
 //! A busy shard drops its entries a few turns after applying them, so copying every entry would be wasted work.
 //! Applied entries are therefore detached only if they are still in the log at the replica's first turn in a new
 //! period, or when the replica becomes idle. A shard that is known to keep its entries detaches them immediately
-//! (`snapshot/log_cut.rs`). Unapplied entries are detached when the leader is lost. None of this needs a timer or
-//! an extra turn.
+//! (`snapshot/log_truncation.rs`). Unapplied entries are detached when the leader is lost. None of this needs a
+//! timer or an extra turn.
 
 use floe_raft::{Mark, Nanos, Raft};
 
@@ -18,14 +18,14 @@ const PERIOD_BITS: u32 = 26;
 
 /// Tracks the applied entries that are not detached yet. It is small enough not to increase the size of a replica.
 #[derive(Default)]
-pub(crate) struct Attached {
+pub(crate) struct AttachedEntries {
     /// The number of such entries. They are the most recently applied ones, and may already have left the log.
     count: u16,
     /// The low bits of the period of the replica's last turn.
     period: u16,
 }
 
-impl Attached {
+impl AttachedEntries {
     /// Counts one more applied entry.
     #[inline]
     pub(super) fn add(&mut self, applied: Mark, raft: &mut Raft) {

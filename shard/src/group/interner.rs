@@ -16,27 +16,27 @@ const SWEEP_MIN: usize = 64;
 /// One copy of each value. A sweep removes the unused ones whenever the pool has doubled since the last sweep and
 /// has at least [`SWEEP_MIN`] values.
 struct Pool<T: ?Sized> {
-    held: BTreeSet<Arc<T>>,
+    values: BTreeSet<Arc<T>>,
     sweep_at: usize,
 }
 
 impl<T: ?Sized> Default for Pool<T> {
     fn default() -> Self {
-        Self { held: BTreeSet::new(), sweep_at: SWEEP_MIN }
+        Self { values: BTreeSet::new(), sweep_at: SWEEP_MIN }
     }
 }
 
 impl<T: ?Sized + Ord> Pool<T> {
     /// Returns the pooled value that equals `value`, and adds `value` if there is none. It takes O(log values).
-    fn one(&mut self, value: &Arc<T>) -> Arc<T> {
-        if let Some(one) = self.held.get(&**value) {
-            return Arc::clone(one);
+    fn intern(&mut self, value: &Arc<T>) -> Arc<T> {
+        if let Some(pooled) = self.values.get(&**value) {
+            return Arc::clone(pooled);
         }
-        if self.held.len() >= self.sweep_at {
-            self.held.retain(|held| Arc::strong_count(held) > 1);
-            self.sweep_at = SWEEP_MIN.max(2 * self.held.len());
+        if self.values.len() >= self.sweep_at {
+            self.values.retain(|pooled| Arc::strong_count(pooled) > 1);
+            self.sweep_at = SWEEP_MIN.max(2 * self.values.len());
         }
-        self.held.insert(Arc::clone(value));
+        self.values.insert(Arc::clone(value));
         Arc::clone(value)
     }
 }
@@ -53,10 +53,10 @@ impl Interner {
     /// Makes the replica use the pooled values. Call it whenever its members, their nodes or the routes to them may
     /// have changed.
     pub(crate) fn share(&mut self, replica: &mut Replica) {
-        let membership = self.memberships.one(replica.raft.shared_membership());
+        let membership = self.memberships.intern(replica.raft.shared_membership());
         replica.raft.share_membership(membership);
-        replica.descriptor.replicas = self.places.one(&replica.descriptor.replicas);
-        replica.routes.all = self.routes.one(&replica.routes.all);
+        replica.descriptor.replicas = self.places.intern(&replica.descriptor.replicas);
+        replica.routes.all = self.routes.intern(&replica.routes.all);
     }
 }
 
@@ -65,21 +65,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_values_are_held_once() {
+    fn equal_values_share_one_allocation() {
         let mut pool = Pool::<[u64]>::default();
-        let first = pool.one(&Arc::from([1, 2]));
-        assert!(Arc::ptr_eq(&first, &pool.one(&Arc::from([1, 2]))));
-        assert_eq!(*pool.one(&Arc::from([1, 3])), [1, 3]);
+        let first = pool.intern(&Arc::from([1, 2]));
+        assert!(Arc::ptr_eq(&first, &pool.intern(&Arc::from([1, 2]))));
+        assert_eq!(*pool.intern(&Arc::from([1, 3])), [1, 3]);
     }
 
     #[test]
-    fn values_that_nobody_uses_go_and_the_others_stay() {
+    fn sweep_drops_unused_values_and_keeps_used_ones() {
         let mut pool = Pool::<u64>::default();
-        let used: Vec<_> = (0..100).map(|value| pool.one(&Arc::new(value))).collect();
+        let used: Vec<_> = (0..100).map(|value| pool.intern(&Arc::new(value))).collect();
         for value in 100..1000 {
-            drop(pool.one(&Arc::new(value)));
+            drop(pool.intern(&Arc::new(value)));
         }
-        assert!(pool.held.len() <= 200, "{} of 100 in use", pool.held.len());
-        assert!(used.iter().all(|used| Arc::ptr_eq(used, &pool.one(used))), "those in use are still shared");
+        assert!(pool.values.len() <= 200, "{} values are pooled, but only 100 are in use", pool.values.len());
+        assert!(
+            used.iter().all(|used| Arc::ptr_eq(used, &pool.intern(used))),
+            "those in use are still shared"
+        );
     }
 }

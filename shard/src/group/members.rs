@@ -19,7 +19,8 @@
 //! - The leader tells it, a limited number of times.
 //! - If it misses those messages, it eventually asks for votes, and the other members tell it then.
 //! - If its campaigns would reach no members or only some of them, it sends its descriptor to all of them instead
-//!   ([`Replica::is_unled`]). A member with a newer descriptor that excludes the replica replies with that.
+//!   ([`Replica::may_have_missed_removal`]). A member with a newer descriptor that excludes the replica replies with
+//!   that.
 //! - If all the members that it knows have left as well, only the placement driver can tell it.
 //!
 //! The replica then destroys itself and leaves a tombstone. The tombstone records the lowest replica id that may
@@ -34,32 +35,30 @@ use crate::descriptor::ReplicaRole;
 use crate::ids::NodeId;
 use crate::outbox::TurnOutbox;
 use crate::request::{BusyReason, MEMBER_CHANGES_MAX, MemberChange, Refusal, RequestId, Seat};
-use floe_raft::{
-    Change, Entry, Mark, Membership, MembershipChange, Nanos, Planted, Refused, ReplicaId, is_planted,
-};
+use floe_raft::{Change, Entry, Mark, Membership, MembershipChange, Nanos, Refused, ReplicaId, if_planted};
 
 /// The log of a new shard begins after this mark. The initial members hold the empty state at this mark, whereas a
 /// replica that is added later must receive a snapshot.
 pub const FOUNDED_AT: Mark = Mark::new(0, 1);
 /// How many times a removed replica is notified.
-const FAREWELLS: u8 = 32;
+const REMOVAL_NOTICE_SENDS: u8 = 32;
 /// How many removed replicas are remembered. The oldest is forgotten first.
-const FAREWELLS_MAX: usize = 16;
+const REMOVAL_NOTICES_MAX: usize = 16;
 const NEWCOMER_BYTES: usize = 16;
 
 /// The replicas that a change adds, and their nodes.
 type Newcomers = Vec<(ReplicaId, NodeId)>;
 
 /// A removed replica that still has to be notified.
-pub(crate) struct Farewell {
+pub(crate) struct RemovalNotice {
     pub(crate) replica: ReplicaId,
     pub(crate) node: NodeId,
     /// The number of notifications left to send.
-    pub(crate) left: u8,
+    pub(crate) sends_left: u8,
 }
 
 /// A requested membership change.
-pub(crate) struct AskedChange {
+pub(crate) struct RequestedChange {
     /// The request that waits for the answer, or `None` for a step of a move.
     pub(crate) id: Option<RequestId>,
     pub(crate) changes: Vec<MemberChange>,
@@ -70,7 +69,7 @@ pub(crate) struct AskedChange {
 }
 
 /// The outcome of trying to propose a membership change.
-pub(crate) enum Asked {
+pub(crate) enum ChangeAttempt {
     Proposed,
     /// The leader does not know yet which of the future voters are alive and caught up.
     TooEarly,
@@ -92,71 +91,86 @@ fn decode_newcomers(bytes: &[u8]) -> Option<Newcomers> {
 
 impl Replica {
     /// Proposes a membership change. Several changes at once go through a joint configuration.
-    pub(crate) fn change_members(&mut self, now: Nanos, asked: &AskedChange) -> Result<Asked, Refusal> {
+    pub(crate) fn change_members(
+        &mut self,
+        now: Nanos,
+        requested: &RequestedChange,
+    ) -> Result<ChangeAttempt, Refusal> {
         self.check_leads()?;
-        let is_pending = self.raft.membership_index() > self.applied.index;
-        if is_pending && !is_planted(Planted::SecondChangeUncommitted) {
+        let mut is_pending = self.raft.membership_index() > self.applied.index;
+        if_planted!(Planted::SecondChangeUncommitted if is_pending => is_pending = false);
+        if is_pending {
             // The descriptor is out of date until that change is applied, and so is the next replica id.
             return Err(Refusal::Busy(BusyReason::MemberChange));
         }
 
-        let (changes, newcomers) = self.plan(&asked.changes)?;
-        self.check_keeps_healthy_voter(&changes, asked.force)?;
+        let (changes, newcomers) = self.plan_changes(&requested.changes)?;
+        self.check_keeps_healthy_voter(&changes, requested.force)?;
         let step = match changes[..] {
             [change] => MembershipChange::Simple(change),
             _ => MembershipChange::EnterJoint { changes, auto_leave: true },
         };
 
         let context = encode_newcomers(&newcomers);
-        match self.raft.propose_membership(now, &step, asked.force, &context) {
+        match self.raft.propose_membership(now, &step, requested.force, &context) {
             Ok(mark) => {
-                if let Some(id) = asked.id {
+                if let Some(id) = requested.id {
                     self.proposals.push(mark, id);
                 }
-                Ok(Asked::Proposed)
+                Ok(ChangeAttempt::Proposed)
             }
-            Err(Refused::VotersUnheard) => Ok(Asked::TooEarly),
-            Err(Refused::PromotesTooEarly) if now < asked.wait_until => Ok(Asked::TooEarly),
+            Err(Refused::VotersUnheard) => Ok(ChangeAttempt::TooEarly),
+            Err(Refused::PromotesTooEarly) if now < requested.wait_until => Ok(ChangeAttempt::TooEarly),
             Err(why) => Err(self.descriptor.refusal(why)),
         }
     }
 
     /// Translates changes of nodes into Raft's changes of replicas, and assigns ids to the new replicas.
-    fn plan(&self, changes: &[MemberChange]) -> Result<(Vec<Change>, Newcomers), Refusal> {
-        let bad = |reason: String| Refusal::BadChange { reason };
-        let never = |reason: String| Refusal::BadCommand { reason };
+    fn plan_changes(&self, changes: &[MemberChange]) -> Result<(Vec<Change>, Newcomers), Refusal> {
+        let bad_change = |reason: String| Refusal::BadChange { reason };
+        let bad_command = |reason: String| Refusal::BadCommand { reason };
         if !(1..=MEMBER_CHANGES_MAX).contains(&changes.len()) {
-            return Err(never(format!("{} changes; expected 1 to {MEMBER_CHANGES_MAX}", changes.len())));
+            return Err(bad_command(format!(
+                "{} changes; expected 1 to {MEMBER_CHANGES_MAX}",
+                changes.len()
+            )));
         }
 
         let mut planned = Vec::new();
         let mut newcomers = Vec::new();
         for (at, &MemberChange { node, to }) in changes.iter().enumerate() {
             if changes[..at].iter().any(|earlier| earlier.node == node) {
-                return Err(never(format!("node {node} cannot be changed twice at once")));
+                return Err(bad_command(format!("node {node} cannot be changed twice at once")));
             }
-            let here = self.descriptor.replica_on(node).map(|place| place.replica);
+            let existing = self.descriptor.replica_on(node).map(|place| place.replica);
             let is_learner =
                 self.descriptor.replica_on(node).is_some_and(|place| place.role == ReplicaRole::Learner);
-            if let Some(replica) =
-                here.filter(|id| is_learner && to == Seat::Voter && self.raft.is_unheard(*id))
+            if let Some(replica) = existing
+                && is_learner
+                && to == Seat::Voter
+                && self.raft.is_unheard(replica)
             {
                 // Orders create only learners. One that has never responded may not exist yet, and could not be
                 // created once it is a voter.
-                return Err(bad(format!("{replica} on node {node} has not responded yet: promote it later")));
+                return Err(bad_change(format!(
+                    "{replica} on node {node} has not responded yet: promote it later"
+                )));
             }
-            planned.push(match (to, here) {
+            planned.push(match (to, existing) {
                 (Seat::Voter, Some(replica)) => Change::AddVoter(replica),
                 (Seat::Learner, Some(replica)) => Change::AddLearner(replica),
                 (Seat::Vacant, Some(replica)) => Change::Remove(replica),
                 (Seat::Learner, None) => {
                     let next = self.descriptor.next_replica_id + newcomers.len() as u64;
-                    let replica = ReplicaId::new(next).ok_or_else(|| bad("no replica id is left".into()))?;
+                    let replica =
+                        ReplicaId::new(next).ok_or_else(|| bad_change("no replica id is left".into()))?;
                     newcomers.push((replica, node));
                     Change::AddLearner(replica)
                 }
                 (Seat::Voter, None) => {
-                    return Err(bad(format!("node {node} has no replica: it must join as a learner first")));
+                    return Err(bad_change(format!(
+                        "node {node} has no replica: it must join as a learner first"
+                    )));
                 }
                 (Seat::Vacant, None) => return Err(Refusal::NotAMember { node }),
             });
@@ -167,7 +181,7 @@ impl Replica {
             change.to == Seat::Voter || role == Some(ReplicaRole::Voter)
         };
         if changes.len() > 1 && !changes.iter().any(touches_voter) {
-            return Err(never("learners must be added or removed one at a time".into()));
+            return Err(bad_command("learners must be added or removed one at a time".into()));
         }
         Ok((planned, newcomers))
     }
@@ -187,19 +201,23 @@ impl Replica {
             self.descriptor.with_membership(&membership, &decode_newcomers(&context)?)
         });
         let Some(next) = next else {
-            let why = format!("the membership at {} doesn't fit {:?}", entry.mark, self.descriptor);
+            let why = format!("the membership at {} does not match {:?}", entry.mark, self.descriptor);
             self.break_down(why);
             return;
         };
 
         for place in &*self.descriptor.replicas {
             if next.node_of(place.replica).is_none() {
-                let farewell = Farewell { replica: place.replica, node: place.node, left: FAREWELLS };
-                self.work.farewells.push(farewell);
+                let notice = RemovalNotice {
+                    replica: place.replica,
+                    node: place.node,
+                    sends_left: REMOVAL_NOTICE_SENDS,
+                };
+                self.work.removal_notices.push(notice);
             }
         }
-        let surplus = self.work.farewells.len().saturating_sub(FAREWELLS_MAX);
-        self.work.farewells.drain(..surplus);
+        let surplus = self.work.removal_notices.len().saturating_sub(REMOVAL_NOTICES_MAX);
+        self.work.removal_notices.drain(..surplus);
 
         let Mark { term, index } = entry.mark;
         let before = self.descriptor.replicas.clone();
@@ -218,12 +236,12 @@ impl Replica {
     /// - A change in its log, which may never be committed, decides who gets the requests.
     ///
     /// After a split, the other members may also have to be told that the shard exists (see `split/child.rs`).
-    pub(crate) fn is_unled(&self) -> bool {
+    pub(crate) fn may_have_missed_removal(&self) -> bool {
         let membership = self.raft.membership();
-        let asks_all = membership.is_voter(self.id)
+        let campaign_reaches_all = membership.is_voter(self.id)
             && membership.learners.is_empty()
             && self.raft.membership_index() <= self.applied.index;
-        self.raft.leader().is_none() && (!asks_all || self.descriptor.has_split())
+        self.raft.leader().is_none() && (!campaign_reaches_all || self.descriptor.has_split())
     }
 
     /// Whether the membership is settled, so that no entry in the log will change it.
@@ -238,7 +256,7 @@ impl Replica {
     ///
     /// A leader's snapshot may predate the replica that installs it. Its descriptor does not list that replica
     /// *yet*, which does not count as a removal.
-    pub(crate) fn is_to_leave(&self) -> bool {
+    pub(crate) fn should_leave(&self) -> bool {
         self.takes_part()
             && !self.incoming.is_installing()
             && !self.raft.is_leader()
@@ -253,11 +271,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newcomers_come_back_as_written() {
+    fn newcomers_round_trip_and_malformed_bytes_are_rejected() {
         let rows = [(4, 40), (5, 50)].map(|(id, node)| (ReplicaId::new(id).expect("not 0"), NodeId(node)));
         let bytes = encode_newcomers(&rows);
         assert_eq!(decode_newcomers(&bytes).as_deref(), Some(&rows[..]));
         assert_eq!(decode_newcomers(&bytes[1..]), None);
-        assert_eq!(decode_newcomers(&[0; 16]), None, "replica 0");
+        assert_eq!(decode_newcomers(&[0; 16]), None, "0 is not a valid replica id");
     }
 }

@@ -38,11 +38,11 @@ impl Replica {
     ) {
         self.work.prereading.take_if(|waiting| *waiting == id);
         // The command was rejected meanwhile if the replica stopped leading.
-        let Some(held) = self.work.held.pop_front_if(|(first, _)| *first == id) else { return };
-        self.work.held_bytes -= held.1.len();
+        let Some((_, command)) = self.work.held.pop_front_if(|(first, _)| *first == id) else { return };
+        self.work.held_bytes -= command.len();
         let proposed = match error {
             Some(reason) => Err(Refusal::Unavailable { reason }),
-            None => self.propose_command(now, held, outbox),
+            None => self.propose_command(now, id, command, outbox),
         };
         if let Err(refusal) = proposed {
             outbox.answer(id, Answer::Refused(refusal));

@@ -15,11 +15,11 @@
 //! term 4, both proposals have definitely failed, and their callers can safely retry.
 
 use crate::request::RequestId;
-use floe_raft::{Index, Mark, Part, Planted, ShortQueue, Term, is_planted};
+use floe_raft::{Index, Mark, Part, ShortQueue, Term, if_planted};
 
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum ProposalOutcome {
     /// Its own entry was applied.
     Applied,
     /// Another leader's entry took its index.
@@ -47,22 +47,34 @@ impl Part for Proposals {
 impl Proposals {
     /// Adds a proposal. It takes O(1), except for the first proposals after the leadership was lost and regained.
     pub(crate) fn push(&mut self, mark: Mark, id: RequestId) {
-        let is_overtaken = self.waiting.last().is_some_and(|(last, _)| last.index > mark.index);
-        let at = is_overtaken.then(|| self.waiting.partition_point(|(other, _)| other.index <= mark.index));
-        self.waiting.push((mark, id));
-        if let Some(at) = at {
-            self.waiting[at..].rotate_right(1);
+        debug_assert!(
+            mark.term >= self.settled_before,
+            "proposal {mark} in a term before {}",
+            self.settled_before
+        );
+        let is_in_order = self.waiting.last().is_none_or(|(last, _)| last.index <= mark.index);
+        if is_in_order {
+            self.waiting.push((mark, id));
+            return;
         }
+
+        // Proposals of an earlier leadership are still waiting at later indexes, so insert this one before them.
+        let position = self.waiting.partition_point(|(other, _)| other.index <= mark.index);
+        self.waiting.push((mark, id));
+        self.waiting[position..].rotate_right(1);
     }
 
     /// Returns the next proposal that the applied entry settles. Call it until it returns `None`.
-    pub(crate) fn settle(&mut self, applied: Mark) -> Option<(RequestId, Fate)> {
+    pub(crate) fn settle(&mut self, applied: Mark) -> Option<(RequestId, ProposalOutcome)> {
         let Some((mark, id)) = self.waiting.pop_if(|(mark, _)| mark.index <= applied.index) else {
-            return self.settle_older_term(applied.term).map(|id| (id, Fate::Overwritten));
+            return self.settle_older_term(applied.term).map(|id| (id, ProposalOutcome::Overwritten));
         };
         assert!(mark.index == applied.index, "proposal {mark} was skipped: {applied} is applied");
-        let is_own = mark == applied || is_planted(Planted::AnswerByIndex);
-        Some((id, if is_own { Fate::Applied } else { Fate::Overwritten }))
+        if mark == applied {
+            return Some((id, ProposalOutcome::Applied));
+        }
+        if_planted!(Planted::AnswerByIndex => return Some((id, ProposalOutcome::Applied)));
+        Some((id, ProposalOutcome::Overwritten))
     }
 
     /// Removes one proposal of an earlier term. `settled_before` avoids searching the queue again once none is
@@ -71,12 +83,13 @@ impl Proposals {
         if term <= self.settled_before {
             return None;
         }
-        let older = self.waiting.iter().position(|(mark, _)| mark.term < term);
-        if older.is_none() {
+        let Some(position) = self.waiting.iter().position(|(mark, _)| mark.term < term) else {
             self.settled_before = term;
-        }
-        self.waiting[..=older?].rotate_right(1);
-        self.waiting.pop_if(|_| true).map(|(_, id)| id)
+            return None;
+        };
+        // Move it to the front, which keeps the others in order.
+        self.waiting[..=position].rotate_right(1);
+        self.waiting.pop_if(|(mark, _)| mark.term < term).map(|(_, id)| id)
     }
 
     /// Returns the next proposal at or below `to`, whose entry a leader's snapshot has skipped. Call it until it
@@ -95,21 +108,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_later_term_replaced_is_settled_without_waiting_for_its_index() {
+    fn entry_of_later_term_settles_all_proposals_of_earlier_terms() {
         let mut proposals = Proposals::default();
         for (term, index) in [(2, 9), (2, 10), (2, 11), (2, 12), (5, 10), (5, 11)] {
             proposals.push(Mark::new(term, index), RequestId(term * 100 + index));
         }
         let mut settle = |applied| {
             let settled = std::iter::from_fn(|| proposals.settle(applied));
-            settled.map(|(id, fate)| (id.0, fate)).collect::<Vec<_>>()
+            settled.map(|(id, outcome)| (id.0, outcome)).collect::<Vec<_>>()
         };
-        assert_eq!(settle(Mark::new(2, 9)), [(209, Fate::Applied)]);
-        let replaced = [210, 211, 212].map(|id| (id, Fate::Overwritten));
+        assert_eq!(settle(Mark::new(2, 9)), [(209, ProposalOutcome::Applied)]);
+        let replaced = [210, 211, 212].map(|id| (id, ProposalOutcome::Overwritten));
         let mut at_10 = settle(Mark::new(5, 10));
         at_10.sort_unstable_by_key(|(id, _)| *id);
-        assert_eq!(at_10, [&replaced[..], &[(510, Fate::Applied)]].concat());
-        assert_eq!(settle(Mark::new(5, 11)), [(511, Fate::Applied)]);
+        assert_eq!(at_10, [&replaced[..], &[(510, ProposalOutcome::Applied)]].concat());
+        assert_eq!(settle(Mark::new(5, 11)), [(511, ProposalOutcome::Applied)]);
         assert_eq!(proposals.len(), 0);
     }
 }

@@ -8,11 +8,11 @@
 //!
 //! - `base.flushed <= applied`, by index.
 //! - The in-memory Raft log begins at or before `base.flushed`, so that a [`crate::LogWrite::Reset`] can be built
-//!   from it. For a busy shard this holds only right after a snapshot (see `snapshot/log_cut.rs`).
+//!   from it. For a busy shard this holds only right after a snapshot (see `snapshot/log_truncation.rs`).
 //! - The machine holds the state at `applied`, unless the replica is [`Lifecycle::Broken`] or its state is lost
 //!   (see `repair.rs`).
 
-use super::detach::Attached;
+use super::detach::AttachedEntries;
 use super::proposals::Proposals;
 use super::work::{OwnRecord, Work};
 use super::{Routes, SystemState};
@@ -34,10 +34,7 @@ use crate::snapshot::{Incoming, SaveState};
 use crate::split::SPLIT_VERSION;
 use crate::transaction::{STEP_VERSION, StepEntry};
 use bytes::Bytes;
-use floe_raft::{
-    Bug, Entry, EntryKind, Index, Lazy, Mark, Nanos, Planted, Raft, ReplicaId, Term, WriteId, if_planted,
-    is_planted,
-};
+use floe_raft::{Entry, EntryKind, Index, Lazy, Mark, Nanos, Raft, ReplicaId, Term, WriteId, if_planted};
 use std::num::NonZeroU64;
 
 /// Marks the ids of writes that come from this crate and not from Raft, whose ids never get this high.
@@ -53,7 +50,7 @@ pub(crate) const ADMIN_VERSION: u8 = 1;
 pub(crate) const LACKS_SESSIONS: &str =
     "the state machine has files and lacks `flush_with` and `newer_results`";
 
-/// The stages of a replica's life. Only a running replica sends or receives messages.
+/// The stages that a replica goes through. Only a running replica sends or receives messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
     /// Its first record is not durable yet.
@@ -62,7 +59,7 @@ pub(crate) enum Lifecycle {
     Running,
     /// It was removed from the shard, and is destroyed once its tombstone is durable.
     Leaving,
-    /// It has stopped because its state is unusable; [`Work::broken`] says why. A restart recovers what was
+    /// It has stopped because its state is unusable; [`Work::broken_reason`] says why. A restart recovers what was
     /// durable.
     Broken,
 }
@@ -119,7 +116,7 @@ pub(crate) struct Replica {
     pub(crate) leads: bool,
     /// The sweep of idle replicas will visit it (`table/idle_sweep.rs`).
     pub(crate) awaits_sweep: bool,
-    pub(crate) attached: Attached,
+    pub(crate) attached: AttachedEntries,
     /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
     pub(crate) unreported_frame: Option<NonZeroU64>,
     pub(crate) routes: Routes,
@@ -214,7 +211,7 @@ impl Replica {
             led_term: 0,
             owes_releases: false,
             apply_to: state.flushed.index,
-            attached: Attached::default(),
+            attached: AttachedEntries::default(),
             save: SaveState::default(),
             incoming: Incoming::default(),
         }
@@ -233,7 +230,7 @@ impl Replica {
     pub(crate) fn needs_watching(&self) -> bool {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
-            || self.work.is_unborn
+            || self.work.awaits_first_snapshot
             || self.work.merge.is_under_way()
             || !self.work.outgoing.is_idle()
     }
@@ -241,8 +238,8 @@ impl Replica {
     fn has_transfer_or_change(&self) -> bool {
         self.work.outgoing.has_transfers()
             || self.incoming.is_receiving()
-            || self.work.handing_over.is_some()
-            || self.work.asked_change.is_some()
+            || self.work.leadership_transfer.is_some()
+            || self.work.requested_change.is_some()
             || self.work.moving.is_some()
     }
 
@@ -267,7 +264,7 @@ impl Replica {
     /// Stops the replica until the node restarts.
     pub(crate) fn break_down(&mut self, why: String) {
         self.lifecycle = Lifecycle::Broken;
-        self.work.broken = why;
+        self.work.broken_reason = why;
     }
 
     /// Stops the replica and writes its tombstone. Its files are deleted once the tombstone is durable.
@@ -318,7 +315,7 @@ impl Replica {
     /// Returns the reason why the replica must stop at this entry, if there is one. For example, a later release
     /// may have written the entry, and other replicas may apply it in a way that this build does not know.
     #[inline]
-    pub(crate) fn obstacle(&self, entry: &Entry) -> Option<String> {
+    pub(crate) fn reason_to_stop(&self, entry: &Entry) -> Option<String> {
         let Entry { mark, kind, version, data } = entry;
         let known = match kind {
             EntryKind::Command => CommandHead::VERSION_MAX,
@@ -342,8 +339,11 @@ impl Replica {
         }
 
         let is_stamped = || CommandHead::split(data).is_some_and(|(head, _)| head.stamp.is_some());
-        (*kind == EntryKind::Command && *version > COMMAND_VERSION && is_stamped() && !self.keeps_sessions())
-            .then(|| format!("entry {mark} is an exactly-once write, but {LACKS_SESSIONS}"))
+        if *kind == EntryKind::Command && *version > COMMAND_VERSION && is_stamped() && !self.keeps_sessions()
+        {
+            return Some(format!("entry {mark} is an exactly-once write, but {LACKS_SESSIONS}"));
+        }
+        None
     }
 
     /// Whether the session table survives a crash between a flush and the WAL record that refers to it.
@@ -367,7 +367,9 @@ impl Replica {
     /// Whether the descriptor is settled, so that no entry in the log will change it.
     pub(crate) fn has_final_descriptor(&self) -> bool {
         self.has_final_members()
-            && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION].iter().any(|&it| self.has_unapplied(it))
+            && ![ADMIN_VERSION, SPLIT_VERSION, OWNERSHIP_VERSION]
+                .iter()
+                .any(|&version| self.has_unapplied(version))
     }
 
     /// Whether the replica may be a voter that was created without a state (see `split/child.rs`).
@@ -406,15 +408,15 @@ impl Replica {
 
     fn queue_record(&mut self, record: OwnRecord, on_durable: Option<OnDurable>) {
         self.work.own_records.push(record);
-        if let Some(what) = on_durable {
-            self.work.own_writes.push_back((WriteId(OWN_WRITE | u64::from(self.own_write_next)), what));
+        if let Some(action) = on_durable {
+            self.work.own_writes.push_back((WriteId(OWN_WRITE | u64::from(self.own_write_next)), action));
             self.own_write_next = self.own_write_next.wrapping_add(1);
         }
     }
 
     /// Rewrites the replica's complete durable state, which makes its earlier WAL records obsolete.
     pub(crate) fn write_reset(&mut self, on_durable: Option<OnDurable>) {
-        assert!(self.has_base_at_hand(), "{}: a reset would drop the snapshot in the WAL", self.shard);
+        assert!(self.can_write_reset(), "{}: a reset would drop the snapshot in the WAL", self.shard);
         let state = Box::new(self.state());
         let record = match self.work.wal_snapshot.clone() {
             Some(snapshot) => OwnRecord::WithSnapshot(state, snapshot),
@@ -433,8 +435,9 @@ impl Replica {
                     OwnRecord::WithSnapshot(state, snapshot) => sink.write_with_snapshot(state, snapshot),
                 }
             }
-            let last = self.work.own_writes.back();
-            out.persists.extend(last.map(|&(write, _)| PersistToken { shard: self.shard, write }));
+            if let Some(&(write, _)) = self.work.own_writes.back() {
+                out.persists.push(PersistToken { shard: self.shard, write });
+            }
         }
     }
 
@@ -455,10 +458,10 @@ impl Replica {
         let routes = others.filter_map(|(replica, node)| Some((replica, peers.route(node, shard)?)));
         // If the state is lost, the descriptor may be too old to list the leader, so keep the route that was
         // learned.
-        let leader = self.raft.leader().filter(|_| self.is_lost());
-        let leader = leader.and_then(|id| Some((id, self.routes.to(id)?)));
-        self.routes = Routes { all: routes.collect(), since: self.raft.membership_index() };
-        if let Some((id, addr)) = leader {
+        let leader = if self.is_lost() { self.raft.leader() } else { None };
+        let leader_route = leader.and_then(|id| Some((id, self.routes.to(id)?)));
+        self.routes = Routes { all: routes.collect(), membership_index: self.raft.membership_index() };
+        if let Some((id, addr)) = leader_route {
             self.routes.learn(id, addr, &self.descriptor);
         }
     }
@@ -479,6 +482,18 @@ impl Replica {
     /// Records that the next entry, which has `size` bytes, was applied.
     #[inline]
     pub(crate) fn record_applied(&mut self, mark: Mark, size: usize) {
+        debug_assert!(
+            mark.index == self.applied.index + 1,
+            "{}: {mark} applied after {}",
+            self.shard,
+            self.applied
+        );
+        debug_assert!(
+            mark.index <= self.apply_to,
+            "{}: {mark} applied, but only {} is committed",
+            self.shard,
+            self.apply_to
+        );
         self.applied = mark;
         self.save.unsaved_bytes += size;
         self.attached.add(mark, &mut self.raft);
@@ -488,12 +503,14 @@ impl Replica {
     /// previous state. A former leader's locks and polls end with its term, and [`Replica::skip_proposals`] answers its
     /// callers.
     pub(crate) fn on_restored(&mut self, mark: Mark, system: SystemState, descriptor: Descriptor) {
+        debug_assert!(
+            mark.index >= self.applied.index,
+            "{}: snapshot {mark} is behind applied {}",
+            self.shard,
+            self.applied
+        );
         self.applied = mark;
-        // A former leader knows since when its old rows were unchanged. That says nothing about the new rows, and a
-        // transaction that relied on it could combine them with an older read from another shard.
-        if !Bug::AgeOutlastsSnapshot.is_planted() {
-            self.applied_by = Nanos::MAX;
-        }
+        self.forget_publication_time();
         // The snapshot covers the entries that waited to be applied, so a job that reads rows for them is obsolete.
         self.apply_to = mark.index;
         self.work.fetching = None;
@@ -504,12 +521,20 @@ impl Replica {
         self.change_descriptor(descriptor);
     }
 
+    /// A former leader knows since when its old rows were unchanged. That says nothing about the rows of a snapshot,
+    /// and a transaction that relied on it could combine them with an older read from another shard.
+    fn forget_publication_time(&mut self) {
+        if_planted!(Bug::AgeOutlastsSnapshot => return);
+        self.applied_by = Nanos::MAX;
+    }
+
     /// Applies an entry that is not a command. Call it after [`Replica::record_applied`].
     pub(crate) fn apply_other(&mut self, entry: &Entry, outbox: &mut TurnOutbox) {
         match entry.kind {
             EntryKind::Admin if entry.version <= ADMIN_VERSION => {
-                let next = Descriptor::decode(&entry.data).ok().filter(|it| it.may_replace(&self.descriptor));
-                if let Some(next) = next {
+                if let Ok(next) = Descriptor::decode(&entry.data)
+                    && next.may_replace(&self.descriptor)
+                {
                     self.change_descriptor(next);
                 }
             }
@@ -547,7 +572,6 @@ impl Replica {
         let index = entry.mark.index;
         let at = self.system.ownership.versioned(entry.mark);
         let version = at.index;
-        let is_blocked = || self.system.locks.is_there() && self.system.locks.blocks(payload);
         let is_step = entry.version >= STEP_VERSION;
         let mut sums = Vec::new();
         let applied = if !is_routed_right {
@@ -559,12 +583,14 @@ impl Replica {
                 return Applied::Command(CommandResult::Malformed);
             };
             applied
-        } else if is_blocked() && !Bug::LocksTestedOnEntry.is_planted() {
+        } else if is_blocked_by_lock(&self.system, payload) {
             Applied::Locked
         } else {
             let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
             let is_written = matches!(applied, Applied::Command(CommandResult::Written));
-            if is_written && (self.leads || !Bug::OnlyLeaderRecords.is_planted()) {
+            let mut should_record = is_written;
+            if_planted!(Bug::OnlyLeaderRecords if is_written && !self.leads => should_record = false);
+            if should_record {
                 self.last_write = version;
                 record_write(&mut self.system, &*self.machine, version, payload);
             }
@@ -611,7 +637,20 @@ impl Replica {
         descriptor: Bytes,
         len: Option<NonZeroU64>,
     ) -> u64 {
-        self.base.descriptor = (descriptor != self.descriptor.encode()).then(|| Box::new(descriptor));
+        debug_assert!(
+            generation > self.base.generation,
+            "{}: snapshot {generation} replaces the newer {}",
+            self.shard,
+            self.base.generation
+        );
+        debug_assert!(
+            mark.index <= self.applied.index,
+            "{}: snapshot {mark} is beyond applied {}",
+            self.shard,
+            self.applied
+        );
+        let is_current = descriptor == self.descriptor.encode();
+        self.base.descriptor = if is_current { None } else { Some(Box::new(descriptor)) };
         self.base.flushed = mark;
         self.base.snapshot_len = len;
         self.set_wal_snapshot(None);
@@ -645,9 +684,18 @@ fn entry_after(raft: &Raft, applied: Mark, shard: ShardId) -> &Entry {
         .unwrap_or_else(|| panic!("{shard}: the entry after {applied} is gone from the log"))
 }
 
+/// Whether a transaction has locked a key of the command.
+#[inline]
+fn is_blocked_by_lock(system: &Lazy<SystemState>, payload: &[u8]) -> bool {
+    let is_blocked = system.locks.is_there() && system.locks.blocks(payload);
+    if_planted!(Bug::LocksTestedOnEntry if is_blocked => return false);
+    is_blocked
+}
+
+/// Passes a command to the machine. If the machine lacks rows for it, the result is the job that fetches them.
 fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> Applied {
-    let anywhere = is_planted(Planted::RangeNotChecked).then(KeyRange::all);
-    match machine.apply(at, payload, anywhere.as_ref().unwrap_or(range)) {
+    if_planted!(Planted::RangeNotChecked => return crate::planted::execute_in_any_range(machine, at, payload));
+    match machine.apply(at, payload, range) {
         CommandResult::Pending => Applied::Awaits(machine.fetch()),
         result => Applied::Command(result),
     }

@@ -7,8 +7,8 @@
 //! `multi_raft/submit.rs` calls this code when a request arrives, and `multi_raft/turn.rs` when entries are
 //! applied.
 
-use super::proposals::Fate;
-use super::reads::{Confirmed, PendingRead, Reading};
+use super::proposals::ProposalOutcome;
+use super::reads::{PendingRead, Reading, RoundStatus};
 use super::replica::{Applied, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
@@ -20,12 +20,12 @@ use crate::ownership::Service;
 use crate::request::{Answer, BusyReason, Consistency, Query, Refusal, RequestId, UnknownReason, Versioned};
 use crate::transaction::{Participant, STEP_VERSION};
 use bytes::Bytes;
-use floe_raft::{EntryKind, Index, Leadership, Nanos, Planted, Ready, Refused, if_planted, is_planted};
+use floe_raft::{EntryKind, Index, Leadership, Nanos, Ready, Refused, if_planted};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A command that may have to wait for a later turn, with its request.
-pub(super) type Held = (RequestId, Bytes);
+pub(super) type HeldCommand = (RequestId, Bytes);
 
 impl Replica {
     pub(crate) fn check_leads(&self) -> Result<(), Refusal> {
@@ -39,7 +39,7 @@ impl Replica {
             return Err(malformed("the command is shorter than its header".to_owned()));
         };
         if head.stamp.is_some() && !self.keeps_sessions() {
-            return Err(malformed(format!("exactly-once writes aren't possible here: {LACKS_SESSIONS}")));
+            return Err(malformed(format!("exactly-once writes are not supported here: {LACKS_SESSIONS}")));
         }
         if !self.serves(head.range_epoch) {
             return Err(self.descriptor.wrong_epoch());
@@ -52,11 +52,14 @@ impl Replica {
             // A step was built or checked by a node, and every replica validates it when it applies it.
             return self.check_takes_transactions();
         }
-        self.machine.check(payload, &self.descriptor.range).or_else(|bad| match bad {
-            BadPayload::OutOfRange if is_planted(Planted::RangeNotChecked) => Ok(()),
-            BadPayload::OutOfRange => Err(self.descriptor.out_of_range()),
-            BadPayload::Malformed(reason) => Err(malformed(reason)),
-        })
+        match self.machine.check(payload, &self.descriptor.range) {
+            Ok(()) => Ok(()),
+            Err(BadPayload::OutOfRange) => {
+                if_planted!(Planted::RangeNotChecked => return Ok(()));
+                Err(self.descriptor.out_of_range())
+            }
+            Err(BadPayload::Malformed(reason)) => Err(malformed(reason)),
+        }
     }
 
     /// Appends an entry to the Raft log, and records that request `id` waits for its outcome.
@@ -85,8 +88,8 @@ impl Replica {
         let fits = self.fits_turn(&command, config.turn_bytes_max) && self.work.held.is_empty();
         // Writes to the meta shard are never held. The placement driver waits for no answer, so it would not notice
         // if a held write were rejected later.
-        if self.shard == ShardId::META || fits && !self.start_preread(id, &command, outbox) {
-            return self.propose_command(now, (id, command), outbox);
+        if self.shard == ShardId::META || (fits && !self.start_preread(id, &command, outbox)) {
+            return self.propose_command(now, id, command, outbox);
         }
         if self.work.held_bytes + command.len() > config.raft.uncommitted_bytes_max {
             return Err(Refusal::Busy(BusyReason::UncommittedBytes));
@@ -110,9 +113,9 @@ impl Replica {
             if self.raft.is_leader() && self.start_preread(id, &command, outbox) {
                 return;
             }
-            let held = self.work.held.pop_front().expect("the front was just looked at");
-            self.work.held_bytes -= held.1.len();
-            if let Err(refusal) = self.propose_command(now, held, outbox) {
+            self.work.held.pop_front();
+            self.work.held_bytes -= command.len();
+            if let Err(refusal) = self.propose_command(now, id, command, outbox) {
                 outbox.answer(id, Answer::Refused(refusal));
             }
         }
@@ -126,14 +129,18 @@ impl Replica {
     pub(super) fn propose_command(
         &mut self,
         now: Nanos,
-        (id, command): Held,
+        id: RequestId,
+        command: Bytes,
         outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let version = CommandHead::version_of(&command);
         if self.has_transactions() || version > STEP_VERSION {
             self.check_leads()?;
             // If the command does not pass, the participant has taken it over and will answer or resubmit it.
-            if !self.with_participant(now, outbox, |it, cx| it.pass_command(id, &command, cx))? {
+            let has_passed = self.with_participant(now, outbox, |participant, cx| {
+                participant.pass_command(id, &command, cx)
+            })?;
+            if !has_passed {
                 return Ok(());
             }
             self.propose_deferred_cleanups(now, outbox);
@@ -148,20 +155,20 @@ impl Replica {
     #[inline]
     pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut TurnOutbox, out: &mut Output) {
         while self.proposals.is_there()
-            && let Some((id, fate)) = self.proposals.settle(self.applied)
+            && let Some((id, outcome)) = self.proposals.settle(self.applied)
         {
-            outbox.stats.commits += u64::from(fate == Fate::Applied);
-            let answer = match fate {
+            outbox.stats.commits += u64::from(outcome == ProposalOutcome::Applied);
+            let answer = match outcome {
                 // A lock entered the log ahead of the command, which therefore had no effect. Queue it again.
-                Fate::Applied if matches!(applied, Applied::Locked) => {
+                ProposalOutcome::Applied if matches!(applied, Applied::Locked) => {
                     let entry = self.raft.entry(self.applied.index).expect("it was just applied");
                     self.hold(id, entry.data.clone());
                     continue;
                 }
-                Fate::Applied => {
+                ProposalOutcome::Applied => {
                     self.answer_for(applied, self.system.ownership.versioned(self.applied).index)
                 }
-                Fate::Overwritten => Answer::Refused(Refusal::Overwritten),
+                ProposalOutcome::Overwritten => Answer::Refused(Refusal::Overwritten),
             };
             if self.work.participant.has_leader_locks() {
                 self.work.participant.on_answered(id, &answer);
@@ -186,9 +193,11 @@ impl Replica {
     pub(crate) fn fail_requests(&mut self, now: Nanos, outbox: &mut TurnOutbox) {
         self.with_participant(now, outbox, Participant::check_term);
         let work = &mut *self.work;
-        let waiting = work.held.drain(..).map(|(id, _)| id).chain(work.reads.drain().map(|read| read.id));
-        let waiting = waiting.chain(work.handing_over.take().map(|(id, _)| id));
-        for id in waiting.chain(work.asked_change.take().and_then(|asked| asked.id)) {
+        let held = work.held.drain(..).map(|(id, _)| id);
+        let reads = work.reads.drain().map(|read| read.id);
+        let transfer = work.leadership_transfer.take().map(|(id, _)| id);
+        let member_change = work.requested_change.take().and_then(|change| change.id);
+        for id in held.chain(reads).chain(transfer).chain(member_change) {
             outbox.answer(id, Answer::Refused(Refusal::NotLeader { leader: None }));
         }
         work.held_bytes = 0;
@@ -251,39 +260,47 @@ impl Replica {
     /// Serves a read from the current state. Returns `None` if the answer follows later, because the read waits for
     /// budget, a lock or a job, or because its reply is an `Event`.
     pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut TurnOutbox) -> Option<Answer> {
-        if !outbox.read_budget.has_room() && read.reading.brings_rows() {
+        if !outbox.read_budget.has_room() && read.reading.returns_rows() {
             outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
             return None;
         }
 
-        let passed = match self.check_read(&read) {
-            Err(refusal) if !is_planted(Planted::EpochCheckedOnEntry) => Err(refusal),
-            _ if matches!(&read.reading, Reading::Leader(request) if request.may_wait()) => {
-                let served = self
-                    .check_leads()
-                    .and_then(|()| self.with_participant(now, outbox, |it, cx| it.serve_in_line(read, cx)));
-                return served.err().map(Answer::Refused);
+        let mut checked = self.check_read(&read);
+        if_planted!(Planted::EpochCheckedOnEntry if checked.is_err() => checked = Ok(()));
+        if let Err(refusal) = checked {
+            return Some(count_read(Answer::Refused(refusal), outbox));
+        }
+
+        // A request that may have to queue behind other transactions is served by the participant.
+        if matches!(&read.reading, Reading::Leader(request) if request.may_wait()) {
+            if let Err(refusal) = self.check_leads() {
+                return Some(Answer::Refused(refusal));
             }
-            _ if self.has_transactions() => {
-                self.with_participant(now, outbox, |it, cx| it.pass_read(read, cx)).transpose()?
+            let served =
+                self.with_participant(now, outbox, |participant, cx| participant.serve_in_line(read, cx));
+            return served.err().map(Answer::Refused);
+        }
+
+        let PendingRead { id, reading, .. } = if self.has_transactions() {
+            match self.with_participant(now, outbox, |participant, cx| participant.pass_read(read, cx)) {
+                Ok(Some(read)) => read,
+                // The read waits for a lock, and the participant has taken it over.
+                Ok(None) => return None,
+                Err(refusal) => return Some(count_read(Answer::Refused(refusal), outbox)),
             }
-            _ => Ok(read),
+        } else {
+            read
         };
 
-        let answer = match passed.map(|read| (read.id, read.reading)) {
-            Err(refusal) => Answer::Refused(refusal),
-            Ok((id, Reading::Leader(request))) => {
-                return self
-                    .serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox)
-                    .err()
-                    .map(Answer::Refused);
+        let answer = match reading {
+            Reading::Leader(request) => {
+                let served = self.serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox);
+                return served.err().map(Answer::Refused);
             }
-            Ok((id, Reading::Query(query))) => self.read(id, query, outbox)?,
-            Ok((id, Reading::Own { key, payload })) => self.query(id, &key, &payload, outbox)?,
+            Reading::Query(query) => self.read(id, query, outbox)?,
+            Reading::Own { key, payload } => self.query(id, &key, &payload, outbox)?,
         };
-        outbox.stats.reads += 1;
-        outbox.read_budget.spend(answer.row_bytes());
-        Some(answer)
+        Some(count_read(answer, outbox))
     }
 
     /// Runs a get or a scan. Returns `None` if it may block on the disk, in which case a job runs it.
@@ -319,10 +336,10 @@ impl Replica {
         out: &mut Output,
     ) {
         for read in ready.reads.iter() {
-            self.work.reads.set(read.context, Confirmed::At(read.index));
+            self.work.reads.set_status(read.context, RoundStatus::ConfirmedAt(read.index));
         }
         for &context in ready.reads_dropped.iter() {
-            self.work.reads.set(context, Confirmed::Dropped);
+            self.work.reads.set_status(context, RoundStatus::Dropped);
         }
         while self.work.reads.len() > 0
             && let Some((read @ PendingRead { id, .. }, may_serve)) = self.work.reads.pop(self.applied.index)
@@ -343,7 +360,7 @@ impl Replica {
     }
 
     /// Redirects the reads that wait for entries to other replicas, because this one is not catching up.
-    pub(crate) fn turn_reads_away(&mut self, outbox: &mut TurnOutbox) {
+    pub(crate) fn redirect_reads(&mut self, outbox: &mut TurnOutbox) {
         while let Some((read, _)) = self.work.reads.pop(Index::MAX) {
             outbox.answer(read.id, Answer::Refused(Refusal::AskAnother { shard: self.shard }));
         }
@@ -356,28 +373,34 @@ impl Replica {
 
     /// Starts a leadership transfer that a caller has requested. `Err` carries an answer that is available
     /// immediately.
-    pub(crate) fn hand_over(&mut self, now: Nanos, id: RequestId, to: NodeId) -> Result<(), Answer> {
+    pub(crate) fn request_leadership_transfer(
+        &mut self,
+        now: Nanos,
+        id: RequestId,
+        to: NodeId,
+    ) -> Result<(), Answer> {
         self.check_leads().map_err(Answer::Refused)?;
         let not_a_member = || Answer::Refused(Refusal::NotAMember { node: to });
         let target = self.descriptor.replica_on(to).ok_or_else(not_a_member)?.replica;
         if target == self.id {
             return Err(Answer::Done);
         }
-        if self.work.handing_over.is_some() {
+        if self.work.leadership_transfer.is_some() {
             return Err(Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
         }
         self.raft.transfer_leadership(now, target).map_err(|why| match why {
             Refused::NotAVoter => not_a_member(),
             why => Answer::Refused(self.descriptor.refusal(why)),
         })?;
-        self.work.handing_over = Some((id, target));
+        self.work.leadership_transfer = Some((id, target));
         Ok(())
     }
 
     /// Rejects the request for a leadership transfer if Raft has given up on the transfer.
-    pub(crate) fn check_hand_over(&mut self, outbox: &mut TurnOutbox) {
+    pub(crate) fn check_leadership_transfer(&mut self, outbox: &mut TurnOutbox) {
         let is_given_up = self.raft.is_leader() && self.raft.status().transfer_to.is_none();
-        if let Some((id, _)) = self.work.handing_over.take_if(|_| is_given_up) {
+        let request = &mut self.work.leadership_transfer;
+        if is_given_up && let Some((id, _)) = request.take() {
             outbox.answer(id, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
         }
     }
@@ -391,7 +414,10 @@ impl Replica {
             return self.raft.detach(self.applied.index + 1..self.raft.last_mark().index + 1);
         };
         self.head_starts = 0;
-        if let Some((id, target)) = self.work.handing_over.take_if(|_| !new.is_self) {
+        let request = &mut self.work.leadership_transfer;
+        if !new.is_self
+            && let Some((id, target)) = request.take()
+        {
             let answer = if leader == target {
                 Answer::Done
             } else {
@@ -400,4 +426,12 @@ impl Replica {
             outbox.callers.answer(id, answer, out);
         }
     }
+}
+
+/// Counts a finished read in the metrics and against the turn's budget, and passes its answer on.
+#[inline]
+fn count_read(answer: Answer, outbox: &mut TurnOutbox) -> Answer {
+    outbox.stats.reads += 1;
+    outbox.read_budget.spend(answer.row_bytes());
+    answer
 }

@@ -7,13 +7,13 @@ use floe_raft::{Index, ReplicaId};
 use std::sync::Arc;
 
 /// How far the number of routes may exceed the number of members, for senders that the descriptor does not list.
-const STRANGERS_MAX: usize = 16;
+const UNLISTED_SENDERS_MAX: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Routes {
     pub(super) all: Arc<[(ReplicaId, CoreAddr)]>,
     /// The index of the membership entry for which the routes were computed.
-    pub(crate) since: Index,
+    pub(crate) membership_index: Index,
 }
 
 impl Routes {
@@ -32,7 +32,7 @@ impl Routes {
     /// Records that a message of another replica came from `addr`. A replica that is missing from the descriptor
     /// can still be the leader, because the entry that adds it may not be applied here yet.
     pub(crate) fn learn(&mut self, replica: ReplicaId, addr: CoreAddr, descriptor: &Descriptor) {
-        if self.to(replica).is_none() && self.all.len() < descriptor.replicas.len() + STRANGERS_MAX {
+        if self.to(replica).is_none() && self.all.len() < descriptor.replicas.len() + UNLISTED_SENDERS_MAX {
             self.all = self.iter().copied().chain([(replica, addr)]).collect();
         }
     }

@@ -1,12 +1,12 @@
 //! [`Work`] holds everything that a replica has in progress apart from Raft and plain writes.
 //!
 //! Most replicas have none of it most of the time, so it is allocated on first write, and freed when the replica is
-//! idle again. A new field must be added to `is_empty`, or it may be freed while it is still in use.
+//! idle again. `is_empty` names every field, so that a new one cannot be freed while it is still in use.
 
-use super::members::{AskedChange, Farewell};
+use super::members::{RemovalNotice, RequestedChange};
 use super::reads::Reads;
 use super::replica::OnDurable;
-use super::requests::Held;
+use super::requests::HeldCommand;
 use crate::changes::ParkedPolls;
 use crate::output::{LogWrite, ShardState};
 use crate::ownership::Merge;
@@ -32,22 +32,22 @@ pub(crate) struct Work {
     /// Reads that wait for their read index.
     pub(crate) reads: Reads,
     /// Commands that wait to be proposed in a later turn, and their total size.
-    pub(crate) held: VecDeque<Held>,
+    pub(crate) held: VecDeque<HeldCommand>,
     pub(super) held_bytes: usize,
     /// The first held command, while a job reads its rows (`preread.rs`).
     pub(super) prereading: Option<RequestId>,
     /// The fetch that the entry after `applied` is waiting for.
     pub(crate) fetching: Option<Fetching>,
     /// Why the replica is [`super::replica::Lifecycle::Broken`], if it is.
-    pub(crate) broken: String,
+    pub(crate) broken_reason: String,
     /// What is wrong with the replica's state, until a snapshot replaces it.
     pub(crate) damage: Option<Box<Damage>>,
     /// The members that have asked for a repair, and until when they count as corrupt.
     pub(crate) damaged_members: BTreeMap<ReplicaId, Nanos>,
     /// The request that asked for a leadership transfer, and the transfer's target.
-    pub(super) handing_over: Option<(RequestId, ReplicaId)>,
+    pub(super) leadership_transfer: Option<(RequestId, ReplicaId)>,
     /// A membership change that cannot be proposed yet, for example because some voters have not responded.
-    pub(crate) asked_change: Option<AskedChange>,
+    pub(crate) requested_change: Option<RequestedChange>,
     /// The move that this replica carries out as the leader.
     pub(crate) moving: Option<Move>,
     /// The split that this replica prepares as the leader.
@@ -56,10 +56,10 @@ pub(crate) struct Work {
     pub(crate) splitting: Option<Box<Splitting>>,
     pub(crate) merge: Merge,
     /// The replica is a split child whose first snapshot is not saved yet.
-    pub(crate) is_unborn: bool,
+    pub(crate) awaits_first_snapshot: bool,
     pub(crate) outgoing: Outgoing,
     /// Removed replicas that this replica has to notify if it is the leader.
-    pub(crate) farewells: Vec<Farewell>,
+    pub(crate) removal_notices: Vec<RemovalNotice>,
     pub(crate) participant: Participant,
     pub(crate) polls: Option<Box<ParkedPolls>>,
 }
@@ -74,9 +74,9 @@ pub(crate) enum OwnRecord {
 /// The status of the job that loads the rows for a replica's next command.
 pub(crate) enum Fetching {
     /// The job with this token is running.
-    Runs(u64),
-    /// The job has failed, and will be retried at `again_at`.
-    Failed { why: String, again_at: Nanos },
+    Running(u64),
+    /// The job has failed, and will be retried at `retry_at`.
+    Failed { why: String, retry_at: Nanos },
 }
 
 impl Work {
@@ -97,18 +97,18 @@ impl Part for Work {
             held_bytes: 0,
             prereading: None,
             fetching: None,
-            broken: String::new(),
+            broken_reason: String::new(),
             damage: None,
             damaged_members: BTreeMap::new(),
-            handing_over: None,
-            asked_change: None,
+            leadership_transfer: None,
+            requested_change: None,
             moving: None,
             split_order: None,
             splitting: None,
             merge: Merge::IDLE,
-            is_unborn: false,
+            awaits_first_snapshot: false,
             outgoing: Outgoing::IDLE,
-            farewells: Vec::new(),
+            removal_notices: Vec::new(),
             participant: Participant::IDLE,
             polls: None,
         };
@@ -116,26 +116,51 @@ impl Part for Work {
     }
 
     fn is_empty(&self) -> bool {
-        self.own_records.is_empty()
-            && self.wal_snapshot.is_none()
-            && self.own_writes.is_empty()
-            && self.reads.len() == 0
-            && self.held.is_empty()
-            && self.prereading.is_none()
-            && self.fetching.is_none()
-            && self.broken.is_empty()
-            && self.damage.is_none()
-            && self.damaged_members.is_empty()
-            && self.handing_over.is_none()
-            && self.asked_change.is_none()
-            && self.moving.is_none()
-            && self.split_order.is_none()
-            && self.splitting.is_none()
-            && !self.merge.is_under_way()
-            && !self.is_unborn
-            && self.outgoing.is_idle()
-            && self.farewells.is_empty()
-            && self.participant.is_idle()
-            && self.polls.is_none()
+        let Self {
+            own_records,
+            wal_snapshot,
+            own_writes,
+            reads,
+            held,
+            held_bytes,
+            prereading,
+            fetching,
+            broken_reason,
+            damage,
+            damaged_members,
+            leadership_transfer,
+            requested_change,
+            moving,
+            split_order,
+            splitting,
+            merge,
+            awaits_first_snapshot,
+            outgoing,
+            removal_notices,
+            participant,
+            polls,
+        } = self;
+        debug_assert!(!held.is_empty() || *held_bytes == 0, "{held_bytes} bytes are held, but no command is");
+        own_records.is_empty()
+            && wal_snapshot.is_none()
+            && own_writes.is_empty()
+            && reads.len() == 0
+            && held.is_empty()
+            && prereading.is_none()
+            && fetching.is_none()
+            && broken_reason.is_empty()
+            && damage.is_none()
+            && damaged_members.is_empty()
+            && leadership_transfer.is_none()
+            && requested_change.is_none()
+            && moving.is_none()
+            && split_order.is_none()
+            && splitting.is_none()
+            && !merge.is_under_way()
+            && !awaits_first_snapshot
+            && outgoing.is_idle()
+            && removal_notices.is_empty()
+            && participant.is_idle()
+            && polls.is_none()
     }
 }

@@ -26,7 +26,7 @@
 
 use super::Peers;
 use crate::group::Replica;
-use crate::table::{Lap, ReadyQueue, ReplicaTable};
+use crate::table::{ReadyQueue, ReplicaTable, RoundRobinCursor};
 use floe_raft::{Config, LATE_MAX, Nanos, ReplicaId, RoleKind, mix};
 use std::collections::BTreeSet;
 
@@ -43,14 +43,14 @@ pub(crate) struct Elections {
     /// Replicas that are campaigning and can reach a majority.
     in_flight: BTreeSet<usize>,
     /// Replicas that have head starts left: see `queue_head_starts`.
-    starters: BTreeSet<usize>,
-    starters_lap: Lap,
+    with_head_start: BTreeSet<usize>,
+    head_start_cursor: RoundRobinCursor,
 }
 
 impl Elections {
     /// Registers a replica that has head starts to use.
-    pub(crate) fn add_starter(&mut self, slot: usize) {
-        self.starters.insert(slot);
+    pub(crate) fn add_head_start(&mut self, slot: usize) {
+        self.with_head_start.insert(slot);
     }
 
     /// Queues a replica whose election timer has expired. If it was already campaigning, that campaign has failed.
@@ -76,7 +76,7 @@ impl Elections {
 
     /// Prioritizes the replica's campaign, because a request for it has arrived. If the replica has forgotten its
     /// leader although its support is running, it rejoins that leader.
-    pub(crate) fn hurry(&mut self, slot: usize, table: &mut ReplicaTable) {
+    pub(crate) fn prioritize(&mut self, slot: usize, table: &mut ReplicaTable) {
         if self.waiting.contains(slot) {
             self.urgent.push(slot);
         }
@@ -90,15 +90,15 @@ impl Elections {
 
     /// Starts queued campaigns, urgent ones first, within the `limit` on campaigns in flight. Returns how many it
     /// started.
-    pub(super) fn hold(&mut self, limit: usize, peers: &Peers, table: &mut ReplicaTable) -> u64 {
+    pub(super) fn start_campaigns(&mut self, limit: usize, peers: &Peers, table: &mut ReplicaTable) -> u64 {
         let now = table.now();
         let free = limit.saturating_sub(self.in_flight.len());
-        let mut begun = 0;
-        while begun < free
+        let mut started = 0;
+        while started < free
             && let Some(slot) = self.urgent.pop().or_else(|| self.waiting.pop())
         {
             if table[slot].maybe_campaign(now) {
-                begun += 1;
+                started += 1;
                 let replica = &table[slot];
                 // Without a majority, further campaigns are pointless. The pass that runs when a peer returns
                 // schedules the next one.
@@ -110,7 +110,7 @@ impl Elections {
             }
             table.touch(slot);
         }
-        begun as u64
+        started as u64
     }
 
     /// Queues the campaigns of replicas that have a *head start*.
@@ -120,12 +120,12 @@ impl Elections {
     /// do not disturb an existing leader. They are retried with each heartbeat until a leader is known, another
     /// replica campaigns, or the head starts are used up.
     pub(super) fn queue_head_starts(&mut self, table: &ReplicaTable) {
-        for slot in self.starters_lap.next(|from| self.starters.range(from..).copied()) {
+        for slot in self.head_start_cursor.next(|from| self.with_head_start.range(from..).copied()) {
             let replica = &table[slot];
-            if replica.may_start_ahead() {
+            if replica.may_use_head_start() {
                 self.waiting.push(slot);
             } else if replica.head_starts == 0 {
-                self.starters.remove(&slot);
+                self.with_head_start.remove(&slot);
             }
         }
     }
@@ -133,17 +133,22 @@ impl Elections {
 
 /// Schedules the campaign of a tied replica whose support is not running, according to its rank. Unless the support
 /// has only just lapsed, this can move the campaign earlier but never later.
-pub(super) fn plan(slot: usize, has_just_lapsed: bool, peers: &Peers, table: &mut ReplicaTable) {
+pub(super) fn schedule_ranked_campaign(
+    slot: usize,
+    has_just_lapsed: bool,
+    peers: &Peers,
+    table: &mut ReplicaTable,
+) {
     let replica = &table[slot];
     let raft = &replica.raft;
     let config = &table.config().raft;
 
     // Every voter computes the same order, without communicating. The old leader and voters that cannot be heard
     // are skipped, so nobody waits for them.
-    let lot = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
+    let rank_hash = |id: ReplicaId| mix(mix(replica.shard.0 ^ raft.term().rotate_left(32)) ^ id.get());
     let is_ahead = |id: &ReplicaId| {
         let is_leader = raft.tied_to().is_some_and(|(leader, _)| leader == *id);
-        !is_leader && lot(*id) < lot(replica.id) && hears(replica, *id, peers, table)
+        !is_leader && rank_hash(*id) < rank_hash(replica.id) && hears(replica, *id, peers, table)
     };
     let rank = raft.membership().voters.iter().filter(|id| is_ahead(id)).count() as Nanos;
 
@@ -166,7 +171,7 @@ fn hears_quorum(replica: &Replica, peers: &Peers, table: &ReplicaTable) -> bool 
 impl Replica {
     /// Whether the replica can use a head start now. A candidate cannot, because it would only throw away the votes
     /// that it has collected.
-    pub(crate) fn may_start_ahead(&self) -> bool {
+    pub(crate) fn may_use_head_start(&self) -> bool {
         self.head_starts > 0
             && self.takes_part()
             && self.raft.role() != RoleKind::Candidate
@@ -192,7 +197,7 @@ impl Replica {
         }
         if self.raft.deadline() <= now {
             self.raft.tick(now);
-        } else if self.may_start_ahead() {
+        } else if self.may_use_head_start() {
             self.head_starts -= 1;
             self.raft.campaign(now);
         } else {

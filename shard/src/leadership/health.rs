@@ -24,7 +24,7 @@ const SHED_NS: Nanos = 2 * SECOND;
 const STRAIN_NS_MAX: Nanos = 3 * SECOND;
 /// Strain falls this many times as fast as it rises. It therefore builds up only on a core that rejects writes more
 /// than three quarters of the time, and ordinary backpressure moves no leaders.
-const RELIEF: Nanos = 3;
+const STRAIN_DECAY_FACTOR: Nanos = 3;
 const HOLD_NS: Nanos = 10 * SECOND;
 
 /// How well a core can do a leader's work, from best to worst. The numbers are part of the protocol.
@@ -58,7 +58,7 @@ impl HealthSampler {
     pub(super) fn sample(&mut self, now: Nanos, interval_ns: Nanos, latest: CoreHealth) {
         self.latest = latest;
         self.strain_ns = match latest {
-            CoreHealth::Fit => self.strain_ns.saturating_sub(RELIEF * interval_ns),
+            CoreHealth::Fit => self.strain_ns.saturating_sub(STRAIN_DECAY_FACTOR * interval_ns),
             _ => (self.strain_ns + interval_ns.min(ANNOUNCE_NS)).min(STRAIN_NS_MAX),
         };
 
@@ -76,6 +76,7 @@ impl HealthSampler {
 
     /// Returns the current shortage if it has lasted so long that healthier cores should take over.
     pub(super) fn lasting_shortage(&self) -> Option<CoreHealth> {
-        Some(self.latest).filter(|&latest| latest > CoreHealth::Fit && self.strain_ns >= SHED_NS)
+        let is_lasting = self.latest > CoreHealth::Fit && self.strain_ns >= SHED_NS;
+        is_lasting.then_some(self.latest)
     }
 }

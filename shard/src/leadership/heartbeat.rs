@@ -14,14 +14,14 @@ use crate::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerMe
 use crate::sink::Sink;
 use crate::status::Stats;
 use crate::table::ReplicaTable;
-use floe_raft::{Body, Message, Nanos, Planted, is_planted};
+use floe_raft::{Body, Message, Nanos, if_planted};
 
 /// A core that has no replicas and only slow links sleeps this much longer than a heartbeat interval.
-const EMPTY_REST_NS: Nanos = 100_000_000;
+const EMPTY_CORE_SLEEP_NS: Nanos = 100_000_000;
 
 /// Sends one Raft message. Heartbeats and their responses are coalesced into one [`Beat`] or `BeatReply` per peer
 /// in `out`.
-pub(crate) fn post(
+pub(crate) fn send_raft_message(
     peer: CoreAddr,
     boot_epoch: u64,
     (shard, epoch): (ShardId, Epoch),
@@ -55,8 +55,8 @@ impl Leadership {
     pub(crate) fn deadline(&self, table: &ReplicaTable) -> Nanos {
         let now = table.now();
         let config = &table.config().raft;
-        let rest_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_REST_NS } else { 0 };
-        (self.heartbeat_at + rest_ns)
+        let sleep_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_CORE_SLEEP_NS } else { 0 };
+        (self.heartbeat_at + sleep_ns)
             .min(self.older.silence_at(&self.peers, config))
             .min(self.pass_at(now, config))
     }
@@ -71,9 +71,9 @@ impl Leadership {
         }
 
         while let Some(slot) = table.pop_timer() {
-            // `vouch` may extend the timer, so it is checked again afterwards.
+            // The timer may be extended here, so it is checked again afterwards.
             if table[slot].timer_at() <= table.now() {
-                self.vouch(slot, table);
+                self.extend_timer_if_alive(slot, table);
             }
             if table[slot].timer_at() <= table.now() {
                 self.elections.on_due(slot);
@@ -84,13 +84,14 @@ impl Leadership {
     }
 
     /// Whether a queued campaign can begin.
-    pub(crate) fn may_hold_election(&self, config: &ShardConfig) -> bool {
+    pub(crate) fn may_start_campaign(&self, config: &ShardConfig) -> bool {
         self.elections.may_begin(self.campaigns_max(config))
     }
 
     /// Starts as many queued campaigns as the limit allows.
-    pub(crate) fn hold_elections(&mut self, table: &mut ReplicaTable, stats: &mut Stats) {
-        stats.campaigns += self.elections.hold(self.campaigns_max(table.config()), &self.peers, table);
+    pub(crate) fn start_campaigns(&mut self, table: &mut ReplicaTable, stats: &mut Stats) {
+        stats.campaigns +=
+            self.elections.start_campaigns(self.campaigns_max(table.config()), &self.peers, table);
     }
 
     /// Returns how many campaigns may be in flight. None may start during a disk stall, unless the core has given
@@ -115,7 +116,9 @@ impl Leadership {
         self.supports.on_interval(table);
         self.supports.announce_pause(self.pauses.longest_ahead(table));
 
-        if !self.is_wedged && self.stall.as_mut().is_some_and(|stall| stall.gives_up(&self.lists, table)) {
+        if !self.is_wedged
+            && self.stall.as_mut().is_some_and(|stall| stall.should_give_up(&self.lists, table))
+        {
             self.set_wedged(true, table);
         }
         if !self.is_wedged {
@@ -129,8 +132,8 @@ impl Leadership {
         self.elections.queue_head_starts(table);
         self.elections.shrink();
         // If the WAL has stalled, `stall.rs` decides whether leaders step down.
-        let shortage =
-            self.health_sampler.lasting_shortage().filter(|_| self.stall.is_none() && self.leading > 0);
+        let may_shed = self.stall.is_none() && self.leading > 0;
+        let shortage = if may_shed { self.health_sampler.lasting_shortage() } else { None };
         self.transfers.shed(shortage, &self.peers, table);
         self.local_balancer.spread(
             self.stall.is_some(),
@@ -148,11 +151,13 @@ impl Leadership {
         send: impl FnMut(CoreAddr, SupportMessage),
     ) {
         let now = table.now();
-        for &peer in table.take_new_partners().into_iter().flatten() {
-            self.supports.on_partner(now, peer);
+        if let Some(partners) = table.take_new_partners() {
+            for &peer in partners {
+                self.supports.on_partner(now, peer);
+            }
         }
         let health =
-            if self.takes_hand_overs() { self.health_sampler.announced() } else { CoreHealth::Unavailable };
+            if self.accepts_transfers() { self.health_sampler.announced() } else { CoreHealth::Unavailable };
         self.supports.take_messages(table.now(), !self.is_wedged, health, &table.config().raft, send);
     }
 
@@ -163,7 +168,7 @@ impl Leadership {
 
     /// Handles a peer's support message. The caller handles the releases in it.
     pub(crate) fn on_support(&mut self, peer: CoreAddr, message: &SupportMessage, table: &mut ReplicaTable) {
-        self.hear(peer, message.boot.epoch, table);
+        self.record_heard(peer, message.boot.epoch, table);
         let now = table.now();
         let sender = (peer, message.boot);
         let config = &table.config().raft;
@@ -180,12 +185,14 @@ impl Leadership {
     }
 
     /// Records a sign of life from a core of another node, with its boot epoch.
-    pub(crate) fn hear(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut ReplicaTable) {
-        let before = self.peers.heard(core, boot_epoch, table.now());
+    pub(crate) fn record_heard(&mut self, core: CoreAddr, boot_epoch: u64, table: &mut ReplicaTable) {
+        let before = self.peers.record_heard(core, boot_epoch, table.now());
         let is_new_boot = before.is_none_or(|before| before.boot_epoch != boot_epoch);
 
         // A restarted core no longer leads anything, so the followers that quiesced under it must wake up.
-        if let Some(before) = before.filter(|_| is_new_boot && !is_planted(Planted::LeaderRestartIgnored)) {
+        let mut has_restarted = is_new_boot && before.is_some();
+        if_planted!(Planted::LeaderRestartIgnored if has_restarted => has_restarted = false);
+        if has_restarted && let Some(before) = before {
             self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
@@ -194,11 +201,9 @@ impl Leadership {
 
         // A core that has restarted, or is back after a silence, may have followers to catch up or votes to give.
         // Silence is normal on a slow link.
-        if is_new_boot
-            || !self.supports.is_slow(core)
-                && before
-                    .is_some_and(|it| table.now() >= self.peers.silent_at(it.heard_at, &table.config().raft))
-        {
+        let was_silent = before
+            .is_some_and(|before| table.now() >= self.peers.silent_at(before.heard_at, &table.config().raft));
+        if is_new_boot || (was_silent && !self.supports.is_slow(core)) {
             self.is_pass_due = true;
             self.older.wake_for(core, &self.peers, table);
         }
@@ -215,14 +220,14 @@ impl Leadership {
     /// - The replica has just woken and called its leader, whose core may have thousands of groups awake.
     ///
     /// The election is not delayed if the leader's node has restarted, because it no longer leads.
-    pub(super) fn vouch(&self, slot: usize, table: &mut ReplicaTable) {
+    pub(super) fn extend_timer_if_alive(&self, slot: usize, table: &mut ReplicaTable) {
         let is_crowded = table.len() - self.older.quiet_len() > table.limits().turn_replicas_max;
         let peers = &self.peers;
         let now = table.now();
         let (replica, config) = table.with_config(slot);
         let is_late = is_crowded || replica.raft.has_called_leader();
-        let led_at =
-            replica.raft.leader_heard_at().filter(|_| !replica.raft.is_leader()).unwrap_or(Nanos::MAX);
+        let leader_heard_at = if replica.raft.is_leader() { None } else { replica.raft.leader_heard_at() };
+        let led_at = leader_heard_at.unwrap_or(Nanos::MAX);
         let not_before = peers.deaf_until().saturating_sub(config.raft.election_timeout_min_ns);
 
         replica.raft.vouch(now, |id| match replica.routes.to(id) {

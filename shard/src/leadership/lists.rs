@@ -30,38 +30,38 @@ const SETTLE_NS_MAX: Nanos = 1_000_000_000;
 
 /// The slots of the listed leaders, oldest first. A slot may stay on a list after its leadership has ended.
 #[derive(Default)]
-pub(super) struct Lists {
+pub(super) struct LeaderLists {
     retry: ReadyQueue,
     settle: ReadyQueue,
     /// The greatest length of the settle list since it was last empty.
     settle_peak: usize,
     /// The flags of each leader, indexed by slot.
-    marks: Vec<Marks>,
+    flags: Vec<ListFlags>,
     /// Leaders that have left both lists during a tick, and can free their spare memory.
     idle: Vec<usize>,
 }
 
 /// Flags that let the lists decide about a leader without touching its replica.
 #[derive(Clone, Copy, Default)]
-struct Marks {
+struct ListFlags {
     /// The leader still needs the retry list.
-    waits: bool,
+    needs_retry: bool,
     /// The leader has committed something since it joined the settle list, and its followers lack only the new
     /// commit index.
     is_flowing: bool,
 }
 
-impl Lists {
+impl LeaderLists {
     /// Returns how many groups to settle in this interval, so that two laps of the list take at most `within_ns`.
-    fn settle_share(&mut self, interval_ns: Nanos, within_ns: Nanos) -> usize {
+    fn settle_quota(&mut self, interval_ns: Nanos, within_ns: Nanos) -> usize {
         let len = self.settle.len();
-        // Pace by the peak length. With the current length, the share would shrink as the list drains.
+        // Pace by the peak length. With the current length, the quota would shrink as the list drains.
         self.settle_peak = if len == 0 { 0 } else { self.settle_peak.max(len) };
         let intervals = (within_ns.min(SETTLE_NS_MAX) / 2 / interval_ns).max(1) as usize;
         self.settle_peak.div_ceil(intervals).max(SETTLED_MIN).min(len)
     }
 
-    pub(super) fn retried(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn retry_slots(&self) -> impl Iterator<Item = usize> {
         self.retry.iter()
     }
 
@@ -92,26 +92,26 @@ impl Leadership {
     /// Puts a leader on the list that it needs. Returns whether it is idle, and can therefore free its spare
     /// memory.
     #[must_use]
-    pub(crate) fn list(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
+    pub(crate) fn update_lists(&mut self, slot: usize, table: &mut ReplicaTable) -> bool {
         let now = table.now();
         let replica = &mut table[slot];
         if !replica.leads_awake() {
             return false;
         }
-        if slot >= self.lists.marks.len() {
-            self.lists.marks.resize(slot + 1, Marks::default());
+        if slot >= self.lists.flags.len() {
+            self.lists.flags.resize(slot + 1, ListFlags::default());
         }
 
-        let waits = self.needs_retry(replica);
-        let has_waited = std::mem::replace(&mut self.lists.marks[slot].waits, waits);
-        if waits {
+        let needs_retry = self.needs_retry(replica);
+        let needed_retry = std::mem::replace(&mut self.lists.flags[slot].needs_retry, needs_retry);
+        if needs_retry {
             self.lists.retry.push(slot);
             // An idle leader's CheckQuorum deadline is long past, so it gets a fresh election timeout.
-            if !has_waited {
+            if !needed_retry {
                 replica.raft.begin_waiting(now);
             }
         } else if self.lists.settle.contains(slot) {
-            self.lists.marks[slot].is_flowing |= has_waited && replica.raft.is_flowing();
+            self.lists.flags[slot].is_flowing |= needed_retry && replica.raft.is_flowing();
         } else if self.needs_settling(replica) {
             self.lists.settle.push(slot);
         } else {
@@ -120,9 +120,9 @@ impl Leadership {
         false
     }
 
-    /// Like [`Leadership::list`], for use within a tick. An idle leader is remembered for `take_idle`.
-    pub(super) fn list_in(&mut self, slot: usize, table: &mut ReplicaTable) {
-        if self.list(slot, table) {
+    /// Like [`Leadership::update_lists`], for use within a tick. An idle leader is remembered for `take_idle`.
+    pub(super) fn update_lists_in_tick(&mut self, slot: usize, table: &mut ReplicaTable) {
+        if self.update_lists(slot, table) {
             self.lists.idle.push(slot);
         }
     }
@@ -131,22 +131,25 @@ impl Leadership {
     pub(super) fn serve_lists(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         // Most groups got their responses long ago and are already on the settle list. The rest are collected
         // first, so that their replicas can be prefetched.
-        let Lists { retry, settle, marks, .. } = &mut self.lists;
-        let due = Vec::from_iter(
-            std::iter::from_fn(|| retry.pop()).filter(|&slot| marks[slot].waits || !settle.contains(slot)),
-        );
+        let LeaderLists { retry, settle, flags, .. } = &mut self.lists;
+        let mut due = Vec::new();
+        while let Some(slot) = retry.pop() {
+            if flags[slot].needs_retry || !settle.contains(slot) {
+                due.push(slot);
+            }
+        }
         for (at, &slot) in due.iter().enumerate() {
             table.prefetch_slots(at == 0, |ahead| due.get(at + ahead).copied());
             self.retry(slot, table, outbox);
         }
 
         let config = table.config();
-        for _ in 0..self.lists.settle_share(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
-            let Lists { settle, marks, .. } = &self.lists;
-            table.prefetch_slots(false, |ahead| settle.get(ahead).filter(|&slot| !marks[slot].is_flowing));
+        for _ in 0..self.lists.settle_quota(config.raft.heartbeat_interval_ns, config.quiet_after_ns) {
+            let LeaderLists { settle, flags, .. } = &self.lists;
+            table.prefetch_slots(false, |ahead| settle.get(ahead).filter(|&slot| !flags[slot].is_flowing));
             let Some(slot) = self.lists.settle.pop() else { break };
             // A busy group goes to the back of the list, because its appends will probably settle it.
-            if std::mem::take(&mut self.lists.marks[slot].is_flowing) || self.lists.marks[slot].waits {
+            if std::mem::take(&mut self.lists.flags[slot].is_flowing) || self.lists.flags[slot].needs_retry {
                 self.lists.settle.push(slot);
             } else if table[slot].leads_awake() {
                 self.settle(slot, table, outbox);
@@ -165,16 +168,16 @@ impl Leadership {
             || !self.needs_retry(replica)
             || self.older.maybe_quiesce(slot, &self.peers, table)
         {
-            self.lists.marks[slot].waits = false;
-            return self.list_in(slot, table);
+            self.lists.flags[slot].needs_retry = false;
+            return self.update_lists_in_tick(slot, table);
         }
 
-        self.list_in(slot, table);
+        self.update_lists_in_tick(slot, table);
         table[slot].raft.beat(now);
         table[slot].order_placements(&self.peers, outbox);
 
         if table[slot].raft.deadline() <= now {
-            self.vouch(slot, table);
+            self.extend_timer_if_alive(slot, table);
             let replica = &mut table[slot];
             replica.raft.tick(now);
             // A leader that campaigns to succeed itself counts as a finished transfer.
@@ -182,7 +185,7 @@ impl Leadership {
             floe_raft::if_planted!(Bug::ReleaseBeforePublish => self.release_early(replica));
         }
 
-        self.list_or_touch(slot, table);
+        self.update_lists_or_touch(slot, table);
     }
 
     fn settle(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
@@ -192,11 +195,11 @@ impl Leadership {
             replica.raft.settle(now);
             replica.order_placements(&self.peers, outbox);
         }
-        self.list_or_touch(slot, table);
+        self.update_lists_or_touch(slot, table);
     }
 
-    fn list_or_touch(&mut self, slot: usize, table: &mut ReplicaTable) {
-        if table[slot].needs_turn() { table.touch_raft(slot) } else { self.list_in(slot, table) }
+    fn update_lists_or_touch(&mut self, slot: usize, table: &mut ReplicaTable) {
+        if table[slot].needs_turn() { table.touch_raft(slot) } else { self.update_lists_in_tick(slot, table) }
     }
 
     fn needs_retry(&self, replica: &Replica) -> bool {
@@ -229,20 +232,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lap_of_the_settle_list_takes_half_a_second_at_most() {
+    fn settle_list_is_drained_within_half_a_second() {
         for (groups, intervals) in [(10, 1), (640, 10), (30_000, 16)] {
-            let mut lists = Lists::default();
+            let mut lists = LeaderLists::default();
             for slot in 0..groups {
                 lists.settle.push(slot);
             }
-            let shares = std::iter::from_fn(|| {
-                let share = lists.settle_share(30_000_000, Nanos::MAX);
-                for _ in 0..share {
+            let quotas = std::iter::from_fn(|| {
+                let quota = lists.settle_quota(30_000_000, Nanos::MAX);
+                for _ in 0..quota {
                     assert!(lists.settle.pop().is_some());
                 }
-                (share > 0).then_some(share)
+                (quota > 0).then_some(quota)
             });
-            assert_eq!(shares.count(), intervals, "{groups} groups");
+            assert_eq!(quotas.count(), intervals, "{groups} groups");
         }
     }
 }

@@ -15,7 +15,7 @@ use super::{Leadership, elections};
 use crate::group::Replica;
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::table::ReplicaTable;
-use floe_raft::{Bug, Config, GrantedSupport, Message, Nanos, ReplicaId};
+use floe_raft::{Config, GrantedSupport, Message, Nanos, ReplicaId, if_planted};
 use std::sync::Arc;
 
 impl Leadership {
@@ -31,24 +31,31 @@ impl Leadership {
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
 
         for slot in 0..table.slot_count() {
-            let now = table.now();
-            let replica = &mut table[slot];
-            let has_lapsed = |given| lapsed.iter().any(|it: &Arc<GrantedSupport>| Arc::ptr_eq(it, given));
-            match replica.raft.tied_to().map(|(_, given)| (given.is_running(), has_lapsed(given))) {
-                _ if !replica.takes_part() => {}
-                // Not tied. A leader may have followers to confirm or to catch up.
-                None if Bug::NoSettlePass.is_planted() => {}
-                None => self.list_in(slot, table),
-                // Tied, and the support is running. If the replica forgot its leader during a lapse, it rejoins.
-                Some((true, _)) if replica.raft.leader().is_some() => {}
-                Some((true, _)) => {
-                    replica.raft.rejoin(now);
-                    table.touch(slot);
-                }
-                // Tied, but the support has lapsed, so the leader may be dead.
-                Some(_) if Bug::NoLapsePass.is_planted() => {}
-                Some((false, has_just_lapsed)) => elections::plan(slot, has_just_lapsed, &self.peers, table),
+            if table[slot].takes_part() {
+                self.visit_in_pass(slot, &lapsed, table);
             }
+        }
+    }
+
+    /// Updates one running replica. `lapsed` has the supports that this pass has just ended.
+    fn visit_in_pass(&mut self, slot: usize, lapsed: &[Arc<GrantedSupport>], table: &mut ReplicaTable) {
+        let now = table.now();
+        let replica = &mut table[slot];
+        let Some((_, given)) = replica.raft.tied_to() else {
+            // Not tied. A leader may have followers to confirm or to catch up.
+            if_planted!(Bug::NoSettlePass => return);
+            return self.update_lists_in_tick(slot, table);
+        };
+
+        if !given.is_running() {
+            // The support has lapsed, so the leader may be dead.
+            if_planted!(Bug::NoLapsePass => return);
+            let has_just_lapsed = lapsed.iter().any(|support| Arc::ptr_eq(support, given));
+            elections::schedule_ranked_campaign(slot, has_just_lapsed, &self.peers, table);
+        } else if replica.raft.leader().is_none() {
+            // The replica forgot its leader during a lapse, and the support is running again.
+            replica.raft.rejoin(now);
+            table.touch(slot);
         }
     }
 
@@ -58,15 +65,16 @@ impl Leadership {
     pub(crate) fn record_role(&mut self, slot: usize, replica: &mut Replica) -> bool {
         let leads = replica.is_leading();
         let led = std::mem::replace(&mut replica.leads, leads);
-        if led != leads {
-            self.leading = if leads { self.leading + 1 } else { self.leading - 1 };
-            if leads {
-                self.transfers.on_elected();
-            }
-            if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
+        if leads && !led {
+            self.leading += 1;
+            self.transfers.on_elected();
+            if let Some(stall) = &mut self.stall {
                 stall.on_elected(slot);
             }
+        } else if led && !leads {
+            self.leading -= 1;
         }
+        debug_assert!(!leads || self.leading > 0, "{} leads, but no leader is counted", replica.shard);
 
         let owes_releases = std::mem::take(&mut replica.owes_releases);
         // A release must name the term that was led. By the time it is sent, the replica may be in a later one.
@@ -81,14 +89,21 @@ impl Leadership {
     /// Handles an applied membership change: a leader releases the removed replicas.
     pub(crate) fn on_members_changed(&mut self, replica: &Replica) {
         self.local_balancer.on_change();
-        if replica.leads && !Bug::RemovedNotReleased.is_planted() {
-            for removed in &replica.work.farewells {
+        if replica.leads {
+            if_planted!(Bug::RemovedNotReleased => return);
+            for removed in &replica.work.removal_notices {
                 self.release(replica, removed.replica, removed.node);
             }
         }
     }
 
     pub(super) fn release_members(&mut self, leader: &Replica) {
+        debug_assert!(
+            !leader.is_leading(),
+            "{}: releasing the followers of term {} while leading",
+            leader.shard,
+            leader.led_term
+        );
         for (to, node) in leader.members().filter(|(id, _)| *id != leader.id) {
             self.release(leader, to, node);
         }

@@ -75,7 +75,12 @@ impl Peers {
 
     /// Records a sign of life, and returns the previous one. Connections preserve order, so a different boot epoch
     /// always belongs to a newer process. It can be lower than the old one if the node has lost its data directory.
-    pub(super) fn heard(&mut self, core: CoreAddr, boot_epoch: u64, now: Nanos) -> Option<PeerLiveness> {
+    pub(super) fn record_heard(
+        &mut self,
+        core: CoreAddr,
+        boot_epoch: u64,
+        now: Nanos,
+    ) -> Option<PeerLiveness> {
         let before = self.liveness_by_core.get(&core).copied();
         let same_boot = before.filter(|before| before.boot_epoch == boot_epoch);
         let booted_at = same_boot.map_or(now, |before| before.booted_at);
@@ -86,7 +91,7 @@ impl Peers {
     }
 
     /// Records that part of a large frame has arrived, which counts as a sign of life.
-    pub(crate) fn arriving(&mut self, core: CoreAddr, now: Nanos) {
+    pub(crate) fn record_arriving(&mut self, core: CoreAddr, now: Nanos) {
         if let Some(liveness) = self.liveness_by_core.get_mut(&core) {
             liveness.heard_at = now;
             liveness.arriving_at = now;
@@ -118,8 +123,8 @@ impl Peers {
     pub(super) fn up(&mut self, node: NodeId, cores: u16) {
         assert!(cores > 0, "{node} reports zero cores");
         self.cores_of.insert(node, cores);
-        let twin = self.me.core..self.me.core + 1;
-        let talked_to = if cores == self.cores { twin } else { 0..cores };
+        let same_core = self.me.core..self.me.core + 1;
+        let talked_to = if cores == self.cores { same_core } else { 0..cores };
         self.connected.extend(talked_to.map(|core| CoreAddr { node, core }));
     }
 

@@ -12,7 +12,7 @@
 //! The probe must be a new entry. One from before the stall proves nothing, because the followers may have written
 //! it just before their own disks stalled.
 
-use super::lists::Lists;
+use super::lists::LeaderLists;
 use crate::group::Replica;
 use crate::table::ReplicaTable;
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 const PROBES_MAX: usize = 8;
 
 /// A stall of this core's WAL.
-pub(super) struct Stall {
+pub(super) struct WalStall {
     /// The pause between probes, and between a probe's commit and giving up.
     timeout_ns: Nanos,
     probe_at: Nanos,
@@ -39,7 +39,7 @@ pub(super) struct Stall {
     first_to_probe: usize,
 }
 
-impl Stall {
+impl WalStall {
     pub(super) fn new(now: Nanos, timeout_ns: Nanos) -> Self {
         let probes = BTreeMap::new();
         Self { timeout_ns, probe_at: now, probes, give_up_at: Nanos::MAX, first_led: 0, first_to_probe: 0 }
@@ -52,7 +52,7 @@ impl Stall {
     }
 
     /// Sends probes when they are due, and returns whether the core should give up now. Called with each heartbeat.
-    pub(super) fn gives_up(&mut self, lists: &Lists, table: &mut ReplicaTable) -> bool {
+    pub(super) fn should_give_up(&mut self, lists: &LeaderLists, table: &mut ReplicaTable) -> bool {
         let deadline = table.now().saturating_add(self.timeout_ns);
         if table.now() >= self.probe_at && self.give_up_at == Nanos::MAX {
             self.probe_at = deadline;
@@ -77,11 +77,12 @@ impl Stall {
 
     /// Proposes probe entries, preferably in groups with waiting callers. If there are none, it uses idle groups,
     /// because a blocked WAL rejects writes before anybody waits for them.
-    fn probe(&mut self, lists: &Lists, table: &mut ReplicaTable) {
+    fn probe(&mut self, lists: &LeaderLists, table: &mut ReplicaTable) {
         // A group with fewer than three voters cannot commit without its leader's disk.
         let is_new = |slot: &usize| !self.probes.contains_key(slot) && leads(&table[*slot], 3);
         let has_callers = |slot: &usize| table[*slot].proposals.len() > 0;
-        let mut slots = Vec::from_iter(lists.retried().filter(has_callers).filter(is_new).take(PROBES_MAX));
+        let mut slots =
+            Vec::from_iter(lists.retry_slots().filter(has_callers).filter(is_new).take(PROBES_MAX));
         if slots.is_empty() && self.probes.is_empty() {
             self.first_to_probe = next_leading(table, self.first_to_probe, 3);
             slots.extend((self.first_to_probe..table.slot_count()).filter(is_new).take(PROBES_MAX));

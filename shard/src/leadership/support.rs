@@ -3,8 +3,9 @@
 //!
 //! A core that receives a heartbeat promises that, for the minimum election timeout, its followers will not vote
 //! against the sender's leaders. `Supports` owns both directions for every peer: the support that this core gives
-//! (`Giving`) and the support that it gets (`Getting`). `Leadership` feeds it messages and the time. It shares each
-//! direction with the replicas through one handle, and `raft/src/support.rs` explains how they use these handles.
+//! (`OutgoingSupport`) and the support that it gets (`IncomingSupport`). `Leadership` feeds it messages and the
+//! time. It shares each direction with the replicas through one handle, and `raft/src/support.rs` explains how they
+//! use these handles.
 //!
 //! ```text
 //! leader's core                                                follower's core
@@ -49,9 +50,7 @@
 use super::CoreHealth;
 use crate::ids::{CoreAddr, NodeId, ShardId};
 use crate::table::ReplicaTable;
-use floe_raft::{
-    Bug, Config, GrantedSupport, LATE_MAX, Nanos, Planted, ReplicaId, Support, Term, if_planted, is_planted,
-};
+use floe_raft::{Config, GrantedSupport, LATE_MAX, Nanos, ReplicaId, Support, Term, if_planted};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,7 +128,7 @@ pub struct Release {
 }
 
 /// The support that this core gives to one boot of a peer.
-struct Giving {
+struct OutgoingSupport {
     boot: Boot,
     given: Arc<GrantedSupport>,
     /// When the last promise ends.
@@ -138,11 +137,11 @@ struct Giving {
     paused_until: Nanos,
 }
 
-impl Giving {
+impl OutgoingSupport {
     /// Returns when the support lapses, or `Nanos::MAX` if it is not running.
     ///
-    /// If this core has not had a turn for a while, heartbeats may be waiting in its sockets, so the lapse is put
-    /// off until `deaf_until`. That delay is limited, because a core that rarely gets a turn would otherwise never
+    /// If this core has not had a turn for a while, heartbeats may be waiting in its sockets, so the lapse is
+    /// deferred until `deaf_until`. That delay is limited, because a core that rarely gets a turn would otherwise never
     /// notice that a peer has died. Lapsing late is always safe: it only delays elections.
     fn lapses_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
         let until = self.until.max(self.paused_until);
@@ -151,15 +150,22 @@ impl Giving {
     }
 }
 
+/// Identifies an epoch of a peer's support (rule 1).
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SupportEpoch {
+    boot: Boot,
+    counter: u64,
+}
+
 /// The support that this core gets from a peer, in the newest epoch.
-struct Getting {
-    epoch: (Boot, u64),
+struct IncomingSupport {
+    epoch: SupportEpoch,
     support: Arc<Support>,
 }
 
 /// The state for one peer core that takes part in support.
 #[derive(Default)]
-struct Link {
+struct PeerLink {
     is_connected: bool,
     /// When the peer last sent anything, including the hello of a new connection.
     heard_at: Nanos,
@@ -169,25 +175,28 @@ struct Link {
     round_trip_ns: Option<Nanos>,
     /// The round trip that this call last reported.
     usual_round_trip_ns: Option<Nanos>,
-    /// Whether the cores share no group: first according to this core, and then according to the peer's last
-    /// heartbeat.
-    shares_nothing: [bool; 2],
-    giving: Option<Giving>,
-    getting: Option<Getting>,
+    /// Whether the cores share no group, according to this core.
+    shares_nothing: bool,
+    /// The same according to the peer's last heartbeat.
+    peer_shares_nothing: bool,
+    outgoing: Option<OutgoingSupport>,
+    incoming: Option<IncomingSupport>,
     is_heartbeat_due: bool,
     answer: Option<HeartbeatAnswer>,
     /// Releases that no heartbeat has carried yet.
     releases: BTreeMap<(ShardId, ReplicaId), Release>,
-    /// The releases that every heartbeat repeats (rule 3), and when they were first sent.
-    repeated: (Vec<Release>, Nanos),
+    /// The releases that every heartbeat repeats (rule 3).
+    repeated: Vec<Release>,
+    /// When those were first sent.
+    repeated_since: Nanos,
 }
 
 /// The support that this core gives and gets.
 pub(crate) struct Supports {
     boot: Boot,
-    links: BTreeMap<CoreAddr, Link>,
+    links: BTreeMap<CoreAddr, PeerLink>,
     /// The support for earlier boots of peers. It is kept until it lapses, because its promises still hold.
-    former: Vec<Giving>,
+    former: Vec<OutgoingSupport>,
     has_messages: bool,
     /// When slow links have their next heartbeat.
     slow_at: Nanos,
@@ -220,7 +229,8 @@ impl Supports {
         link.is_connected = true;
         link.heard_at = now;
         link.is_heartbeat_due = true;
-        link.shares_nothing = [false; 2];
+        link.shares_nothing = false;
+        link.peer_shares_nothing = false;
         self.has_messages = true;
     }
 
@@ -240,7 +250,7 @@ impl Supports {
         let timeout_ns = table.config().raft.election_timeout_max_ns;
         // Once per slow interval, find out which peers still share a group with this core. Slow links get their
         // heartbeat only then.
-        let partners = (now >= self.slow_at).then(|| table.count_partners());
+        let partners = (now >= self.slow_at).then(|| table.refresh_partners());
         for (peer, link) in self.links.iter_mut().filter(|(_, link)| link.is_connected) {
             if link.is_slow() && partners.is_none() {
                 continue;
@@ -250,22 +260,24 @@ impl Supports {
             // Forget a response that is too old, so that the next one counts as the peer's return.
             link.answered_at.take_if(|at| !is_slow && now.saturating_sub(*at) >= timeout_ns);
             // A link does not become slow while releases are still to be delivered.
-            let owes_nothing = link.releases.is_empty() && link.repeated.0.is_empty();
-            link.shares_nothing[0] |= owes_nothing && partners.is_some_and(|all| !all.contains(peer));
+            let owes_nothing = link.releases.is_empty() && link.repeated.is_empty();
+            link.shares_nothing |= owes_nothing && partners.is_some_and(|all| !all.contains(peer));
             link.is_heartbeat_due = true;
             self.has_messages = true;
         }
 
-        self.slow_at = partners.map_or(self.slow_at, |_| now + SLOW_INTERVAL_NS);
+        if partners.is_some() {
+            self.slow_at = now + SLOW_INTERVAL_NS;
+        }
     }
 
     /// Records that this core shares a group with the peer, which ends a slow link immediately (rule 5).
     pub(super) fn on_partner(&mut self, now: Nanos, peer: CoreAddr) {
         if_planted!(Bug::SharedLinkStaysSlow => return);
-        if let Some(link) = self.links.get_mut(&peer).filter(|link| link.shares_nothing[0]) {
+        if let Some(link) = self.links.get_mut(&peer).filter(|link| link.shares_nothing) {
             // Resetting `heard_at` lets this heartbeat ask for support, although the slow link may have been silent
             // for up to a second.
-            link.shares_nothing[0] = false;
+            link.shares_nothing = false;
             link.heard_at = now;
             link.is_heartbeat_due = true;
             self.has_messages = true;
@@ -273,7 +285,7 @@ impl Supports {
     }
 
     pub(super) fn is_slow(&self, peer: CoreAddr) -> bool {
-        self.links.get(&peer).is_some_and(Link::is_slow)
+        self.links.get(&peer).is_some_and(PeerLink::is_slow)
     }
 
     pub(super) fn are_all_slow(&self) -> bool {
@@ -282,9 +294,8 @@ impl Supports {
 
     /// Returns the shortest recent round trip to a peer, or 0 if none is known.
     pub(crate) fn round_trip_ns(&self, peer: CoreAddr) -> Nanos {
-        let known =
-            self.links.get(&peer).into_iter().flat_map(|it| [it.round_trip_ns, it.usual_round_trip_ns]);
-        known.flatten().min().unwrap_or(0)
+        let Some(link) = self.links.get(&peer) else { return 0 };
+        [link.round_trip_ns, link.usual_round_trip_ns].into_iter().flatten().min().unwrap_or(0)
     }
 
     /// Sets the pause that heartbeats announce. If it has grown, heartbeats are sent immediately.
@@ -317,13 +328,19 @@ impl Supports {
 
         // If the peer ends a slow link, send our own heartbeat immediately too (rule 5).
         link.is_heartbeat_due |= link.is_slow() && !heartbeat.shares_nothing;
-        link.shares_nothing[1] = heartbeat.shares_nothing;
+        link.peer_shares_nothing = heartbeat.shares_nothing;
 
         // A restarted peer gets a new `GrantedSupport` (rule 2). The old one is no longer renewed, so the followers
         // of its former leaders will hold elections.
-        let former = link.giving.take_if(|it| it.boot != boot && !is_planted(Planted::LeaderRestartIgnored));
-        self.former.extend(former.filter(|former| former.given.is_running()));
-        let giving = link.giving.get_or_insert_with(|| Giving {
+        let mut has_restarted = link.outgoing.as_ref().is_some_and(|outgoing| outgoing.boot != boot);
+        if_planted!(Planted::LeaderRestartIgnored if has_restarted => has_restarted = false);
+        if has_restarted
+            && let Some(former) = link.outgoing.take()
+            && former.given.is_running()
+        {
+            self.former.push(former);
+        }
+        let outgoing = link.outgoing.get_or_insert_with(|| OutgoingSupport {
             boot,
             given: Arc::default(),
             until: 0,
@@ -332,22 +349,27 @@ impl Supports {
 
         // The support runs for a full timeout even if less is promised below, because it also replaces the
         // followers' election timers.
-        let resumes = heartbeat.asks && !giving.given.is_running();
+        let resumes = heartbeat.asks && !outgoing.given.is_running();
         if heartbeat.asks {
-            giving.until = giving.until.max(now.saturating_add(config.election_timeout_min_ns));
-            giving.given.set_running(true);
+            outgoing.until = outgoing.until.max(now.saturating_add(config.election_timeout_min_ns));
+            outgoing.given.set_running(true);
         }
 
         // An announced pause delays the lapse, but is not part of the promise, so it does not lengthen any lease.
         let pause_ns = Nanos::from(heartbeat.pause_ns).min(PAUSE_NS_MAX);
         let has_paused = heartbeat.asks && pause_ns > 0;
-        giving.paused_until = if has_paused { giving.until.saturating_add(pause_ns) } else { 0 };
+        outgoing.paused_until = if has_paused { outgoing.until.saturating_add(pause_ns) } else { 0 };
 
         // Rule 4. The epoch tells the peer whether a tied replica has voted since the last response.
         let promises = heartbeat.asks && config.leases;
         let promise_ns = if promises { allowed_ns.min(config.election_timeout_min_ns) } else { 0 };
+        debug_assert!(
+            promise_ns == 0 || now.saturating_add(promise_ns) <= outgoing.until,
+            "a promise of {promise_ns} ns at {now} outlasts the support, which ends at {}",
+            outgoing.until
+        );
         let sent_at = heartbeat.sent_at;
-        let epoch = giving.given.epoch();
+        let epoch = outgoing.given.epoch();
         link.answer = Some(HeartbeatAnswer { to: boot, sent_at, epoch, promise_ns });
         link.heard_at = now;
         self.has_messages = true;
@@ -364,7 +386,7 @@ impl Supports {
         config: &Config,
     ) -> bool {
         // A response to an earlier boot of this node echoes a time from another clock, so it must be ignored.
-        let is_ours = |link: &&mut Link| link.is_connected && answer.to == self.boot;
+        let is_ours = |link: &&mut PeerLink| link.is_connected && answer.to == self.boot;
         let Some(link) = self.links.get_mut(&peer).filter(is_ours) else { return false };
 
         let is_back = link.answered_at.replace(now).is_none();
@@ -372,29 +394,31 @@ impl Supports {
         link.round_trip_ns =
             Some(now.saturating_sub(answer.sent_at).min(link.round_trip_ns.unwrap_or(Nanos::MAX)));
 
-        // Every heartbeat since `repeated.1` has carried these releases, so the peer has received them (rule 3).
-        if answer.sent_at >= link.repeated.1 {
-            link.repeated = (Vec::new(), Nanos::MAX);
+        // Every heartbeat since `repeated_since` has carried these releases, so the peer has received them (rule 3).
+        if answer.sent_at >= link.repeated_since {
+            link.repeated = Vec::new();
+            link.repeated_since = Nanos::MAX;
         }
 
         // Rule 1. Leaders keep the old `Support` until they confirm their followers again. It is marked as over and
         // never extended, so leases that rest on it simply expire.
-        let epoch = (boot, answer.epoch);
-        let is_new = link.getting.as_ref().is_none_or(|known| {
-            if_planted!(Bug::SupportReused => return known.epoch.0 != boot);
-            if_planted!(Bug::EpochOfFormerBoot => return known.epoch.1 != answer.epoch);
+        let epoch = SupportEpoch { boot, counter: answer.epoch };
+        let is_new = link.incoming.as_ref().is_none_or(|known| {
+            if_planted!(Bug::SupportReused => return known.epoch.boot != boot);
+            if_planted!(Bug::EpochOfFormerBoot => return known.epoch.counter != answer.epoch);
             known.epoch != epoch
         });
         if is_new {
-            let before = link.getting.replace(Getting { epoch, support: Arc::new(Support::new(now)) });
+            let before =
+                link.incoming.replace(IncomingSupport { epoch, support: Arc::new(Support::new(now)) });
             if let Some(before) = before.as_ref() {
                 before.support.end();
             }
             self.epochs += 1;
         }
 
-        if let Some(it) = &link.getting {
-            it.support.extend(now, answer.sent_at, answer.promise_ns, config);
+        if let Some(incoming) = &link.incoming {
+            incoming.support.extend(now, answer.sent_at, answer.promise_ns, config);
         }
         if is_new {
             self.end_former_boots(peer, boot);
@@ -406,7 +430,7 @@ impl Supports {
     /// and those that are gone would never report a new epoch.
     fn end_former_boots(&mut self, peer: CoreAddr, boot: Boot) {
         for (_, link) in self.links.iter_mut().filter(|(other, _)| other.node == peer.node) {
-            if let Some(former) = link.getting.take_if(|known| known.epoch.0.epoch != boot.epoch) {
+            if let Some(former) = link.incoming.take_if(|known| known.epoch.boot.epoch != boot.epoch) {
                 former.support.end();
             }
         }
@@ -414,8 +438,8 @@ impl Supports {
 
     /// Returns when the next support that this core gives will lapse. O(peers).
     pub(super) fn lapse_at(&self, deaf_until: Nanos, config: &Config) -> Nanos {
-        let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
-        giving.map(|giving| giving.lapses_at(deaf_until, config)).min().unwrap_or(Nanos::MAX)
+        let outgoing = self.links.values().filter_map(|link| link.outgoing.as_ref()).chain(&self.former);
+        outgoing.map(|outgoing| outgoing.lapses_at(deaf_until, config)).min().unwrap_or(Nanos::MAX)
     }
 
     /// Ends the supports that have expired, and returns them.
@@ -425,30 +449,38 @@ impl Supports {
         deaf_until: Nanos,
         config: &Config,
     ) -> Vec<Arc<GrantedSupport>> {
-        let giving = self.links.values().filter_map(|link| link.giving.as_ref()).chain(&self.former);
-        let over = giving.filter(|giving| giving.lapses_at(deaf_until, config) <= now);
-        let lapsed = Vec::from_iter(over.map(|giving| Arc::clone(&giving.given)));
-        for given in &lapsed {
-            given.set_running(false);
+        let outgoing = self.links.values().filter_map(|link| link.outgoing.as_ref()).chain(&self.former);
+        let mut lapsed = Vec::new();
+        for outgoing in outgoing.filter(|outgoing| outgoing.lapses_at(deaf_until, config) <= now) {
+            // The peer's leases rest on the promise, so a replica that voted before its end could cause a stale read.
+            debug_assert!(
+                outgoing.until <= now,
+                "a support lapses at {now}, but was promised until {}",
+                outgoing.until
+            );
+            outgoing.given.set_running(false);
+            lapsed.push(Arc::clone(&outgoing.given));
         }
         self.former.retain(|former| former.given.is_running());
 
         // A lapse on a slow link is expected, so it is not counted in the metric.
-        let unneeded =
-            self.links.values().filter(|link| link.is_slow()).filter_map(|link| link.giving.as_ref());
-        let unneeded = unneeded.filter(|it| lapsed.iter().any(|given| Arc::ptr_eq(given, &it.given))).count();
-        self.lapses += (lapsed.len() - unneeded) as u64;
+        let on_slow_links =
+            self.links.values().filter(|link| link.is_slow()).filter_map(|link| link.outgoing.as_ref());
+        let has_lapsed =
+            |outgoing: &&OutgoingSupport| lapsed.iter().any(|given| Arc::ptr_eq(given, &outgoing.given));
+        let expected = on_slow_links.filter(has_lapsed).count();
+        self.lapses += (lapsed.len() - expected) as u64;
         lapsed
     }
 
     /// Returns the support that this core gives to `peer`, if that is connected and has sent a heartbeat.
     pub(crate) fn given(&self, peer: CoreAddr) -> Option<&Arc<GrantedSupport>> {
-        Some(&self.links.get(&peer).filter(|link| link.is_connected)?.giving.as_ref()?.given)
+        Some(&self.links.get(&peer).filter(|link| link.is_connected)?.outgoing.as_ref()?.given)
     }
 
     /// Returns the support that this core gets from `peer`, if that has responded to a heartbeat.
     pub(crate) fn support(&self, peer: CoreAddr) -> Option<&Arc<Support>> {
-        Some(&self.links.get(&peer)?.getting.as_ref()?.support)
+        Some(&self.links.get(&peer)?.incoming.as_ref()?.support)
     }
 
     /// Whether `peer` is responding to heartbeats. [`Supports::on_answer`] reports when it starts to.
@@ -461,7 +493,9 @@ impl Supports {
         if let Some(link) = self.links.get_mut(&peer) {
             let known = link.releases.entry((release.shard, release.to)).or_insert(release);
             // Only the release of the newest term is kept, because it also ends the ties of older terms.
-            *known = if known.term > release.term { *known } else { release };
+            if release.term >= known.term {
+                *known = release;
+            }
         }
     }
 
@@ -493,7 +527,8 @@ impl Supports {
             // other leaders.
             let is_heard =
                 now.saturating_sub(link.heard_at) < config.election_timeout_max_ns || link.has_paused(now);
-            let asks = may_ask && !link.is_slow() && (is_heard || Bug::AsksWhenDeaf.is_planted());
+            let mut asks = may_ask && !link.is_slow() && is_heard;
+            if_planted!(Bug::AsksWhenDeaf if may_ask && !link.is_slow() && !is_heard => asks = true);
 
             let heartbeat = std::mem::take(&mut link.is_heartbeat_due)
                 .then(|| link.heartbeat(now, asks, health, self.pause_ns));
@@ -517,28 +552,31 @@ impl Supports {
     }
 }
 
-impl Link {
+impl PeerLink {
     fn is_slow(&self) -> bool {
-        self.shares_nothing == [true; 2]
+        self.shares_nothing && self.peer_shares_nothing
     }
 
     fn has_paused(&self, now: Nanos) -> bool {
-        self.giving.as_ref().is_some_and(|giving| now < giving.paused_until)
+        self.outgoing.as_ref().is_some_and(|outgoing| now < outgoing.paused_until)
     }
 
     fn heartbeat(&mut self, now: Nanos, asks: bool, health: CoreHealth, pause_ns: u32) -> Heartbeat {
         // Start on the next batch of releases only after the previous batch was acknowledged (rule 3).
-        if self.repeated.0.is_empty() || Bug::ReleaseOnce.is_planted() {
+        let mut is_acknowledged = self.repeated.is_empty();
+        if_planted!(Bug::ReleaseOnce if !is_acknowledged => is_acknowledged = true);
+        if is_acknowledged {
             let next = std::iter::from_fn(|| self.releases.pop_first()).take(RELEASES_MAX);
-            self.repeated = (next.map(|(_, release)| release).collect(), now);
+            self.repeated = next.map(|(_, release)| release).collect();
+            self.repeated_since = now;
         }
         Heartbeat {
             sent_at: now,
             asks,
-            shares_nothing: self.shares_nothing[0],
+            shares_nothing: self.shares_nothing,
             health,
             pause_ns,
-            releases: self.repeated.0.clone(),
+            releases: self.repeated.clone(),
         }
     }
 }

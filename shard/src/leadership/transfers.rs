@@ -1,4 +1,4 @@
-//! Leadership transfers away from this core. [`LeaderTransfers`] runs up to [`MOVING_MAX`] of them at a time.
+//! Leadership transfers away from this core. [`LeaderTransfers`] runs up to [`IN_FLIGHT_MAX`] of them at a time.
 //!
 //! | reason | target |
 //! |---|---|
@@ -19,17 +19,17 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The maximum number of concurrent leadership transfers.
-const MOVING_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 /// How many times a stopping or unhealthy core tries to transfer each leadership.
-const TRIES: u8 = 2;
+const ATTEMPTS_MAX: u8 = 2;
 /// How often an unhealthy core looks for leaderships to transfer away.
-const SHED_EVERY_NS: Nanos = 2_000_000_000;
+const SHED_INTERVAL_NS: Nanos = 2_000_000_000;
 
 /// A core's outgoing leadership transfers, both queued and in progress.
 #[derive(Default)]
 pub(crate) struct LeaderTransfers {
     /// The slots with a transfer in progress, each with its number of attempts.
-    moving: BTreeMap<usize, u8>,
+    in_flight: BTreeMap<usize, u8>,
     /// The slots whose last transfer failed. `LocalLeaderBalancer` skips them for a while, because each attempt makes
     /// writers wait.
     pub(crate) refused: BTreeSet<usize>,
@@ -52,7 +52,7 @@ impl LeaderTransfers {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.moving.len() < MOVING_MAX
+        self.in_flight.len() < IN_FLIGHT_MAX
     }
 
     /// Records that a replica on this core has become a leader.
@@ -90,7 +90,7 @@ impl LeaderTransfers {
 
         let is_due = self.waiting.is_empty() && table.now() >= self.shed_at;
         if is_due && peers.connected().any(|core| peers.health(core) < shortage) {
-            self.shed_at = table.now().saturating_add(SHED_EVERY_NS);
+            self.shed_at = table.now().saturating_add(SHED_INTERVAL_NS);
             self.queue_all(table);
         }
     }
@@ -101,27 +101,26 @@ impl LeaderTransfers {
     }
 
     /// Whether any transfer is in progress or queued.
-    pub(crate) fn is_handing_over(&self) -> bool {
-        !self.moving.is_empty() || self.may_hand_over()
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.in_flight.is_empty() || self.may_start_next()
     }
 
     /// Whether a queued transfer can start now.
-    pub(super) fn may_hand_over(&self) -> bool {
+    pub(super) fn may_start_next(&self) -> bool {
         self.has_room() && self.waiting.len() + self.preferred.len() > 0
     }
 
     /// Checks the outcome of the transfers in progress, and starts the next queued ones.
-    pub(super) fn hand_over_next(&mut self, peers: &Peers, table: &mut ReplicaTable) {
-        self.moving.retain(|&slot, tries| {
+    pub(super) fn advance(&mut self, peers: &Peers, table: &mut ReplicaTable) {
+        self.in_flight.retain(|&slot, attempts| {
             let replica = &table[slot];
             // Raft abandons a transfer after an election timeout, and the replica then simply remains the leader.
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
-            match self.is_leaving || self.shortage.is_some() {
-                true if failed && *tries < TRIES => self.waiting.push_back((slot, *tries)),
-                false if failed => {
-                    self.refused.insert(slot);
-                }
-                _ => {}
+            let is_shedding_all = self.is_leaving || self.shortage.is_some();
+            if failed && !is_shedding_all {
+                self.refused.insert(slot);
+            } else if failed && *attempts < ATTEMPTS_MAX {
+                self.waiting.push_back((slot, *attempts));
             }
             // A transfer counts as in progress until the new leader is known, because no request can be redirected
             // before that.
@@ -129,13 +128,13 @@ impl LeaderTransfers {
         });
 
         // Transfers for a shutdown or a shortage go first. A retry picks the next successor in the ranking.
-        while self.may_hand_over()
-            && let Some((slot, tries)) = self.waiting.pop_front()
+        while self.may_start_next()
+            && let Some((slot, attempts)) = self.waiting.pop_front()
         {
-            let mut able = successors(slot, peers, table);
-            able.retain(|it| self.shortage.is_none_or(|own| it.health < own && it.is_ready));
-            if let Some(to) = able.get(usize::from(tries) % able.len().max(1)) {
-                self.begin(slot, to.id, tries + 1, table);
+            let mut candidates = successors(slot, peers, table);
+            candidates.retain(|to| self.shortage.is_none_or(|own| to.health < own && to.is_ready));
+            if let Some(to) = candidates.get(usize::from(attempts) % candidates.len().max(1)) {
+                self.begin(slot, to.id, attempts + 1, table);
             }
         }
 
@@ -143,20 +142,21 @@ impl LeaderTransfers {
         while self.has_room()
             && let Some((shard, node)) = self.preferred.pop_first()
         {
-            let is_free = |it: &Replica| it.work.moving.is_none() && it.raft.transfer_target().is_none();
+            let is_free =
+                |replica: &Replica| replica.work.moving.is_none() && replica.raft.transfer_target().is_none();
             let Some(slot) = table.slot(shard).filter(|&slot| is_free(&table[slot])) else { continue };
-            let will_do = |it: &Successor| it.node == node && it.is_ready && it.health == CoreHealth::Fit;
-            if let Some(to) = successors(slot, peers, table).into_iter().find(will_do) {
+            let is_suitable = |to: &Successor| to.node == node && to.is_ready && to.health == CoreHealth::Fit;
+            if let Some(to) = successors(slot, peers, table).into_iter().find(is_suitable) {
                 self.begin(slot, to.id, 0, table);
             }
         }
     }
 
-    pub(crate) fn begin(&mut self, slot: usize, to: ReplicaId, tries: u8, table: &mut ReplicaTable) {
+    pub(crate) fn begin(&mut self, slot: usize, to: ReplicaId, attempts: u8, table: &mut ReplicaTable) {
         let now = table.now();
         let replica = &mut table[slot];
         if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
-            self.moving.insert(slot, tries);
+            self.in_flight.insert(slot, attempts);
             table.touch(slot);
         }
     }
@@ -188,9 +188,9 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Ve
     }));
 
     // The sort is stable, so rotating by the slot breaks ties differently for each shard.
-    let turn = slot % all.len().max(1);
-    all.rotate_right(turn);
-    all.sort_by_key(|it| (!it.is_ready, it.health, Reverse(replica.raft.matched(it.id))));
+    let rotation = slot % all.len().max(1);
+    all.rotate_right(rotation);
+    all.sort_by_key(|to| (!to.is_ready, to.health, Reverse(replica.raft.matched(to.id))));
     all
 }
 

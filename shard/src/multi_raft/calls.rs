@@ -65,10 +65,8 @@ impl MultiRaft {
     /// The shard's last applied entry, and the hash of its state there. All replicas have the same hash at the same
     /// entry.
     pub fn state_hash(&self, shard: ShardId) -> Option<(Mark, u64)> {
-        self.table
-            .get(shard)
-            .filter(|it| !it.is_lost())
-            .map(|it| (it.applied, it.machine.state_hash() ^ it.system.summary()))
+        let replica = self.table.get(shard).filter(|replica| !replica.is_lost())?;
+        Some((replica.applied, replica.machine.state_hash() ^ replica.system.summary()))
     }
 
     /// The time by which everything that the shard's replica has applied was visible to readers, if it knows that.
@@ -102,7 +100,10 @@ impl MultiRaft {
     /// A view of the shard's current state. Returns `None` if the shard has no usable replica here, or if its state
     /// machine has no views. Reading a key that a transaction has locked fails.
     pub fn view(&self, shard: ShardId) -> Option<StateView> {
-        let replica = Some(&self.table[self.table.running(shard)?]).filter(|it| !it.is_lost())?;
+        let replica = &self.table[self.table.running(shard)?];
+        if replica.is_lost() {
+            return None;
+        }
         let StateView { view, range } = replica.view()?;
         Some(StateView { view: replica.system.locks.guard(view), range })
     }
@@ -202,7 +203,7 @@ impl MultiRaft {
     /// peer's other messages may be queued behind the rest of the frame.
     pub fn on_arriving(&mut self, now: Nanos, core: CoreAddr) {
         let now = self.advance_clock(now);
-        self.leadership.peers.arriving(core, now);
+        self.leadership.peers.record_arriving(core, now);
     }
 
     /// Reports that other threads have read the shard under its lease, without going through this core. If the
@@ -231,7 +232,7 @@ impl MultiRaft {
 
     /// Whether every leadership transfer has finished or been given up.
     pub fn has_retired(&self) -> bool {
-        !self.leadership.transfers.is_handing_over()
+        !self.leadership.transfers.has_pending()
     }
 
     /// Reports whether the WAL's disk is stalled. If it is, and other nodes do better for `timeout_ns`, the core
@@ -324,7 +325,7 @@ impl MultiRaft {
     /// Whether the shard's replica has accepted a membership change that it cannot propose yet.
     #[doc(hidden)]
     pub fn has_waiting_change(&self, shard: ShardId) -> bool {
-        self.table.get(shard).is_some_and(|replica| replica.work.asked_change.is_some())
+        self.table.get(shard).is_some_and(|replica| replica.work.requested_change.is_some())
     }
 
     /// The last shard whose snapshot did not fit on the disk since the previous call, and the snapshot's size.
@@ -372,7 +373,7 @@ impl MultiRaft {
     /// Flushes the state machines with the most unflushed data on this core, up to one in 64. It takes O(shards of
     /// this core), unless that many are still queued from earlier calls.
     pub fn flush_largest(&mut self) {
-        self.snapshots.schedule.want_largest_unflushed(&mut self.table);
+        self.snapshots.schedule.request_largest_unflushed(&mut self.table);
     }
 
     /// See [`crate::StoreInternals::write_pressure`].
@@ -388,21 +389,22 @@ impl MultiRaft {
     pub fn compact(&mut self, shard: ShardId, up_to: &mut Option<floe_raft::Index>) -> Compacting {
         let Some(slot) = self.table.running(shard) else { return Compacting::Done };
         let replica = &mut self.table[slot];
-        let progress = match replica.is_damaged() {
-            true => Compacting::Failed("the replica is damaged; see `floe status`".into()),
-            false => replica.machine.internals_mut().compact(*up_to.get_or_insert(replica.applied.index)),
-        };
+        if replica.is_damaged() {
+            return Compacting::Failed("the replica is damaged; see `floe status`".into());
+        }
+        let up_to = *up_to.get_or_insert(replica.applied.index);
+        let progress = replica.machine.internals_mut().compact(up_to);
         if progress == Compacting::NeedsFlush && self.table[slot].save.may_queue(self.table.now()) {
-            self.snapshots.schedule.want(slot, &mut self.table);
+            self.snapshots.schedule.request(slot, &mut self.table);
         }
         progress
     }
 
     /// Snapshots shards whose snapshot or files consist mostly of deleted data. Without this, a shard that is never
     /// written again would never free that space. Call it regularly: each call examines a few shards, in a periodic
-    /// round over the core.
+    /// pass over the core.
     pub fn maybe_flush_deleted(&mut self) {
-        self.snapshots.schedule.want_mostly_deleted(&mut self.table);
+        self.snapshots.schedule.request_mostly_deleted(&mut self.table);
     }
 
     // --- splits
@@ -445,7 +447,7 @@ impl MultiRaft {
         let finished = self.table[slot].work.splitting.take_if(|splitting| splitting.finish(child));
         if finished.is_some() && self.table[slot].machine.has_files() {
             // A flush lets the machine drop the child's rows from its files.
-            self.snapshots.schedule.want(slot, &mut self.table);
+            self.snapshots.schedule.request(slot, &mut self.table);
         }
         self.table.touch(slot);
     }
@@ -583,10 +585,10 @@ impl MultiRaft {
     /// is guaranteed to have no effect, and gets no answer.
     #[doc(hidden)]
     pub fn withdraw(&mut self, shard: ShardId, id: RequestId) -> bool {
-        let slot =
-            self.table.slot(shard).filter(|&slot| self.table[slot].work.participant.has_leader_locks());
+        let Some(slot) = self.table.slot(shard) else { return false };
+        let work = &mut self.table[slot].work;
         let has_waited =
-            slot.is_some_and(|slot| self.table[slot].work.participant.withdraw(id, &mut self.outbox));
+            work.participant.has_leader_locks() && work.participant.withdraw(id, &mut self.outbox);
         if has_waited {
             self.outbox.callers.close(id);
         }

@@ -87,8 +87,10 @@ impl MultiRaft {
         let slot = self.table.running(shard);
         match (order, slot) {
             (RecoveryOrder::Found(descriptor), _) => {
-                if let Some(descriptor) = Descriptor::decode(descriptor).ok().filter(|it| it.shard == shard) {
-                    self.found_held(descriptor, machine());
+                if let Ok(descriptor) = Descriptor::decode(descriptor)
+                    && descriptor.shard == shard
+                {
+                    self.bootstrap_held(descriptor, machine());
                 }
             }
             (_, Some(slot)) => {

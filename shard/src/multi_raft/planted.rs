@@ -11,7 +11,7 @@ impl MultiRaft {
     /// replica still accepts messages and requests.
     pub fn put_off_turn(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard) {
-            self.table.put_off_turn(slot);
+            self.table.defer_turn(slot);
         }
     }
 
@@ -38,7 +38,7 @@ impl MultiRaft {
     }
 
     /// Planted bug: publishes the merged descriptor when the merge has only been requested.
-    pub(super) fn show_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
+    pub(super) fn publish_merge_early(&mut self, slot: usize, request: &LeaderRequest) {
         if let LeaderRequest::Merge(MergeRequest::Absorb(snapshot)) = request
             && let Ok((right, _)) = crate::open_dump(snapshot)
         {

@@ -31,9 +31,9 @@ impl MultiRaft {
             self.receive_heartbeats(sender, heartbeat);
         }
 
-        let rows = batch.beat_reply.as_ref().map_or(&[][..], |reply| &reply.groups);
-        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in rows.iter().enumerate() {
-            self.table.prefetch(at == 0, false, |ahead| Some(rows.get(at + ahead)?.shard));
+        let replies = batch.beat_reply.as_ref().map_or(&[][..], |reply| &reply.groups);
+        for (at, &GroupBeatReply { shard, from, to, term, read_round, stamp }) in replies.iter().enumerate() {
+            self.table.prefetch(at == 0, false, |ahead| Some(replies.get(at + ahead)?.shard));
             let body = Body::HeartbeatReply { read_round, stamp };
             self.step(sender, shard, &mut Message { from, to, term, body });
         }
@@ -52,7 +52,8 @@ impl MultiRaft {
     pub fn receive_support(&mut self, now: Nanos, sender: CoreAddr, message: SupportMessage) {
         let now = self.advance_clock(now);
         self.leadership.on_support(sender, &message, &mut self.table);
-        for Release { shard, from, to, term } in message.heartbeat.into_iter().flat_map(|it| it.releases) {
+        let Some(heartbeat) = message.heartbeat else { return };
+        for Release { shard, from, to, term } in heartbeat.releases {
             if let Some(slot) = self.addressee(sender, shard, from, to) {
                 self.table[slot].raft.release(now, from, term);
                 self.table.touch(slot);
@@ -62,7 +63,7 @@ impl MultiRaft {
 
     /// Expands a coalesced heartbeat into one Raft message per group.
     fn receive_heartbeats(&mut self, sender: CoreAddr, Beat { boot_epoch, groups, quiet }: Beat) {
-        self.leadership.hear(sender, boot_epoch, &mut self.table);
+        self.leadership.record_heard(sender, boot_epoch, &mut self.table);
         for (at, &GroupBeat { shard, from, to, term, commit, read_round, stamp }) in groups.iter().enumerate()
         {
             self.table.prefetch(at == 0, false, |ahead| Some(groups.get(at + ahead)?.shard));
@@ -105,8 +106,10 @@ impl MultiRaft {
         from: ReplicaId,
         to: ReplicaId,
     ) -> Option<usize> {
-        let may_speak = self.may_speak_for(sender, shard, from);
-        self.table.running(shard).filter(|&slot| may_speak && self.table[slot].id == to)
+        if !self.may_speak_for(sender, shard, from) {
+            return None;
+        }
+        self.table.running(shard).filter(|&slot| self.table[slot].id == to)
     }
 
     /// Passes a message to the group's Raft state machine.
@@ -114,8 +117,8 @@ impl MultiRaft {
     /// `InstallSnapshot` is dropped, because peers never send it. A replica passes it to its own Raft after it has
     /// pulled a snapshot.
     pub(super) fn step(&mut self, peer: CoreAddr, shard: ShardId, message: &mut Message) {
-        let is_hand_over = matches!(message.body, Body::TimeoutNow);
-        let is_unwanted = is_hand_over && !self.leadership.takes_hand_overs();
+        let is_leadership_transfer = matches!(message.body, Body::TimeoutNow);
+        let is_unwanted = is_leadership_transfer && !self.leadership.accepts_transfers();
         if is_unwanted || matches!(message.body, Body::InstallSnapshot { .. }) {
             return;
         }
@@ -132,7 +135,7 @@ impl MultiRaft {
         {
             // A removed replica that missed its removal eventually campaigns, which is the chance to tell it.
             if matches!(message.body, Body::PreVote { .. }) {
-                self.table[slot].tell_removed(peer, from, &mut self.outbox);
+                self.table[slot].notify_if_removed(peer, from, &mut self.outbox);
             }
             if matches!(message.body, Body::Vote { .. }) {
                 // Another replica has passed PreVote and may win. An early campaign from this one would only depose
@@ -142,7 +145,7 @@ impl MultiRaft {
 
             let replica = &mut self.table[slot];
             replica.is_steady = false;
-            if replica.awaits_repair() && replica.is_left_alone_by(&message.body) {
+            if replica.awaits_repair() && replica.would_become_sole_voter(&message.body) {
                 // A corrupt replica must not become the only voter (see `repair.rs`). The leader resends the append
                 // as if it had been lost.
                 return;
@@ -159,8 +162,8 @@ impl MultiRaft {
             let is_rejection = matches!(message.body, Body::AppendRejected { .. });
             let had_matched = is_rejection && self.table[slot].raft.matched(from) > 0;
             match self.step_raft(slot, peer, message) {
-                Ok(true) => self.table.touch(slot),
-                Ok(false) => self.touch_if_ready(slot),
+                Ok(has_lease_changed) if has_lease_changed => self.table.touch(slot),
+                Ok(_) => self.touch_if_ready(slot),
                 Err(nonsense) => {
                     self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
                 }
@@ -170,7 +173,7 @@ impl MultiRaft {
             if had_matched && self.table[slot].raft.is_leader() && self.table[slot].raft.matched(from) == 0 {
                 self.outbox.events.push(Event::EntriesLost(shard, peer));
             }
-            if is_hand_over && self.table[slot].raft.is_candidate() {
+            if is_leadership_transfer && self.table[slot].raft.is_candidate() {
                 self.outbox.stats.hand_overs += 1;
                 let term = self.table[slot].raft.term();
                 self.outbox.report(shard, term, ActivityKind::TakingOver { peer: peer.node });
@@ -187,7 +190,7 @@ impl MultiRaft {
         mut peer: CoreAddr,
         message: &mut Message,
     ) -> Result<bool, Nonsense> {
-        self.catch_up(slot);
+        self.report_last_write(slot);
         let now = self.table.now();
         let replica = &mut self.table[slot];
         let supports = self.leadership.supports();

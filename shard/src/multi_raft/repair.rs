@@ -102,8 +102,8 @@ impl MultiRaft {
 
     /// Makes a replica reject commands for as long as it holds memory that the other shards need.
     pub(super) fn update_throttle(&mut self, slot: usize) {
-        let is_over = self.repairs.is_log_full(slot, &self.table)
+        let exceeds_share = self.repairs.is_log_full(slot, &self.table)
             || self.table[slot].machine.internals().exceeds_share();
-        self.table.set_throttled(slot, is_over);
+        self.table.set_throttled(slot, exceeds_share);
     }
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use floe_raft::{Index, Mark, Nanos, ReplicaId};
 
 /// The usual reason for destroying a replica.
-pub(super) const NO_MEMBER: &str = "it is no longer a member";
+pub(super) const NO_LONGER_A_MEMBER: &str = "it is no longer a member";
 
 /// Where a replica comes from.
 enum Origin {
@@ -56,7 +56,7 @@ impl MultiRaft {
     /// Creates this node's initial replica of the meta shard, unless the node is not in `founders` or has ever had
     /// such a replica. Call it on the core that owns the meta shard, after that core has replayed its WAL.
     pub fn maybe_found_meta(&mut self, now: Nanos, founders: Descriptor) {
-        if self.placement.may_found_meta(&founders, &self.table) {
+        if self.placement.may_bootstrap_meta(&founders, &self.table) {
             self.bootstrap(now, founders, Box::new(MemoryStore::new()));
         }
     }
@@ -130,8 +130,10 @@ impl MultiRaft {
     /// replica of that shard.
     pub fn adopt(&mut self, now: Nanos, half: Half) {
         let me = self.leadership.peers.me();
-        let had_one = self.placement.has_tombstone(half.shard());
-        let Some((child, head_starts)) = self.splits.adopt(half, had_one, &mut self.table) else { return };
+        let has_tombstone = self.placement.has_tombstone(half.shard());
+        let Some((child, head_starts)) = self.splits.adopt(half, has_tombstone, &mut self.table) else {
+            return;
+        };
 
         let SavedState { mark, descriptor, machine, system } = child;
         let place = descriptor.replica_on(me.node).expect("only a member creates a split child");
@@ -141,7 +143,7 @@ impl MultiRaft {
 
         let slot = self.add(state, descriptor, machine, Origin::Split);
         let replica = &mut self.table[slot];
-        replica.work.is_unborn = true;
+        replica.work.awaits_first_snapshot = true;
         replica.head_starts = head_starts;
         replica.set_system(system, true);
 
@@ -149,13 +151,13 @@ impl MultiRaft {
         // snapshot, and then the record that refers to it, are durable.
         self.table.begin_boot(slot);
         self.table.watch(slot);
-        self.leadership.elections.add_starter(slot);
+        self.leadership.elections.add_head_start(slot);
         self.snapshots.schedule.maybe_start_first(slot, &mut self.table, &mut self.outbox);
     }
 
     /// Creates an empty, held shard for a recovery. If a replica of it without a state exists here, that one is
     /// destroyed first, and a repetition of the order creates the shard.
-    pub(super) fn found_held(&mut self, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
+    pub(super) fn bootstrap_held(&mut self, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
         let Some(place) = self.placement.creatable(&descriptor, &self.table) else {
             return self.maybe_leave(&descriptor);
         };
@@ -163,12 +165,12 @@ impl MultiRaft {
         let floor = descriptor.epoch.membership;
         state.entries = vec![OwnershipEntry::hold_after(FOUNDED_AT.index, floor)];
         state.hard_state.term = floor;
-        self.placement.on_created(descriptor.shard);
+        self.placement.on_created(descriptor.shard, place.replica);
         self.add(state, descriptor, machine, Origin::Empty);
     }
 
     fn add_empty(&mut self, replica: ReplicaId, descriptor: Descriptor, machine: Box<dyn StateMachine>) {
-        self.placement.on_created(descriptor.shard);
+        self.placement.on_created(descriptor.shard, replica);
         self.outbox.report(descriptor.shard, 0, ActivityKind::Created);
         self.add(ShardState::first(&descriptor, replica, Mark::ZERO), descriptor, machine, Origin::Empty);
     }
@@ -201,8 +203,8 @@ impl MultiRaft {
     pub(super) fn finish_boot(&mut self, slot: usize) {
         self.table.finish_boot(slot);
         if self.splits.is_new_child(self.table[slot].shard) {
-            self.table[slot].show_descriptor(&mut self.outbox);
-            self.leadership.maybe_start_ahead(slot, &self.table);
+            self.table[slot].broadcast_descriptor(&mut self.outbox);
+            self.leadership.maybe_use_head_start(slot, &self.table);
         }
     }
 
@@ -235,12 +237,12 @@ impl MultiRaft {
 
         // The sender's descriptor is out of date, so it may not know that it was removed.
         if descriptor.epoch.membership < self.table[slot].descriptor.epoch.membership {
-            return self.table[slot].tell_removed(peer, from, &mut self.outbox);
+            return self.table[slot].notify_if_removed(peer, from, &mut self.outbox);
         }
 
         // One more replica of a split child exists, so a campaign may reach a majority now.
         if self.splits.is_new_child(descriptor.shard) {
-            self.leadership.maybe_start_ahead(slot, &self.table);
+            self.leadership.maybe_use_head_start(slot, &self.table);
         }
 
         // An order for another replica id on this node counts as well, because that replica is meant to replace
@@ -264,7 +266,7 @@ impl MultiRaft {
             && !owes_answers
             && !replica.incoming.is_installing()
         {
-            self.leave(slot, NO_MEMBER);
+            self.leave(slot, NO_LONGER_A_MEMBER);
         }
     }
 
@@ -287,7 +289,8 @@ impl MultiRaft {
         let replica = &mut self.table[slot];
         self.placement.on_destroyed(replica.shard, replica.id);
         self.splits.on_progress(replica.shard, Index::MAX);
-        if let generation @ 1.. = std::mem::take(&mut replica.base.generation) {
+        let generation = std::mem::take(&mut replica.base.generation);
+        if generation > 0 {
             self.outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
 

@@ -11,7 +11,7 @@
 //! - A follower builds its acknowledgement when it writes the entries. The message waits in `HeldAck` until that WAL
 //!   frame is durable.
 //! - A replica is not told when its write completes. It remembers the number of the frame as its *unreported* write,
-//!   and compares that with the WAL's durable prefix on its next visit (`catch_up`).
+//!   and compares that with the WAL's durable prefix on its next visit (`report_last_write`).
 //!
 //! For example, a leader writes entry 7 into frame 20. When the first acknowledgement arrives, frame 20 is usually
 //! durable, so the leader commits and applies the entry. If it is not, the leader asks to be told when it is, as on
@@ -21,7 +21,7 @@
 //!
 //! 1. A held acknowledgement leaves only when its frame is durable, and is dropped if its connection is lost.
 //! 2. A write counts as durable only when its frame is.
-//! 3. A replica catches up before each message and each step, so it has at most one unreported write.
+//! 3. A replica reports its last write before each message and each step, so at most one is unreported.
 //! 4. A replica that has committed entries beyond its durable log is always told, because no message may follow.
 //! 5. A step on receipt belongs to the turn that follows. It counts toward that turn's limits, and its replica's view
 //!    is published before anything leaves. While queued replicas are left over from a turn, all others queue too.
@@ -33,25 +33,25 @@ use super::MultiRaft;
 use crate::ids::{CoreAddr, Epoch, ShardId};
 use crate::output::{Fault, Output, PersistToken, RefusedMessage};
 use crate::sink::Sink;
-use floe_raft::{Ack, Body, Bug, Entry, GrantedSupport, Index, Message, Nanos, SteadyReady, Support};
+use floe_raft::{Ack, Body, Entry, GrantedSupport, Index, Message, Nanos, SteadyReady, Support, if_planted};
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-/// The buffer for the entries of one row keeps room for this many.
+/// The buffer for the entries of one message keeps room for this many.
 const KEPT_ENTRIES_MAX: usize = 1024;
 
 /// Consecutive appends and acknowledgements in a frame, which are decoded one at a time.
 pub trait RaftRows {
-    /// The shards of the remaining rows.
+    /// The shards of the remaining messages.
     fn shards(&self) -> impl Iterator<Item = ShardId>;
 
-    /// Decodes the next row. An append takes the empty vector `spare` for its entries.
+    /// Decodes the next message. An append takes the empty vector `spare` for its entries.
     fn next(&mut self, spare: &mut Vec<Entry>) -> Option<(ShardId, Message)>;
 }
 
-/// The core that has sent some rows, and the support in both directions.
-struct Sender {
+/// The core that has sent some messages, and the support in both directions.
+struct MessageSource {
     peer: CoreAddr,
     given: Option<Arc<GrantedSupport>>,
     support: Option<Arc<Support>>,
@@ -69,7 +69,7 @@ pub(super) struct FastPath {
     awaited: Vec<(u64, PersistToken)>,
     /// A buffer for those that have completed.
     completed: Vec<PersistToken>,
-    /// Buffers for the slots of a frame's rows, and for the entries of one row.
+    /// Buffers for the slots of a frame's messages, and for the entries of one message.
     receivers: Vec<usize>,
     entries: Vec<Entry>,
     /// See [`MultiRaft::slow_visits`].
@@ -88,8 +88,10 @@ struct HeldAck {
 impl FastPath {
     /// Sends the acknowledgements whose entries are durable.
     pub(super) fn release_acks(&mut self, sink: &mut dyn Sink) {
-        let may_leave =
-            |ack: &mut HeldAck| ack.frame <= self.durable_frame || Bug::HeldAckSentEarly.is_planted();
+        let may_leave = |ack: &mut HeldAck| {
+            if_planted!(Bug::HeldAckSentEarly if ack.frame > self.durable_frame => return true);
+            ack.frame <= self.durable_frame
+        };
         while let Some(held) = self.held_acks.pop_front_if(may_leave) {
             sink.send_ack(held.peer, held.shard, held.epoch, held.ack);
         }
@@ -123,28 +125,28 @@ impl MultiRaft {
         self.fast_path.completed = tokens;
     }
 
-    /// Handles rows from `peer`, and steps their steady replicas right away. The next call of
+    /// Handles messages from `peer`, and steps their steady replicas right away. The next call of
     /// [`MultiRaft::collect_into`] must get the same `out` and `sink`.
     pub fn receive_rows(
         &mut self,
         now: Nanos,
         peer: CoreAddr,
-        rows: &mut impl RaftRows,
+        messages: &mut impl RaftRows,
         out: &mut Output,
         sink: &mut dyn Sink,
     ) {
-        let sender = self.begin_rows(now, peer);
+        let source = self.begin_receive(now, peer);
         let mut receivers = std::mem::take(&mut self.fast_path.receivers);
         let mut spare = std::mem::take(&mut self.fast_path.entries);
-        self.table.find_receivers(rows.shards(), &mut receivers);
+        self.table.find_receivers(messages.shards(), &mut receivers);
 
         let mut position = 0;
-        while let Some((shard, mut message)) = rows.next(&mut spare) {
+        while let Some((shard, mut message)) = messages.next(&mut spare) {
             if position < receivers.len() {
                 self.table.prefetch_receivers(position == 0, &receivers[position..], sink);
                 position += 1;
             }
-            self.receive_row(&sender, shard, &mut message, out, sink);
+            self.receive_message(&source, shard, &mut message, out, sink);
             if let Body::Append { entries, .. } = &mut message.body {
                 entries.clear();
                 std::mem::swap(entries, &mut spare);
@@ -171,44 +173,45 @@ impl MultiRaft {
 }
 
 impl MultiRaft {
-    fn begin_rows(&mut self, now: Nanos, peer: CoreAddr) -> Sender {
+    fn begin_receive(&mut self, now: Nanos, peer: CoreAddr) -> MessageSource {
         self.advance_clock(now);
         // This must precede the steps on receipt, because what they apply is not published yet.
-        self.date_applied();
+        self.record_published();
         let supports = self.leadership.supports();
-        Sender { peer, given: supports.given(peer).cloned(), support: supports.support(peer).cloned() }
+        MessageSource { peer, given: supports.given(peer).cloned(), support: supports.support(peer).cloned() }
     }
 
-    fn receive_row(
+    fn receive_message(
         &mut self,
-        sender: &Sender,
+        source: &MessageSource,
         shard: ShardId,
         message: &mut Message,
         out: &mut Output,
         sink: &mut dyn Sink,
     ) {
-        let peer = sender.peer;
+        let peer = source.peer;
         let from = message.from;
         // A route exists only to a core that may speak for that replica.
-        let takes_row = |&slot: &usize| {
+        let may_take_fast_path = |&slot: &usize| {
             let replica = &self.table[slot];
             replica.is_steady
                 && replica.takes_part()
                 && !replica.awaits_repair()
                 && replica.routes.to(from) == Some(peer)
         };
-        let (Some(slot), Some(given)) = (self.table.slot(shard).filter(takes_row), &sender.given) else {
+        let (Some(slot), Some(given)) = (self.table.slot(shard).filter(may_take_fast_path), &source.given)
+        else {
             return self.step(peer, shard, message);
         };
 
-        self.catch_up(slot);
+        self.report_last_write(slot);
         let now = self.table.now();
-        match self.table[slot].raft.step_supported(now, message, given, sender.support.as_ref()) {
+        match self.table[slot].raft.step_supported(now, message, given, source.support.as_ref()) {
             // The lease may have changed, which the next turn has to publish.
-            Ok(true) => self.table.touch(slot),
+            Ok(has_lease_changed) if has_lease_changed => self.table.touch(slot),
             // Typically, this is the second acknowledgement of an entry.
-            Ok(false) if !self.table[slot].needs_turn() => {}
-            Ok(false) => self.step_on_receipt(slot, out, sink),
+            Ok(_) if !self.table[slot].needs_turn() => {}
+            Ok(_) => self.step_on_receipt(slot, out, sink),
             Err(nonsense) => {
                 self.outbox.refuse(RefusedMessage { peer, shard, from, why: Fault::Nonsense(nonsense) })
             }
@@ -224,19 +227,20 @@ impl MultiRaft {
         }
         self.turn.steps += 1;
         self.table.record_changed(slot);
-        if !Bug::ReceiptNotPublished.is_planted() {
-            out.turned.push(self.table[slot].shard);
-        }
+        if_planted!(Bug::ReceiptNotPublished => return self.step_steady(slot, out, sink));
+        out.turned.push(self.table[slot].shard);
         self.step_steady(slot, out, sink);
     }
 
     /// Tells Raft about the replica's unreported write, either now or when that write completes.
     #[inline]
-    pub(super) fn catch_up(&mut self, slot: usize) {
+    pub(super) fn report_last_write(&mut self, slot: usize) {
         let replica = &mut self.table[slot];
         let Some(frame) = replica.unreported_frame.take() else { return };
         let (write, _) = replica.raft.last_write();
-        if frame.get() <= self.fast_path.durable_frame || Bug::UnreportedWriteTrusted.is_planted() {
+        let mut is_durable = frame.get() <= self.fast_path.durable_frame;
+        if_planted!(Bug::UnreportedWriteTrusted if !is_durable => is_durable = true);
+        if is_durable {
             replica.raft.persisted(write);
         } else {
             self.fast_path.awaited.push((frame.get(), PersistToken { shard: replica.shard, write }));
@@ -273,8 +277,14 @@ impl MultiRaft {
             && replica.work.reads.len() == 0
     }
 
-    /// The step of a steady replica that has caught up.
+    /// The step of a steady replica that has no unreported write.
     pub(super) fn step_steady(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
+        debug_assert!(
+            self.table[slot].takes_part(),
+            "{}: a steady step while {:?}",
+            self.table[slot].shard,
+            self.table[slot].lifecycle
+        );
         self.release_applied(slot);
         self.table[slot].turn_bytes = 0;
         self.replicate(slot, out, sink);
@@ -287,7 +297,7 @@ impl MultiRaft {
             self.update_throttle(slot);
         }
         let Self { table, snapshots, leadership, .. } = self;
-        snapshots.schedule.maybe_want(slot, table);
+        snapshots.schedule.maybe_request(slot, table);
         let (replica, config) = table.with_config(slot);
         snapshots.log_budget.compact(replica, Some(config.log_bytes_max));
         leadership.record_progress(slot, table);
@@ -296,7 +306,7 @@ impl MultiRaft {
         }
 
         if table[slot].leads {
-            self.list(slot);
+            self.update_lists(slot);
         } else if !table[slot].raft.is_supporting() {
             table.arm(slot);
         } else if table[slot].raft.is_at_rest() {
@@ -309,6 +319,11 @@ impl MultiRaft {
         let replica = &mut self.table[slot];
         let shard = replica.shard;
         let epoch = replica.descriptor.epoch;
+        debug_assert!(
+            replica.unreported_frame.is_none(),
+            "{shard}: stepped with an unreported write in frame {:?} (rule 3)",
+            replica.unreported_frame
+        );
         let routes = &replica.routes;
         let SteadyReady { committed, written, ack, .. } = replica.raft.ready_steady(|append| {
             if let Some(peer) = routes.to(append.to) {
@@ -343,7 +358,7 @@ impl MultiRaft {
 
         // Rule 4. A follower that lags receives entries that are already committed.
         if replica.raft.commit() > replica.raft.durable() {
-            self.catch_up(slot);
+            self.report_last_write(slot);
         }
         self.apply(slot, committed, out);
     }

@@ -8,7 +8,7 @@ use super::MultiRaft;
 use crate::LeaderRequest;
 use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
-use crate::group::{ADMIN_VERSION, AskedChange, Lifecycle, PendingRead, Reading};
+use crate::group::{ADMIN_VERSION, Lifecycle, PendingRead, Reading, RequestedChange};
 use crate::ids::{NodeId, Route, ShardId};
 use crate::leadership::CoreHealth;
 use crate::machine::{JobDone, StateView};
@@ -46,11 +46,15 @@ impl MultiRaft {
         shard: ShardId,
         command: Bytes,
     ) -> Result<(), Answer> {
-        let slot = self.enter(now, shard, Touched::Command(&command))?;
+        let slot = self.begin_request(now, shard, Touched::Command(&command))?;
         // Any replica may answer a retry of an exactly-once write from its session table. A recorded result stays
         // valid, whoever leads the shard and wherever the keys have moved.
         let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
-        stamp.and_then(|stamp| self.table[slot].system.sessions.get(stamp)).map_or(Ok(()), Err)?;
+        if let Some(stamp) = stamp
+            && let Some(recorded) = self.table[slot].system.sessions.get(stamp)
+        {
+            return Err(recorded);
+        }
         self.propose_write(slot, id, command, stamp).map_err(Answer::Refused)?;
         if_planted!(Planted::AnswerBeforeCommit => return Err(self.answer_early(slot, id)));
         self.outbox.callers.opened();
@@ -68,9 +72,11 @@ impl MultiRaft {
         consistency: Consistency,
     ) -> Result<(), Answer> {
         let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
-        let slot = self.enter(now, shard, Touched::Read(key))?;
+        let slot = self.begin_request(now, shard, Touched::Read(key))?;
         let reading = Reading::Query(query);
-        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
+        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
+        self.open_request(slot);
+        Ok(())
     }
 
     /// Submits a custom query for [`StateMachine::query`](crate::StateMachine::query).
@@ -83,9 +89,11 @@ impl MultiRaft {
         payload: Bytes,
         consistency: Consistency,
     ) -> Result<(), Answer> {
-        let slot = self.enter(now, shard, Touched::Read(&key))?;
+        let slot = self.begin_request(now, shard, Touched::Read(&key))?;
         let reading = Reading::Own { key, payload };
-        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency }).map(|()| self.open(slot))
+        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
+        self.open_request(slot);
+        Ok(())
     }
 
     /// Requests a leadership transfer to the replica on node `to`.
@@ -96,11 +104,11 @@ impl MultiRaft {
         shard: ShardId,
         to: NodeId,
     ) -> Result<(), Answer> {
-        let slot = self.enter(now, shard, Touched::NoKey)?;
+        let slot = self.begin_request(now, shard, Touched::NoKey)?;
         let now = self.table.now();
-        self.table[slot].hand_over(now, id, to)?;
+        self.table[slot].request_leadership_transfer(now, id, to)?;
         self.table.watch(slot);
-        self.open(slot);
+        self.open_request(slot);
         Ok(())
     }
 
@@ -113,20 +121,19 @@ impl MultiRaft {
         changes: Vec<MemberChange>,
         force: bool,
     ) -> Result<(), Answer> {
-        let slot = self.enter(now, shard, Touched::NoKey)?;
+        let slot = self.begin_request(now, shard, Touched::NoKey)?;
         let wait_until = self.table.now().saturating_add(self.table.config().raft.election_timeout_max_ns);
-        let asked = AskedChange { id: Some(id), changes, force, wait_until };
-        self.placement
-            .ask_change(slot, asked, &mut self.table)
-            .map_err(Answer::Refused)
-            .map(|()| self.open(slot))
+        let requested = RequestedChange { id: Some(id), changes, force, wait_until };
+        self.placement.request_change(slot, requested, &mut self.table).map_err(Answer::Refused)?;
+        self.open_request(slot);
+        Ok(())
     }
 }
 
 impl MultiRaft {
     /// Finds the replica for a request, and samples the request for load-based splitting.
     #[inline]
-    fn enter(&mut self, now: Nanos, shard: ShardId, touched: Touched<'_>) -> Result<usize, Answer> {
+    fn begin_request(&mut self, now: Nanos, shard: ShardId, touched: Touched<'_>) -> Result<usize, Answer> {
         self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
         let replica = &self.table[slot];
@@ -139,7 +146,7 @@ impl MultiRaft {
 
     /// Registers a request whose answer will follow later, and schedules a turn for its replica.
     #[inline]
-    fn open(&mut self, slot: usize) {
+    fn open_request(&mut self, slot: usize) {
         self.outbox.callers.opened();
         self.table.touch(slot);
     }
@@ -161,39 +168,44 @@ impl MultiRaft {
         let request = request.into();
         let now = self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
-        if_planted!(Bug::ShownBeforeApplied => self.show_merge_early(slot, &request));
+        if_planted!(Bug::ShownBeforeApplied => self.publish_merge_early(slot, &request));
 
         let replica = &mut self.table[slot];
-        let is_able = match (&*request, self.admission.refused_for) {
+        match (&*request, self.admission.refused_for) {
             // An overloaded left shard rejects the question, so that its neighbour does not freeze in vain.
-            (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => Err(Refusal::Busy(reason)),
-            (LeaderRequest::Merge(_), _) => Ok(()),
-            _ => replica.check_takes_transactions(),
-        };
-        is_able.and_then(|()| replica.check_leads()).map_err(Answer::Refused)?;
+            (LeaderRequest::Merge(MergeRequest::MayAbsorb(..)), Some(reason)) => {
+                return Err(Answer::Refused(Refusal::Busy(reason)));
+            }
+            (LeaderRequest::Merge(_), _) => {}
+            _ => replica.check_takes_transactions().map_err(Answer::Refused)?,
+        }
+        replica.check_leads().map_err(Answer::Refused)?;
 
         let command = if let LeaderRequest::Propose(_, command) = &*request { Some(command) } else { None };
         if let Some(ticket) = request.ticket() {
-            replica.with_participant(now, &mut self.outbox, |it, cx| {
-                it.on_ticket(ticket, command.map(|_| id), cx)
+            let proposer = command.is_some().then_some(id);
+            replica.with_participant(now, &mut self.outbox, |participant, cx| {
+                participant.on_ticket(ticket, proposer, cx)
             });
             self.table.enqueue(slot);
         }
         self.outbox.contention.retries +=
-            u64::from(matches!(&*request, LeaderRequest::ReadMany(it) if it.begins_retry));
+            u64::from(matches!(&*request, LeaderRequest::ReadMany(reads) if reads.begins_retry));
         if let Some(command) = command {
             return self.submit_write(now, id, shard, command.clone());
         }
 
         let needs_confirming = request.needs_confirming();
-        let _is_resolve = matches!(&*request, LeaderRequest::Cleanup(it) if !it.outcomes().0.is_empty());
+        let _is_resolve =
+            matches!(&*request, LeaderRequest::Cleanup(cleanup) if !cleanup.outcomes().0.is_empty());
         let reading = Reading::Leader(request);
         let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
-        match needs_confirming {
-            true => self.begin_read(slot, read)?,
-            false => self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err)?,
+        if needs_confirming {
+            self.begin_read(slot, read)?;
+        } else if let Some(answer) = self.table[slot].serve(now, read, &mut self.outbox) {
+            return Err(answer);
         }
-        self.open(slot);
+        self.open_request(slot);
         if_planted!(Bug::ResolveAnsweredEarly if _is_resolve => {
             self.abandon(id);
             return Err(Answer::Done);
@@ -214,14 +226,14 @@ impl MultiRaft {
             Lifecycle::Leaving => return Err(no_such_shard()),
             Lifecycle::Booting => return Err(Answer::Refused(Refusal::NotLeader { leader: None })),
             Lifecycle::Broken => {
-                let reason = self.table[slot].work.broken.clone();
+                let reason = self.table[slot].work.broken_reason.clone();
                 return Err(Answer::Refused(Refusal::Unavailable { reason }));
             }
         }
 
         // A caller is waiting, so a replica without a leader should look for one now.
         self.placement.on_needs_leader(slot, &self.table[slot]);
-        self.leadership.elections.hurry(slot, &mut self.table);
+        self.leadership.elections.prioritize(slot, &mut self.table);
         Ok(slot)
     }
 
@@ -239,7 +251,7 @@ impl MultiRaft {
 
         let is_step = CommandHead::version_of(&command) >= STEP_VERSION;
         let is_full =
-            self.snapshots.log_budget.is_full() || is_step && self.transactions.is_full(&self.table);
+            self.snapshots.log_budget.is_full() || (is_step && self.transactions.is_full(&self.table));
         let out_of_memory = is_full.then_some(BusyReason::LogMemory);
         if let Some(reason) = self.admission.refused_for.or(out_of_memory) {
             return Err(Refusal::Busy(reason));
@@ -250,9 +262,12 @@ impl MultiRaft {
             return Err(Refusal::Busy(BusyReason::WriteBuffer));
         }
 
-        let only_deletes = |payload| match is_step {
-            true => TransactionStep::decode(payload).is_some_and(|step| step.only_deletes()),
-            false => replica.machine.only_deletes(payload),
+        let only_deletes = |payload| {
+            if is_step {
+                TransactionStep::decode(payload).is_some_and(|step| step.only_deletes())
+            } else {
+                replica.machine.only_deletes(payload)
+            }
         };
         // The meta shard is exempt, because a cluster that is short of disk space must still be able to add nodes.
         if self.admission.only_deletes
@@ -262,7 +277,9 @@ impl MultiRaft {
             return Err(Refusal::Busy(BusyReason::DiskFull));
         }
 
-        stamp.map_or(Ok(()), |stamp| self.sessions.admit(slot, stamp, &mut self.table))?;
+        if let Some(stamp) = stamp {
+            self.sessions.admit(slot, stamp, &mut self.table)?;
+        }
         let now = self.table.now();
         let (replica, config) = self.table.with_config(slot);
         replica.propose_or_hold(now, id, command, config, &mut self.outbox)
@@ -281,11 +298,11 @@ impl MultiRaft {
             return self.table[slot].serve(now, read, &mut self.outbox).map_or(Ok(()), Err);
         }
 
-        let may_ask = match read.consistency {
+        let may_request_index = match read.consistency {
             Consistency::Linearizable => replica.raft.is_leader(),
             Consistency::LinearizableLocal | Consistency::Stale { .. } => replica.raft.leader().is_some(),
         };
-        if !may_ask {
+        if !may_request_index {
             return Err(Answer::Refused(replica.read_refusal(read.consistency, now)));
         }
 
@@ -305,12 +322,12 @@ impl MultiRaft {
             // The replica may have been replaced while the read waited. Its state must be at least as new as it was
             // then.
             let slot = self.table.running(shard).filter(|&slot| self.table[slot].applied.index >= applied);
-            let answer = match slot.filter(|_| self.outbox.callers.wants(id)) {
-                Some(slot) => {
+            let answer = match slot {
+                Some(slot) if self.outbox.callers.wants(id) => {
                     self.table.enqueue(slot);
                     self.table[slot].serve(now, read, &mut self.outbox)
                 }
-                None => Some(Answer::Refused(Refusal::NotLeader { leader: None })),
+                _ => Some(Answer::Refused(Refusal::NotLeader { leader: None })),
             };
             if let Some(answer) = answer {
                 self.outbox.answer(id, answer);
@@ -345,16 +362,16 @@ impl MultiRaft {
         }
         let data = descriptor.encode();
         replica.propose(now, id, EntryKind::Admin, ADMIN_VERSION, data).map_err(Answer::Refused)?;
-        self.open(slot);
+        self.open_request(slot);
         Ok(())
     }
 
     /// Runs a query on a view that was taken earlier. The read may block on the disk, so it runs as a job. The
     /// answer follows in [`crate::Output::answers`].
     pub fn read_in(&mut self, id: RequestId, query: Query, state: StateView) {
-        let asked = query.clone();
+        let job_query = query.clone();
         let view = state.clone();
-        let job = Box::new(move || view.view.read(&asked, &view.range).map(JobDone::Read));
+        let job = Box::new(move || view.view.read(&job_query, &view.range).map(JobDone::Read));
         self.outbox.callers.opened();
         self.outbox.start_job(Waiter::Read { id, query, state: Some(state) }, job);
     }

@@ -14,7 +14,10 @@ impl MultiRaft {
 
     /// Returns the note that belongs to the current [`MultiRaft::view`] of a shard, if it has one.
     pub fn view_note(&self, shard: ShardId) -> Option<ViewNote> {
-        let slot = self.table.running(shard).filter(|_| self.outbox.takes_transaction_shortcuts)?;
+        if !self.outbox.takes_transaction_shortcuts {
+            return None;
+        }
+        let slot = self.table.running(shard)?;
         self.table[slot].view_note(self.table.now())
     }
 

@@ -15,27 +15,28 @@
 //! acknowledgement sends that without a step. A replica that only replicates skips most of this (`steady.rs`).
 
 use super::MultiRaft;
-use super::replicas::NO_MEMBER;
+use super::replicas::NO_LONGER_A_MEMBER;
 use crate::check::CheckedState;
-use crate::group::{Applied, Fetching};
+use crate::group::{Applied, Fetching, Lifecycle, Replica};
 use crate::ids::ShardId;
-use crate::leadership::post;
-use crate::outbox::{Event, Waiter};
+use crate::leadership::send_raft_message;
+use crate::outbox::{Event, TurnOutbox, Waiter};
 use crate::output::{LogWrite, Output, PersistToken};
 use crate::ownership::OwnershipEntry;
 use crate::peer::PeerMessage;
 use crate::sink::Sink;
 use crate::snapshot::end_transfers;
-use floe_raft::{EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
+use crate::split::Splits;
+use floe_raft::{Entry, EntryKind, Index, Message, Nanos, Ready, SnapshotInstall, WriteId, if_planted};
 use std::ops::Range;
 
 /// State that is carried from one turn to the next.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct TurnState {
     /// A buffer that each replica's step reuses. It is taken out while a turn runs.
     ready: Ready,
     /// Followers that need no turn, but owe their leaders an acknowledgement.
-    acking: Vec<usize>,
+    owing_ack: Vec<usize>,
     /// The number of steps in this turn, including those on receipt of a message.
     pub(super) steps: usize,
     /// Bytes of the entries that this turn has applied.
@@ -43,19 +44,19 @@ pub(super) struct Turn {
     /// Whether the last turn reached a limit before it had stepped all queued replicas.
     pub(super) has_backlog: bool,
     /// The shards whose leaders have applied entries in the turns at time `applied_at`.
-    have_applied: Vec<ShardId>,
+    unpublished_shards: Vec<ShardId>,
     applied_at: Nanos,
     /// The context for the next ReadIndex round. It is unique across replicas and across restarts.
     read_context_next: u64,
 }
 
-impl Turn {
+impl TurnState {
     pub(super) fn new(boot_epoch: u64) -> Self {
         Self { read_context_next: boot_epoch << 40, ..Self::default() }
     }
 
     pub(super) fn owe_ack(&mut self, slot: usize) {
-        self.acking.push(slot);
+        self.owing_ack.push(slot);
     }
 }
 
@@ -65,8 +66,8 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn collect_into(&mut self, now: Nanos, out: &mut Output, sink: &mut dyn Sink) {
         self.advance_clock(now);
-        self.date_applied();
-        self.leadership.hand_over_next(&mut self.table);
+        self.record_published();
+        self.leadership.advance_transfers(&mut self.table);
         self.fast_path.release_acks(sink);
         self.send_acks(sink);
         self.serve_deferred_reads();
@@ -107,7 +108,8 @@ impl MultiRaft {
         }
         if !self.outbox.activities.is_empty() {
             let activities = std::mem::take(&mut self.outbox.activities);
-            self.outbox.events.extend(activities.into_iter().map(|it| Event::Activity(Box::new(it))));
+            let events = activities.into_iter().map(|activity| Event::Activity(Box::new(activity)));
+            self.outbox.events.extend(events);
         }
         std::mem::take(&mut self.outbox.events)
     }
@@ -120,7 +122,7 @@ impl MultiRaft {
     /// Whether a call to [`MultiRaft::collect`] has anything to do.
     pub fn has_work(&self) -> bool {
         !self.table.queue().is_empty()
-            || !self.turn.acking.is_empty()
+            || !self.turn.owing_ack.is_empty()
             || self.leadership.has_work()
             || !self.outbox.is_empty()
             || self.snapshots.schedule.has_work(&self.table)
@@ -135,10 +137,12 @@ impl MultiRaft {
 
     /// Records a time by which the leaders' latest writes were visible to readers. Once the clock has advanced, the
     /// views of the earlier turns are known to be published.
-    pub(super) fn date_applied(&mut self) {
+    pub(super) fn record_published(&mut self) {
         let now = self.table.now();
-        if std::mem::replace(&mut self.turn.applied_at, now) < now {
-            for shard in self.turn.have_applied.drain(..) {
+        let applied_at = std::mem::replace(&mut self.turn.applied_at, now);
+        debug_assert!(applied_at <= now, "the clock went back from {applied_at} to {now}");
+        if applied_at < now {
+            for shard in self.turn.unpublished_shards.drain(..) {
                 if let Some(slot) = self.table.running(shard) {
                     self.table[slot].on_published(now);
                 }
@@ -149,8 +153,8 @@ impl MultiRaft {
     /// Sends the acknowledgements of followers that have nothing else to do. A queued follower sends its own in its
     /// step.
     fn send_acks(&mut self, sink: &mut dyn Sink) {
-        for (at, &slot) in self.turn.acking.iter().enumerate() {
-            self.table.prefetch_slots(at == 0, |ahead| self.turn.acking.get(at + ahead).copied());
+        for (at, &slot) in self.turn.owing_ack.iter().enumerate() {
+            self.table.prefetch_slots(at == 0, |ahead| self.turn.owing_ack.get(at + ahead).copied());
             let is_queued = self.table.queue().contains(slot);
             let replica = &mut self.table[slot];
             if !is_queued
@@ -163,12 +167,12 @@ impl MultiRaft {
                 sink.send(addr, PeerMessage::Raft { shard, epoch, message });
             }
         }
-        self.turn.acking.clear();
+        self.turn.owing_ack.clear();
     }
 
     /// Gives one replica its turn.
     fn step_replica(&mut self, slot: usize, ready: &mut Ready, out: &mut Output, sink: &mut dyn Sink) {
-        self.catch_up(slot);
+        self.report_last_write(slot);
         out.turned.push(self.table[slot].shard);
         if self.is_steady(slot) {
             self.step_steady(slot, out, sink);
@@ -208,9 +212,10 @@ impl MultiRaft {
         let now = self.table.now();
         let (replica, config) = self.table.with_config(slot);
         replica.propose_held(now, config.turn_bytes_max, &mut self.outbox);
-        if replica.work.reads.are_unasked() {
-            let is_asked = replica.work.reads.ask(&mut replica.raft, now, &mut self.turn.read_context_next);
-            self.outbox.stats.read_rounds += u64::from(is_asked);
+        if replica.work.reads.needs_round() {
+            let has_started =
+                replica.work.reads.start_round(&mut replica.raft, now, &mut self.turn.read_context_next);
+            self.outbox.stats.read_rounds += u64::from(has_started);
         }
 
         replica.turn_bytes = 0;
@@ -257,8 +262,14 @@ impl MultiRaft {
         for &follower in &ready.snapshots_needed {
             // Manifests were introduced in the same protocol version as support.
             let core = self.table[slot].routes.to(follower);
-            let takes_files = core.is_some_and(|it| self.leadership.supports().given(it).is_some());
-            self.snapshots.begin_transfer(slot, follower, takes_files, &mut self.table, &mut self.outbox);
+            let accepts_manifest = core.is_some_and(|core| self.leadership.supports().given(core).is_some());
+            self.snapshots.begin_transfer(
+                slot,
+                follower,
+                accepts_manifest,
+                &mut self.table,
+                &mut self.outbox,
+            );
         }
     }
 
@@ -272,6 +283,11 @@ impl MultiRaft {
         sink: &mut dyn Sink,
     ) -> Range<Index> {
         let replica = &mut self.table[slot];
+        debug_assert!(
+            replica.lifecycle != Lifecycle::Booting,
+            "{}: stepped before its first record",
+            replica.shard
+        );
         let boot_epoch = self.leadership.boot_epoch();
         let shard = replica.shard;
         let epoch = replica.descriptor.epoch;
@@ -279,7 +295,7 @@ impl MultiRaft {
         replica.raft.ready_lent(ready, |earlier, append| {
             for message in earlier.drain(..) {
                 if let Some(addr) = routes.to(message.to) {
-                    post(addr, boot_epoch, (shard, epoch), message, out, sink);
+                    send_raft_message(addr, boot_epoch, (shard, epoch), message, out, sink);
                 }
             }
             if let Some(addr) = routes.to(append.to) {
@@ -301,16 +317,16 @@ impl MultiRaft {
             && (!self.table.takes_commands(slot)
                 || self.leadership.apply_stalls.check(slot, &self.table).is_err())
         {
-            self.table[slot].turn_reads_away(&mut self.outbox);
+            self.table[slot].redirect_reads(&mut self.outbox);
         }
 
         let Self { table, snapshots, .. } = self;
         if self.splits.after_turn(&table[slot]) {
-            snapshots.schedule.want(slot, table);
+            snapshots.schedule.request(slot, table);
         }
-        snapshots.schedule.maybe_want(slot, table);
+        snapshots.schedule.maybe_request(slot, table);
 
-        if table[slot].routes.since != table[slot].raft.membership_index() {
+        if table[slot].routes.membership_index != table[slot].raft.membership_index() {
             table.refresh_routes(slot, &self.leadership.peers);
         }
         let (replica, config) = table.with_config(slot);
@@ -328,20 +344,20 @@ impl MultiRaft {
         self.leadership.record_progress(slot, table);
 
         let replica = &mut table[slot];
-        let has_more = replica.raft.has_ready()
-            || !replica.work.held.is_empty() && !replica.is_holding_commands()
-            || !replica.work.own_records.is_empty();
+        let may_propose_held = !replica.work.held.is_empty() && !replica.is_holding_commands();
+        let has_more_work =
+            replica.raft.has_ready() || may_propose_held || !replica.work.own_records.is_empty();
         if replica.raft.is_quiet() || replica.raft.is_at_rest() {
             replica.shrink();
         }
-        if has_more {
+        if has_more_work {
             table.enqueue(slot);
         }
 
-        self.list(slot);
+        self.update_lists(slot);
         self.table.arm(slot);
-        if self.table[slot].is_to_leave() {
-            self.leave(slot, NO_MEMBER);
+        if self.table[slot].should_leave() {
+            self.leave(slot, NO_LONGER_A_MEMBER);
         }
         self.record_steadiness(slot);
     }
@@ -349,7 +365,11 @@ impl MultiRaft {
     /// Records a change of role. A replica that has lost its leadership stops sending snapshots.
     #[inline]
     fn record_role(&mut self, slot: usize) {
-        if !self.table[slot].is_role_recorded() && self.leadership.record_role(slot, &mut self.table[slot]) {
+        if self.table[slot].is_role_recorded() {
+            return;
+        }
+        let has_lost_leadership = self.leadership.record_role(slot, &mut self.table[slot]);
+        if has_lost_leadership {
             end_transfers(slot, "the sender lost its leadership", &mut self.table, &mut self.outbox);
         }
     }
@@ -357,12 +377,12 @@ impl MultiRaft {
     /// Queues the replica after an input that concerns only Raft. A leader with nothing to do for that input gets
     /// no turn.
     pub(super) fn touch_if_ready(&mut self, slot: usize) {
-        if self.table[slot].needs_turn() { self.table.touch_raft(slot) } else { self.list(slot) }
+        if self.table[slot].needs_turn() { self.table.touch_raft(slot) } else { self.update_lists(slot) }
     }
 
     /// Puts a leader on the work list that it needs, if any.
-    pub(super) fn list(&mut self, slot: usize) {
-        if self.leadership.list(slot, &mut self.table) {
+    pub(super) fn update_lists(&mut self, slot: usize) {
+        if self.leadership.update_lists(slot, &mut self.table) {
             self.on_idle(slot);
         }
     }
@@ -413,6 +433,7 @@ impl MultiRaft {
     #[inline]
     pub(super) fn write_entries(&mut self, slot: usize, indexes: Range<Index>, sink: &mut dyn Sink) {
         let replica = &self.table[slot];
+        debug_assert!(!indexes.is_empty(), "{}: a WAL record for the entries {indexes:?}", replica.shard);
         let entries = replica.raft.lend(indexes);
         self.leadership.on_appended(slot, entries, &self.table);
         sink.write_entries(replica.shard, replica.id, entries);
@@ -445,7 +466,7 @@ impl MultiRaft {
         let epoch = replica.descriptor.epoch;
         let routed = |message: Message| Some((replica.routes.to(message.to)?, message));
         for (addr, message) in ready.messages.drain(..).filter_map(routed) {
-            post(addr, self.leadership.boot_epoch(), (shard, epoch), message, out, sink);
+            send_raft_message(addr, self.leadership.boot_epoch(), (shard, epoch), message, out, sink);
         }
         for (addr, message) in ready.messages_after_persist.drain(..).filter_map(routed) {
             out.sends_after.push((addr, PeerMessage::Raft { shard, epoch, message }));
@@ -471,12 +492,18 @@ impl MultiRaft {
         let Self { table, outbox, leadership, .. } = self;
         let now = table.now();
         let replica = &mut table[slot];
+        debug_assert!(
+            !replica.is_lost(),
+            "{}: applying to a lost state at {}",
+            replica.shard,
+            replica.applied
+        );
         let mut has_written = false;
-        let mut prefetched = replica.applied.index;
-        let members_before = replica.descriptor.epoch.membership;
+        let mut prefetched_to = replica.applied.index;
+        let membership_epoch_before = replica.descriptor.epoch.membership;
         while replica.applied.index < replica.apply_to && replica.takes_part() {
-            if replica.applied.index == prefetched {
-                prefetched = replica.raft.prefetch_commands(prefetched + 1, replica.apply_to);
+            if replica.applied.index == prefetched_to {
+                prefetched_to = replica.raft.prefetch_commands(prefetched_to + 1, replica.apply_to);
             }
             let entry = replica.next_entry();
             let mark = entry.mark;
@@ -484,38 +511,37 @@ impl MultiRaft {
             let size = entry.size();
             // Skipping an entry that this release does not understand would make the replica diverge, so it stops
             // instead.
-            if let Some(why) = replica.obstacle(entry) {
+            if let Some(why) = replica.reason_to_stop(entry) {
                 replica.break_down(why);
                 break;
             }
 
             // Other kinds of entries may change any part of the replica, so they are cloned instead of borrowed
             // from its log.
-            let other = (kind != EntryKind::Command).then(|| entry.clone());
-            let applied = match &other {
-                None => replica.apply_command(now, outbox),
-                Some(entry)
-                    if self.splits.maybe_apply(replica, entry, outbox)
-                        && OwnershipEntry::of(entry)
-                            .is_none_or(|it| it.apply(mark, replica, &mut self.splits, outbox)) =>
-                {
-                    Applied::Nothing
+            let non_command = if kind == EntryKind::Command { None } else { Some(entry.clone()) };
+            let applied = if let Some(entry) = &non_command {
+                if !apply_split_or_ownership(entry, replica, &mut self.splits, outbox) {
+                    break;
                 }
-                Some(_) => break,
+                Applied::Nothing
+            } else {
+                replica.apply_command(now, outbox)
             };
 
             // The command needs rows from the disk. It has changed nothing, and is applied again when the job is
             // done.
             if let Applied::Awaits(job) = applied {
-                let job = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
-                replica.work.fetching = Some(Fetching::Runs(job));
+                let token = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
+                replica.work.fetching = Some(Fetching::Running(token));
                 break;
             }
 
             replica.record_applied(mark, size);
-            if let Some(entry) = &other {
+            if let Some(entry) = &non_command {
                 replica.apply_other(entry, outbox);
-                outbox.events.extend(CheckedState::at(entry, replica).map(|it| Event::Checked(it.into())));
+                if let Some(checked) = CheckedState::at(entry, replica) {
+                    outbox.events.push(Event::Checked(Box::new(checked)));
+                }
             }
             outbox.stats.applied += 1;
             self.turn.applied_bytes += size;
@@ -524,19 +550,43 @@ impl MultiRaft {
         }
 
         replica.raft.applied(replica.applied.index);
-        // The new state is not published yet. `date_applied` fills in the time in a later turn.
+        debug_assert!(
+            replica.base.flushed.index <= replica.applied.index,
+            "{}: flushed {} is beyond applied {}",
+            replica.shard,
+            replica.base.flushed,
+            replica.applied
+        );
+        // The new state is not published yet. `record_published` fills in the time in a later turn.
         replica.applied_by = Nanos::MAX;
         if replica.leads {
-            self.turn.have_applied.push(replica.shard);
+            self.turn.unpublished_shards.push(replica.shard);
         }
         if has_written && replica.leads {
             leadership.record_use(slot, true, table);
         }
 
-        if table[slot].descriptor.epoch.membership != members_before {
+        if table[slot].descriptor.epoch.membership != membership_epoch_before {
             table.refresh_routes(slot, &leadership.peers);
             leadership.on_members_changed(&table[slot]);
         }
         self.snapshots.log_budget.maybe_detach(slot, table);
+    }
+}
+
+/// Applies what the entry means for a split, a merge or a recovery, if anything. Returns false if the replica could
+/// not, and has stopped.
+fn apply_split_or_ownership(
+    entry: &Entry,
+    replica: &mut Replica,
+    splits: &mut Splits,
+    outbox: &mut TurnOutbox,
+) -> bool {
+    if !splits.maybe_apply(replica, entry, outbox) {
+        return false;
+    }
+    match OwnershipEntry::of(entry) {
+        Some(change) => change.apply(entry.mark, replica, splits, outbox),
+        None => true,
     }
 }

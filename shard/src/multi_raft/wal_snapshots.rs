@@ -3,7 +3,7 @@
 use super::MultiRaft;
 use crate::ids::ShardId;
 use crate::output::DumpSave;
-use crate::snapshot::Saved;
+use crate::snapshot::SavedSnapshot;
 use bytes::Bytes;
 use floe_raft::ReplicaId;
 
@@ -17,7 +17,10 @@ impl MultiRaft {
     /// Frees the copies of the snapshots that were read from the WAL at startup. A replica whose state is lost keeps
     /// its copy, because it cannot take a new snapshot.
     pub fn drop_wal_snapshots(&mut self) {
-        let holders = self.table.range(..).filter(|(_, it)| it.work.wal_snapshot.is_some() && !it.is_lost());
+        let holders = self
+            .table
+            .range(..)
+            .filter(|(_, replica)| replica.work.wal_snapshot.is_some() && !replica.is_lost());
         for slot in Vec::from_iter(holders.map(|(slot, _)| slot)) {
             self.table[slot].drop_wal_snapshot();
             self.table[slot].work.give_back();
@@ -46,7 +49,7 @@ impl MultiRaft {
             && self.table[slot].is_saving_for_wal(generation)
             && self.table[slot].is_reset_cheap(bytes_max);
         if fits {
-            self.on_snapshot_saved(shard, replica, generation, Some(Saved::ForWal(snapshot.clone())));
+            self.on_snapshot_saved(shard, replica, generation, Some(SavedSnapshot::ForWal(snapshot.clone())));
         }
         fits
     }

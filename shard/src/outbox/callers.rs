@@ -25,6 +25,11 @@ pub(crate) struct Callers {
 
 impl Callers {
     pub(crate) fn opened(&mut self) {
+        debug_assert!(
+            self.open > 0 || self.abandoned.is_empty(),
+            "stale abandoned requests: {:?}",
+            self.abandoned
+        );
         self.open += 1;
     }
 

@@ -60,7 +60,7 @@ impl ReadBudget {
 
     /// Returns the oldest waiting read, if there is budget for it.
     pub(crate) fn next_deferred(&mut self) -> Option<DeferredRead> {
-        self.has_room().then(|| self.deferred.pop_front())?
+        if self.has_room() { self.deferred.pop_front() } else { None }
     }
 
     /// Returns the job if it may start now, and otherwise queues it.
@@ -69,6 +69,11 @@ impl ReadBudget {
             self.jobs_waiting.push_back(job);
             return None;
         }
+        debug_assert!(
+            self.jobs_waiting.is_empty(),
+            "a job overtakes {} waiting ones",
+            self.jobs_waiting.len()
+        );
         self.jobs_running += 1;
         Some(job)
     }
@@ -76,7 +81,9 @@ impl ReadBudget {
     /// Returns the queued job that takes the place of a finished one.
     pub(super) fn on_job_done(&mut self) -> Option<(u64, Job)> {
         let next = self.jobs_waiting.pop_front();
-        self.jobs_running -= usize::from(next.is_none());
+        if next.is_none() {
+            self.jobs_running -= 1;
+        }
         next
     }
 }

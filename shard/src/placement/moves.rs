@@ -22,12 +22,12 @@
 
 use super::Placement;
 use crate::descriptor::{Descriptor, ReplicaRole};
-use crate::group::AskedChange;
+use crate::group::RequestedChange;
 use crate::ids::{NodeId, ShardId};
 use crate::leadership::{Peers, successors};
 use crate::request::{MemberChange, Seat};
 use crate::table::ReplicaTable;
-use floe_raft::{Bug, Planted, is_planted};
+use floe_raft::if_planted;
 
 /// An order to replace a shard's replica on one node with a replica on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,20 +62,29 @@ impl Move {
     }
 
     fn next_step(&self, descriptor: &Descriptor) -> Option<MoveStep> {
-        let steps = descriptor.epoch.membership.checked_sub(self.epoch);
-        let Some(steps) = steps.filter(|_| !descriptor.is_joint()) else { return Some(MoveStep::Wait) };
+        let Some(steps_done) = descriptor.epoch.membership.checked_sub(self.epoch) else {
+            return Some(MoveStep::Wait);
+        };
+        if descriptor.is_joint() {
+            return Some(MoveStep::Wait);
+        }
         let role = |node| descriptor.replica_on(node).map(|place| place.role);
         let removal = self.from.filter(|&from| role(from).is_some()).map(MoveStep::Remove);
-        let Some(to) = self.to else { return removal.filter(|_| steps == 0) };
-        match (steps, role(to)) {
+        let Some(to) = self.to else { return if steps_done == 0 { removal } else { None } };
+
+        match (steps_done, role(to)) {
             (0, None) => Some(MoveStep::Add(to)),
-            (_, None) if is_planted(Planted::MoveWithoutEpoch) => Some(MoveStep::Add(to)),
+            (_, None) => {
+                if_planted!(Planted::MoveWithoutEpoch => return Some(MoveStep::Add(to)));
+                None
+            }
             (1, Some(ReplicaRole::Learner)) if self.is_given_up => Some(MoveStep::Remove(to)),
             (1, Some(ReplicaRole::Learner)) => Some(MoveStep::Promote(to)),
             // With more than two voters, somebody else has added `to`, perhaps before the move was ordered.
-            (2, Some(ReplicaRole::Voter)) => removal.filter(|_| descriptor.membership().voters.len() == 2),
+            (2, Some(ReplicaRole::Voter)) if descriptor.membership().voters.len() == 2 => removal,
             // Another change came in between, but the new replica must not stay a learner forever.
-            (2, Some(ReplicaRole::Learner)) if !Bug::LearnerLeftBehind.is_planted() => {
+            (2, Some(ReplicaRole::Learner)) => {
+                if_planted!(Bug::LearnerLeftBehind => return None);
                 Some(MoveStep::Remove(to))
             }
             _ => None,
@@ -101,14 +110,18 @@ impl Placement {
     pub(super) fn advance_move(&self, slot: usize, peers: &Peers, table: &mut ReplicaTable) {
         let replica = &mut table[slot];
         let Some(order) = replica.work.moving else { return };
-        let Some(step) = order.next_step(&replica.descriptor).filter(|_| replica.is_leading()) else {
-            replica.work.moving = None;
-            return;
+        let step = match order.next_step(&replica.descriptor) {
+            Some(step) if replica.is_leading() => step,
+            _ => {
+                replica.work.moving = None;
+                return;
+            }
         };
 
         let me = self.me.node;
         let seat = |to, node| MemberChange { node, to };
-        let force = is_planted(Planted::LearnerVotesUnfed);
+        let mut force = false;
+        if_planted!(Planted::LearnerVotesUnfed => force = true);
         let is_ready = |node| {
             replica.descriptor.replica_on(node).is_some_and(|place| replica.raft.is_ready(place.replica))
         };
@@ -119,31 +132,37 @@ impl Placement {
             MoveStep::Promote(to) => match order.from {
                 Some(from) if from != me => vec![seat(Seat::Voter, to), seat(Seat::Vacant, from)],
                 Some(_) if replica.raft.membership().voters.len() > 1 => {
-                    return step_aside(slot, peers, table);
+                    return transfer_leadership_away(slot, peers, table);
                 }
                 _ => vec![seat(Seat::Voter, to)],
             },
-            MoveStep::Remove(node) if node == me => return step_aside(slot, peers, table),
+            MoveStep::Remove(node) if node == me => return transfer_leadership_away(slot, peers, table),
             MoveStep::Remove(node) => vec![seat(Seat::Vacant, node)],
         };
 
+        debug_assert!(
+            !changes.iter().any(|change| change.node == me && change.to == Seat::Vacant),
+            "{}: the leader removes itself in {changes:?}",
+            order.shard
+        );
+
         // If the change is rejected, the next heartbeat tries again.
-        if self.ask_change(slot, AskedChange { id: None, changes, force, wait_until: 0 }, table).is_ok() {
+        if self
+            .request_change(slot, RequestedChange { id: None, changes, force, wait_until: 0 }, table)
+            .is_ok()
+        {
             table.touch(slot);
         }
     }
 }
 
 /// Transfers the leadership to the best voter that has caught up, if there is one.
-fn step_aside(slot: usize, peers: &Peers, table: &mut ReplicaTable) {
-    let all = successors(slot, peers, table);
+fn transfer_leadership_away(slot: usize, peers: &Peers, table: &mut ReplicaTable) {
+    let candidates = successors(slot, peers, table);
     let now = table.now();
     let raft = &mut table[slot].raft;
-    if all
-        .iter()
-        .find(|it| raft.is_ready(it.id))
-        .is_some_and(|to| raft.transfer_leadership(now, to.id).is_ok())
-    {
+    let Some(successor) = candidates.iter().find(|candidate| raft.is_ready(candidate.id)) else { return };
+    if raft.transfer_leadership(now, successor.id).is_ok() {
         table.touch(slot);
     }
 }
@@ -153,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_to_a_voter_that_somebody_else_has_added_removes_nobody() {
+    fn move_ends_without_removal_if_another_change_added_its_target() {
         let order = Move {
             shard: ShardId(1),
             epoch: 1,

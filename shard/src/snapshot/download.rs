@@ -22,22 +22,22 @@ use std::num::NonZeroU64;
 /// The number of pulls in flight when the round trip to the leader is short.
 const PULLS_IN_FLIGHT: usize = 2;
 /// The leader sends an empty chunk if it cannot read the snapshot, or no longer has it.
-const BAD_CHUNK: End = End::Failed("the leader did not send the requested chunk");
+const BAD_CHUNK: DownloadEnd = DownloadEnd::Failed("the leader did not send the requested chunk");
 
 pub(super) struct Download {
     offered: (ShardId, Mark),
     len: u64,
     reader: SnapshotReader,
-    target: Target,
+    target: DownloadTarget,
     /// Chunks that arrived out of order, by offset.
-    ahead: BTreeMap<u64, Bytes>,
+    out_of_order: BTreeMap<u64, Bytes>,
     /// The bytes up to this offset have been requested.
     pulled: u64,
     heard_at: Nanos,
 }
 
 /// Where the chunks go.
-enum Target {
+enum DownloadTarget {
     Memory(Vec<u8>),
     Files(Staging),
 }
@@ -66,9 +66,9 @@ pub(super) struct Received {
 }
 
 /// How a download ends.
-pub(super) enum End {
+pub(super) enum DownloadEnd {
     /// The snapshot is complete, and this file has to be saved.
-    Whole(Box<dyn Dump>, Box<Received>),
+    Complete(Box<dyn Dump>, Box<Received>),
     /// The download cannot continue, for this reason.
     Failed(&'static str),
     /// The data does not match the offer or its checksum.
@@ -84,15 +84,20 @@ impl Download {
         machine: &mut dyn StateMachine,
     ) -> Option<Self> {
         let target = if machine.has_files() {
-            let (waiting, files) = Default::default();
-            Target::Files(Staging { stage: machine.stage(), waiting, job: None, staged_to: 0, files })
+            DownloadTarget::Files(Staging {
+                stage: machine.stage(),
+                waiting: VecDeque::new(),
+                job: None,
+                staged_to: 0,
+                files: FilePulls::default(),
+            })
         } else {
             let mut buffer = Vec::new();
             buffer.try_reserve_exact(usize::try_from(len).ok()?).ok()?;
-            Target::Memory(buffer)
+            DownloadTarget::Memory(buffer)
         };
         let reader = SnapshotReader::new(len);
-        Some(Self { offered, len, reader, target, ahead: BTreeMap::new(), pulled: 0, heard_at: now })
+        Some(Self { offered, len, reader, target, out_of_order: BTreeMap::new(), pulled: 0, heard_at: now })
     }
 
     pub(super) fn has_begun(&self) -> bool {
@@ -101,40 +106,52 @@ impl Download {
 
     /// Since when the download has been waiting for the leader, or `None` if it is waiting for its own job.
     pub(super) fn waits_since(&self) -> Option<Nanos> {
-        (!matches!(self.target, Target::Files(Staging { job: Some(_), .. }))).then_some(self.heard_at)
+        let is_staging = matches!(self.target, DownloadTarget::Files(Staging { job: Some(_), .. }));
+        if is_staging { None } else { Some(self.heard_at) }
     }
 
     pub(super) fn on_chunk(
         &mut self,
         now: Nanos,
-        place: ChunkPosition,
+        position: ChunkPosition,
         data: Bytes,
         chunk_bytes: u64,
-    ) -> Option<End> {
+    ) -> Option<DownloadEnd> {
         self.heard_at = now;
-        let offset = match (place, &mut self.target) {
+        let offset = match (position, &mut self.target) {
             (ChunkPosition::Snapshot(offset), _) => offset,
-            (ChunkPosition::File(place), Target::Files(it)) => {
-                return (!it.files.on_chunk(place, data)).then_some(BAD_CHUNK);
+            (ChunkPosition::File(position), DownloadTarget::Files(staging)) => {
+                let is_valid = staging.files.on_chunk(position, data);
+                return if is_valid { None } else { Some(BAD_CHUNK) };
             }
             (ChunkPosition::File(_), _) => return Some(BAD_CHUNK),
         };
 
-        // Accept only the exact chunks that were requested. Otherwise overlapping pieces could pile up in `ahead`
-        // without limit.
+        // Accept only the exact chunks that were requested. Otherwise overlapping pieces could pile up in
+        // `out_of_order` without limit.
         let len = chunk_bytes.min(self.len.saturating_sub(offset));
         if offset >= self.pulled || !offset.is_multiple_of(chunk_bytes) || data.len() as u64 != len {
             return Some(BAD_CHUNK);
         }
-        self.add(offset, data).is_none().then_some(End::Corrupt)
+        let matches_offer = self.add(offset, data);
+        debug_assert!(
+            self.reader.read() <= self.pulled,
+            "read {} of {} requested bytes",
+            self.reader.read(),
+            self.pulled
+        );
+        if matches_offer { None } else { Some(DownloadEnd::Corrupt) }
     }
 
     /// Handles the result of a staging job. The last job returns the bytes that refer to the machine's new files.
-    pub(super) fn on_staged(&mut self, now: Nanos, token: u64, done: Option<JobDone>) -> Option<End> {
-        let Target::Files(staging) = &mut self.target else { return None };
-        staging.staged_to = staging.job.take_if(|(job, _)| *job == token)?.1;
+    pub(super) fn on_staged(&mut self, now: Nanos, token: u64, done: Option<JobDone>) -> Option<DownloadEnd> {
+        let DownloadTarget::Files(staging) = &mut self.target else { return None };
+        let (_, ends_at) = staging.job.take_if(|(job, _)| *job == token)?;
+        staging.staged_to = ends_at;
         self.heard_at = now;
-        let Some(done) = done else { return Some(End::Failed("a chunk could not be written to the store")) };
+        let Some(done) = done else {
+            return Some(DownloadEnd::Failed("a chunk could not be written to the store"));
+        };
         let JobDone::Staged(body) = done else {
             staging.files.add_lacking(staging.stage.take_lacking());
             return None;
@@ -142,35 +159,43 @@ impl Download {
 
         // The file to save is not the one that was received. It has the same header, but its body refers to the
         // staged files.
-        let head = self.reader.head().expect("it was read before all was staged").clone();
+        let head = self.reader.head().expect("the header is read before staging ends").clone();
         let system = std::mem::take(&mut self.reader.system);
         let file = SnapshotFile::new(&head, &system.encode(), Box::new(body.clone()));
-        Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len: None })))
+        Some(DownloadEnd::Complete(Box::new(file), Box::new(Received { head, system, body, len: None })))
     }
 
     /// Stages the next chunk, or returns the complete snapshot. It does nothing if nothing has arrived since the
     /// last call.
-    pub(super) fn advance(&mut self, start_job: impl FnOnce(Job) -> u64) -> Option<End> {
-        let is_whole = self.reader.read() == self.len;
+    pub(super) fn advance(&mut self, start_job: impl FnOnce(Job) -> u64) -> Option<DownloadEnd> {
+        let is_complete = self.reader.read() == self.len;
         let reader = &mut self.reader;
         match &mut self.target {
-            Target::Memory(buffer) if is_whole => {
-                let Ok(head) = reader.finish().cloned() else { return Some(End::Corrupt) };
+            DownloadTarget::Memory(buffer) if is_complete => {
+                let Ok(head) = reader.finish().cloned() else { return Some(DownloadEnd::Corrupt) };
                 let file = Bytes::from(std::mem::take(buffer));
                 let system = std::mem::take(&mut reader.system);
                 let body = reader.body_of(&file);
                 let len = NonZeroU64::new(self.len);
-                return Some(End::Whole(Box::new(file), Box::new(Received { head, system, body, len })));
+                return Some(DownloadEnd::Complete(
+                    Box::new(file),
+                    Box::new(Received { head, system, body, len }),
+                ));
             }
-            Target::Files(staging) if staging.job.is_none() && (is_whole || !staging.waiting.is_empty()) => {
+            DownloadTarget::Files(staging)
+                if staging.job.is_none() && (is_complete || !staging.waiting.is_empty()) =>
+            {
                 let (ends_at, job) = match (staging.waiting.pop_front(), reader.finish()) {
                     (Some((ends_at, chunk)), _) => (ends_at, staging.stage.take(chunk)),
-                    (None, _) if !staging.files.is_empty() => match staging.files.take_ready() {
-                        chunks if chunks.is_empty() => return None,
-                        chunks => (self.len, staging.stage.take_file_chunks(chunks)),
-                    },
+                    (None, _) if !staging.files.is_empty() => {
+                        let chunks = staging.files.take_ready();
+                        if chunks.is_empty() {
+                            return None;
+                        }
+                        (self.len, staging.stage.take_file_chunks(chunks))
+                    }
                     (None, Ok(head)) => (self.len, staging.stage.finish(head)),
-                    (None, Err(_)) => return Some(End::Corrupt),
+                    (None, Err(_)) => return Some(DownloadEnd::Corrupt),
                 };
                 staging.job = Some((start_job(job), ends_at));
             }
@@ -179,41 +204,44 @@ impl Download {
         None
     }
 
-    /// The position and length of the next chunk to request, if the window has room. `more` widens the window for a
-    /// distant leader.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(ChunkPosition, u64)> {
-        let window = READS_MAX.min(PULLS_IN_FLIGHT + more) as u64;
-        if self.pulled < self.len && self.pulled - self.done_to() < window * chunk_bytes {
+    /// The position and length of the next chunk to request, if the window has room. `extra_pulls` widens the window
+    /// for a distant leader.
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, extra_pulls: usize) -> Option<(ChunkPosition, u64)> {
+        let window = READS_MAX.min(PULLS_IN_FLIGHT + extra_pulls) as u64;
+        if self.pulled < self.len && self.pulled - self.unbuffered_to() < window * chunk_bytes {
             let len = chunk_bytes.min(self.len - self.pulled);
             self.pulled += len;
             return Some((ChunkPosition::Snapshot(self.pulled - len), len));
         }
-        let Target::Files(staging) = &mut self.target else { return None };
-        staging.files.next_pull(chunk_bytes, more).map(|(place, len)| (ChunkPosition::File(place), len))
+        let DownloadTarget::Files(staging) = &mut self.target else { return None };
+        staging
+            .files
+            .next_pull(chunk_bytes, extra_pulls)
+            .map(|(position, len)| (ChunkPosition::File(position), len))
     }
 
-    /// Adds a chunk. One that is out of order is buffered, and a duplicate is dropped. Returns `None` if the data
+    /// Adds a chunk. One that is out of order is buffered, and a duplicate is dropped. Returns false if the data
     /// is not the snapshot that was offered.
-    fn add(&mut self, offset: u64, data: Bytes) -> Option<()> {
+    fn add(&mut self, offset: u64, data: Bytes) -> bool {
         if offset < self.reader.read() {
-            return Some(());
+            return true;
         }
-        self.ahead.insert(offset, data);
-        while let Some(data) = self.ahead.remove(&self.reader.read()) {
-            let of_body = self.reader.take(&data).ok()?;
+        self.out_of_order.insert(offset, data);
+        while let Some(data) = self.out_of_order.remove(&self.reader.read()) {
+            let Ok(body_part) = self.reader.take(&data) else { return false };
             match &mut self.target {
-                Target::Memory(buffer) => buffer.extend_from_slice(&data),
-                Target::Files(_) if of_body.is_empty() => {}
-                Target::Files(staging) => staging.waiting.push_back((self.reader.read(), of_body)),
+                DownloadTarget::Memory(buffer) => buffer.extend_from_slice(&data),
+                DownloadTarget::Files(_) if body_part.is_empty() => {}
+                DownloadTarget::Files(staging) => staging.waiting.push_back((self.reader.read(), body_part)),
             }
         }
-        self.reader.head().is_none_or(|head| (head.shard, head.mark) == self.offered).then_some(())
+        self.reader.head().is_none_or(|head| (head.shard, head.mark) == self.offered)
     }
 
     /// The offset before which no chunk is still buffered for staging.
-    fn done_to(&self) -> u64 {
+    fn unbuffered_to(&self) -> u64 {
         match &self.target {
-            Target::Files(staging) if staging.job.is_some() || !staging.waiting.is_empty() => {
+            DownloadTarget::Files(staging) if staging.job.is_some() || !staging.waiting.is_empty() => {
                 staging.staged_to
             }
             _ => self.reader.read(),

@@ -29,7 +29,7 @@ use crate::ids::ShardId;
 use crate::machine::{Dump, DumpHead};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
-use floe_raft::{Mark, Membership, Planted, is_planted};
+use floe_raft::{Mark, Membership, if_planted};
 use std::io::{self, BufWriter, Write};
 
 const MAGIC: &[u8; 8] = b"FLOEDUMP";
@@ -39,7 +39,7 @@ const VERSION_WITH_EXPIRY: u32 = 4;
 /// The size of the magic, the version and the header length.
 const OPENING_BYTES: usize = 16;
 const FIXED_BYTES: usize = 48;
-const FOOT_BYTES: usize = 8;
+const FOOTER_BYTES: usize = 8;
 
 /// The maximum length of a header. The descriptor and the membership, with two keys and some tens of replicas, take
 /// less than 1 MiB.
@@ -101,21 +101,21 @@ impl SnapshotFile {
 impl Dump for SnapshotFile {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         // Bodies write a few bytes at a time, and each update of the checksum has a high fixed cost.
-        let mut summed = BufWriter::new(Summed { out, digest: new_digest() });
-        summed.write_all(&self.head)?;
-        self.body.write(&mut summed)?;
-        let sum = summed.into_inner()?.digest.finalize();
+        let mut writer = BufWriter::new(ChecksumWriter { out, digest: new_digest() });
+        writer.write_all(&self.head)?;
+        self.body.write(&mut writer)?;
+        let sum = writer.into_inner()?.digest.finalize();
         out.write_all(&sum.to_le_bytes())
     }
 }
 
 /// A writer that computes the checksum of what passes through it.
-struct Summed<'a> {
+struct ChecksumWriter<'a> {
     out: &'a mut dyn Write,
     digest: Digest,
 }
 
-impl Write for Summed<'_> {
+impl Write for ChecksumWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.digest.update(&bytes[..written]);
@@ -210,13 +210,21 @@ pub(crate) struct SnapshotReader {
     pub(super) system: SystemState,
     head_len: usize,
     digest: Digest,
-    foot: Vec<u8>,
+    footer: Vec<u8>,
 }
 
 impl SnapshotReader {
     pub(crate) fn new(len: u64) -> Self {
-        let (head_bytes, foot, system) = Default::default();
-        Self { len, read: 0, head_bytes, head: None, system, head_len: 0, digest: new_digest(), foot }
+        Self {
+            len,
+            read: 0,
+            head_bytes: Vec::new(),
+            head: None,
+            system: SystemState::default(),
+            head_len: 0,
+            digest: new_digest(),
+            footer: Vec::new(),
+        }
     }
 
     /// Bytes read so far.
@@ -234,13 +242,13 @@ impl SnapshotReader {
     /// # Errors
     /// The header is invalid.
     pub(crate) fn take(&mut self, part: &Bytes) -> Result<Bytes, DumpError> {
-        let left = self.len.saturating_sub(FOOT_BYTES as u64).saturating_sub(self.read);
-        let summed = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        self.digest.update(&part[..summed]);
-        self.foot.extend_from_slice(&part[summed..]);
+        let left = self.len.saturating_sub(FOOTER_BYTES as u64).saturating_sub(self.read);
+        let checksummed_len = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        self.digest.update(&part[..checksummed_len]);
+        self.footer.extend_from_slice(&part[checksummed_len..]);
         self.read += part.len() as u64;
-        let of_head = if self.head.is_none() { self.take_head(&part[..summed])? } else { 0 };
-        Ok(part.slice(of_head..summed))
+        let head_part_len = if self.head.is_none() { self.take_head(&part[..checksummed_len])? } else { 0 };
+        Ok(part.slice(head_part_len..checksummed_len))
     }
 
     /// Consumes the header bytes in this part, and returns their number.
@@ -263,7 +271,7 @@ impl SnapshotReader {
 
     /// The body of `file`. Call it only after the whole file was read.
     pub(crate) fn body_of(&self, file: &Bytes) -> Bytes {
-        file.slice(self.head_len..file.len() - FOOT_BYTES)
+        file.slice(self.head_len..file.len() - FOOTER_BYTES)
     }
 
     /// Verifies the checksum after the whole file was read, and returns the header.
@@ -271,13 +279,14 @@ impl SnapshotReader {
     /// # Errors
     /// The file is truncated or corrupt.
     pub(crate) fn finish(&self) -> Result<&DumpHead, DumpError> {
-        let Some(should) = self.foot.first_chunk().filter(|_| self.foot.len() == FOOT_BYTES) else {
+        let Ok(should) = <[u8; FOOTER_BYTES]>::try_from(&self.footer[..]) else {
             return Err(DumpError::Length { is: self.read });
         };
         let head = self.head.as_ref().ok_or(DumpError::Length { is: self.read })?;
         let is = self.digest.finalize();
-        let should = u64::from_le_bytes(*should);
-        if is != should && !is_planted(Planted::DumpNotChecked) {
+        let should = u64::from_le_bytes(should);
+        if is != should {
+            if_planted!(Planted::DumpNotChecked => return Ok(head));
             return Err(DumpError::Checksum { is, should });
         }
         Ok(head)
@@ -305,7 +314,9 @@ fn head_len(bytes: &[u8]) -> Result<Option<usize>, DumpError> {
 /// Decodes a complete header whose magic, version and length were already checked.
 fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let mut cursor = Cursor::new(bytes);
-    let (_, version, _) = (cursor.take(MAGIC.len())?, cursor.u32()?, cursor.u32()?);
+    cursor.take(MAGIC.len())?;
+    let version = cursor.u32()?;
+    let _head_len = cursor.u32()?;
     let shard = ShardId(cursor.u64()?);
     let mark = Mark::new(cursor.u64()?, cursor.u64()?);
     let descriptor_len = cursor.len32()?;
@@ -315,8 +326,8 @@ fn decode_head(bytes: &[u8]) -> Option<(DumpHead, Results)> {
     let sessions_len = if version == VERSION { 0 } else { cursor.len32()? };
     let sessions =
         Results::decode(cursor.take(sessions_len).filter(|sessions| version_for(sessions) == version)?)?;
-    let pads = cursor.rest().len() < 8 && cursor.rest().iter().all(|&byte| byte == 0);
-    (pads && descriptor.shard == shard)
+    let is_padding_valid = cursor.rest().len() < 8 && cursor.rest().iter().all(|&byte| byte == 0);
+    (is_padding_valid && descriptor.shard == shard)
         .then_some((DumpHead { shard, mark, descriptor, membership }, sessions))
 }
 
@@ -342,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_comes_back() {
+    fn saved_snapshot_opens_with_same_header_and_body() {
         let (head, bytes) = sample();
         let (opened, body) = open_dump(&bytes).unwrap();
         assert_eq!(opened, head);
@@ -350,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_any_length_come_to_the_whole() {
+    fn reader_accepts_input_divided_at_any_offsets() {
         let (head, bytes) = sample();
         let whole = open_dump(&bytes).unwrap().1;
         for first in 0..bytes.len() {
@@ -360,13 +371,17 @@ mod tests {
                 let body: Vec<u8> = parts.iter().flat_map(|part| reader.take(part).unwrap()).collect();
                 assert_eq!((reader.read(), reader.head()), (bytes.len() as u64, Some(&head)));
                 assert_eq!(reader.body_of(&bytes), whole);
-                assert_eq!((reader.finish(), body), (Ok(&head), whole.to_vec()), "{first} {second}");
+                assert_eq!(
+                    (reader.finish(), body),
+                    (Ok(&head), whole.to_vec()),
+                    "divided at {first} and {second}"
+                );
             }
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_a_typed_error() {
+    fn corrupt_or_truncated_snapshot_is_a_typed_error() {
         let (_, bytes) = sample();
         for at in 0..bytes.len() {
             let mut damaged = bytes.to_vec();
@@ -382,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_without_end_is_refused_when_it_begins() {
+    fn oversized_header_is_rejected_from_its_first_bytes() {
         let (_, bytes) = sample();
         let mut endless = bytes.to_vec();
         endless[12..16].copy_from_slice(&u32::MAX.to_le_bytes());

@@ -15,7 +15,7 @@ const UNANSWERED_MAX: usize = 3;
 const UNSTAGED_MAX: usize = 8;
 
 struct Pull {
-    place: FilePlace,
+    position: FilePlace,
     len: u64,
     data: Option<Bytes>,
 }
@@ -37,30 +37,33 @@ impl FilePulls {
     }
 
     /// The next chunk to request, if the window has room.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64, more: usize) -> Option<(FilePlace, u64)> {
-        let more = more.min(WAITING_MAX - UNANSWERED_MAX);
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, extra_pulls: usize) -> Option<(FilePlace, u64)> {
+        let extra_pulls = extra_pulls.min(WAITING_MAX - UNANSWERED_MAX);
         let unanswered = self.pulled.iter().filter(|pull| pull.data.is_none()).count();
-        if unanswered >= UNANSWERED_MAX + more || self.pulled.len() >= UNSTAGED_MAX + more {
+        if unanswered >= UNANSWERED_MAX + extra_pulls || self.pulled.len() >= UNSTAGED_MAX + extra_pulls {
             return None;
         }
         let (next, end) = self.unpulled.front_mut()?;
-        let place = *next;
+        let position = *next;
         let len = chunk_bytes.min(*end - next.offset);
         next.offset += len;
         self.unpulled.pop_front_if(|(next, end)| next.offset == *end);
-        self.pulled.push_back(Pull { place, len, data: None });
-        Some((place, len))
+        self.pulled.push_back(Pull { position, len, data: None });
+        Some((position, len))
     }
 
     /// Stores a chunk, or drops it if it was not requested. Returns false if it has the wrong length.
-    pub(super) fn on_chunk(&mut self, place: FilePlace, data: Bytes) -> bool {
-        let pull = self.pulled.iter_mut().find(|pull| pull.place == place);
-        pull.is_none_or(|pull| pull.data.insert(data).len() as u64 == pull.len)
+    pub(super) fn on_chunk(&mut self, position: FilePlace, data: Bytes) -> bool {
+        let pull = self.pulled.iter_mut().find(|pull| pull.position == position);
+        let Some(pull) = pull else { return true };
+        let has_requested_len = data.len() as u64 == pull.len;
+        pull.data = Some(data);
+        has_requested_len
     }
 
     /// Removes and returns the chunks that have arrived without a gap before them.
     pub(super) fn take_ready(&mut self) -> Vec<(FilePlace, Bytes)> {
         let ready = std::iter::from_fn(|| self.pulled.pop_front_if(|pull| pull.data.is_some()));
-        ready.filter_map(|pull| Some((pull.place, pull.data?))).collect()
+        ready.filter_map(|pull| Some((pull.position, pull.data?))).collect()
     }
 }

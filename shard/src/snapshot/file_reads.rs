@@ -45,10 +45,12 @@ impl FileReads {
         !self.has_pulled
     }
 
-    pub(super) fn on_pull(&mut self, shard: ShardId, place: FilePlace, len: u32, outbox: &mut TurnOutbox) {
-        self.waiting.extend((self.waiting.len() < WAITING_MAX).then_some((place, len)));
+    pub(super) fn on_pull(&mut self, shard: ShardId, position: FilePlace, len: u32, outbox: &mut TurnOutbox) {
+        if self.waiting.len() < WAITING_MAX {
+            self.waiting.push_back((position, len));
+        }
         self.has_pulled = true;
-        self.percent = self.export.percent_before(place);
+        self.percent = self.export.percent_before(position);
         self.maybe_read(shard, outbox);
     }
 
@@ -60,17 +62,20 @@ impl FileReads {
         job: u64,
         outbox: &mut TurnOutbox,
     ) -> Option<(FilePlace, Bytes)> {
-        let (_, place, data) = self.reading.take_if(|(own, ..)| *own == job)?;
+        let (_, position, data) = self.reading.take_if(|(own, ..)| *own == job)?;
         if data.get().is_some() {
             self.maybe_read(shard, outbox);
         }
-        Some((place, data.get().cloned().unwrap_or_default()))
+        Some((position, data.get().cloned().unwrap_or_default()))
     }
 
     fn maybe_read(&mut self, shard: ShardId, outbox: &mut TurnOutbox) {
-        let Some((place, len)) = self.waiting.pop_front_if(|_| self.reading.is_none()) else { return };
+        if self.reading.is_some() {
+            return;
+        }
+        let Some((position, len)) = self.waiting.pop_front() else { return };
         let export = Arc::clone(&self.export);
-        let (job, data) = job(move || export.read(place, len));
-        self.reading = Some((outbox.start_job(Waiter::FileRead(shard), job), place, data));
+        let (job, data) = job(move || export.read(position, len));
+        self.reading = Some((outbox.start_job(Waiter::FileRead(shard), job), position, data));
     }
 }

@@ -15,7 +15,7 @@
 //!
 //! A `Reset` supersedes all earlier records of its replica, so it must contain the snapshot again. Keeping the
 //! snapshots of all replicas in memory for that would be too expensive. A replica therefore drops its copy, and takes
-//! a new checkpoint when it next pins the WAL. It has a copy *at hand* only in these cases:
+//! a new checkpoint when it next pins the WAL. It keeps a copy in memory only in these cases:
 //!
 //! - During startup, when it may move to another core's WAL.
 //! - After a start, until the disk is known to have room. Each start uses up a spare segment, so on a full disk it must
@@ -26,7 +26,7 @@
 
 use crate::group::Replica;
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 
 impl Replica {
     /// Whether the replica is saving a snapshot under this number that is expected to fit into the WAL.
@@ -46,7 +46,7 @@ impl Replica {
         self.save.reset_after || self.log_bytes_after(saving.mark, bytes_max).is_some()
     }
 
-    /// Records where the base's snapshot is: in the WAL with these bytes, which are then at hand, or in a file.
+    /// Records where the base's snapshot is: in the WAL with these bytes, which are then kept in memory, or in a file.
     pub(crate) fn set_wal_snapshot(&mut self, snapshot: Option<Bytes>) {
         self.save.is_in_wal = snapshot.is_some();
         // Avoid allocating `work` only to store nothing in it.
@@ -63,7 +63,9 @@ impl Replica {
     }
 
     /// Whether a `Reset` can be written without taking a new snapshot first.
-    pub(crate) fn has_base_at_hand(&self) -> bool {
-        !self.save.is_in_wal || self.work.wal_snapshot.is_some() || Bug::WalSnapshotNotCopied.is_planted()
+    pub(crate) fn can_write_reset(&self) -> bool {
+        let has_base = !self.save.is_in_wal || self.work.wal_snapshot.is_some();
+        if_planted!(Bug::WalSnapshotNotCopied if !has_base => return true);
+        has_base
     }
 }

@@ -19,8 +19,8 @@
 //! every entry. The byte count is updated after each replica's step, and these two stages after each turn of the
 //! core. The third stage and the search for log to drop run once per heartbeat interval.
 
-use super::log_cut::maybe_compact;
-use super::schedule::Schedule;
+use super::log_truncation::maybe_compact;
+use super::schedule::SnapshotSchedule;
 use super::sender;
 use crate::group::Replica;
 use crate::outbox::TurnOutbox;
@@ -74,7 +74,10 @@ impl LogBudget {
     /// changes.
     pub(crate) fn update_levels(&mut self, table: &mut ReplicaTable) {
         let max = table.config().core_log_bytes_max + self.borrowed;
-        let is_above = |was, level: usize| self.bytes >= if was { level / 4 * 3 } else { level };
+        let is_above = |was_above, level: usize| {
+            let threshold = if was_above { level / 4 * 3 } else { level };
+            self.bytes >= threshold
+        };
         self.is_full = is_above(self.is_full, max);
         self.is_pressed = is_above(self.is_pressed, max / 2);
         table.set_pressed(self.is_pressed);
@@ -83,7 +86,7 @@ impl LogBudget {
     /// If memory is short, frees it down to three eighths of the budget. That takes O(shards of this core).
     pub(crate) fn relieve(
         &mut self,
-        schedule: &mut Schedule,
+        schedule: &mut SnapshotSchedule,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
@@ -92,13 +95,16 @@ impl LogBudget {
         }
 
         let max = table.config().core_log_bytes_max + self.borrowed;
-        let aim = max / 8 * 3;
-        self.drop_for_laggards(aim, table);
+        let target_bytes = max / 8 * 3;
+        self.drop_for_laggards(target_bytes, table);
         if self.bytes >= max / 4 * 3 {
-            self.give_up_a_transfer(table, outbox);
+            self.abort_costliest_transfer(table, outbox);
         }
-        if self.bytes > aim {
-            schedule.want_largest(|it| it.save.unsaved_bytes.min(it.raft.log_bytes()) as u64, table);
+        if self.bytes > target_bytes {
+            schedule.request_largest(
+                |replica| replica.save.unsaved_bytes.min(replica.raft.log_bytes()) as u64,
+                table,
+            );
         }
 
         let uncommitted = || table.range(..).map(|(_, replica)| replica.raft.uncommitted_log_bytes()).sum();
@@ -107,12 +113,12 @@ impl LogBudget {
 
     /// Drops log that a snapshot covers and that only lagging followers need, starting with the shards that have
     /// the most.
-    fn drop_for_laggards(&mut self, aim: usize, table: &mut ReplicaTable) {
+    fn drop_for_laggards(&mut self, target_bytes: usize, table: &mut ReplicaTable) {
         let saved = table.range(..).map(|(slot, replica)| (saved_bytes(replica), slot));
         let mut saved: Vec<_> = saved.filter(|(bytes, _)| *bytes > 0).collect();
         saved.sort_unstable_by_key(|&(bytes, slot)| (Reverse(bytes), slot));
         for (_, slot) in saved {
-            if self.bytes <= aim {
+            if self.bytes <= target_bytes {
                 return;
             }
             self.compact(&mut table[slot], None);
@@ -121,7 +127,7 @@ impl LogBudget {
 
     /// Aborts the transfers of the shard that pins the most log for them. A follower whose disk is too slow for its
     /// snapshot must not stall the other shards. It gets a newer snapshot later.
-    fn give_up_a_transfer(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
+    fn abort_costliest_transfer(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let holding = table.range(..).filter(|(_, replica)| replica.work.outgoing.is_sending());
         let held = holding.map(|(slot, replica)| (saved_bytes(replica), slot));
         // Aborting a transfer that pins no log would gain nothing, and uncommitted entries may be waiting for

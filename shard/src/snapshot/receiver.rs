@@ -6,8 +6,8 @@
 //!
 //! A shard receives one snapshot at a time, and a core at most [`INCOMING_MAX`].
 
-use super::download::{Download, End, Received};
-use super::sender::Chunk;
+use super::download::{Download, DownloadEnd, Received};
+use super::sender::ChunkId;
 use super::{ChunkPosition, with_outgoing};
 use crate::activity::ActivityKind;
 use crate::group::Replica;
@@ -52,8 +52,8 @@ impl Offer {
     }
 
     /// Requests a chunk from the leader. With a `len` of 0, it reports the follower's progress instead.
-    fn pull(self, follower: &Replica, place: ChunkPosition, len: u32, outbox: &mut TurnOutbox) {
-        let offset = place.encode();
+    fn pull(self, follower: &Replica, position: ChunkPosition, len: u32, outbox: &mut TurnOutbox) {
+        let offset = position.encode();
         let shard = follower.shard;
         let from = follower.id;
         let to = self.from;
@@ -65,10 +65,10 @@ impl Offer {
 
 /// The snapshot that one replica is receiving from its leader, if any.
 #[derive(Default)]
-pub(crate) struct Incoming(Option<Box<(Offer, State)>>);
+pub(crate) struct Incoming(Option<Box<(Offer, IncomingState)>>);
 
 /// The state of an incoming snapshot. `generation` is the number under which this replica saves it.
-enum State {
+enum IncomingState {
     /// Chunks are arriving.
     Pulling(Box<Download>),
     /// The snapshot is complete. Once its file `is_saved`, Raft has been told about it.
@@ -87,40 +87,43 @@ impl Incoming {
     }
 
     pub(crate) fn is_installing(&self) -> bool {
-        matches!(self.0.as_deref(), Some((_, State::Installing { .. })))
+        matches!(self.0.as_deref(), Some((_, IncomingState::Installing { .. })))
     }
 
     pub(crate) fn is_committed_by(&self, durable: WriteId) -> bool {
-        matches!(self.0.as_deref(), Some((_, State::Installing { write, .. })) if *write <= durable)
+        matches!(self.0.as_deref(), Some((_, IncomingState::Installing { write, .. })) if *write <= durable)
     }
 
     /// Whether the snapshot has been assigned a local generation, because it is being saved or has been.
     pub(super) fn has_generation(&self) -> bool {
-        matches!(self.0.as_deref(), Some((_, State::Received { .. } | State::Installing { .. })))
+        matches!(
+            self.0.as_deref(),
+            Some((_, IncomingState::Received { .. } | IncomingState::Installing { .. }))
+        )
     }
 
     fn download(&mut self) -> Option<(Offer, &mut Download)> {
-        let (offer, State::Pulling(download)) = self.0.as_deref_mut()? else { return None };
+        let (offer, IncomingState::Pulling(download)) = self.0.as_deref_mut()? else { return None };
         Some((*offer, download))
     }
 
     /// Whether a new offer replaces the current transfer. A repeated offer that crossed the first pull on the wire
     /// does not.
-    fn yields_to(&self, new: Offer) -> bool {
-        let Some((old, State::Pulling(download))) = self.0.as_deref() else { return self.is_idle() };
+    fn is_replaced_by(&self, new: Offer) -> bool {
+        let Some((old, IncomingState::Pulling(download))) = self.0.as_deref() else { return self.is_idle() };
         let key = |offer: &Offer| (offer.from, offer.term, offer.generation);
         new.term >= old.term && (download.has_begun() || key(old) != key(&new))
     }
 }
 
 /// Receives snapshots for the replicas of one core.
-pub(crate) struct Receiver {
+pub(crate) struct SnapshotReceiver {
     chunk_bytes: u64,
     /// The number of replicas that [are receiving](Incoming::is_receiving).
     incoming: usize,
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     pub(super) fn new(chunk_bytes: u32) -> Self {
         Self { chunk_bytes: chunk_bytes.into(), incoming: 0 }
     }
@@ -142,7 +145,7 @@ impl Receiver {
         if !replica.raft.takes_snapshot_at(offer.mark.index) {
             return offer.pull(replica, ChunkPosition::Snapshot(offer.len), 0, outbox);
         }
-        if !replica.incoming.yields_to(offer) {
+        if !replica.incoming.is_replaced_by(offer) {
             return;
         }
 
@@ -152,15 +155,18 @@ impl Receiver {
             return offer.pull(replica, ChunkPosition::Snapshot(0), 0, outbox);
         }
 
-        let has_room = outbox.has_room_for(replica.shard, offer.len);
-        let begin = || Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine);
-        let Some(download) = has_room.then(begin).flatten() else {
-            let reason = if has_room { "not enough memory" } else { "not enough disk space" };
-            return offer.report_failure(replica, reason, outbox);
+        if !outbox.has_room_for(replica.shard, offer.len) {
+            return offer.report_failure(replica, "not enough disk space", outbox);
+        }
+        let Some(download) =
+            Download::new(now, (replica.shard, offer.mark), offer.len, &mut *replica.machine)
+        else {
+            return offer.report_failure(replica, "not enough memory", outbox);
         };
+        debug_assert!(replica.incoming.is_idle(), "{}: a second snapshot is being received", replica.shard);
         let started = ActivityKind::ReceiveStarted { peer: offer.node, index: offer.mark.index };
         outbox.report(replica.shard, offer.term, started);
-        replica.incoming.0 = Some(Box::new((offer, State::Pulling(Box::new(download)))));
+        replica.incoming.0 = Some(Box::new((offer, IncomingState::Pulling(Box::new(download)))));
         self.incoming += 1;
         self.pull(replica, outbox);
         table.watch(slot);
@@ -170,15 +176,15 @@ impl Receiver {
         &mut self,
         now: Nanos,
         replica: &mut Replica,
-        Chunk { peer, generation, place }: Chunk,
+        ChunkId { peer, generation, position }: ChunkId,
         data: Bytes,
         outbox: &mut TurnOutbox,
     ) {
-        if let Some((offer, State::Pulling(download))) = replica.incoming.0.as_deref_mut()
+        if let Some((offer, IncomingState::Pulling(download))) = replica.incoming.0.as_deref_mut()
             && (offer.from, offer.generation) == (peer, generation)
         {
             offer.received_bytes += data.len() as u64;
-            self.advance(download.on_chunk(now, place, data, self.chunk_bytes), replica, outbox);
+            self.advance(download.on_chunk(now, position, data, self.chunk_bytes), replica, outbox);
         }
     }
 
@@ -195,19 +201,19 @@ impl Receiver {
     }
 
     /// Continues the download, or handles its end.
-    fn advance(&mut self, end: Option<End>, replica: &mut Replica, outbox: &mut TurnOutbox) {
+    fn advance(&mut self, end: Option<DownloadEnd>, replica: &mut Replica, outbox: &mut TurnOutbox) {
         let Some((offer, download)) = replica.incoming.download() else { return };
         let shard = replica.shard;
         let id = replica.id;
         match end.or_else(|| download.advance(|job| outbox.start_job(Waiter::Chunk(shard, id), job))) {
             None => self.pull(replica, outbox),
-            Some(End::Failed(reason)) => self.abort(replica, reason, outbox),
-            Some(End::Corrupt) => self.reject(replica, outbox),
-            Some(End::Whole(data, snapshot)) => {
+            Some(DownloadEnd::Failed(reason)) => self.abort(replica, reason, outbox),
+            Some(DownloadEnd::Corrupt) => self.reject(replica, outbox),
+            Some(DownloadEnd::Complete(data, snapshot)) => {
                 let generation = replica.base.take_generation();
                 let is_saved = false;
                 replica.incoming.0 =
-                    Some(Box::new((offer, State::Received { generation, snapshot, is_saved })));
+                    Some(Box::new((offer, IncomingState::Received { generation, snapshot, is_saved })));
                 outbox.save_snapshot(DumpSave { shard, replica: id, generation, data, is_long: false });
             }
         }
@@ -215,10 +221,10 @@ impl Receiver {
 
     fn pull(&self, replica: &mut Replica, outbox: &mut TurnOutbox) {
         while let Some((offer, download)) = replica.incoming.download()
-            && let Some((place, len)) =
+            && let Some((position, len)) =
                 download.next_pull(self.chunk_bytes, (offer.round_trip_ns / ROUND_TRIP_NS_PER_PULL) as usize)
         {
-            offer.pull(replica, place, len as u32, outbox);
+            offer.pull(replica, position, len as u32, outbox);
         }
     }
 
@@ -233,7 +239,7 @@ impl Receiver {
         outbox: &mut TurnOutbox,
     ) {
         match replica.incoming.0.as_deref_mut() {
-            Some((offer, State::Received { generation, snapshot, is_saved }))
+            Some((offer, IncomingState::Received { generation, snapshot, is_saved }))
                 if *generation == saved && !*is_saved =>
             {
                 *is_saved = true;
@@ -249,7 +255,7 @@ impl Receiver {
                     self.reject(replica, outbox);
                 }
             }
-            Some((_, State::Installing { generation, .. })) if *generation == saved => {}
+            Some((_, IncomingState::Installing { generation, .. })) if *generation == saved => {}
             _ if replica.base.generation == saved => {}
             // The transfer was aborted while the file was being saved.
             _ => outbox.remove_snapshot(replica.shard, replica.id, saved),
@@ -259,7 +265,8 @@ impl Receiver {
     /// Drops a saved snapshot that Raft did not install in its turn, because the log has caught up or the leader
     /// has changed. The sender is told that nothing more is needed.
     pub(crate) fn drop_unwanted(&mut self, replica: &mut Replica, outbox: &mut TurnOutbox) {
-        if let Some(&(offer, State::Received { is_saved: true, .. })) = replica.incoming.0.as_deref() {
+        if let Some(&(offer, IncomingState::Received { is_saved: true, .. })) = replica.incoming.0.as_deref()
+        {
             self.abort(replica, "the snapshot is no longer needed", outbox);
             offer.pull(replica, ChunkPosition::Snapshot(offer.len), 0, outbox);
         }
@@ -276,8 +283,8 @@ impl Receiver {
     ) -> Option<LogWrite> {
         let shard = replica.shard;
         let id = replica.id;
-        let incoming = replica.incoming.0.take().map(|it| *it);
-        let Some((offer, State::Received { generation, snapshot, is_saved: true })) = incoming else {
+        let incoming = replica.incoming.0.take().map(|boxed| *boxed);
+        let Some((offer, IncomingState::Received { generation, snapshot, is_saved: true })) = incoming else {
             panic!("{shard}: {mark} is installed before it is received and saved")
         };
         self.incoming -= 1;
@@ -286,7 +293,7 @@ impl Receiver {
 
         if let Err(why) = replica.machine.restore(&body) {
             let hint = "does the sender use a different kind of store?";
-            replica.break_down(format!("the snapshot at {mark} can't be restored: {why}; {hint}"));
+            replica.break_down(format!("the snapshot at {mark} cannot be restored: {why}; {hint}"));
             offer.report_failure(replica, "the state machine could not restore the snapshot", outbox);
             return None;
         }
@@ -296,7 +303,7 @@ impl Receiver {
         // returns to them.
         let descriptor = head.descriptor.encode();
         replica.on_restored(mark, system, head.descriptor);
-        let state = State::Installing { generation, write, len, descriptor: descriptor.clone() };
+        let state = IncomingState::Installing { generation, write, len, descriptor: descriptor.clone() };
         replica.incoming.0 = Some(Box::new((offer, state)));
         Some(LogWrite::SnapshotInstall { shard, replica: id, mark, generation, descriptor, keep_suffix })
     }
@@ -305,8 +312,8 @@ impl Receiver {
     /// keepalive.
     pub(super) fn check(&mut self, replica: &mut Replica, silent_since: Nanos, outbox: &mut TurnOutbox) {
         let (offer, waits_since) = match replica.incoming.0.as_deref() {
-            Some((offer, State::Pulling(download))) => (offer, download.waits_since()),
-            Some((offer, State::Received { .. })) => (offer, None),
+            Some((offer, IncomingState::Pulling(download))) => (offer, download.waits_since()),
+            Some((offer, IncomingState::Received { .. })) => (offer, None),
             _ => return,
         };
         match waits_since {
@@ -332,13 +339,15 @@ impl Receiver {
 
     /// Aborts the replica's transfer, unless it is already being installed.
     pub(super) fn abort(&mut self, replica: &mut Replica, reason: &'static str, outbox: &mut TurnOutbox) {
-        let is_receiving = replica.incoming.is_receiving();
-        let Some(incoming) = replica.incoming.0.take_if(|_| is_receiving) else { return };
+        if replica.incoming.is_installing() {
+            return;
+        }
+        let Some(incoming) = replica.incoming.0.take() else { return };
         self.incoming -= 1;
         replica.machine.unstage();
         incoming.0.report_failure(replica, reason, outbox);
         // A snapshot that is still being saved is removed in `on_saved`.
-        if let (_, State::Received { generation, is_saved: true, .. }) = *incoming {
+        if let (_, IncomingState::Received { generation, is_saved: true, .. }) = *incoming {
             outbox.remove_snapshot(replica.shard, replica.id, generation);
         }
     }
@@ -346,18 +355,18 @@ impl Receiver {
 
 /// Completes a transfer whose `SnapshotInstall` record is durable. The previous snapshot can now be removed.
 pub(crate) fn finish_install(slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
-    let incoming = table[slot].incoming.0.take().map(|it| *it);
+    let incoming = table[slot].incoming.0.take().map(|boxed| *boxed);
     let replica = &mut table[slot];
-    let Some((offer, State::Installing { generation, len, descriptor, .. })) = incoming else {
+    let Some((offer, IncomingState::Installing { generation, len, descriptor, .. })) = incoming else {
         panic!("{}: no snapshot is being installed", replica.shard)
     };
 
     replica.raft.snapshot_installed(offer.mark);
-    let before = replica.set_base(generation, offer.mark, descriptor, len);
+    let previous_generation = replica.set_base(generation, offer.mark, descriptor, len);
     replica.machine.installed();
     replica.maybe_reset_after_snapshot();
-    if before > 0 {
-        with_outgoing(slot, table, outbox, |it, leader| it.release(before, leader));
+    if previous_generation > 0 {
+        with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.release(previous_generation, leader));
     }
 
     outbox.stats.installs += 1;

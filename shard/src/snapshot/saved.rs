@@ -10,7 +10,7 @@
 //! Invariant: if a leader's snapshot has replaced the state in the meantime, the saved snapshot is removed and no
 //! record refers to it.
 
-use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, Schedule, SnapshotKind};
+use super::schedule::{RETRY_AFTER_NS, SavingSnapshot, SnapshotKind, SnapshotSchedule};
 use super::sender::{self, Outgoing, Sendable, Transfer, with_outgoing};
 use crate::group::{OnDurable, Replica};
 use crate::outbox::TurnOutbox;
@@ -20,19 +20,19 @@ use bytes::Bytes;
 use std::num::NonZeroU64;
 
 /// Where a snapshot is now.
-pub(crate) enum Saved {
+pub(crate) enum SavedSnapshot {
     /// In a durable file of this length.
     File(u64),
     /// In memory, from where it goes into the WAL.
     ForWal(Bytes),
 }
 
-impl Schedule {
+impl SnapshotSchedule {
     /// Handles the result of saving the replica's own snapshot, which is `None` if that failed.
     pub(crate) fn on_saved(
         &mut self,
         slot: usize,
-        result: Option<Saved>,
+        result: Option<SavedSnapshot>,
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
@@ -62,23 +62,23 @@ impl Schedule {
             );
         };
 
-        if let Saved::File(len) = result
+        if let SavedSnapshot::File(len) = result
             && kind == SnapshotKind::ForFollower
         {
             let snapshot = Sendable { generation, mark, len, export: saved.export };
-            with_outgoing(slot, table, outbox, |it, leader| it.offer_own(snapshot, leader));
+            with_outgoing(slot, table, outbox, |outgoing, leader| outgoing.offer_separate(snapshot, leader));
             if std::mem::take(&mut table[slot].save.reset_after) {
-                self.want(slot, table);
+                self.request(slot, table);
             }
         } else {
-            replica.name_snapshot(*saved, result);
+            replica.make_base(*saved, result);
             replica.maybe_reset_after_snapshot();
-            super::log_cut::maybe_compact(replica, Some(config.log_bytes_max));
+            super::log_truncation::maybe_compact(replica, Some(config.log_bytes_max));
             with_outgoing(slot, table, outbox, Outgoing::offer_base);
         }
 
         if table[slot].work.outgoing.awaits_snapshot() {
-            self.want_for_follower(slot, table);
+            self.request_for_follower(slot, table);
         }
     }
 }
@@ -92,30 +92,33 @@ impl Replica {
     }
 
     /// Makes a snapshot the shard's base, and queues the WAL record that says so.
-    fn name_snapshot(&mut self, saving: SavingSnapshot, saved: Saved) {
+    fn make_base(&mut self, saving: SavingSnapshot, saved: SavedSnapshot) {
         let SavingSnapshot { generation, mark, descriptor, covered_bytes, kind, .. } = saving;
         let len = match saved {
-            Saved::File(len) if kind == SnapshotKind::WholeState => NonZeroU64::new(len),
+            SavedSnapshot::File(len) if kind == SnapshotKind::WholeState => NonZeroU64::new(len),
             _ => None,
         };
         let had_file = self.base.generation > 0 && !self.save.is_in_wal;
-        let before = self.set_base(generation, mark, descriptor, len);
+        let previous_generation = self.set_base(generation, mark, descriptor, len);
         self.save.unsaved_bytes -= covered_bytes;
         self.save.is_copied = false;
 
-        let is_unborn = std::mem::take(&mut self.work.is_unborn);
-        let on_durable =
-            if is_unborn { Some(OnDurable::Boot) } else { had_file.then_some(OnDurable::Remove(before)) };
+        let is_first = std::mem::take(&mut self.work.awaits_first_snapshot);
+        let on_durable = if is_first {
+            Some(OnDurable::Boot)
+        } else {
+            had_file.then_some(OnDurable::Remove(previous_generation))
+        };
         match saved {
-            Saved::ForWal(snapshot) => {
+            SavedSnapshot::ForWal(snapshot) => {
                 self.save.reset_after = false;
                 self.set_wal_snapshot(Some(snapshot));
                 self.write_reset(on_durable);
                 self.drop_wal_snapshot();
             }
             // A split child has no record in the WAL yet, so it needs a complete one.
-            Saved::File(_) if is_unborn => self.write_reset(on_durable),
-            Saved::File(_) => {
+            SavedSnapshot::File(_) if is_first => self.write_reset(on_durable),
+            SavedSnapshot::File(_) => {
                 let record = LogWrite::TruncatePrefix {
                     shard: self.shard,
                     replica: self.id,

@@ -36,7 +36,7 @@ use crate::outbox::TurnOutbox;
 use crate::output::{DumpSave, Output};
 use crate::table::ReplicaTable;
 use bytes::Bytes;
-use floe_raft::{Mark, Nanos, Planted, ReplicaId, if_planted, is_planted};
+use floe_raft::{Mark, Nanos, ReplicaId, if_planted};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -53,11 +53,11 @@ const WAL_CHECKPOINTS_MAX: usize = 32;
 const SHARDS_PER_PICK: usize = 64;
 /// The delay before retrying a failed snapshot, a flush that the machine postponed, or a failed read of a file.
 pub(crate) const RETRY_AFTER_NS: Nanos = 1_000_000_000;
-/// The interval between two rounds of checks for mostly deleted data. A shard whose rows are constantly added and
+/// The interval between two passes of checks for mostly deleted data. A shard whose rows are constantly added and
 /// deleted is saved this often.
-const LOOK_FOR_DELETED_NS: Nanos = 5_000_000_000;
+const DELETED_CHECK_INTERVAL_NS: Nanos = 5_000_000_000;
 /// The number of shards that one call checks.
-const DELETED_LOOKS_MAX: usize = 16;
+const DELETED_CHECKS_MAX: usize = 16;
 /// A snapshot is rewritten to save space only if it would shrink by at least this much.
 const SNAPSHOT_SHRINKS_MIN: u64 = 1 << 20;
 /// The fractional part of the golden ratio, in 64 bits.
@@ -80,7 +80,7 @@ pub(super) enum SnapshotKind {
 
 /// Why a snapshot is wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reason {
+pub(super) enum SnapshotReason {
     /// The shard pins an old WAL segment, or has more log than a restart should replay.
     PinsLog,
     /// A search for the largest shards has picked it.
@@ -90,7 +90,7 @@ pub(super) enum Reason {
 
 /// The slots of the shards that wait to be saved, and the number of this queue's snapshots in progress.
 #[derive(Default)]
-struct Queue {
+struct SnapshotQueue {
     /// Each slot, and whether a search for the largest shards has picked it.
     waiting: VecDeque<(usize, bool)>,
     /// The number of waiting slots that were picked.
@@ -98,7 +98,7 @@ struct Queue {
     saving: usize,
 }
 
-impl Queue {
+impl SnapshotQueue {
     fn may_start(&self, saving_max: usize) -> bool {
         self.saving < saving_max && !self.waiting.is_empty()
     }
@@ -111,6 +111,12 @@ impl Queue {
     fn pop(&mut self) -> Option<usize> {
         let (slot, is_picked) = self.waiting.pop_front()?;
         self.picked -= usize::from(is_picked);
+        debug_assert!(
+            self.picked <= self.waiting.len(),
+            "{} of {} slots are picked",
+            self.picked,
+            self.waiting.len()
+        );
         Some(slot)
     }
 }
@@ -180,80 +186,80 @@ pub(super) struct SavingSnapshot {
 
 /// Decides which replicas of a core are saved, and when.
 #[derive(Default)]
-pub(crate) struct Schedule {
+pub(crate) struct SnapshotSchedule {
     /// Shards that need a snapshot in order to truncate their log or free memory.
-    for_log: Queue,
+    for_log: SnapshotQueue,
     /// Shards that need a separate snapshot for a follower.
-    for_followers: Queue,
+    for_followers: SnapshotQueue,
     /// Slots that have left that queue, and may still be sending their snapshot.
     sending: Vec<usize>,
-    /// When the next round of checks for mostly deleted data starts.
-    look_for_deleted_at: Nanos,
-    /// The shard at which the current round continues.
-    look_for_deleted_from: Option<ShardId>,
+    /// When the next pass of checks for mostly deleted data starts.
+    deleted_check_at: Nanos,
+    /// The shard at which the current pass continues.
+    deleted_check_from: Option<ShardId>,
     /// The size up to which a snapshot may be stored in the WAL, or 0 if none may.
     pub(crate) wal_snapshot_bytes_max: usize,
     /// The number of checkpoints for the WAL that are in progress. `for_log` does not count them.
     wal_checkpoints: usize,
 }
 
-impl Schedule {
+impl SnapshotSchedule {
     /// Queues a shard whose applied log or unflushed state has exceeded its threshold.
     #[inline]
-    pub(crate) fn maybe_want(&mut self, slot: usize, table: &mut ReplicaTable) {
+    pub(crate) fn maybe_request(&mut self, slot: usize, table: &mut ReplicaTable) {
         if table[slot].save.unsaved_bytes >= ShardConfig::flush_bytes_min(table.config().flush_log_bytes) {
-            self.maybe_want_large(slot, table);
+            self.maybe_request_large(slot, table);
         }
     }
 
-    fn maybe_want_large(&mut self, slot: usize, table: &mut ReplicaTable) {
+    fn maybe_request_large(&mut self, slot: usize, table: &mut ReplicaTable) {
         let replica = &table[slot];
         let config = table.config();
         let Replica { save, machine, .. } = replica;
-        let is_by_need = config.flush_log_bytes == 0;
-        let least = ShardConfig::flush_bytes_min(config.flush_log_bytes);
+        let is_on_demand = config.flush_log_bytes == 0;
+        let bytes_min = ShardConfig::flush_bytes_min(config.flush_log_bytes);
         if !save.may_queue(table.now()) {
             return;
         }
 
         let reaches = |bytes: usize, bound: usize| {
-            let bound = bound.max(least);
-            let bound = if is_by_need { stretched(bound, replica.shard, replica.id) } else { bound };
+            let bound = bound.max(bytes_min);
+            let bound = if is_on_demand { with_jitter(bound, replica.shard, replica.id) } else { bound };
             bytes >= bound.min(config.log_bytes_max)
         };
 
         // If a machine reports no unflushed bytes, assume that it uses as much memory as its log.
-        let unflushed = if is_by_need { machine.unflushed_bytes() as usize } else { 0 };
+        let unflushed = if is_on_demand { machine.unflushed_bytes() as usize } else { 0 };
         let held = if unflushed > 0 { unflushed } else { save.unsaved_bytes };
         // At a restart, the average shard is about halfway to this threshold, and all of that log has to fit into
         // memory.
         let replay_bytes = (config.core_log_bytes_max / table.len()).saturating_mul(4) / 3;
 
-        if held >= least && reaches(held, (machine.size_bytes() / 2) as usize) {
-            self.want(slot, table);
+        if held >= bytes_min && reaches(held, (machine.size_bytes() / 2) as usize) {
+            self.request(slot, table);
         } else if unflushed > 0 && reaches(save.unsaved_bytes, replay_bytes) {
             table[slot].save.reset_after = true;
-            self.want_for(Reason::PinsLog, slot, &mut table[slot]);
+            self.request_for(SnapshotReason::PinsLog, slot, &mut table[slot]);
         }
     }
 
     /// Queues the shard, unless it is queued already or a snapshot of it is being saved.
-    pub(crate) fn want(&mut self, slot: usize, table: &mut ReplicaTable) {
-        self.want_for(Reason::Other, slot, &mut table[slot]);
+    pub(crate) fn request(&mut self, slot: usize, table: &mut ReplicaTable) {
+        self.request_for(SnapshotReason::Other, slot, &mut table[slot]);
     }
 
-    pub(super) fn want_for(&mut self, reason: Reason, slot: usize, replica: &mut Replica) {
-        replica.save.needs_flush |= reason != Reason::PinsLog;
+    pub(super) fn request_for(&mut self, reason: SnapshotReason, slot: usize, replica: &mut Replica) {
+        replica.save.needs_flush |= reason != SnapshotReason::PinsLog;
         if !replica.save.is_under_way() {
             replica.save.is_queued = true;
-            self.for_log.push(slot, reason == Reason::Picked);
+            self.for_log.push(slot, reason == SnapshotReason::Picked);
         }
     }
 
     /// Queues a shard for which a follower needs a new snapshot.
-    pub(super) fn want_for_follower(&mut self, slot: usize, table: &mut ReplicaTable) {
-        if !table[slot].needs_own_for_followers() {
-            self.want(slot, table);
+    pub(super) fn request_for_follower(&mut self, slot: usize, table: &mut ReplicaTable) {
+        if !table[slot].needs_separate_follower_snapshot() {
+            self.request(slot, table);
         } else if !std::mem::replace(&mut table[slot].save.is_queued_for_follower, true) {
             self.for_followers.push(slot, false);
         }
@@ -263,20 +269,22 @@ impl Schedule {
     /// that are above the mean.
     ///
     /// It takes O(shards of this core), unless enough of the earlier picks are still queued.
-    pub(crate) fn want_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut ReplicaTable) {
+    pub(crate) fn request_largest(&mut self, bytes: impl Fn(&Replica) -> u64, table: &mut ReplicaTable) {
         let picks = table.len().div_ceil(SHARDS_PER_PICK);
         if self.for_log.picked >= picks {
             return;
         }
 
-        let may = |it: &Replica| it.takes_part() && it.may_name_snapshot() && it.save.may_queue(table.now());
+        let is_eligible = |replica: &Replica| {
+            replica.takes_part() && replica.may_change_base() && replica.save.may_queue(table.now())
+        };
         let mut sum = 0;
         let mut largest = BinaryHeap::with_capacity(picks + 1);
         for (slot, replica) in table.range(..) {
             let size = bytes(replica);
             sum += size;
             let is_large = largest.len() < picks || largest.peek() > Some(&Reverse((size, slot)));
-            if size > 0 && is_large && may(replica) {
+            if size > 0 && is_large && is_eligible(replica) {
                 largest.push(Reverse((size, slot)));
                 if largest.len() > picks {
                     largest.pop();
@@ -287,43 +295,52 @@ impl Schedule {
         let mean = sum / table.len() as u64;
         for (rank, Reverse((size, slot))) in largest.into_sorted_vec().into_iter().enumerate() {
             if rank == 0 || size >= mean {
-                self.want_for(Reason::Picked, slot, &mut table[slot]);
+                self.request_for(SnapshotReason::Picked, slot, &mut table[slot]);
             }
         }
     }
 
-    /// Like `want_largest`, by unflushed bytes. Only machines that are among the largest on the whole node count.
-    pub(crate) fn want_largest_unflushed(&mut self, table: &mut ReplicaTable) {
-        self.want_largest(
-            |it| if it.machine.internals().is_among_largest() { it.machine.unflushed_bytes() } else { 0 },
+    /// Like `request_largest`, by unflushed bytes. Only machines that are among the largest on the whole node count.
+    pub(crate) fn request_largest_unflushed(&mut self, table: &mut ReplicaTable) {
+        self.request_largest(
+            |replica| {
+                if replica.machine.internals().is_among_largest() {
+                    replica.machine.unflushed_bytes()
+                } else {
+                    0
+                }
+            },
             table,
         );
     }
 
     /// Checks the next few shards, and queues those whose snapshot or files consist mostly of deleted rows.
-    pub(crate) fn want_mostly_deleted(&mut self, table: &mut ReplicaTable) {
+    pub(crate) fn request_mostly_deleted(&mut self, table: &mut ReplicaTable) {
         let now = table.now();
-        if self.look_for_deleted_from.is_none() && now >= self.look_for_deleted_at {
-            self.look_for_deleted_at = now.saturating_add(LOOK_FOR_DELETED_NS);
-            self.look_for_deleted_from = Some(ShardId::META);
+        if self.deleted_check_from.is_none() && now >= self.deleted_check_at {
+            self.deleted_check_at = now.saturating_add(DELETED_CHECK_INTERVAL_NS);
+            self.deleted_check_from = Some(ShardId::META);
         }
-        let Some(from) = self.look_for_deleted_from else { return };
-        let due = table.range(from..).take(DELETED_LOOKS_MAX).filter(|(_, it)| {
-            it.save.not_before <= now && (it.machine.is_mostly_deleted() || it.has_outgrown_snapshot())
+        let Some(from) = self.deleted_check_from else { return };
+        let due = table.range(from..).take(DELETED_CHECKS_MAX).filter(|(_, replica)| {
+            replica.save.not_before <= now
+                && (replica.machine.is_mostly_deleted() || replica.has_mostly_deleted_snapshot())
         });
-        self.look_for_deleted_from = table.range(from..).nth(DELETED_LOOKS_MAX).map(|(_, it)| it.shard);
+        self.deleted_check_from =
+            table.range(from..).nth(DELETED_CHECKS_MAX).map(|(_, replica)| replica.shard);
         for slot in Vec::from_iter(due.map(|(slot, _)| slot)) {
-            self.want(slot, table);
+            self.request(slot, table);
         }
     }
 
     /// Whether a queued snapshot can start now.
     pub(crate) fn has_work(&self, table: &ReplicaTable) -> bool {
-        self.for_log.may_start(table.config().dumps_in_flight) && self.wal_checkpoints < WAL_CHECKPOINTS_MAX
-            || self.is_followers_turn(table)
+        let may_start_for_log = self.for_log.may_start(table.config().dumps_in_flight)
+            && self.wal_checkpoints < WAL_CHECKPOINTS_MAX;
+        may_start_for_log || self.may_start_for_follower(table)
     }
 
-    fn is_followers_turn(&self, table: &ReplicaTable) -> bool {
+    fn may_start_for_follower(&self, table: &ReplicaTable) -> bool {
         self.for_followers.may_start(FOR_FOLLOWERS_MAX)
             && self.sending.iter().filter(|&&slot| table[slot].work.outgoing.is_sending()).count()
                 < SENDING_MAX
@@ -332,7 +349,7 @@ impl Schedule {
     /// Starts as many queued snapshots as the limits allow. It is called in every turn.
     pub(crate) fn start_due(&mut self, table: &mut ReplicaTable, outbox: &mut TurnOutbox, out: &mut Output) {
         while self.has_work(table) {
-            let is_for_follower = self.is_followers_turn(table);
+            let is_for_follower = self.may_start_for_follower(table);
             let Some(slot) = self.queue(is_for_follower).pop() else { return };
             let is_wanted = if is_for_follower {
                 self.sending.retain(|&other| other != slot && table[other].work.outgoing.is_sending());
@@ -341,7 +358,7 @@ impl Schedule {
                 table[slot].work.outgoing.awaits_snapshot()
             } else {
                 table[slot].save.is_queued = false;
-                table[slot].may_name_snapshot()
+                table[slot].may_change_base()
             };
 
             let now = table.now();
@@ -352,18 +369,14 @@ impl Schedule {
                 continue;
             }
 
-            match (replica.may_snapshot() && is_wanted)
-                .then(|| self.start(now, replica, is_for_follower, outbox))
+            if replica.may_snapshot()
+                && is_wanted
+                && let Some(save) = self.start(now, replica, is_for_follower, outbox)
             {
-                Some(Some(save)) => out.dump_saves.push(save),
-                _ if table[slot].save.is_queued_for_follower => {}
-                _ => sender::fail(
-                    slot,
-                    Transfer::is_waiting,
-                    "no snapshot can be taken right now",
-                    table,
-                    outbox,
-                ),
+                out.dump_saves.push(save);
+            } else if !table[slot].save.is_queued_for_follower {
+                // No other snapshot is coming for the followers that wait.
+                sender::fail(slot, Transfer::is_waiting, "no snapshot can be taken right now", table, outbox);
             }
         }
     }
@@ -377,7 +390,7 @@ impl Schedule {
     ) {
         let now = table.now();
         let replica = &mut table[slot];
-        if replica.work.is_unborn
+        if replica.work.awaits_first_snapshot
             && replica.save.may_queue(now)
             && let Some(save) = self.start(now, replica, false, outbox)
         {
@@ -392,10 +405,18 @@ impl Schedule {
         for_follower: bool,
         outbox: &mut TurnOutbox,
     ) -> Option<DumpSave> {
-        let kind = match replica.machine.has_files() {
-            _ if for_follower && replica.needs_own_for_followers() => SnapshotKind::ForFollower,
-            true => SnapshotKind::FileNames,
-            false => SnapshotKind::WholeState,
+        debug_assert!(replica.save.saving.is_none(), "{}: a second snapshot is being saved", replica.shard);
+        debug_assert!(
+            !replica.incoming.has_generation(),
+            "{}: a snapshot would overtake the one received",
+            replica.shard
+        );
+        let kind = if for_follower && replica.needs_separate_follower_snapshot() {
+            SnapshotKind::ForFollower
+        } else if replica.machine.has_files() {
+            SnapshotKind::FileNames
+        } else {
+            SnapshotKind::WholeState
         };
         let may_export = replica.work.outgoing.may_export() && replica.work.splitting.is_none();
         let export = if kind == SnapshotKind::ForFollower && may_export {
@@ -404,8 +425,8 @@ impl Schedule {
             None
         };
 
-        let is_a_copy = kind == SnapshotKind::ForFollower && export.is_none();
-        if is_a_copy && !outbox.has_room_for(replica.shard, replica.machine.size_bytes()) {
+        let is_full_copy = kind == SnapshotKind::ForFollower && export.is_none();
+        if is_full_copy && !outbox.has_room_for(replica.shard, replica.machine.size_bytes()) {
             return None;
         }
 
@@ -434,14 +455,14 @@ impl Schedule {
         &mut self.queue(saving.kind == SnapshotKind::ForFollower).saving
     }
 
-    fn queue(&mut self, is_for_follower: bool) -> &mut Queue {
+    fn queue(&mut self, is_for_follower: bool) -> &mut SnapshotQueue {
         if is_for_follower { &mut self.for_followers } else { &mut self.for_log }
     }
 }
 
 impl Replica {
     /// Whether followers need a different snapshot than the one that the WAL would refer to.
-    fn needs_own_for_followers(&self) -> bool {
+    fn needs_separate_follower_snapshot(&self) -> bool {
         self.machine.has_files() || self.work.splitting.is_some()
     }
 
@@ -452,21 +473,22 @@ impl Replica {
             && !self.incoming.has_generation()
             && self.applied.index > 0
             // A state that was lost at startup is empty, and must not replace the files on the disk. Such a replica
-            // has applied nothing, and has kept its base at hand.
-            && (!self.is_lost() || self.save.unsaved_bytes > 0 || !self.has_base_at_hand())
+            // has applied nothing, and can still write a `Reset`.
+            && (!self.is_lost() || self.save.unsaved_bytes > 0 || !self.can_write_reset())
     }
 
     /// Whether a snapshot may become the base. Until a split is finished, only the parent's log can create the
     /// child's replicas, so it must not be truncated.
-    fn may_name_snapshot(&self) -> bool {
-        self.work.splitting.is_none() || is_planted(Planted::DumpBeforeSplitEnds)
+    fn may_change_base(&self) -> bool {
+        if_planted!(Planted::DumpBeforeSplitEnds if self.work.splitting.is_some() => return true);
+        self.work.splitting.is_none()
     }
 
     /// Whether most of the data in the replica's snapshot has been deleted since.
-    fn has_outgrown_snapshot(&self) -> bool {
-        let least = (self.machine.size_bytes() + self.system.sessions.memory_bytes() as u64) * 2
+    fn has_mostly_deleted_snapshot(&self) -> bool {
+        let bytes_min = (self.machine.size_bytes() + self.system.sessions.memory_bytes() as u64) * 2
             + SNAPSHOT_SHRINKS_MIN;
-        self.base.snapshot_len.is_some_and(|len| len.get() > least)
+        self.base.snapshot_len.is_some_and(|len| len.get() > bytes_min)
     }
 
     /// Captures the state for a snapshot. Returns `None` if the flush is postponed.
@@ -489,26 +511,27 @@ impl Replica {
 
         // During an unfinished split a follower gets the state before it, so that it applies the split and creates
         // the child.
-        let splitting = self.work.splitting.as_ref().filter(|_| kind == SnapshotKind::ForFollower);
-        let before =
-            splitting.map(|splitting| &splitting.before).filter(|_| !is_planted(Planted::DumpSkipsSplit));
-        let (mark, descriptor, system) = before
-            .map_or((mark, &self.descriptor, &*self.system), |it| (it.mark, &it.descriptor, &it.system));
-        let system = if is_planted(Planted::ResultsNotDumped) { Bytes::new() } else { system.encode() };
+        let mut before_split = match &self.work.splitting {
+            Some(splitting) if kind == SnapshotKind::ForFollower => Some(&splitting.before),
+            _ => None,
+        };
+        if_planted!(Planted::DumpSkipsSplit if before_split.is_some() => before_split = None);
+        let (mark, descriptor, system) = match before_split {
+            Some(before_split) => (before_split.mark, &before_split.descriptor, &before_split.system),
+            None => (mark, &self.descriptor, &*self.system),
+        };
+        let mut system = system.encode();
+        if_planted!(Planted::ResultsNotDumped => system = Bytes::new());
         let head = DumpHead::at(mark, descriptor);
 
-        let mut is_checkpoint = false;
-        let body = match before {
-            Some(before) => before.machine.lock().expect("only its core uses it").dump(),
-            None if kind == SnapshotKind::FileNames => {
-                let body;
-                (body, is_checkpoint) = self.flush(&head, &system)?;
-                body
-            }
-            None => match export.clone() {
-                Some(export) => Box::new(Manifest(export)),
-                None => self.machine.dump(),
-            },
+        let (body, is_checkpoint): (Box<dyn Dump>, bool) = if let Some(before_split) = before_split {
+            (before_split.machine.lock().expect("only its core uses it").dump(), false)
+        } else if kind == SnapshotKind::FileNames {
+            self.flush(&head, &system)?
+        } else if let Some(export) = &export {
+            (Box::new(Manifest(Arc::clone(export))), false)
+        } else {
+            (self.machine.dump(), false)
         };
 
         let rows_bytes = if is_checkpoint { self.machine.unflushed_bytes() } else { 0 };
@@ -538,7 +561,7 @@ impl Replica {
         if self.work.participant.bars_flush() {
             return None;
         }
-        let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.is_unborn;
+        let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.awaits_first_snapshot;
         let checkpoint = if is_enough { self.machine.checkpoint(head) } else { None };
         let is_checkpoint = checkpoint.is_some();
         let body = checkpoint.or_else(|| self.machine.flush_with(head, system.clone()))?;
@@ -549,7 +572,7 @@ impl Replica {
 
 /// Scales a threshold by a factor between 1 and 2. Steps of the golden ratio spread consecutive ids evenly over
 /// that range.
-fn stretched(bytes: usize, shard: ShardId, id: ReplicaId) -> usize {
+fn with_jitter(bytes: usize, shard: ShardId, id: ReplicaId) -> usize {
     let number = shard.0.wrapping_add(id.get().wrapping_mul(REPLICA_STRIDE));
     let part = (number.wrapping_mul(GOLDEN_RATIO) >> 54) as usize;
     bytes.saturating_add(bytes / 1024 * part)

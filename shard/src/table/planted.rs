@@ -2,7 +2,7 @@
 
 impl super::ReplicaTable {
     /// The replica counts as queued, but gets no turn until [`Self::resume_turns`]. It takes O(slots).
-    pub(crate) fn put_off_turn(&mut self, slot: usize) {
+    pub(crate) fn defer_turn(&mut self, slot: usize) {
         self.queue.push(slot);
         self.queue.order.retain(|&other| other != slot);
     }

@@ -34,7 +34,11 @@ enum Level {
 fn for_each_due(is_first: bool, mut fetch: impl FnMut(Level, usize) -> Option<()>) {
     if is_first {
         for level in [Level::Slot, Level::Pointer, Level::Replica, Level::Parts, Level::Leaves] {
-            (0..level as usize).try_for_each(|ahead| fetch(level, ahead));
+            for ahead in 0..level as usize {
+                if fetch(level, ahead).is_none() {
+                    break;
+                }
+            }
         }
     }
     // This is not a loop, so that each call is compiled for its own level.
@@ -67,7 +71,7 @@ impl ReplicaTable {
                     Level::Slot => self.slots.prefetch(shard),
                     _ => self.fetch(self.slot(shard)?, level),
                 }
-                if let (Level::Parts, true) = (level, for_requests) {
+                if for_requests && matches!(level, Level::Parts) {
                     prefetch_for_command(self.get(shard)?);
                 }
                 Some(())

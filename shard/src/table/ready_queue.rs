@@ -32,7 +32,9 @@ impl ReadyQueue {
     }
 
     pub(super) fn prefetch(&self, slot: usize) {
-        self.queued.get(slot).into_iter().for_each(floe_raft::prefetch);
+        if let Some(flag) = self.queued.get(slot) {
+            floe_raft::prefetch(flag);
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
@@ -41,6 +43,7 @@ impl ReadyQueue {
 
     pub(crate) fn pop(&mut self) -> Option<usize> {
         let slot = self.order.pop_front()?;
+        debug_assert!(self.queued[slot], "slot {slot} was in the queue twice");
         self.queued[slot] = false;
         Some(slot)
     }

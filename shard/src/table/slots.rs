@@ -33,7 +33,9 @@ impl Slots {
 
     #[inline]
     pub(super) fn prefetch(&self, shard: ShardId) {
-        self.indexed.get(shard.0 as usize).into_iter().for_each(floe_raft::prefetch);
+        if let Some(slot) = self.indexed.get(shard.0 as usize) {
+            floe_raft::prefetch(slot);
+        }
     }
 
     pub(super) fn range(&self, shards: impl RangeBounds<ShardId>) -> impl Iterator<Item = (ShardId, usize)> {

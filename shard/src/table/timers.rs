@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_that_moved_earlier_comes_up_once() {
+    fn timer_that_was_moved_earlier_fires_only_once() {
         let mut timers = Timers::default();
         timers.arm(3, 100);
         timers.arm(3, 50);

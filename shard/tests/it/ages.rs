@@ -7,7 +7,7 @@ use floe_shard::transaction::{Access, Reads, Span};
 use floe_shard::*;
 
 #[test]
-fn a_former_leader_does_not_date_the_rows_of_a_snapshot_to_its_earlier_term() {
+fn former_leader_does_not_overstate_age_of_rows_from_snapshot() {
     let mut cluster = small_logs();
     let former = cluster.await_leader(S1);
     cluster.put(former, S1, b"z", b"old");
@@ -15,8 +15,8 @@ fn a_former_leader_does_not_date_the_rows_of_a_snapshot_to_its_earlier_term() {
 
     // The row changes while the former leader is partitioned, and the log advances so far that it needs a snapshot.
     cluster.isolated.insert(former);
-    cluster.run_until("another leader", |cluster| others(former).iter().any(|&it| cluster.leads(it, S1)));
-    let leader = others(former).into_iter().find(|&it| cluster.leads(it, S1)).unwrap();
+    cluster.run_until("another leader", |cluster| others(former).iter().any(|&node| cluster.leads(node, S1)));
+    let leader = others(former).into_iter().find(|&node| cluster.leads(node, S1)).unwrap();
     cluster.run(1000);
     let changed_after = cluster.now;
     cluster.put(leader, S1, b"z", b"new");
@@ -62,7 +62,7 @@ fn a_former_leader_does_not_date_the_rows_of_a_snapshot_to_its_earlier_term() {
 #[test]
 #[cfg(feature = "planted")]
 #[should_panic = "the row counts as"]
-fn a_planted_age_that_outlasts_a_snapshot_is_found() {
+fn planted_age_outlasting_snapshot_is_detected() {
     floe_raft::Bug::plant(Some(floe_raft::Bug::AgeOutlastsSnapshot));
-    a_former_leader_does_not_date_the_rows_of_a_snapshot_to_its_earlier_term();
+    former_leader_does_not_overstate_age_of_rows_from_snapshot();
 }

@@ -3,7 +3,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-struct Noting;
+struct CountingAllocator;
 
 thread_local! {
     /// The size of the largest allocation since this was last reset.
@@ -13,7 +13,7 @@ thread_local! {
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator; the cells need no allocation and no destructor.
-unsafe impl GlobalAlloc for Noting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         LARGEST.set(LARGEST.get().max(layout.size()));
         HELD.set(HELD.get() + layout.size() as i64);
@@ -29,4 +29,4 @@ unsafe impl GlobalAlloc for Noting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Noting = Noting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;

@@ -12,22 +12,45 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub const MS: Nanos = 1_000_000;
 
 /// A group commit that is not durable yet.
-struct Commit {
+struct GroupCommit {
     due_at: Nanos,
     writes: Vec<LogWrite>,
     persists: Vec<PersistToken>,
     sends_after: Vec<(CoreAddr, PeerMessage)>,
 }
 
+/// A batch on the network. It leaves its sender at `leaves_at`, when the turn that produced it ends.
+struct BatchInFlight {
+    leaves_at: Nanos,
+    from: CoreAddr,
+    to: CoreAddr,
+    batch: PeerBatch,
+}
+
+/// A support heartbeat or response between the nodes with these indexes.
+pub struct SupportInFlight {
+    from: usize,
+    to: usize,
+    pub message: SupportMessage,
+}
+
+/// A snapshot whose file is written, but not yet reported as saved.
+struct SavedSnapshot {
+    shard: ShardId,
+    replica: floe_raft::ReplicaId,
+    generation: u64,
+    len: u64,
+}
+
 pub struct Node {
     pub addr: CoreAddr,
     pub multi: MultiRaft,
-    in_flight: VecDeque<Commit>,
+    in_flight: VecDeque<GroupCommit>,
     pub disk: BTreeMap<ShardId, ShardState>,
     pub snapshots: BTreeMap<(ShardId, u64), Bytes>,
     /// For each shard whose replica was destroyed, the lowest replica id that may still be created here.
     pub tombstones: BTreeMap<ShardId, u64>,
-    saved: Vec<(ShardId, floe_raft::ReplicaId, u64, u64)>,
+    saved: Vec<SavedSnapshot>,
     /// The shards whose complete Raft state was written (`LogWrite::Reset`), in the order in which that became durable.
     pub resets: Vec<ShardId>,
     /// While this is set, saving a snapshot does not complete.
@@ -36,10 +59,10 @@ pub struct Node {
     pub frozen: Vec<ownership::Frozen>,
     pub replies: Vec<LeaderReply>,
     /// The followers that have lost acknowledged entries.
-    pub forgetful: Vec<CoreAddr>,
+    pub followers_with_lost_entries: Vec<CoreAddr>,
     pub heartbeats_sent: u64,
     /// The number of per-group messages sent, counting each group's row in a heartbeat as one.
-    pub words_sent: u64,
+    pub group_messages_sent: u64,
     /// The highest number of per-group messages sent in one turn, excluding heartbeats.
     pub messages_per_turn: usize,
     /// The number of turns that had work to do.
@@ -64,7 +87,7 @@ pub struct Cluster {
     /// Nodes that are partitioned from all others, in both directions.
     pub isolated: BTreeSet<usize>,
     /// Nodes of which only the heartbeats are delivered.
-    pub beats_only: BTreeSet<usize>,
+    pub heartbeats_only: BTreeSet<usize>,
     /// One-way links (from, to) that drop all messages.
     pub cut: BTreeSet<(usize, usize)>,
     pub disk_latency: Nanos,
@@ -72,16 +95,16 @@ pub struct Cluster {
     pub slow_disks: BTreeMap<usize, Nanos>,
     /// The time that a turn takes for each replica that it steps. A turn's messages are sent when it ends.
     pub replica_turn: Nanos,
-    /// The batches in flight, as send time, sender, recipient and batch.
-    network: Vec<(Nanos, CoreAddr, CoreAddr, PeerBatch)>,
+    /// The batches in flight.
+    network: Vec<BatchInFlight>,
     /// Whether the nodes use support (store liveness). If not, they treat each other as nodes of an older release.
     supports: bool,
     /// One-way links (from, to) that hold back everything except support heartbeats and their responses.
     pub held: BTreeSet<(usize, usize)>,
     /// One-way links (from, to) that hold back support heartbeats and their responses.
     pub support_held: BTreeSet<(usize, usize)>,
-    /// The support heartbeats and responses in flight, as sender, recipient and message.
-    pub support_network: Vec<(usize, usize, SupportMessage)>,
+    /// The support heartbeats and responses in flight.
+    pub support_network: Vec<SupportInFlight>,
     next_id: u64,
 }
 
@@ -96,25 +119,25 @@ impl Cluster {
 
     /// Creates three nodes with replicas, and `spares` more that start without any.
     pub fn with_spares(config: ShardConfig, shards: u32, spares: usize) -> Self {
-        Self::of(3, spares, config, shards, false)
+        Self::build(3, spares, config, shards, false)
     }
 
     /// Creates a single node, which is the only voter of every shard.
     pub fn alone(shards: u32) -> Self {
-        Self::of(1, 0, ShardConfig::default(), shards, false)
+        Self::build(1, 0, ShardConfig::default(), shards, false)
     }
 
     /// Creates one shard with five replicas.
     pub fn of_five() -> Self {
-        Self::of(5, 0, ShardConfig::default(), 1, false)
+        Self::build(5, 0, ShardConfig::default(), 1, false)
     }
 
     /// Creates nodes that use support (store liveness) and give lease promises.
     pub fn supporting(members: usize, shards: u32) -> Self {
-        Self::of(members, 0, ShardConfig::default(), shards, true)
+        Self::build(members, 0, ShardConfig::default(), shards, true)
     }
 
-    fn of(members: usize, spares: usize, config: ShardConfig, shards: u32, supports: bool) -> Self {
+    fn build(members: usize, spares: usize, config: ShardConfig, shards: u32, supports: bool) -> Self {
         let ids: Vec<_> = (0..members).map(|node| addr(node).node).collect();
         let descriptors = pre_split(&ids, shards, members);
         let nodes = (0..members + spares).map(|node| Node::new(node, &config, 1)).collect();
@@ -125,7 +148,7 @@ impl Cluster {
             map: ShardMap::new(descriptors.clone()),
             isolated: BTreeSet::new(),
             cut: BTreeSet::new(),
-            beats_only: BTreeSet::new(),
+            heartbeats_only: BTreeSet::new(),
             disk_latency: 2 * MS,
             slow_disks: BTreeMap::new(),
             replica_turn: 0,
@@ -175,32 +198,39 @@ impl Cluster {
         let is_held = |from: &CoreAddr, to: &CoreAddr| {
             self.held.iter().any(|&(a, b)| (addr(a), addr(b)) == (*from, *to))
         };
-        let (left, on_its_way) = std::mem::take(&mut self.network)
+        let (arrived, in_flight) = std::mem::take(&mut self.network)
             .into_iter()
-            .partition(|(leaves_at, from, to, _)| *leaves_at < self.now && !is_held(from, to));
-        self.network = on_its_way;
-        self.deliver(left);
+            .partition(|sent| sent.leaves_at < self.now && !is_held(&sent.from, &sent.to));
+        self.network = in_flight;
+        self.deliver(arrived);
         for (at, node) in self.nodes.iter_mut().enumerate() {
             if self.now < node.busy_until {
                 continue;
             }
-            let slower = self.slow_disks.get(&at).copied().unwrap_or(0);
-            let (sends, stepped) = node.turn(self.now, self.disk_latency + slower, self.replica_turn > 0);
+            let extra_latency = self.slow_disks.get(&at).copied().unwrap_or(0);
+            let (sends, stepped) =
+                node.turn(self.now, self.disk_latency + extra_latency, self.replica_turn > 0);
             node.busy_until = self.now + stepped as Nanos * self.replica_turn;
-            node.multi
-                .take_support(|to, message| self.support_network.push((at, to.node.0 as usize - 1, message)));
+            node.multi.take_support(|to, message| {
+                self.support_network.push(SupportInFlight { from: at, to: to.node.0 as usize - 1, message });
+            });
             let from = node.addr;
             let leaves_at = node.busy_until;
-            self.network.extend(sends.into_iter().map(|(to, batch)| (leaves_at, from, to, batch)));
+            self.network.extend(sends.into_iter().map(|(to, batch)| BatchInFlight {
+                leaves_at,
+                from,
+                to,
+                batch,
+            }));
         }
     }
 
     fn deliver_support(&mut self) {
         let is_free = Vec::from_iter(self.nodes.iter().map(|node| self.now >= node.busy_until));
-        let is_due = |(from, to, _): &mut (usize, usize, _)| {
-            is_free[*to] && !self.support_held.contains(&(*from, *to))
+        let is_due = |sent: &mut SupportInFlight| {
+            is_free[sent.to] && !self.support_held.contains(&(sent.from, sent.to))
         };
-        for (from, to, message) in self.support_network.extract_if(.., is_due) {
+        for SupportInFlight { from, to, message } in self.support_network.extract_if(.., is_due) {
             if !self.cut.contains(&(from, to))
                 && !self.isolated.contains(&from)
                 && !self.isolated.contains(&to)
@@ -210,10 +240,10 @@ impl Cluster {
         }
     }
 
-    fn deliver(&mut self, left: Vec<(Nanos, CoreAddr, CoreAddr, PeerBatch)>) {
-        for (_, from, to, mut batch) in left {
+    fn deliver(&mut self, arrived: Vec<BatchInFlight>) {
+        for BatchInFlight { from, to, mut batch, .. } in arrived {
             let ends = [from, to].map(|end| end.node.0 as usize - 1);
-            if self.beats_only.contains(&ends[0]) {
+            if self.heartbeats_only.contains(&ends[0]) {
                 batch = PeerBatch { beat: batch.beat, ..PeerBatch::default() };
             }
             let is_cut = self.cut.contains(&(ends[0], ends[1]));
@@ -261,27 +291,27 @@ impl Cluster {
     }
 
     /// Submits a request and waits for the response.
-    pub fn ask(&mut self, node: usize, request: Request) -> Answer {
+    pub fn request(&mut self, node: usize, request: Request) -> Answer {
         let id = self.submit(node, request);
         self.run_until("an answer", |cluster| cluster.nodes[node].answers.contains_key(&id));
         self.nodes[node].answers.remove(&id).unwrap()
     }
 
     pub fn put(&mut self, node: usize, shard: ShardId, key: &[u8], value: &[u8]) -> Answer {
-        self.ask(node, write(shard, key, value))
+        self.request(node, write(shard, key, value))
     }
 
     pub fn get(&mut self, node: usize, shard: ShardId, key: &'static [u8]) -> Answer {
-        self.ask(node, get(shard, key, Consistency::Linearizable))
+        self.request(node, get(shard, key, Consistency::Linearizable))
     }
 
     /// Simulates a power failure: the node restarts with only its durable state.
     pub fn restart(&mut self, node: usize, rehome: bool) {
-        self.restart_under(2, node, rehome);
+        self.restart_with_boot_epoch(2, node, rehome);
     }
 
     /// Like [`Self::restart`], but with the given boot epoch.
-    pub fn restart_under(&mut self, boot_epoch: u64, node: usize, rehome: bool) {
+    pub fn restart_with_boot_epoch(&mut self, boot_epoch: u64, node: usize, rehome: bool) {
         let before = std::mem::replace(&mut self.nodes[node], Node::new(node, &self.config, boot_epoch));
         if self.supports {
             self.nodes[node].multi.owe_promises(self.config.raft.election_timeout_min_ns);
@@ -331,9 +361,9 @@ impl Node {
             answers: BTreeMap::new(),
             frozen: Vec::new(),
             replies: Vec::new(),
-            forgetful: Vec::new(),
+            followers_with_lost_entries: Vec::new(),
             heartbeats_sent: 0,
-            words_sent: 0,
+            group_messages_sent: 0,
             messages_per_turn: 0,
             turns: 0,
             replica_turns: 0,
@@ -372,7 +402,7 @@ impl Node {
             }
         }
         let saved = if self.snapshots_stuck { Vec::new() } else { std::mem::take(&mut self.saved) };
-        for (shard, replica, generation, len) in saved {
+        for SavedSnapshot { shard, replica, generation, len } in saved {
             self.multi.dump_saved(shard, replica, generation, Ok(len));
         }
         let is_due = self.multi.deadline() <= now;
@@ -390,7 +420,7 @@ impl Node {
                 match event {
                     Event::Reply(_, reply) => self.replies.push(reply),
                     Event::Frozen(frozen) => self.frozen.push(*frozen),
-                    Event::EntriesLost(_, peer) => self.forgetful.push(peer),
+                    Event::EntriesLost(_, peer) => self.followers_with_lost_entries.push(peer),
                     _ => {}
                 }
             }
@@ -405,21 +435,24 @@ impl Node {
         }
         let stepped = out.turned.len();
         self.replica_turns += stepped as u64;
-        (self.carry_out(now + disk_latency, out), stepped)
+        (self.handle_output(now + disk_latency, out), stepped)
     }
 
-    fn carry_out(&mut self, due_at: Nanos, out: Output) -> BTreeMap<CoreAddr, PeerBatch> {
+    fn handle_output(&mut self, due_at: Nanos, out: Output) -> BTreeMap<CoreAddr, PeerBatch> {
         for save in out.dump_saves {
             let mut bytes = Vec::new();
-            save.data.write(&mut bytes).expect("memory takes what it is given");
-            self.saved.push((save.shard, save.replica, save.generation, bytes.len() as u64));
-            self.snapshots.insert((save.shard, save.generation), Bytes::from(bytes));
+            save.data.write(&mut bytes).expect("writing to memory cannot fail");
+            let DumpSave { shard, replica, generation, .. } = save;
+            self.saved.push(SavedSnapshot { shard, replica, generation, len: bytes.len() as u64 });
+            self.snapshots.insert((shard, generation), Bytes::from(bytes));
         }
         for (token, job) in out.jobs {
             self.multi.job_done(token, job());
         }
         for remove in out.dump_removes {
-            self.snapshots.remove(&(remove.shard, remove.generation)).expect("removed once");
+            self.snapshots
+                .remove(&(remove.shard, remove.generation))
+                .expect("a snapshot is removed only once");
         }
         for read in out.dump_reads {
             let offset = read.offset as usize;
@@ -437,10 +470,10 @@ impl Node {
             self.multi.create(due_at, descriptor, Box::new(MemoryStore::new()));
         }
         self.heartbeats_sent += out.sends.values().filter(|batch| batch.beat.is_some()).count() as u64;
-        self.words_sent += out.sends.values().map(words).sum::<u64>();
+        self.group_messages_sent += out.sends.values().map(group_messages).sum::<u64>();
         let messages = out.sends.values().map(|batch| batch.messages.len()).sum();
         self.messages_per_turn = self.messages_per_turn.max(messages);
-        self.in_flight.push_back(Commit {
+        self.in_flight.push_back(GroupCommit {
             due_at,
             writes: out.writes,
             persists: out.persists,
@@ -449,7 +482,7 @@ impl Node {
         out.sends
     }
 
-    fn at(&mut self, shard: ShardId) -> &mut ShardState {
+    fn durable_state(&mut self, shard: ShardId) -> &mut ShardState {
         self.disk.get_mut(&shard).expect("a shard begins with a Reset")
     }
 
@@ -457,8 +490,11 @@ impl Node {
     fn make_durable(&mut self, write: LogWrite) {
         match write {
             LogWrite::Tombstone { shard, lowest_replica } => {
-                let before = self.disk.remove(&shard).expect("what is destroyed was there");
-                assert!(before.replica.get() < lowest_replica, "a tombstone leaves what it is for");
+                let before = self.disk.remove(&shard).expect("a tombstone follows a replica's records");
+                assert!(
+                    before.replica.get() < lowest_replica,
+                    "the tombstone does not cover its own replica"
+                );
                 self.tombstones.insert(shard, lowest_replica);
             }
             LogWrite::Reset(state) => {
@@ -466,24 +502,24 @@ impl Node {
                 self.resets.push(state.shard);
                 self.disk.insert(state.shard, *state);
             }
-            LogWrite::HardState { shard, state, .. } => self.at(shard).hard_state = state,
+            LogWrite::HardState { shard, state, .. } => self.durable_state(shard).hard_state = state,
             LogWrite::Entries { shard, entries, .. } => {
-                let log = &mut self.at(shard).entries;
+                let log = &mut self.durable_state(shard).entries;
                 let first = entries[0].mark.index;
                 log.retain(|entry| entry.mark.index < first);
                 log.extend(entries);
             }
             LogWrite::TruncatePrefix { shard, flushed, generation, .. } => {
-                self.at(shard).cut(flushed, generation, true)
+                self.durable_state(shard).truncate(flushed, generation, true)
             }
             LogWrite::SnapshotInstall { shard, mark, generation, keep_suffix, .. } => {
-                self.at(shard).cut(mark, generation, keep_suffix);
+                self.durable_state(shard).truncate(mark, generation, keep_suffix);
             }
         }
     }
 }
 
-fn words(batch: &PeerBatch) -> u64 {
+fn group_messages(batch: &PeerBatch) -> u64 {
     let beat = batch.beat.as_ref().map_or(0, |beat| beat.groups.len() + beat.quiet.len());
     let reply = batch.beat_reply.as_ref().map_or(0, |reply| reply.groups.len());
     (beat + reply + batch.messages.len()) as u64
@@ -496,12 +532,12 @@ fn entries_of(write: &LogWrite) -> usize {
     }
 }
 
-trait Cut {
-    fn cut(&mut self, flushed: Mark, generation: u64, keep_suffix: bool);
+trait Truncate {
+    fn truncate(&mut self, flushed: Mark, generation: u64, keep_suffix: bool);
 }
 
-impl Cut for ShardState {
-    fn cut(&mut self, flushed: Mark, generation: u64, keep_suffix: bool) {
+impl Truncate for ShardState {
+    fn truncate(&mut self, flushed: Mark, generation: u64, keep_suffix: bool) {
         self.flushed = flushed;
         self.generation = generation;
         self.entries.retain(|entry| keep_suffix && entry.mark.index > flushed.index);

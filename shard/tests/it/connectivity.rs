@@ -13,7 +13,7 @@ fn terms(cluster: &Cluster) -> Vec<Term> {
     cluster.nodes.iter().map(|node| node.multi.status(S1).expect("every node has the shard").term).collect()
 }
 
-fn settled() -> (Cluster, usize) {
+fn settled_cluster() -> (Cluster, usize) {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -28,14 +28,14 @@ fn assert_stable(cluster: &mut Cluster, leader: usize) {
         assert!(matches!(cluster.put(leader, S1, b"a", b"2"), Answer::Written { .. }));
         cluster.run(ELECTION_TIMEOUT_MS / 2);
     }
-    assert_eq!(terms(cluster), before, "terms rise");
+    assert_eq!(terms(cluster), before, "a term has increased");
     assert!(cluster.leads(leader, S1));
 }
 
 /// Cuts the links either from or to the leader. Within two election timeouts, another node must be the leader and the
 /// old one must have stepped down.
-fn replaced_after(cut: impl Fn(usize, usize) -> (usize, usize)) {
-    let (mut cluster, old) = settled();
+fn assert_leader_replaced_after(cut: impl Fn(usize, usize) -> (usize, usize)) {
+    let (mut cluster, old) = settled_cluster();
     cluster.cut.extend(others(old).map(|other| cut(old, other)));
     let began = cluster.now;
     let next = |cluster: &Cluster| others(old).into_iter().find(|&node| cluster.leads(node, S1));
@@ -44,35 +44,35 @@ fn replaced_after(cut: impl Fn(usize, usize) -> (usize, usize)) {
     assert!(took <= 2 * ELECTION_TIMEOUT_MS, "{took} ms");
     let new = next(&cluster).expect("it was just seen");
     cluster.run((2 * ELECTION_TIMEOUT_MS).saturating_sub(took));
-    assert!(!cluster.leads(old, S1), "two lead, in different terms");
-    let disturbed = cluster.nodes[new].multi.status(S1).expect("every node has the shard").term;
+    assert!(!cluster.leads(old, S1), "the old leader has not stepped down");
+    let new_term = cluster.nodes[new].multi.status(S1).expect("every node has the shard").term;
     assert_stable(&mut cluster, new);
     cluster.cut.clear();
     cluster.run(2 * ELECTION_TIMEOUT_MS);
-    assert!(cluster.leads(new, S1), "the old one comes back and changes nothing");
-    assert_eq!(terms(&cluster), [disturbed; 3]);
+    assert!(cluster.leads(new, S1), "the old leader's return must not depose the new one");
+    assert_eq!(terms(&cluster), [new_term; 3]);
 }
 
 #[test]
-fn a_leader_that_nobody_hears_is_replaced_within_two_election_timeouts() {
-    replaced_after(|leader, other| (leader, other));
+fn leader_that_cannot_send_is_replaced_within_two_election_timeouts() {
+    assert_leader_replaced_after(|leader, other| (leader, other));
 }
 
 #[test]
-fn a_leader_that_hears_nobody_steps_down_within_two_election_timeouts() {
-    replaced_after(|leader, other| (other, leader));
+fn leader_that_cannot_receive_is_replaced_within_two_election_timeouts() {
+    assert_leader_replaced_after(|leader, other| (other, leader));
 }
 
 #[test]
-fn a_triangle_without_one_link_of_the_leader_keeps_its_leader_and_goes_on_writing() {
-    let (mut cluster, leader) = settled();
+fn leader_cut_off_from_one_follower_keeps_leading_and_writing() {
+    let (mut cluster, leader) = settled_cluster();
     let [one, _] = others(leader);
     let before = terms(&cluster);
     cluster.cut_both_ways(leader, one);
     // Without writes, the disconnected follower's log is up to date. The only reason that it is not elected is that the
     // third node still hears from the leader.
     cluster.run(2 * ELECTION_TIMEOUT_MS);
-    assert_eq!(terms(&cluster), before, "the third has helped it");
+    assert_eq!(terms(&cluster), before, "the third node voted for the disconnected follower");
     assert_stable(&mut cluster, leader);
     assert_eq!(terms(&cluster), before);
 }
@@ -80,8 +80,8 @@ fn a_triangle_without_one_link_of_the_leader_keeps_its_leader_and_goes_on_writin
 /// One follower is forced to campaign although it hears from the leader. The leader is the only node that it can reach,
 /// and must not vote for it.
 #[test]
-fn a_triangle_without_the_link_of_its_followers_keeps_its_leader_whoever_campaigns() {
-    let (mut cluster, leader) = settled();
+fn campaign_of_follower_that_reaches_only_the_leader_raises_no_term() {
+    let (mut cluster, leader) = settled_cluster();
     let [one, other] = others(leader);
     let before = terms(&cluster);
     cluster.cut_both_ways(one, other);
@@ -97,14 +97,14 @@ fn a_triangle_without_the_link_of_its_followers_keeps_its_leader_whoever_campaig
 /// once it has lost its quorum. No failed election may raise a term, so after the links are restored, the new leader is
 /// elected in the very next term.
 #[test]
-fn a_leader_that_nobody_hears_steps_down_though_nobody_replaces_it() {
-    let (mut cluster, leader) = settled();
+fn leader_without_quorum_steps_down_even_if_no_successor_can_be_elected() {
+    let (mut cluster, leader) = settled_cluster();
     let [one, other] = others(leader);
     let before = terms(&cluster);
     cluster.cut.extend([(leader, one), (leader, other)]);
     cluster.cut_both_ways(one, other);
     cluster.run(2 * ELECTION_TIMEOUT_MS);
-    assert_eq!(cluster.leader_of(S1), None, "it hears its followers campaign, but none of them answers it");
+    assert_eq!(cluster.leader_of(S1), None, "the leader should step down without responses");
     cluster.run(10 * ELECTION_TIMEOUT_MS);
     assert_eq!(terms(&cluster), before, "terms rise while nobody can be elected");
     cluster.cut.clear();
@@ -114,8 +114,8 @@ fn a_leader_that_nobody_hears_steps_down_though_nobody_replaces_it() {
 }
 
 #[test]
-fn a_node_that_returns_from_a_minority_raises_no_term() {
-    let (mut cluster, leader) = settled();
+fn node_returning_from_partition_raises_no_term() {
+    let (mut cluster, leader) = settled_cluster();
     let before = terms(&cluster);
     let away = others(leader)[0];
     cluster.isolated.insert(away);
@@ -134,8 +134,8 @@ fn a_node_that_returns_from_a_minority_raises_no_term() {
 /// A leader's messages may be queued behind a long frame from its core, so a follower postpones its campaign while such
 /// a frame arrives. It must not wait forever, because the leader may have stepped down in the meantime.
 #[test]
-fn a_leader_from_whose_core_something_long_arrives_is_waited_for_and_not_for_ever() {
-    let (mut cluster, leader) = settled();
+fn long_frame_from_leader_delays_campaign_for_a_bounded_time() {
+    let (mut cluster, leader) = settled_cluster();
     let [follower, _] = others(leader);
     cluster.cut.insert((leader, follower));
     let before = cluster.nodes[follower].multi.stats().campaigns;

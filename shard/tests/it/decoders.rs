@@ -19,8 +19,8 @@ impl Random {
     }
 
     /// Corrupts a few bytes, often with boundary values, or truncates the input.
-    fn spoil(&mut self, sound: &[u8]) -> Vec<u8> {
-        let mut bytes = sound.to_vec();
+    fn corrupt(&mut self, intact: &[u8]) -> Vec<u8> {
+        let mut bytes = intact.to_vec();
         for _ in 0..=self.below(3) {
             let at = self.below(bytes.len());
             match self.below(4) {
@@ -39,20 +39,20 @@ impl Random {
 }
 
 /// Runs a decoder on 100,000 corrupted inputs, and returns how many it accepted.
-fn feed(sound: &[u8], reseal: impl Fn(&mut Vec<u8>), takes: impl Fn(Bytes) -> bool) -> usize {
-    let mut random = Random(sound.len() as u64);
-    let mut taken = 0;
+fn fuzz(intact: &[u8], reseal: impl Fn(&mut Vec<u8>), accepts: impl Fn(Bytes) -> bool) -> usize {
+    let mut random = Random(intact.len() as u64);
+    let mut accepted = 0;
     for _ in 0..100_000 {
-        let mut bytes = random.spoil(sound);
+        let mut bytes = random.corrupt(intact);
         reseal(&mut bytes);
         let len = bytes.len();
         let input = Bytes::from(bytes);
         LARGEST.set(0);
-        taken += usize::from(takes(input));
-        let asked = LARGEST.get();
-        assert!(asked <= 16 * len + 4096, "{asked} bytes are asked for to decode {len}");
+        accepted += usize::from(accepts(input));
+        let largest = LARGEST.get();
+        assert!(largest <= 16 * len + 4096, "{largest} bytes were allocated to decode {len}");
     }
-    taken
+    accepted
 }
 
 fn descriptor() -> Descriptor {
@@ -60,24 +60,24 @@ fn descriptor() -> Descriptor {
 }
 
 #[test]
-fn descriptors_are_read_within_bounds() {
-    let taken = feed(&descriptor().encode(), |_| {}, |bytes| Descriptor::decode(&bytes).is_ok());
-    assert!((10_000..90_000).contains(&taken), "{taken} are taken");
+fn corrupt_descriptors_decode_without_panic_or_large_allocation() {
+    let accepted = fuzz(&descriptor().encode(), |_| {}, |bytes| Descriptor::decode(&bytes).is_ok());
+    assert!((10_000..90_000).contains(&accepted), "{accepted} inputs were accepted");
 }
 
 #[test]
-fn commands_are_read_within_bounds() {
+fn corrupt_commands_decode_without_panic_or_large_allocation() {
     let mut batch = WriteBatch::new();
     batch.if_absent("lock").put("lock", "me").delete("queue/7").put("a", vec![7; 100]);
     let command = encode(&batch, 1).unwrap();
     let store = MemoryStore::new();
     let range = KeyRange { start: Bytes::new(), end: Bytes::new() };
-    let takes = |bytes: Bytes| match split_head(&bytes) {
+    let accepts = |bytes: Bytes| match split_head(&bytes) {
         Some((_, payload)) => store.check(payload, &range).is_ok(),
         None => false,
     };
-    let taken = feed(&command, |_| {}, takes);
-    assert!((1_000..90_000).contains(&taken), "{taken} are taken");
+    let accepted = fuzz(&command, |_| {}, accepts);
+    assert!((1_000..90_000).contains(&accepted), "{accepted} inputs were accepted");
 }
 
 /// Returns the latest snapshot of a shard that has a few rows.
@@ -86,34 +86,34 @@ fn snapshot() -> Bytes {
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 80);
     cluster.run_until("a snapshot", |cluster| !cluster.nodes[leader].snapshots.is_empty());
-    cluster.nodes[leader].snapshots.last_key_value().expect("one was awaited").1.clone()
+    cluster.nodes[leader].snapshots.last_key_value().expect("a snapshot was saved").1.clone()
 }
 
 #[test]
-fn snapshots_are_opened_and_restored_within_bounds() {
-    let sound = snapshot();
+fn corrupt_snapshots_restore_without_panic_or_large_allocation() {
+    let intact = snapshot();
     // Corrupt only the beginning, which has the lengths and the first rows. The rest consists mostly of values.
-    let front = sound.slice(..sound.len().min(1500));
+    let front = intact.slice(..intact.len().min(1500));
     let with_rest = |bytes: &[u8]| {
         let mut whole = bytes.to_vec();
-        whole.extend_from_slice(sound.get(bytes.len()..).unwrap_or_default());
+        whole.extend_from_slice(intact.get(bytes.len()..).unwrap_or_default());
         whole
     };
     let reseal = |bytes: &mut Vec<u8>| {
         *bytes = with_rest(bytes);
-        let foot = bytes.len() - 8;
-        let crc = checksum(CrcAlgorithm::Crc64Nvme, &bytes[..foot]);
-        bytes[foot..].copy_from_slice(&crc.to_le_bytes());
+        let footer = bytes.len() - 8;
+        let crc = checksum(CrcAlgorithm::Crc64Nvme, &bytes[..footer]);
+        bytes[footer..].copy_from_slice(&crc.to_le_bytes());
     };
     let opened = Cell::new(0);
     let restored = Cell::new(0);
-    let takes = |bytes: Bytes| {
+    let accepts = |bytes: Bytes| {
         let Ok((_, body)) = open_dump(&bytes) else { return false };
         opened.set(opened.get() + 1);
         let is_restored = MemoryStore::new().restore(&body).is_ok();
         restored.set(restored.get() + u32::from(is_restored));
         true
     };
-    feed(&front, reseal, takes);
+    fuzz(&front, reseal, accepts);
     assert!(opened.get() > 10_000 && restored.get() > 1_000, "{opened:?} opened, {restored:?} restored");
 }

@@ -7,7 +7,7 @@ use floe_raft::{Body, Entry, EntryKind, LeaderStamp, Mark, Message, Nonsense};
 use floe_shard::*;
 
 /// Delivers a message from `peer` to `node`, and returns the resulting output.
-fn hear(cluster: &mut Cluster, node: usize, peer: usize, message: PeerMessage) -> Output {
+fn deliver(cluster: &mut Cluster, node: usize, peer: usize, message: PeerMessage) -> Output {
     let multi = &mut cluster.nodes[node].multi;
     multi.receive(cluster.now, addr(peer), PeerBatch { messages: vec![message], ..PeerBatch::default() });
     let mut out = Output::default();
@@ -28,8 +28,8 @@ fn pulls(out: &Output) -> Vec<u64> {
 /// A follower requests the first chunks of a snapshot, and receives one with the wrong offset or length. It must abort
 /// the transfer, and request nothing more when the correct chunk follows.
 #[test]
-fn a_part_of_a_snapshot_that_was_not_asked_for_ends_the_transfer() {
-    const PART: u64 = 16 << 10;
+fn unrequested_snapshot_chunk_aborts_transfer() {
+    const CHUNK: u64 = 16 << 10;
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     let behind = others(leader)[0];
@@ -45,25 +45,26 @@ fn a_part_of_a_snapshot_that_was_not_asked_for_ends_the_transfer() {
     let file = Bytes::from(encode_dump(&head, &Bytes::from(vec![0; 1 << 20])));
     let len = file.len() as u64;
     let chunk = |offset: u64, len: u64| {
-        let data = file.slice(offset.min(PART) as usize..(offset.min(PART) + len) as usize);
+        let data = file.slice(offset.min(CHUNK) as usize..(offset.min(CHUNK) + len) as usize);
         PeerMessage::DumpChunk { shard: S1, from, to, generation: 9, offset, data }
     };
     let offer = PeerMessage::DumpOffer { shard: S1, from, to, term, generation: 9, mark, len };
-    for odd in [chunk(PART + 8, 8), chunk(PART, 8), chunk(u64::MAX, PART), chunk(3 * PART, PART)] {
-        let out = hear(&mut cluster, behind, leader, offer.clone());
-        assert_eq!(pulls(&out), [0, PART]);
-        let out = hear(&mut cluster, behind, leader, chunk(0, PART));
-        assert_eq!(pulls(&out), [2 * PART]);
-        hear(&mut cluster, behind, leader, odd.clone());
-        let out = hear(&mut cluster, behind, leader, chunk(PART, PART));
-        assert_eq!(pulls(&out), [0; 0], "goes on after {odd:?}");
+    for unrequested in [chunk(CHUNK + 8, 8), chunk(CHUNK, 8), chunk(u64::MAX, CHUNK), chunk(3 * CHUNK, CHUNK)]
+    {
+        let out = deliver(&mut cluster, behind, leader, offer.clone());
+        assert_eq!(pulls(&out), [0, CHUNK]);
+        let out = deliver(&mut cluster, behind, leader, chunk(0, CHUNK));
+        assert_eq!(pulls(&out), [2 * CHUNK]);
+        deliver(&mut cluster, behind, leader, unrequested.clone());
+        let out = deliver(&mut cluster, behind, leader, chunk(CHUNK, CHUNK));
+        assert_eq!(pulls(&out), [0; 0], "the transfer continues after {unrequested:?}");
     }
 }
 
 /// A faulty node sends each kind of message in the name of the leader's replica, which is on another node. The
 /// recipient must reject and count them all.
 #[test]
-fn a_node_speaks_only_for_its_own_replicas() {
+fn message_in_name_of_another_nodes_replica_is_rejected() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.run(100);
@@ -77,7 +78,7 @@ fn a_node_speaks_only_for_its_own_replicas() {
     let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
     let raised = Message { from, to, term: term + 7, body };
     let mark = Mark::new(term, 1000);
-    let lies = [
+    let forged_messages = [
         PeerMessage::Raft { shard: S1, epoch, message: Message { body: Body::TimeoutNow, ..raised.clone() } },
         PeerMessage::Raft { shard: S1, epoch, message: raised },
         PeerMessage::DumpOffer { shard: S1, from, to, term, generation: 9, mark, len: 1 << 20 },
@@ -85,17 +86,24 @@ fn a_node_speaks_only_for_its_own_replicas() {
         PeerMessage::DumpChunk { shard: S1, from, to, generation: 9, offset: 0, data: Bytes::new() },
     ];
     let why = Fault::ForeignReplica { node: addr(leader).node };
-    for (count, lie) in (1..).zip(lies) {
-        let out = hear(&mut cluster, victim, faulty, lie);
+    for (count, forged) in (1..).zip(forged_messages) {
+        let out = deliver(&mut cluster, victim, faulty, forged);
         assert_eq!(out.refused, [RefusedMessage { peer: addr(faulty), shard: S1, from, why }]);
-        assert!(out.sends.values().all(|batch| batch.messages.is_empty()), "it is answered");
+        assert!(
+            out.sends.values().all(|batch| batch.messages.is_empty()),
+            "the invalid message got a response"
+        );
         assert_eq!(cluster.nodes[victim].multi.stats().messages_refused, count);
     }
-    assert_eq!(cluster.nodes[victim].multi.status(S1).unwrap(), before, "it changed nothing");
+    assert_eq!(
+        cluster.nodes[victim].multi.status(S1).unwrap(),
+        before,
+        "the invalid message changed the replica"
+    );
 }
 
 #[test]
-fn a_message_that_contradicts_what_is_committed_is_counted_and_its_sender_named() {
+fn append_contradicting_committed_log_is_rejected_and_reported() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 20);
@@ -113,14 +121,18 @@ fn a_message_that_contradicts_what_is_committed_is_counted_and_its_sender_named(
     let stamp = LeaderStamp::default();
     let body = Body::Append { prev: Mark::ZERO, commit: 1, held_by_all: 0, entries, stamp };
     let message = PeerMessage::Raft { shard: S1, epoch, message: Message { from, to, term, body } };
-    let out = hear(&mut cluster, victim, faulty, message);
+    let out = deliver(&mut cluster, victim, faulty, message);
     let why = Fault::Nonsense(Nonsense::ContradictsCommitted(mark));
     assert_eq!(out.refused, [RefusedMessage { peer: addr(faulty), shard: S1, from, why }]);
     assert_eq!(cluster.nodes[victim].multi.stats().messages_refused, 1);
-    assert_eq!(cluster.nodes[victim].multi.status(S1).unwrap(), before, "it changed nothing");
+    assert_eq!(
+        cluster.nodes[victim].multi.status(S1).unwrap(),
+        before,
+        "the invalid message changed the replica"
+    );
     fill(&mut cluster, leader, 20);
     cluster.run(200);
     cluster.assert_equal_states(S1);
     let refused: Vec<_> = cluster.nodes.iter().map(|node| node.multi.stats().messages_refused).collect();
-    assert_eq!(refused.iter().sum::<u64>(), 1, "working peers are taken for faulty ones: {refused:?}");
+    assert_eq!(refused.iter().sum::<u64>(), 1, "messages of healthy peers were rejected: {refused:?}");
 }

@@ -3,7 +3,7 @@
 //! received it.
 
 use crate::cluster::addr;
-use crate::staging::Filing;
+use crate::staging::StagingStore;
 use bytes::Bytes;
 use floe_raft::{Body, FollowerStamp, Mark, Message, ReplicaId};
 use floe_shard::output::{DumpRemove, DumpSave, LogWrite, Output};
@@ -18,7 +18,7 @@ struct Leader {
     multi: MultiRaft,
     descriptors: Vec<Descriptor>,
     /// For each shard, the `prev` mark of the last append that was sent to its learner.
-    asked: BTreeMap<ShardId, Mark>,
+    last_prev: BTreeMap<ShardId, Mark>,
     now: u64,
 }
 
@@ -33,15 +33,16 @@ impl Leader {
         let mut descriptors = pre_split(&[addr(0).node, addr(1).node], shards as _, 2);
         for descriptor in &mut descriptors {
             let mut places = descriptor.replicas.to_vec();
-            let learner = places.iter_mut().find(|place| place.node == addr(1).node).expect("it has one");
+            let learner =
+                places.iter_mut().find(|place| place.node == addr(1).node).expect("the node has a replica");
             learner.role = ReplicaRole::Learner;
             descriptor.replicas = places.into();
-            let mut machine = Filing::default();
+            let mut machine = StagingStore::default();
             machine.size_bytes = SHARD_BYTES;
             multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         }
         multi.peer_up(0, addr(1).node, 1);
-        let mut leader = Self { multi, descriptors, asked: BTreeMap::new(), now: 0 };
+        let mut leader = Self { multi, descriptors, last_prev: BTreeMap::new(), now: 0 };
         while leader.multi.leaders() < shards {
             leader.now += 10 * MS;
             leader.multi.tick(leader.now);
@@ -66,7 +67,7 @@ impl Leader {
                     if let PeerMessage::Raft { shard, message, .. } = message
                         && let Body::Append { prev, .. } = message.body
                     {
-                        self.asked.insert(*shard, prev);
+                        self.last_prev.insert(*shard, prev);
                     }
                 }
                 all.sends.entry(to).or_default().messages.append(&mut batch.messages);
@@ -80,72 +81,77 @@ impl Leader {
         let key = [&self.descriptors[shard].range.start[..], &[0]].concat();
         let command = encode_put(1, &key, &vec![7; bytes]).expect("a small put");
         let request = Request::Write { shard: self.descriptors[shard].shard, command };
-        self.multi.submit(self.now, RequestId(self.now), request).expect("it leads");
+        self.multi.submit(self.now, RequestId(self.now), request).expect("the node is the leader");
         self.now += MS;
         self.turns()
     }
 
     fn replica(&self, shard: usize, node: usize) -> ReplicaId {
-        self.descriptors[shard].replica_on(addr(node).node).expect("it has one").replica
+        self.descriptors[shard].replica_on(addr(node).node).expect("the node has a replica").replica
     }
 
     /// Fills a shard's log and completes the resulting flush, which compacts the log. Returns the WAL writes that
     /// follow.
-    fn leave_behind(&mut self, shard: usize) -> Vec<LogWrite> {
+    fn truncate_log(&mut self, shard: usize) -> Vec<LogWrite> {
         let out = self.fill(shard, 5000);
         let [DumpSave { is_long: false, generation, .. }] = out.dump_saves[..] else {
             panic!("{} snapshots", out.dump_saves.len())
         };
-        self.saved(shard, generation, 100).writes
+        self.complete_save(shard, generation, 100).writes
     }
 
-    fn saved(&mut self, shard: usize, generation: u64, len: u64) -> Output {
+    fn complete_save(&mut self, shard: usize, generation: u64, len: u64) -> Output {
         let id = self.descriptors[shard].shard;
         self.multi.dump_saved(id, self.replica(shard, 0), generation, Ok(len));
         self.turns()
     }
 
     /// Delivers a message from the learner.
-    fn hear(&mut self, message: PeerMessage) -> Output {
+    fn deliver(&mut self, message: PeerMessage) -> Output {
         let batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
         self.multi.receive(self.now, addr(1), batch);
         self.turns()
     }
 
     /// The learner rejects the last append, because its log is empty.
-    fn hear_nothing_is_there(&mut self, at: usize) -> Output {
-        let prev = self.asked[&self.descriptors[at].shard];
-        self.hear_body(at, Body::AppendRejected { prev, hint: Mark::ZERO, stamp: FollowerStamp::default() })
+    fn learner_rejects(&mut self, at: usize) -> Output {
+        let prev = self.last_prev[&self.descriptors[at].shard];
+        self.deliver_body(
+            at,
+            Body::AppendRejected { prev, hint: Mark::ZERO, stamp: FollowerStamp::default() },
+        )
     }
 
     /// The first shard's learner acknowledges the whole log. Returns how many bytes of that log remain in memory.
-    fn hear_all_is_there(&mut self) -> usize {
-        let status = |leader: &Self| leader.multi.status(leader.descriptors[0].shard).expect("it is here");
-        self.hear_body(
+    fn learner_acknowledges_all(&mut self) -> usize {
+        let status = |leader: &Self| {
+            leader.multi.status(leader.descriptors[0].shard).expect("the shard has a replica here")
+        };
+        self.deliver_body(
             0,
             Body::AppendAccepted { matched: status(self).last.index, stamp: FollowerStamp::default() },
         );
         status(self).log_bytes
     }
 
-    fn hear_body(&mut self, at: usize, body: Body) -> Output {
+    fn deliver_body(&mut self, at: usize, body: Body) -> Output {
         let Descriptor { shard, epoch, .. } = self.descriptors[at];
-        let status = self.multi.status(shard).expect("it is here");
+        let status = self.multi.status(shard).expect("the shard has a replica here");
         let from = self.replica(at, 1);
         let to = self.replica(at, 0);
         let message = Message { from, to, term: status.term, body };
-        self.hear(PeerMessage::Raft { shard, epoch, message })
+        self.deliver(PeerMessage::Raft { shard, epoch, message })
     }
 
-    fn hear_pull(&mut self, at: usize, generation: u64, offset: u64, len: u32) -> Output {
+    fn deliver_pull(&mut self, at: usize, generation: u64, offset: u64, len: u32) -> Output {
         let shard = self.descriptors[at].shard;
         let from = self.replica(at, 1);
         let to = self.replica(at, 0);
-        self.hear(PeerMessage::DumpPull { shard, from, to, generation, offset, len })
+        self.deliver(PeerMessage::DumpPull { shard, from, to, generation, offset, len })
     }
 }
 
-fn names(writes: &[LogWrite], wanted: u64) -> bool {
+fn refers_to_snapshot(writes: &[LogWrite], wanted: u64) -> bool {
     writes.iter().any(|write| match write {
         LogWrite::TruncatePrefix { generation, .. } => *generation == wanted,
         LogWrite::Reset(state) => state.generation == wanted,
@@ -154,82 +160,92 @@ fn names(writes: &[LogWrite], wanted: u64) -> bool {
 }
 
 #[test]
-fn a_snapshot_for_a_follower_is_named_by_no_record() {
+fn follower_snapshot_gets_no_wal_record_and_is_removed_after_transfer() {
     let mut leader = Leader::new(2);
-    assert!(names(&leader.leave_behind(0), 1));
-    let out = leader.hear_nothing_is_there(0);
+    assert!(refers_to_snapshot(&leader.truncate_log(0), 1));
+    let out = leader.learner_rejects(0);
     let [DumpSave { is_long: true, generation, .. }] = out.dump_saves[..] else {
         panic!("{} snapshots", out.dump_saves.len())
     };
     // The other shard's flush does not wait for this snapshot.
-    leader.leave_behind(1);
-    let out = leader.saved(0, generation, 9000);
-    assert!(!names(&out.writes, generation), "{:?}", out.writes);
+    leader.truncate_log(1);
+    let out = leader.complete_save(0, generation, 9000);
+    assert!(!refers_to_snapshot(&out.writes, generation), "{:?}", out.writes);
     let offers =
         |message: &PeerMessage| matches!(message, PeerMessage::DumpOffer { generation: 2, len: 9000, .. });
     assert!(out.sends.values().any(|batch| batch.messages.iter().any(offers)));
     assert!(out.dump_removes.is_empty());
     // The shard is written and flushed during the transfer, but must keep the entries that follow the snapshot.
-    let out = leader.hear_pull(0, generation, 0, 4096);
-    let read = out.dump_reads.first().expect("a part is read");
+    let out = leader.deliver_pull(0, generation, 0, 4096);
+    let read = out.dump_reads.first().expect("a chunk is read");
     assert_eq!((read.generation, read.len), (generation, 4096));
     leader.multi.dump_read(read.token, Ok(Bytes::from(vec![0; 4096])));
     leader.turns();
-    assert!(names(&leader.leave_behind(0), 3));
-    let first = leader.multi.status(leader.descriptors[0].shard).expect("it is here").first;
+    assert!(refers_to_snapshot(&leader.truncate_log(0), 3));
+    let first = leader.multi.status(leader.descriptors[0].shard).expect("the shard has a replica here").first;
     // Index 1 is the shard's initial state, and index 2 is the leader's no-op entry.
-    assert_eq!(first, 4, "the snapshot stands at 3");
-    let out = leader.hear_pull(0, generation, 9000, 0);
+    assert_eq!(first, 4, "the log after the snapshot at index 3 should be kept");
+    let out = leader.deliver_pull(0, generation, 9000, 0);
     let shard = leader.descriptors[0].shard;
     let replica = leader.replica(0, 0);
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
 }
 
 #[test]
-fn a_snapshot_for_a_follower_that_is_gone_goes_at_once() {
+fn snapshot_for_disconnected_follower_is_removed_immediately() {
     let mut leader = Leader::new(2);
-    leader.leave_behind(0);
-    let generation = leader.hear_nothing_is_there(0).dump_saves[0].generation;
+    leader.truncate_log(0);
+    let generation = leader.learner_rejects(0).dump_saves[0].generation;
     leader.multi.peer_down(leader.now, addr(1));
     leader.turns();
-    let out = leader.saved(0, generation, 9000);
+    let out = leader.complete_save(0, generation, 9000);
     let shard = leader.descriptors[0].shard;
     let replica = leader.replica(0, 0);
     assert_eq!(out.dump_removes, [DumpRemove { shard, replica, generation }]);
 }
 
 #[test]
-fn a_returning_follower_gets_snapshots_that_are_saved_in_turn_and_sent_four_at_a_time() {
+fn follower_snapshots_are_saved_one_at_a_time_and_sent_four_at_a_time() {
     let mut leader = Leader::new(6);
-    (0..6).for_each(|shard| _ = leader.leave_behind(shard));
-    let begun = [0, 1, 2, 3, 4, 5].map(|shard| leader.hear_nothing_is_there(shard).dump_saves.len());
-    assert_eq!(begun, [1, 0, 0, 0, 0, 0]);
-    assert_eq!([0, 1, 2, 3].map(|shard| leader.saved(shard, 2, 9000).dump_saves.len()), [1, 1, 1, 0]);
-    assert_eq!(leader.hear_pull(0, 2, 9000, 0).dump_saves.len(), 1, "the follower has the first one");
+    for shard in 0..6 {
+        leader.truncate_log(shard);
+    }
+    let started = [0, 1, 2, 3, 4, 5].map(|shard| leader.learner_rejects(shard).dump_saves.len());
+    assert_eq!(started, [1, 0, 0, 0, 0, 0]);
+    assert_eq!([0, 1, 2, 3].map(|shard| leader.complete_save(shard, 2, 9000).dump_saves.len()), [1, 1, 1, 0]);
+    assert_eq!(
+        leader.deliver_pull(0, 2, 9000, 0).dump_saves.len(),
+        1,
+        "a finished transfer should start the next snapshot"
+    );
 }
 
 #[test]
-fn no_snapshot_for_a_follower_is_begun_that_the_disk_has_no_room_for() {
+fn follower_snapshot_is_not_started_without_disk_space() {
     for (room, fits) in [(SHARD_BYTES - 1, false), (SHARD_BYTES, true)] {
         let mut leader = Leader::new(1);
-        leader.leave_behind(0);
+        leader.truncate_log(0);
         leader.multi.set_disk_room(room);
-        assert_eq!(leader.hear_nothing_is_there(0).dump_saves.len(), usize::from(fits));
+        assert_eq!(leader.learner_rejects(0).dump_saves.len(), usize::from(fits));
         assert_eq!(leader.multi.take_out_of_room(), (!fits).then_some((ShardId(1), SHARD_BYTES)));
     }
 }
 
 #[test]
-fn a_busy_shard_keeps_only_the_log_that_a_follower_or_a_reset_needs() {
+fn busy_shard_keeps_only_log_needed_by_follower_or_reset() {
     let mut leader = Leader::new(2);
     leader.fill(0, 1000);
     leader.fill(0, 1000);
-    assert!(leader.multi.log_bytes() > 2000, "the learner lacks it");
-    assert_eq!(leader.hear_all_is_there(), 0);
+    assert!(leader.multi.log_bytes() > 2000, "the log that the learner lacks should be kept");
+    assert_eq!(leader.learner_acknowledges_all(), 0);
     leader.multi.free_bases(&[leader.descriptors[0].shard]);
-    assert_eq!(leader.turns().dump_saves.len(), 1, "what is gone can't be copied forward");
+    assert_eq!(
+        leader.turns().dump_saves.len(),
+        1,
+        "a dropped log cannot be copied forward, so a snapshot is needed"
+    );
     leader.fill(0, 1000);
-    assert!(leader.hear_all_is_there() > 1000, "the reset will need it");
-    let writes = leader.saved(0, 1, 100).writes;
+    assert!(leader.learner_acknowledges_all() > 1000, "the log that the `Reset` needs should be kept");
+    let writes = leader.complete_save(0, 1, 100).writes;
     assert!(matches!(writes.last(), Some(LogWrite::Reset(state)) if state.entries.len() == 1));
 }

@@ -7,7 +7,7 @@ use floe_shard::{ShardId, encode_delete};
 use std::collections::BTreeSet;
 
 #[test]
-fn a_pinned_segment_is_freed_by_writing_the_whole_state_or_by_a_snapshot() {
+fn shard_pinning_wal_copies_small_log_forward_and_snapshots_large_log() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -15,12 +15,16 @@ fn a_pinned_segment_is_freed_by_writing_the_whole_state_or_by_a_snapshot() {
     cluster.nodes[leader].disk.get_mut(&S1).unwrap().entries.clear();
     cluster.nodes[leader].multi.free_bases(&[S1]);
     cluster.run(20);
-    assert_eq!(cluster.nodes[leader].disk[&S1].entries.last().unwrap().mark, wanted, "copied forward");
+    assert_eq!(
+        cluster.nodes[leader].disk[&S1].entries.last().unwrap().mark,
+        wanted,
+        "the small log should be copied forward"
+    );
     cluster.put(leader, S1, b"big", &vec![7; 2 << 20]);
     cluster.nodes[leader].multi.free_bases(&[S1]);
     cluster.run(20);
     let state = &cluster.nodes[leader].disk[&S1];
-    assert!(state.generation > 0 && state.entries.is_empty(), "saved first");
+    assert!(state.generation > 0 && state.entries.is_empty(), "a large log should be replaced by a snapshot");
 }
 
 /// Reports that the shard pins the oldest segment, as the WAL would. Returns its snapshot generation afterwards.
@@ -31,13 +35,13 @@ fn pin(cluster: &mut Cluster, node: usize) -> u64 {
 }
 
 #[test]
-fn what_pins_again_after_it_was_copied_is_saved() {
+fn shard_pinning_wal_again_after_copy_saves_snapshot() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     for round in 0..3 {
         cluster.put(leader, S1, b"a", b"1");
-        assert_eq!(pin(&mut cluster, leader), round, "copied forward, once");
-        assert_eq!(pin(&mut cluster, leader), round + 1, "saved");
+        assert_eq!(pin(&mut cluster, leader), round, "the first time, the log should be copied forward");
+        assert_eq!(pin(&mut cluster, leader), round + 1, "the second time, a snapshot should be saved");
         let state = &cluster.nodes[leader].disk[&S1];
         assert!(state.entries.is_empty(), "{:?}", state.entries);
         assert_eq!(pin(&mut cluster, leader), round + 1, "nothing was applied since");
@@ -45,11 +49,11 @@ fn what_pins_again_after_it_was_copied_is_saved() {
 }
 
 #[test]
-fn a_snapshot_of_what_was_deleted_since_goes_though_nobody_writes_any_more() {
+fn snapshot_of_deleted_rows_is_replaced_without_further_writes() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", &vec![7; 2 << 20]);
-    let look_around = |cluster: &mut Cluster| {
+    let run_deletion_checks = |cluster: &mut Cluster| {
         for _ in 0..60 {
             cluster.nodes[leader].multi.maybe_flush_deleted();
             cluster.run(100);
@@ -57,16 +61,24 @@ fn a_snapshot_of_what_was_deleted_since_goes_though_nobody_writes_any_more() {
         cluster.nodes[leader].disk[&S1].generation
     };
     cluster.nodes[leader].multi.free_bases(&[S1]);
-    let full = look_around(&mut cluster);
-    assert_eq!((full, look_around(&mut cluster)), (1, 1), "all of it is still there");
+    let full = run_deletion_checks(&mut cluster);
+    assert_eq!(
+        (full, run_deletion_checks(&mut cluster)),
+        (1, 1),
+        "no new snapshot is needed while the rows exist"
+    );
     let command = encode_delete(1, b"a").expect("a small deletion");
-    cluster.ask(leader, Request::Write { shard: S1, command });
-    assert_eq!((look_around(&mut cluster), look_around(&mut cluster)), (2, 2), "once");
+    cluster.request(leader, Request::Write { shard: S1, command });
+    assert_eq!(
+        (run_deletion_checks(&mut cluster), run_deletion_checks(&mut cluster)),
+        (2, 2),
+        "the delete should cause exactly one snapshot"
+    );
 }
 
 /// A snapshot would free nothing while none of the log's entries is committed.
 #[test]
-fn a_log_that_is_not_committed_is_copied_whenever_it_pins() {
+fn uncommitted_log_is_copied_forward_each_time_it_pins_wal() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -93,8 +105,8 @@ fn free_a_segment(cluster: &mut Cluster) -> Segment {
     cluster.nodes[0].resets.clear();
     while !segment.pinning.is_empty() {
         // The WAL does not report shards whose reset is already in flight.
-        let is_named = |shard: &ShardId| !cluster.nodes[0].is_resetting(*shard);
-        let pinning: Vec<ShardId> = segment.pinning.iter().copied().filter(is_named).collect();
+        let is_reported = |shard: &ShardId| !cluster.nodes[0].is_resetting(*shard);
+        let pinning: Vec<ShardId> = segment.pinning.iter().copied().filter(is_reported).collect();
         cluster.nodes[0].multi.free_bases(&pinning);
         cluster.run(20);
         let resets = std::mem::take(&mut cluster.nodes[0].resets);
@@ -103,13 +115,13 @@ fn free_a_segment(cluster: &mut Cluster) -> Segment {
         for shard in resets {
             assert!(segment.pinning.remove(&shard), "{shard} was written twice");
         }
-        assert!(segment.passes < 2_000, "{} still pin it", segment.pinning.len());
+        assert!(segment.passes < 2_000, "{} shards still pin the segment", segment.pinning.len());
     }
     segment
 }
 
 #[test]
-fn ten_thousand_cold_shards_neither_pin_the_log_nor_are_rewritten_in_a_storm() {
+fn ten_thousand_cold_shards_unpin_wal_in_bounded_passes() {
     let mut cluster = Cluster::alone(10_000);
     let shards: Vec<ShardId> = cluster.map.iter().map(|shard| shard.shard).collect();
     cluster.run_until("leaders", |cluster| shards.iter().all(|&shard| cluster.leads(0, shard)));

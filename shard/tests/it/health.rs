@@ -19,7 +19,7 @@ fn elections(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn a_core_that_stays_full_leads_nothing_until_it_has_room_again() {
+fn full_core_gives_up_leaderships_until_it_has_room() {
     use BusyReason::{DiskFull, LogSpace, WriteBuffer};
     for reason in [None, Some(DiskFull), Some(WriteBuffer), Some(LogSpace)] {
         let mut cluster = start(3, 12);
@@ -31,7 +31,11 @@ fn a_core_that_stays_full_leads_nothing_until_it_has_room_again() {
         let leader = cluster.await_leader(S1);
         assert!(matches!(cluster.put(leader, S1, b"\0", b""), Answer::Written { .. }));
         cluster.run(15_000);
-        assert_eq!(elections(&cluster) - before, 4, "{reason:?}: none is handed back");
+        assert_eq!(
+            elections(&cluster) - before,
+            4,
+            "{reason:?}: no leadership should return to the full core"
+        );
         cluster.nodes[0].multi.refuse_growth(false);
         cluster.nodes[0].multi.refuse_proposals(None);
         cluster.run(20_000);
@@ -40,7 +44,7 @@ fn a_core_that_stays_full_leads_nothing_until_it_has_room_again() {
 }
 
 #[test]
-fn nothing_moves_while_all_are_equally_full() {
+fn leaderships_move_only_to_strictly_healthier_cores() {
     let mut cluster = start(3, 12);
     let before = elections(&cluster);
     for node in 0..3 {
@@ -56,7 +60,7 @@ fn nothing_moves_while_all_are_equally_full() {
 }
 
 #[test]
-fn bursts_move_nothing_but_short_breaks_do_not_hide_a_full_buffer() {
+fn leaderships_move_only_if_core_is_full_most_of_the_time() {
     for (full_ms, leads) in [(500, 4), (900, 0)] {
         let mut cluster = start(3, 12);
         for _ in 0..15 {
@@ -70,7 +74,7 @@ fn bursts_move_nothing_but_short_breaks_do_not_hide_a_full_buffer() {
 }
 
 #[test]
-fn a_node_that_stops_passes_over_a_full_one_unless_no_other_is_left() {
+fn stopping_node_transfers_to_full_node_only_as_last_resort() {
     let mut cluster = start(3, 12);
     cluster.nodes[0].multi.refuse_growth(true);
     cluster.run(3_000);
@@ -82,30 +86,30 @@ fn a_node_that_stops_passes_over_a_full_one_unless_no_other_is_left() {
 }
 
 #[test]
-fn a_leader_that_moves_away_passes_over_a_full_node() {
+fn leader_being_moved_transfers_to_healthy_node_instead_of_full_one() {
     for full in [1, 2] {
         let mut cluster = start(3, 1);
         cluster.nodes[full].multi.refuse_growth(true);
         cluster.run(3_000);
         cluster.put(0, S1, b"k", b"");
         cluster.run(10);
-        let epoch = cluster.nodes[0].multi.descriptor(S1).expect("it leads").epoch.membership;
+        let epoch = cluster.nodes[0].multi.descriptor(S1).expect("the node is the leader").epoch.membership;
         let order = Move { shard: S1, epoch, from: Some(NodeId(1)), to: None, is_given_up: false };
         cluster.nodes[0].multi.order_move(cluster.now, order);
-        cluster.run_until("another leads", |it| it.leader_of(S1).is_some_and(|node| node != 0));
+        cluster.run_until("another leads", |cluster| cluster.leader_of(S1).is_some_and(|node| node != 0));
         assert_eq!(cluster.leader_of(S1), Some(3 - full));
     }
 }
 
 #[test]
-fn a_full_core_that_is_elected_passes_the_leadership_on_at_once() {
+fn full_core_that_becomes_leader_transfers_leadership_promptly() {
     let mut cluster = start(3, 1);
     cluster.nodes[2].multi.refuse_growth(true);
     cluster.run(3_000);
     for _ in 0..3 {
         let leader = cluster.await_leader(S1);
         assert_eq!(
-            cluster.ask(leader, Request::TransferLeadership { shard: S1, to: NodeId(3) }),
+            cluster.request(leader, Request::TransferLeadership { shard: S1, to: NodeId(3) }),
             Answer::Done
         );
         cluster.run(300);
@@ -114,13 +118,13 @@ fn a_full_core_that_is_elected_passes_the_leadership_on_at_once() {
 }
 
 #[test]
-fn a_full_follower_serves_reads_until_it_lags_and_then_leaves_them_to_others() {
+fn full_follower_serves_reads_until_it_lags_and_then_redirects_them() {
     let mut cluster = start(3, 1);
     let leader = cluster.await_leader(S1);
     let full = (leader + 1) % 3;
     let read = || crate::cluster::get(S1, b"a", Consistency::LinearizableLocal);
     cluster.nodes[full].multi.refuse_proposals(Some(BusyReason::DiskFull));
-    assert_eq!(cluster.ask(full, read()), Answer::Value(None));
+    assert_eq!(cluster.request(full, read()), Answer::Value(None));
     assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));
-    assert_eq!(cluster.ask(full, read()), Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
+    assert_eq!(cluster.request(full, read()), Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
 }

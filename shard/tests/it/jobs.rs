@@ -11,7 +11,7 @@ const MS: u64 = 1_000_000;
 /// A memory store that behaves as if all its rows were on disk. Each command has to wait for one fetch, and reads run
 /// as background jobs.
 #[derive(Default)]
-struct Shelf {
+struct OnDiskStore {
     rows: MemoryStore,
     /// The index of the command whose rows have been fetched.
     fetched: Option<u64>,
@@ -21,7 +21,7 @@ struct Shelf {
     is_held: bool,
 }
 
-impl StateMachine for Shelf {
+impl StateMachine for OnDiskStore {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.rows.check(payload, range)
     }
@@ -38,7 +38,7 @@ impl StateMachine for Shelf {
         Box::new(move || if fails { Err("table 9 is damaged".into()) } else { Ok(JobDone::Done) })
     }
     fn read(&self, _: &Query, _: &KeyRange) -> QueryResult {
-        panic!("it has a job for that")
+        panic!("reads must go through `read_job`")
     }
     fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
         let found = self.rows.read(query, range);
@@ -96,10 +96,17 @@ impl Node {
         let descriptors = pre_split(&[NodeId(1)], 2, 1);
         let shards = descriptors.iter().map(|descriptor| descriptor.shard).collect();
         for descriptor in descriptors {
-            multi.bootstrap(0, descriptor, Box::new(Shelf::default()));
+            multi.bootstrap(0, descriptor, Box::new(OnDiskStore::default()));
         }
-        let (jobs, answers, saves, flushed) = Default::default();
-        let mut node = Self { multi, shards, jobs, answers, saves, flushed, now: 0 };
+        let mut node = Self {
+            multi,
+            shards,
+            jobs: Vec::new(),
+            answers: Vec::new(),
+            saves: Vec::new(),
+            flushed: Vec::new(),
+            now: 0,
+        };
         while node.multi.leaders() < 2 {
             node.now += 10 * MS;
             node.multi.tick(node.now);
@@ -128,7 +135,7 @@ impl Node {
         let key: &[u8] = if shard == 0 { b"a" } else { &[0xF0] };
         let command = encode_put(1, key, value.as_bytes()).expect("a small put");
         let request = Request::Write { shard: self.shards[shard], command };
-        self.multi.submit(self.now, RequestId(id), request).expect("it leads");
+        self.multi.submit(self.now, RequestId(id), request).expect("the node is the leader");
         self.turns();
     }
 
@@ -144,14 +151,14 @@ impl Node {
 }
 
 #[test]
-fn a_command_that_waits_for_the_disk_holds_up_its_own_shard_alone_and_in_order() {
+fn command_waiting_for_disk_blocks_only_its_shard_and_keeps_order() {
     let mut node = Node::new();
     node.put(1, 0, "one");
     node.put(2, 0, "two");
     node.put(3, 1, "other");
     assert_eq!((node.jobs.len(), node.answered()), (2, vec![]), "one job per shard, nobody is answered");
     node.run_job(1);
-    assert_eq!(node.answered(), [3], "the other shard goes on");
+    assert_eq!(node.answered(), [3], "the other shard should not be blocked");
     node.run_job(0);
     assert_eq!(node.answered(), [1]);
     node.run_job(0);
@@ -173,7 +180,7 @@ fn a_command_that_waits_for_the_disk_holds_up_its_own_shard_alone_and_in_order()
 }
 
 #[test]
-fn what_cannot_be_fetched_is_named_and_asked_for_again() {
+fn failed_fetch_is_reported_as_fault_and_retried() {
     let mut node = Node::new();
     // Index 1 is the shard's initial state and index 2 the leader's no-op entry, so these puts get the indexes 3 to 5.
     for id in 3..=5 {
@@ -194,24 +201,24 @@ fn what_cannot_be_fetched_is_named_and_asked_for_again() {
 }
 
 #[test]
-fn a_fetch_that_never_comes_back_is_told_to_operators_and_callers() {
+fn hanging_fetch_is_reported_as_fault_and_new_writes_are_rejected() {
     let mut node = Node::new();
     node.put(1, 0, "x");
     let fault = |node: &Node| node.multi.status(node.shards[0]).unwrap().fault;
     node.now += 4_900 * MS;
     node.multi.tick(node.now);
     node.turns();
-    assert_eq!((fault(&node), node.multi.standing_still()), (None, 0), "a disk may be slow");
+    assert_eq!((fault(&node), node.multi.standing_still()), (None, 0), "a slow fetch is not a fault yet");
     node.now += 200 * MS;
     node.multi.tick(node.now);
     node.turns();
-    let said = fault(&node).unwrap();
-    assert!(said.contains("1 committed entries wait for its state machine's files"), "{said}");
+    let reason = fault(&node).unwrap();
+    assert!(reason.contains("1 committed entries wait for its state machine's files"), "{reason}");
     assert_eq!(node.multi.standing_still(), 1);
     let command = encode_put(1, b"a", b"y").unwrap();
     let refused =
         node.multi.submit(node.now, RequestId(2), Request::Write { shard: node.shards[0], command });
-    assert_eq!(refused, Err(Answer::Refused(Refusal::Unavailable { reason: said })));
+    assert_eq!(refused, Err(Answer::Refused(Refusal::Unavailable { reason })));
     node.run_job(0);
     assert_eq!((node.answered(), fault(&node), node.multi.standing_still()), (vec![1], None, 0));
     node.put(3, 0, "z");
@@ -220,7 +227,7 @@ fn a_fetch_that_never_comes_back_is_told_to_operators_and_callers() {
 }
 
 #[test]
-fn short_of_memory_the_machine_with_the_most_unflushed_bytes_is_flushed_and_lets_go_of_them() {
+fn flush_largest_flushes_largest_machine_and_releases_its_memory() {
     let mut node = Node::new();
     node.put(1, 1, "small");
     node.put(2, 0, "much, much bigger than the other one");
@@ -238,7 +245,7 @@ fn short_of_memory_the_machine_with_the_most_unflushed_bytes_is_flushed_and_lets
 }
 
 #[test]
-fn files_that_hold_what_was_deleted_are_flushed_though_nobody_writes_any_more() {
+fn mostly_deleted_files_are_flushed_without_further_writes() {
     let mut node = Node::new();
     node.put(1, 0, "stays");
     node.put(2, 1, "goes");
@@ -246,20 +253,23 @@ fn files_that_hold_what_was_deleted_are_flushed_though_nobody_writes_any_more() 
     node.run_job(0);
     let command = encode_delete(1, &[0xF0]).expect("a small deletion");
     let request = Request::Write { shard: node.shards[1], command };
-    node.multi.submit(node.now, RequestId(3), request).expect("it leads");
+    node.multi.submit(node.now, RequestId(3), request).expect("the node is the leader");
     node.turns();
     node.run_job(0);
-    let mut looked_at = Vec::new();
+    let mut flushed_shards = Vec::new();
     for _ in 0..1_200 {
         node.now += 10 * MS;
         node.multi.tick(node.now);
         node.multi.maybe_flush_deleted();
         node.turns();
         for (shard, replica, generation) in std::mem::take(&mut node.saves) {
-            looked_at.push(shard);
+            flushed_shards.push(shard);
             node.multi.dump_saved(shard, replica, generation, Ok(24));
         }
     }
-    assert!(looked_at.iter().all(|shard| *shard == node.shards[1]), "{looked_at:?}");
-    assert!((2..=3).contains(&looked_at.len()), "in 12 s, and this one stays as it is: {looked_at:?}");
+    assert!(flushed_shards.iter().all(|shard| *shard == node.shards[1]), "{flushed_shards:?}");
+    assert!(
+        (2..=3).contains(&flushed_shards.len()),
+        "expected one flush per 5 s for 12 s: {flushed_shards:?}"
+    );
 }

@@ -39,11 +39,11 @@ fn assert_catches_up_by_log(cluster: &mut Cluster, behind: usize, leader: usize)
 }
 
 #[test]
-fn a_leader_that_was_handed_over_to_feeds_a_laggard_from_its_log() {
+fn leader_after_transfer_catches_up_lagging_follower_from_log() {
     let mut cluster = small_logs();
     let [old, new, behind] = one_behind(&mut cluster);
     let to = cluster.nodes[new].addr.node;
-    assert_eq!(cluster.ask(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
     cluster.isolated.clear();
     assert_eq!(cluster.await_leader(S1), new);
     assert_catches_up_by_log(&mut cluster, behind, new);
@@ -52,7 +52,7 @@ fn a_leader_that_was_handed_over_to_feeds_a_laggard_from_its_log() {
 }
 
 #[test]
-fn whoever_replaces_a_dead_leader_feeds_a_laggard_from_its_log() {
+fn leader_after_failover_catches_up_lagging_follower_from_log() {
     let mut cluster = small_logs();
     let [dead, new, behind] = one_behind(&mut cluster);
     cluster.isolated = [dead].into();
@@ -61,7 +61,7 @@ fn whoever_replaces_a_dead_leader_feeds_a_laggard_from_its_log() {
 }
 
 #[test]
-fn followers_keep_no_more_log_for_a_laggard_than_leaders() {
+fn log_kept_for_lagging_replica_is_bounded_on_followers_and_leader() {
     let mut cluster = small_logs();
     let [leader, follower, behind] = one_behind(&mut cluster);
     fill(&mut cluster, leader, 400);
@@ -70,11 +70,11 @@ fn followers_keep_no_more_log_for_a_laggard_than_leaders() {
     assert!(first(leader) > 100 && first(follower) > 100, "{} and {}", first(leader), first(follower));
     let bytes = [leader, follower].map(|node| raft(&cluster, node).log_bytes());
     assert!(bytes.iter().all(|bytes| *bytes < 160 << 10), "{bytes:?} bytes");
-    assert!(first(behind) < 100, "it has heard nothing");
+    assert!(first(behind) < 100, "the partitioned replica should not have truncated its log");
 }
 
 #[test]
-fn a_follower_drops_what_all_hold() {
+fn follower_truncates_saved_log_that_all_replicas_have() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 150);
@@ -87,20 +87,26 @@ fn a_follower_drops_what_all_hold() {
 }
 
 #[test]
-fn a_quiet_follower_keeps_nothing_for_a_dead_replica() {
+fn quiescent_follower_keeps_no_log_for_dead_replica() {
     let mut cluster = small_logs();
     let [leader, follower, behind] = one_behind(&mut cluster);
     let kept = raft(&cluster, follower).first_index();
-    assert!(kept <= raft(&cluster, behind).last_mark().index + 1, "until then it has the log from {kept} on");
+    assert!(
+        kept <= raft(&cluster, behind).last_mark().index + 1,
+        "before quiescing, the log begins at {kept}"
+    );
     cluster.run_until("quiet", |cluster| cluster.nodes[follower].multi.quiet_replicas() == 1);
     cluster.run(5);
     assert_eq!(raft(&cluster, follower).first_index(), flushed(&cluster, follower) + 1);
-    assert!(raft(&cluster, leader).first_index() <= kept, "its leader keeps it");
+    assert!(
+        raft(&cluster, leader).first_index() <= kept,
+        "the leader should keep the log for the dead replica"
+    );
 }
 
 /// A core receives only two snapshots at a time. The others must follow immediately, without waiting for a timeout.
 #[test]
-fn a_follower_that_lags_in_many_shards_is_fed_without_pauses() {
+fn follower_lagging_in_many_shards_gets_snapshots_without_timeouts() {
     let config = ShardConfig { flush_log_bytes: 4 << 10, log_bytes_max: 4 << 10, ..ShardConfig::default() };
     let timeout_ms = 4 * config.raft.election_timeout_max_ns / 1_000_000;
     let mut cluster = Cluster::new(config, 12);
@@ -117,7 +123,7 @@ fn a_follower_that_lags_in_many_shards_is_fed_without_pauses() {
     cluster.run(100);
     cluster.isolated.clear();
     let applied = |cluster: &Cluster, node: usize, shard| {
-        cluster.nodes[node].multi.raft(shard).expect("every node has all").applied_index()
+        cluster.nodes[node].multi.raft(shard).expect("every node has every shard").applied_index()
     };
     let mut waited_ms = 0;
     cluster.run_until("it has caught up", |cluster| {

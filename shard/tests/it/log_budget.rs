@@ -64,7 +64,7 @@ fn first(cluster: &Cluster, node: usize, shard: ShardId) -> u64 {
 }
 
 #[test]
-fn what_a_silent_node_still_needs_goes_before_writers_notice_anything() {
+fn log_kept_for_silent_node_is_dropped_before_writes_are_rejected() {
     let mut cluster = cluster(8);
     cluster.isolated.insert(2);
     cluster.run(1000);
@@ -78,11 +78,11 @@ fn what_a_silent_node_still_needs_goes_before_writers_notice_anything() {
         cluster.assert_equal_states(shard);
     }
     let installs = cluster.nodes[2].multi.stats().installs;
-    assert!(installs > 0, "nothing was left to a snapshot");
+    assert!(installs > 0, "the silent node should have needed snapshots");
 }
 
 #[test]
-fn the_slowest_follower_pays_and_one_that_is_nearly_there_does_not() {
+fn log_budget_drops_log_of_slowest_follower_first() {
     let mut cluster = cluster(6);
     cluster.isolated.insert(2);
     cluster.run(1000);
@@ -96,7 +96,7 @@ fn the_slowest_follower_pays_and_one_that_is_nearly_there_does_not() {
 }
 
 #[test]
-fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are() {
+fn writes_get_busy_while_snapshots_hang_and_succeed_afterwards() {
     let mut cluster = cluster(4);
     let shards = shards(&cluster);
     for node in cluster.nodes.iter_mut() {
@@ -111,9 +111,9 @@ fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are(
         }
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
         written += 1;
-        assert!(written < 1000, "nothing bounds the logs");
+        assert!(written < 1000, "writes are never rejected");
     }
-    assert!(written * 1024 > BUDGET / 2, "{written} KiB were written: too early");
+    assert!(written * 1024 > BUDGET / 2, "writes were rejected after only {written} KiB");
     for node in &cluster.nodes {
         let bytes = node.multi.log_bytes();
         assert!(bytes < BUDGET + SLACK, "{}: {bytes} bytes", node.addr);
@@ -130,7 +130,7 @@ fn without_snapshots_callers_are_told_busy_at_last_and_no_longer_once_there_are(
 }
 
 #[test]
-fn a_follower_that_can_not_snapshot_refuses_and_the_others_write_on() {
+fn follower_with_hanging_snapshots_stays_within_budget_while_writes_continue() {
     let mut cluster = cluster(1);
     let shard = shards(&cluster)[0];
     let leader = cluster.leader_of(shard).unwrap();
@@ -150,19 +150,19 @@ fn a_follower_that_can_not_snapshot_refuses_and_the_others_write_on() {
 /// The third node is down, so each of the two leaders needs the other to commit. Both fill their budgets with
 /// uncommitted entries, and must not deadlock by rejecting each other's appends.
 #[test]
-fn two_leaders_full_of_what_waits_for_each_other_both_go_on() {
+fn two_leaders_full_of_uncommitted_entries_do_not_deadlock() {
     let mut cluster = cluster(3);
     let shards = shards(&cluster);
     cluster.isolated.insert(2);
     cluster.run(1000);
     let mut led = [0, 1].map(|node| shards.iter().copied().find(|&shard| cluster.leads(node, shard)));
-    let [Some(one), Some(other)] = &mut led else { panic!("both lead something: {led:?}") };
+    let [Some(one), Some(other)] = &mut led else { panic!("both nodes should lead a shard: {led:?}") };
     cluster.cut_both_ways(0, 1);
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for number in 0..BUDGET >> 10 {
         for (node, shard) in [(0, *one), (1, *other)] {
             let key = key(&cluster, shard, number);
-            asked.push((node, cluster.submit(node, write(shard, &key, &[1; 1024]))));
+            requests.push((node, cluster.submit(node, write(shard, &key, &[1; 1024]))));
         }
         if number % 8 == 7 {
             cluster.turn();
@@ -171,22 +171,22 @@ fn two_leaders_full_of_what_waits_for_each_other_both_go_on() {
     let full = cluster.nodes[..2].iter().all(|node| node.multi.log_bytes() > BUDGET / 4 * 3);
     assert!(full, "{:?}", [0, 1].map(|node| cluster.nodes[node].multi.log_bytes()));
     cluster.cut.clear();
-    let begun = cluster.now;
+    let started_at = cluster.now;
     cluster.run_until("answered", |cluster| {
-        asked.iter().all(|(node, id)| cluster.nodes[*node].answers.contains_key(id))
+        requests.iter().all(|(node, id)| cluster.nodes[*node].answers.contains_key(id))
     });
-    assert!(cluster.now - begun < 1000 * MS, "{} ns", cluster.now - begun);
+    assert!(cluster.now - started_at < 1000 * MS, "{} ns", cluster.now - started_at);
     let written =
         |(node, id): &(usize, RequestId)| matches!(cluster.nodes[*node].answers[id], Answer::Written { .. });
-    let count = asked.iter().filter(|asked| written(asked)).count();
-    assert!(count * 1024 > BUDGET, "{count} of {} written", asked.len());
+    let count = requests.iter().filter(|requests| written(requests)).count();
+    assert!(count * 1024 > BUDGET, "{count} of {} written", requests.len());
 }
 
 /// One of three nodes is down, and the remaining follower needs a snapshot that takes longer than a heartbeat interval.
 /// Uncommitted entries fill the leader's budget in the meantime. It must not abort the transfer, which would free none
 /// of them.
 #[test]
-fn a_leader_full_of_what_waits_for_a_snapshot_to_arrive_goes_on_with_the_snapshot() {
+fn leader_full_of_uncommitted_entries_does_not_abort_snapshot_they_wait_for() {
     let mut cluster = cluster(1);
     let shard = shards(&cluster)[0];
     let leader = cluster.leader_of(shard).unwrap();
@@ -199,19 +199,19 @@ fn a_leader_full_of_what_waits_for_a_snapshot_to_arrive_goes_on_with_the_snapsho
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
     cluster.isolated = [gone].into();
-    let asked: Vec<_> = (0..BUDGET >> 10)
+    let requests: Vec<_> = (0..BUDGET >> 10)
         .map(|number| cluster.submit(leader, write(shard, &key(&cluster, shard, number), &[1; 1024])))
         .collect();
-    let begun = cluster.now;
+    let started_at = cluster.now;
     cluster.run_until("answered", |cluster| {
-        asked.iter().all(|id| cluster.nodes[leader].answers.contains_key(id))
+        requests.iter().all(|id| cluster.nodes[leader].answers.contains_key(id))
     });
     assert!(
-        cluster.now - begun > 100 * MS,
+        cluster.now - started_at > 100 * MS,
         "{} ns: the snapshot came within a heartbeat or two",
-        cluster.now - begun
+        cluster.now - started_at
     );
-    let first = &cluster.nodes[leader].answers[&asked[0]];
+    let first = &cluster.nodes[leader].answers[&requests[0]];
     assert!(matches!(first, Answer::Written { .. }), "{first:?}");
-    assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "it began anew");
+    assert_eq!(cluster.nodes[behind].multi.stats().installs, 1, "the transfer was restarted");
 }

@@ -80,12 +80,15 @@ fn puts_gets_and_scans_round_trip() {
         view: None,
     };
     let scan = Request::Read { shard: S1, range_epoch: 1, query, consistency: Consistency::Linearizable };
-    let Answer::Rows { rows, rest } = cluster.ask(leader, scan) else { panic!() };
-    assert!(rest == Rest::More && rows.len() == 1 && rows[0].key == "b", "its limit is reached: {rest:?}");
+    let Answer::Rows { rows, rest } = cluster.request(leader, scan) else { panic!() };
+    assert!(
+        rest == Rest::More && rows.len() == 1 && rows[0].key == "b",
+        "the scan should stop at its limit: {rest:?}"
+    );
     cluster.run(100);
     cluster.assert_equal_states(S1);
     for node in others(leader) {
-        let stale = cluster.ask(node, get(S1, b"b", Consistency::ANY_AGE));
+        let stale = cluster.request(node, get(S1, b"b", Consistency::ANY_AGE));
         assert_eq!(value_of(&stale), Some(&b"2"[..]));
         let hint = Some(cluster.nodes[leader].addr.node);
         assert_eq!(cluster.get(node, S1, b"b"), Answer::Refused(Refusal::NotLeader { leader: hint }));
@@ -93,7 +96,7 @@ fn puts_gets_and_scans_round_trip() {
 }
 
 #[test]
-fn first_leaders_are_where_the_descriptors_put_them() {
+fn first_leader_is_first_replica_of_descriptor() {
     let mut cluster = Cluster::new(ShardConfig::default(), 12);
     cluster.run(140);
     for descriptor in cluster.map.iter() {
@@ -104,7 +107,7 @@ fn first_leaders_are_where_the_descriptors_put_them() {
 }
 
 #[test]
-fn one_beat_per_interval_goes_to_each_peer_whatever_the_number_of_groups() {
+fn each_peer_gets_one_heartbeat_per_interval_for_any_number_of_groups() {
     for shards in [1, 32] {
         let mut cluster = Cluster::new(ShardConfig::default(), shards);
         cluster.run(1000);
@@ -140,7 +143,7 @@ fn stale_epoch_is_refused_with_the_new_descriptor() {
 }
 
 #[test]
-fn what_can_not_be_applied_is_refused_at_the_door() {
+fn invalid_or_unadmitted_write_is_rejected_before_proposal() {
     let mut cluster = Cluster::new(ShardConfig::default(), 2);
     let leader = cluster.await_leader(S1);
     let descriptor = Box::new(cluster.map.get(S1).unwrap().clone());
@@ -148,7 +151,7 @@ fn what_can_not_be_applied_is_refused_at_the_door() {
     assert_eq!(outside, Answer::Refused(Refusal::OutOfRange { descriptor }));
     for command in [&b""[..], &[1, 0, 0, 0, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9]] {
         let command = Bytes::copy_from_slice(command);
-        let answer = cluster.ask(leader, Request::Write { shard: S1, command });
+        let answer = cluster.request(leader, Request::Write { shard: S1, command });
         assert!(matches!(answer, Answer::Refused(Refusal::BadCommand { .. })), "{answer:?}");
     }
     let nowhere = cluster.put(leader, ShardId(99), b"a", b"");
@@ -159,7 +162,7 @@ fn what_can_not_be_applied_is_refused_at_the_door() {
 }
 
 #[test]
-fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
+fn nearly_full_disk_accepts_only_deletes() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -167,7 +170,7 @@ fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
         node.multi.refuse_growth(true);
     }
     let mut write = |batch: &mut WriteBatch| {
-        cluster.ask(leader, Request::Write { shard: S1, command: encode(batch, 1).unwrap() })
+        cluster.request(leader, Request::Write { shard: S1, command: encode(batch, 1).unwrap() })
     };
     let refused = Answer::Refused(Refusal::Busy(BusyReason::DiskFull));
     assert_eq!(write(WriteBatch::new().put("b", "")), refused);
@@ -187,7 +190,7 @@ fn a_disk_that_is_nearly_full_takes_what_only_deletes() {
 /// A partitioned leader proposes a write, and then its disk stalls. It must step down and stop sending heartbeats. Once
 /// it recovers, it reports that the new leader has overwritten the entry.
 #[test]
-fn a_wedged_leader_steps_down_and_its_callers_learn_that_their_writes_were_replaced() {
+fn wedged_leader_steps_down_and_later_reports_its_write_overwritten() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.run(100);
@@ -202,16 +205,16 @@ fn a_wedged_leader_steps_down_and_its_callers_learn_that_their_writes_were_repla
     cluster.isolated.clear();
     cluster.run_until("another leader", |cluster| cluster.leader_of(S1).is_some_and(|next| next != leader));
     cluster.run(100);
-    assert_eq!(cluster.nodes[leader].heartbeats_sent, heartbeats, "a wedged core heartbeats");
+    assert_eq!(cluster.nodes[leader].heartbeats_sent, heartbeats, "a wedged core must send no heartbeats");
     cluster.nodes[leader].multi.set_wedged(cluster.now, false);
     cluster.run(100);
-    assert!(cluster.nodes[leader].heartbeats_sent > heartbeats, "it has forgotten to heartbeat");
+    assert!(cluster.nodes[leader].heartbeats_sent > heartbeats, "heartbeats should resume");
     cluster.assert_equal_states(S1);
     assert_eq!(cluster.nodes[leader].answers[&id], Answer::Refused(Refusal::Overwritten));
 }
 
 #[test]
-fn a_write_under_way_when_all_disks_stall_is_answered_once_they_go_on() {
+fn write_in_flight_completes_after_all_disks_stall_and_recover() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.run(100);
@@ -232,7 +235,7 @@ fn a_write_under_way_when_all_disks_stall_is_answered_once_they_go_on() {
 }
 
 #[test]
-fn a_follower_on_a_full_disk_takes_no_commands_until_there_is_room() {
+fn follower_with_full_disk_rejects_commands_until_space_is_freed() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 5);
@@ -243,8 +246,8 @@ fn a_follower_on_a_full_disk_takes_no_commands_until_there_is_room() {
     let before = last(&cluster, full);
     fill(&mut cluster, leader, 20);
     cluster.run(1000);
-    assert_eq!(last(&cluster, full), before, "it takes commands under backpressure");
-    assert_eq!(cluster.leader_of(S1), Some(leader), "a full follower is led on");
+    assert_eq!(last(&cluster, full), before, "the full follower accepted commands");
+    assert_eq!(cluster.leader_of(S1), Some(leader), "a full follower must not cause an election");
     cluster.nodes[full].multi.refuse_proposals(None);
     cluster.run(500);
     assert_eq!(last(&cluster, full), last(&cluster, leader));
@@ -260,7 +263,10 @@ fn overwritten_proposal_is_answered_overwritten() {
     let lost = cluster.submit(old, write(S1, b"a", b"lost"));
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"2");
-    assert!(!cluster.nodes[old].answers.contains_key(&lost), "its fate is open while it may come back");
+    assert!(
+        !cluster.nodes[old].answers.contains_key(&lost),
+        "the outcome is unknown while the leader is partitioned"
+    );
     cluster.isolated.clear();
     cluster.run_until("an answer", |cluster| cluster.nodes[old].answers.contains_key(&lost));
     assert_eq!(cluster.nodes[old].answers[&lost], Answer::Refused(Refusal::Overwritten));
@@ -271,7 +277,7 @@ fn overwritten_proposal_is_answered_overwritten() {
 /// The leader crashes after committing the write, so its response is lost. The retry's condition then fails, which
 /// shows that the first attempt was applied.
 #[test]
-fn a_conditional_write_that_is_asked_again_after_its_leader_crashed_is_applied_once() {
+fn conditional_write_retried_after_leader_crash_is_applied_once() {
     let mut cluster = one_shard();
     let old = cluster.await_leader(S1);
     cluster.run(100);
@@ -285,9 +291,13 @@ fn a_conditional_write_that_is_asked_again_after_its_leader_crashed_is_applied_o
     cluster.restart(old, false);
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
-    assert_eq!(cluster.ask(new, claim), Answer::ConditionFailed { condition: 0 });
+    assert_eq!(cluster.request(new, claim), Answer::ConditionFailed { condition: 0 });
     let Answer::Value(Some(found)) = cluster.get(new, S1, b"lock") else { panic!("the claim is lost") };
-    assert_eq!((&found.value[..], found.version), (&b"mine"[..], before + 1), "it is the first attempt's");
+    assert_eq!(
+        (&found.value[..], found.version),
+        (&b"mine"[..], before + 1),
+        "the row should come from the first attempt"
+    );
     cluster.isolated.clear();
     cluster.run(500);
     cluster.assert_equal_states(S1);
@@ -308,7 +318,7 @@ fn isolated_leader_serves_no_stale_read() {
 }
 
 #[test]
-fn a_read_sees_every_write_answered_before_it_began() {
+fn linearizable_reads_see_earlier_writes_and_share_one_round() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     for round in 0..20_u8 {
@@ -324,12 +334,12 @@ fn a_read_sees_every_write_answered_before_it_began() {
     assert_eq!(
         (after.reads - stats.reads, after.read_rounds - stats.read_rounds),
         (50, 1),
-        "one round for all"
+        "all reads should share one ReadIndex round"
     );
 }
 
 #[test]
-fn nothing_is_answered_before_it_is_durable_on_a_majority() {
+fn write_is_not_acknowledged_before_it_is_durable() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.run(50);
@@ -340,7 +350,7 @@ fn nothing_is_answered_before_it_is_durable_on_a_majority() {
 }
 
 #[test]
-fn a_snapshot_cuts_the_log_and_the_one_before_it_goes() {
+fn snapshot_truncates_log_and_replaces_previous_snapshot() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 400);
@@ -356,7 +366,7 @@ fn a_snapshot_cuts_the_log_and_the_one_before_it_goes() {
 }
 
 #[test]
-fn a_follower_behind_the_log_gets_the_snapshot_and_goes_on() {
+fn follower_behind_truncated_log_catches_up_from_snapshot() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -375,7 +385,7 @@ fn a_follower_behind_the_log_gets_the_snapshot_and_goes_on() {
         assert_eq!(
             node.snapshots.keys().collect::<Vec<_>>(),
             [&(S1, generation)],
-            "only what is named stays"
+            "only the snapshot that the WAL refers to should remain"
         );
     }
     cluster.restart(behind, false);
@@ -408,7 +418,7 @@ fn log_of_less_than_half_the_state_is_kept_for_a_slow_follower() {
 }
 
 #[test]
-fn a_proposal_that_a_snapshot_passed_over_is_unknown() {
+fn proposal_covered_by_installed_snapshot_has_unknown_outcome() {
     let mut cluster = small_logs();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
@@ -424,7 +434,7 @@ fn a_proposal_that_a_snapshot_passed_over_is_unknown() {
 }
 
 #[test]
-fn a_proposal_beyond_a_later_leaders_snapshot_is_answered_overwritten_although_nothing_follows() {
+fn proposal_beyond_installed_snapshot_of_later_term_is_answered_overwritten() {
     let mut cluster = small_logs();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
@@ -440,7 +450,7 @@ fn a_proposal_beyond_a_later_leaders_snapshot_is_answered_overwritten_although_n
 }
 
 #[test]
-fn a_rotten_snapshot_is_refused_and_the_next_one_taken() {
+fn follower_rejects_corrupt_snapshot_and_installs_the_next() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     let behind = others(leader)[0];
@@ -466,7 +476,7 @@ fn a_rotten_snapshot_is_refused_and_the_next_one_taken() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_power_failing_everywhere() {
+fn acknowledged_writes_survive_power_failure_of_all_nodes() {
     for rehome in [false, true] {
         let mut cluster = small_logs();
         let leader = cluster.await_leader(S1);
@@ -486,20 +496,20 @@ fn what_was_acknowledged_survives_the_power_failing_everywhere() {
 }
 
 #[test]
-fn leadership_moves_where_it_is_asked_to() {
+fn leadership_transfer_reaches_member_and_rejects_non_member() {
     let mut cluster = one_shard();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
     let target = others(old)[1];
     let to = cluster.nodes[target].addr.node;
-    assert_eq!(cluster.ask(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+    assert_eq!(cluster.request(old, Request::TransferLeadership { shard: S1, to }), Answer::Done);
     assert_eq!(cluster.await_leader(S1), target);
     let nobody = Request::TransferLeadership { shard: S1, to: NodeId(77) };
-    assert_eq!(cluster.ask(target, nobody), Answer::Refused(Refusal::NotAMember { node: NodeId(77) }));
+    assert_eq!(cluster.request(target, nobody), Answer::Refused(Refusal::NotAMember { node: NodeId(77) }));
 }
 
 #[test]
-fn an_abandoned_request_gets_no_answer() {
+fn abandoned_request_takes_effect_but_gets_no_answer() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     let put = cluster.submit(leader, write(S1, b"a", b"1"));
@@ -510,11 +520,11 @@ fn an_abandoned_request_gets_no_answer() {
     assert!(cluster.nodes[leader].answers.is_empty());
     assert_eq!(cluster.nodes[leader].multi.open_requests(), 0);
     let value = cluster.get(leader, S1, b"a");
-    assert_eq!(value_of(&value), Some(&b"1"[..]), "what was begun went on");
+    assert_eq!(value_of(&value), Some(&b"1"[..]), "the abandoned write should still be applied");
 }
 
 #[test]
-fn one_replica_puts_no_more_than_its_share_into_a_turn() {
+fn proposals_of_one_replica_are_limited_per_turn() {
     let config = ShardConfig { turn_bytes_max: 4096, ..ShardConfig::default() };
     let mut cluster = Cluster::new(config, 1);
     let leader = cluster.await_leader(S1);
@@ -527,7 +537,7 @@ fn one_replica_puts_no_more_than_its_share_into_a_turn() {
 }
 
 #[test]
-fn what_many_replicas_have_to_apply_is_spread_over_turns() {
+fn applied_bytes_of_all_replicas_are_limited_per_turn() {
     let config = ShardConfig { turn_apply_bytes_max: 4096, ..ShardConfig::default() };
     let mut cluster = Cluster::new(config, 32);
     let shards: Vec<_> = cluster.map.iter().map(|shard| (shard.shard, shard.range.start.to_vec())).collect();
@@ -556,7 +566,7 @@ fn what_many_replicas_have_to_apply_is_spread_over_turns() {
 }
 
 #[test]
-fn the_same_inputs_give_the_same_outputs() {
+fn same_inputs_give_same_outputs() {
     let trace = || {
         let mut cluster = Cluster::new(ShardConfig::default(), 8);
         cluster.run(300);

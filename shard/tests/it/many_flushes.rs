@@ -18,12 +18,12 @@ const HOT_KEY: &[u8] = b"hot";
 
 /// A state machine with files that stores no rows. It counts its unflushed bytes, and all instances share a count of
 /// how often those were queried.
-struct Counting {
+struct CountingStore {
     unflushed: u64,
-    looks: Arc<AtomicUsize>,
+    size_queries: Arc<AtomicUsize>,
 }
 
-impl StateMachine for Counting {
+impl StateMachine for CountingStore {
     fn check(&self, _: &[u8], _: &KeyRange) -> Result<(), BadPayload> {
         Ok(())
     }
@@ -49,7 +49,7 @@ impl StateMachine for Counting {
         Some(self.dump())
     }
     fn unflushed_bytes(&self) -> u64 {
-        self.looks.fetch_add(1, Ordering::Relaxed);
+        self.size_queries.fetch_add(1, Ordering::Relaxed);
         self.unflushed
     }
     fn restore(&mut self, _: &Bytes) -> Result<(), BadPayload> {
@@ -67,7 +67,7 @@ impl StateMachine for Counting {
 struct Core {
     multi: MultiRaft,
     shards: Vec<ShardId>,
-    looks: Arc<AtomicUsize>,
+    size_queries: Arc<AtomicUsize>,
     /// The positions in `shards` of the shards that were flushed, in the order of their flushes.
     flushed: Vec<usize>,
     now: u64,
@@ -76,13 +76,17 @@ struct Core {
 impl Core {
     fn new(config: ShardConfig) -> Self {
         let mut multi = MultiRaft::new(addr(0), config, 1, 7);
-        let looks = Arc::<AtomicUsize>::default();
+        let size_queries = Arc::<AtomicUsize>::default();
         let descriptors = pre_split(&[addr(0).node], SHARDS as u32, 1);
         let shards = descriptors.iter().map(|descriptor| descriptor.shard).collect();
         for descriptor in descriptors {
-            multi.bootstrap(0, descriptor, Box::new(Counting { unflushed: 0, looks: looks.clone() }));
+            multi.bootstrap(
+                0,
+                descriptor,
+                Box::new(CountingStore { unflushed: 0, size_queries: size_queries.clone() }),
+            );
         }
-        let mut core = Self { multi, shards, looks, flushed: Vec::new(), now: 0 };
+        let mut core = Self { multi, shards, size_queries, flushed: Vec::new(), now: 0 };
         while core.multi.leaders() < SHARDS {
             core.tick();
         }
@@ -107,28 +111,30 @@ impl Core {
         }
     }
 
-    fn write(&mut self, place: usize, bytes: usize) {
-        self.submit(place, encode_put(1, b"k", &vec![7; bytes]).expect("a small put"));
+    fn write(&mut self, position: usize, bytes: usize) {
+        self.submit(position, encode_put(1, b"k", &vec![7; bytes]).expect("a small put"));
     }
 
-    fn submit(&mut self, place: usize, command: Bytes) {
+    fn submit(&mut self, position: usize, command: Bytes) {
         self.now += 1;
-        let request = Request::Write { shard: self.shards[place], command };
-        self.multi.submit(self.now, RequestId(self.now), request).expect("it leads, without backpressure");
+        let request = Request::Write { shard: self.shards[position], command };
+        self.multi
+            .submit(self.now, RequestId(self.now), request)
+            .expect("the node is the leader and has no backpressure");
         self.turns();
     }
 }
 
 #[test]
-fn one_search_finds_many_shards_to_flush_and_none_is_made_while_they_wait() {
+fn one_search_picks_many_shards_to_flush_and_is_not_repeated_while_they_queue() {
     let mut core = Core::new(ShardConfig::default());
-    for place in 0..SHARDS {
-        core.write(place, 16 * place);
+    for position in 0..SHARDS {
+        core.write(position, 16 * position);
     }
     for _ in 0..5 {
         core.multi.flush_largest();
     }
-    assert_eq!(core.looks.load(Ordering::Relaxed), SHARDS, "one search");
+    assert_eq!(core.size_queries.load(Ordering::Relaxed), SHARDS, "one search");
     core.turns();
     core.multi.flush_largest();
     core.turns();
@@ -136,10 +142,10 @@ fn one_search_finds_many_shards_to_flush_and_none_is_made_while_they_wait() {
 }
 
 #[test]
-fn small_shards_are_not_flushed_along_with_one_that_takes_the_memory() {
+fn small_shards_are_not_flushed_along_with_a_dominant_one() {
     let mut core = Core::new(ShardConfig::default());
-    for place in 0..SHARDS {
-        core.write(place, if place == 7 { 1 << 20 } else { 10 });
+    for position in 0..SHARDS {
+        core.write(position, if position == 7 { 1 << 20 } else { 10 });
     }
     core.multi.flush_largest();
     core.turns();
@@ -151,8 +157,8 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
     const BUDGET: usize = 8 << 20;
     let mut core = Core::new(ShardConfig { core_log_bytes_max: BUDGET, ..ShardConfig::default() });
     for _ in 0..20 {
-        for place in 0..SHARDS {
-            core.write(place, 1000);
+        for position in 0..SHARDS {
+            core.write(position, 1000);
         }
         for _ in 0..5 {
             core.tick();
@@ -172,15 +178,15 @@ fn logs_of_many_shards_stay_within_their_budget_without_a_flush() {
 fn logs_of_many_shards_take_a_few_megabytes_whatever_their_budget() {
     let mut core = Core::new(ShardConfig::default());
     for _ in 0..20 {
-        for place in 0..SHARDS {
-            core.write(place, 1000);
+        for position in 0..SHARDS {
+            core.write(position, 1000);
         }
         assert!(core.multi.log_bytes() < 5 << 20, "{} bytes", core.multi.log_bytes());
     }
 }
 
 #[test]
-fn an_entry_that_a_cold_shard_keeps_does_not_keep_its_frame() {
+fn entry_kept_by_cold_shard_does_not_pin_its_frame() {
     let mut core = Core::new(ShardConfig::default());
     let command = encode_put(1, b"k", b"v").expect("a small put");
     let frame = Bytes::from([&command[..], &[0; 1 << 16]].concat());
@@ -191,7 +197,7 @@ fn an_entry_that_a_cold_shard_keeps_does_not_keep_its_frame() {
 }
 
 #[test]
-fn a_shard_that_only_pins_the_log_takes_a_checkpoint_and_is_still_flushed_for_its_memory() {
+fn shard_pinning_wal_takes_checkpoint_and_is_later_flushed_for_memory() {
     let mut core = Core::new(ShardConfig::default());
     core.write(7, 2 << 20);
     core.multi.free_bases(&[core.shards[7]]);
@@ -200,36 +206,36 @@ fn a_shard_that_only_pins_the_log_takes_a_checkpoint_and_is_still_flushed_for_it
     for _ in 0..2 {
         core.multi.flush_largest();
         core.turns();
-        assert_eq!(core.flushed, [7, 7], "the checkpoint has left its memory, and the flush takes it");
+        assert_eq!(core.flushed, [7, 7], "one flush should free what the checkpoint left");
     }
 }
 
 /// For each of the first `shards` shards, returns the number of 256 KiB puts after which it saves a snapshot.
-fn rounds_until_saved(config: ShardConfig, shards: usize, key: &[u8]) -> Vec<usize> {
+fn puts_until_saved(config: ShardConfig, shards: usize, key: &[u8]) -> Vec<usize> {
     let mut core = Core::new(config);
-    let mut rounds = vec![0; shards];
+    let mut puts = vec![0; shards];
     let command = encode_put(1, key, &vec![7; 256 << 10]).expect("a put within the limits");
-    for (place, rounds) in rounds.iter_mut().enumerate() {
-        while !core.flushed.contains(&place) {
-            *rounds += 1;
-            assert!(*rounds < 1000, "shard {place} is never saved");
-            core.submit(place, command.clone());
+    for (position, puts) in puts.iter_mut().enumerate() {
+        while !core.flushed.contains(&position) {
+            *puts += 1;
+            assert!(*puts < 1000, "shard {position} is never saved");
+            core.submit(position, command.clone());
         }
     }
-    rounds
+    puts
 }
 
 #[test]
-fn by_need_shards_under_an_even_load_flush_at_different_times() {
-    let by_need = ShardConfig { flush_log_bytes: 0, core_log_bytes_max: 8 << 30, ..ShardConfig::default() };
-    let rounds = rounds_until_saved(by_need, 48, b"k");
-    assert!(rounds.iter().all(|round| (16..=32).contains(round)), "from 4 to 8 MiB: {rounds:?}");
-    let at_once = (16..=32).map(|round| rounds.iter().filter(|&&other| other == round).count()).max();
-    assert!(at_once <= Some(5), "{rounds:?}");
+fn on_demand_flushes_are_staggered_under_even_load() {
+    let on_demand = ShardConfig { flush_log_bytes: 0, core_log_bytes_max: 8 << 30, ..ShardConfig::default() };
+    let puts = puts_until_saved(on_demand, 48, b"k");
+    assert!(puts.iter().all(|count| (16..=32).contains(count)), "from 4 to 8 MiB: {puts:?}");
+    let at_once = (16..=32).map(|count| puts.iter().filter(|&&other| other == count).count()).max();
+    assert!(at_once <= Some(5), "{puts:?}");
 }
 
 #[test]
-fn by_need_a_shard_that_overwrites_its_rows_is_saved_only_to_bound_the_replay() {
+fn on_demand_shard_that_overwrites_its_rows_is_saved_only_to_bound_replay() {
     let core_log_bytes_max = SHARDS * (15 << 20);
     let log_bytes_max = 32 << 20;
     let config = |flush_log_bytes| ShardConfig {
@@ -238,7 +244,11 @@ fn by_need_a_shard_that_overwrites_its_rows_is_saved_only_to_bound_the_replay() 
         log_bytes_max,
         ..ShardConfig::default()
     };
-    let rounds = rounds_until_saved(config(0), 8, HOT_KEY);
-    assert!(rounds.iter().all(|round| (80..=128).contains(round)), "from 20 to 32 MiB: {rounds:?}");
-    assert_eq!(rounds_until_saved(config(4 << 20), 8, HOT_KEY), [16; 8], "a bound that is set holds");
+    let puts = puts_until_saved(config(0), 8, HOT_KEY);
+    assert!(puts.iter().all(|count| (80..=128).contains(count)), "from 20 to 32 MiB: {puts:?}");
+    assert_eq!(
+        puts_until_saved(config(4 << 20), 8, HOT_KEY),
+        [16; 8],
+        "an explicit threshold should apply as is"
+    );
 }

@@ -24,14 +24,14 @@ pub fn change(cluster: &mut Cluster, changes: &[MemberChange]) -> Answer {
     for _ in 0..100 {
         let leader = cluster.await_leader(S1);
         let request = Request::ChangeMembers { shard: S1, changes: changes.to_vec(), force: false };
-        match cluster.ask(leader, request) {
+        match cluster.request(leader, request) {
             Answer::Refused(Refusal::Busy(BusyReason::MemberChange) | Refusal::NotLeader { .. }) => {
                 cluster.run(20);
             }
             answer => return answer,
         }
     }
-    panic!("the change before never ends");
+    panic!("the previous membership change never completes");
 }
 
 pub fn descriptor(cluster: &Cluster, node: usize) -> &Descriptor {
@@ -54,18 +54,21 @@ fn await_caught_up(cluster: &mut Cluster, node: usize) {
 fn add_spare(cluster: &mut Cluster) -> ReplicaId {
     assert_eq!(change(cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
     await_caught_up(cluster, SPARE);
-    descriptor(cluster, SPARE).replica_on(addr(SPARE).node).expect("it knows itself").replica
+    descriptor(cluster, SPARE)
+        .replica_on(addr(SPARE).node)
+        .expect("the replica is in its own descriptor")
+        .replica
 }
 
 #[test]
-fn a_learner_gets_a_snapshot_and_is_promoted() {
+fn learner_gets_snapshot_and_is_promoted() {
     let (mut cluster, leader) = four_nodes();
     let before = descriptor(&cluster, leader).epoch;
     let id = add_spare(&mut cluster);
     assert_eq!(id.get(), 4, "the next id of the descriptor");
     cluster.run(50);
     assert!(cluster.nodes[SPARE].multi.stats().installs == 1, "its first state is a snapshot");
-    let stale = cluster.ask(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
+    let stale = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
     assert!(value_of(&stale).is_some());
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Voter)]), Answer::Done);
     await_caught_up(&mut cluster, SPARE);
@@ -78,7 +81,7 @@ fn a_learner_gets_a_snapshot_and_is_promoted() {
 }
 
 #[test]
-fn a_learner_counts_for_nothing() {
+fn learner_does_not_count_toward_quorum() {
     let (mut cluster, leader) = four_nodes();
     add_spare(&mut cluster);
     for node in crate::others(leader) {
@@ -92,24 +95,24 @@ fn a_learner_counts_for_nothing() {
 }
 
 #[test]
-fn a_replacement_goes_through_a_joint_configuration_and_leaves_it() {
+fn replacing_a_voter_enters_and_leaves_joint_configuration() {
     let (mut cluster, leader) = four_nodes();
     add_spare(&mut cluster);
-    let gone = crate::others(leader)[1];
-    let changes = [seat(SPARE, Seat::Voter), seat(gone, Seat::Vacant)];
+    let removed = crate::others(leader)[1];
+    let changes = [seat(SPARE, Seat::Voter), seat(removed, Seat::Vacant)];
     assert_eq!(change(&mut cluster, &changes), Answer::Done);
-    cluster.run_until("the removed replica is destroyed", |cluster| !has_replica(cluster, gone));
+    cluster.run_until("the removed replica is destroyed", |cluster| !has_replica(cluster, removed));
     await_caught_up(&mut cluster, SPARE);
     let after = descriptor(&cluster, SPARE);
     assert!(after.replicas.iter().all(|place| place.role == ReplicaRole::Voter), "{after:?}");
     let nodes: Vec<_> = after.replicas.iter().map(|place| place.node).collect();
-    assert!(nodes.len() == 3 && !nodes.contains(&addr(gone).node), "{nodes:?}");
+    assert!(nodes.len() == 3 && !nodes.contains(&addr(removed).node), "{nodes:?}");
     fill(&mut cluster, leader, 5);
-    assert!(!cluster.nodes[gone].disk.contains_key(&S1) && cluster.nodes[gone].snapshots.is_empty());
+    assert!(!cluster.nodes[removed].disk.contains_key(&S1) && cluster.nodes[removed].snapshots.is_empty());
 }
 
 #[test]
-fn a_leader_that_is_removed_hands_over_and_is_destroyed() {
+fn removed_leader_is_succeeded_and_destroyed() {
     let (mut cluster, old) = four_nodes();
     assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), Answer::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, old));
@@ -121,7 +124,7 @@ fn a_leader_that_is_removed_hands_over_and_is_destroyed() {
 }
 
 #[test]
-fn a_replica_that_is_being_destroyed_reports_no_fault() {
+fn replica_being_destroyed_reports_no_fault() {
     let (mut cluster, leader) = four_nodes();
     let removed = (leader + 1) % 3;
     cluster.slow_disks.insert(removed, 50 * MS);
@@ -134,13 +137,13 @@ fn a_replica_that_is_being_destroyed_reports_no_fault() {
 /// A learner is added and removed again. A late `Placement` message must not recreate it, even after a restart,
 /// although a replica with a new id can still be added on its node.
 #[test]
-fn a_destroyed_replica_is_not_revived_by_late_orders_nor_after_a_restart() {
+fn destroyed_replica_is_not_recreated_by_late_order_even_after_restart() {
     let (mut cluster, leader) = four_nodes();
     let first = add_spare(&mut cluster);
     let old = descriptor(&cluster, leader).clone();
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), Answer::Done);
     cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, SPARE));
-    let from = old.replica_on(addr(leader).node).expect("it leads").replica;
+    let from = old.replica_on(addr(leader).node).expect("the node is the leader").replica;
     let order = |to, descriptor: &Descriptor| PeerBatch {
         messages: vec![PeerMessage::Placement {
             shard: S1,
@@ -157,7 +160,7 @@ fn a_destroyed_replica_is_not_revived_by_late_orders_nor_after_a_restart() {
         let now = cluster.now;
         cluster.nodes[SPARE].multi.receive(now, addr(leader), order(first, &old));
         cluster.run(500);
-        assert!(!has_replica(&cluster, SPARE), "{first} comes back (after a restart: {restart})");
+        assert!(!has_replica(&cluster, SPARE), "{first} was recreated (after a restart: {restart})");
     }
     let second = add_spare(&mut cluster);
     assert!(second > first, "{second} after {first}");
@@ -169,13 +172,13 @@ fn a_destroyed_replica_is_not_revived_by_late_orders_nor_after_a_restart() {
 }
 
 #[test]
-fn only_an_order_creates_and_only_a_learner() {
+fn raft_message_or_order_for_voter_creates_no_replica() {
     let (mut cluster, leader) = four_nodes();
     let mut wrong = descriptor(&cluster, leader).clone();
     let replica = ReplicaId::new(9).expect("not 0");
     let from = wrong.replicas[0].replica;
-    let stranger = ReplicaPlace { replica, node: addr(SPARE).node, role: ReplicaRole::Voter };
-    wrong.replicas = [&*wrong.replicas, &[stranger]].concat().into();
+    let unknown_voter = ReplicaPlace { replica, node: addr(SPARE).node, role: ReplicaRole::Voter };
+    wrong.replicas = [&*wrong.replicas, &[unknown_voter]].concat().into();
     let order = PeerMessage::Placement { shard: S1, from, to: replica, descriptor: Box::new(wrong) };
     let last = Mark::new(9, 9);
     let body = floe_raft::Body::PreVote { last };
@@ -194,39 +197,39 @@ fn only_an_order_creates_and_only_a_learner() {
 /// The removed replica trusts its former leader's core, and does not campaign while that core sends heartbeats. It
 /// would therefore not discover its removal unless it is told.
 #[test]
-fn a_group_that_goes_quiet_at_once_has_told_the_replica_that_it_removed() {
+fn removed_replica_is_notified_before_group_quiesces() {
     let mut cluster = Cluster::with_spares(ShardConfig { quiet_after_ns: 0, ..ShardConfig::default() }, 1, 1);
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 5);
     cluster.run(100);
-    let gone = crate::others(leader)[0];
-    assert_eq!(change(&mut cluster, &[seat(gone, Seat::Vacant)]), Answer::Done);
-    cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, gone));
+    let removed = crate::others(leader)[0];
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
+    cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, removed));
     cluster.run(2000);
     let quiet: usize = cluster.nodes.iter().map(|node| node.multi.quiet_replicas()).sum();
-    assert_eq!(quiet, 2, "the others are quiet once it is told");
+    assert_eq!(quiet, 2, "the remaining replicas should quiesce after the removal");
 }
 
 #[test]
-fn a_removed_replica_that_missed_it_learns_it_when_it_asks_for_votes() {
+fn replica_that_missed_its_removal_learns_of_it_when_campaigning() {
     let (mut cluster, leader) = four_nodes();
-    let gone = crate::others(leader)[0];
-    cluster.isolated.insert(gone);
+    let removed = crate::others(leader)[0];
+    cluster.isolated.insert(removed);
     cluster.run(400);
-    assert_eq!(change(&mut cluster, &[seat(gone, Seat::Vacant)]), Answer::Done);
+    assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
     cluster.run(3000);
-    assert!(has_replica(&cluster, gone), "nobody could tell it");
-    let term = cluster.nodes[leader].multi.raft(S1).expect("it leads").term();
+    assert!(has_replica(&cluster, removed), "the partitioned replica cannot know of its removal");
+    let term = cluster.nodes[leader].multi.raft(S1).expect("the node is the leader").term();
     cluster.isolated.clear();
-    cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, gone));
-    let raft = cluster.nodes[leader].multi.raft(S1).expect("it leads");
-    assert!(raft.is_leader() && raft.term() == term, "it disturbed the others");
+    cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, removed));
+    let raft = cluster.nodes[leader].multi.raft(S1).expect("the node is the leader");
+    assert!(raft.is_leader() && raft.term() == term, "the removed replica caused an election");
 }
 
 /// A partitioned leader appends a change that never commits, and is then removed by the others. When it returns, it
 /// contacts only the voters of its own, uncommitted membership, and must still discover its removal.
 #[test]
-fn a_removed_replica_learns_it_although_it_asks_only_whom_its_own_change_left() {
+fn removed_replica_with_uncommitted_membership_learns_of_its_removal() {
     let mut cluster = Cluster::new(ShardConfig::default(), 1);
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"1");
@@ -240,14 +243,14 @@ fn a_removed_replica_learns_it_although_it_asks_only_whom_its_own_change_left() 
     let leader = cluster.await_leader(S1);
     if leader != new {
         let to = addr(new).node;
-        assert_eq!(cluster.ask(leader, Request::TransferLeadership { shard: S1, to }), Answer::Done);
+        assert_eq!(cluster.request(leader, Request::TransferLeadership { shard: S1, to }), Answer::Done);
     }
     assert_eq!(change(&mut cluster, &[seat(old, Seat::Vacant)]), Answer::Done);
     assert_eq!(change(&mut cluster, &[seat(third, Seat::Vacant)]), Answer::Done);
     // Wait until the leader has stopped repeating its removal notices.
     cluster.run(5000);
-    let asks = cluster.nodes[old].multi.raft(S1).unwrap().membership().voters.clone();
-    assert!(!has_replica(&cluster, third) && asks.len() == 2, "{asks:?}");
+    let voters = cluster.nodes[old].multi.raft(S1).unwrap().membership().voters.clone();
+    assert!(!has_replica(&cluster, third) && voters.len() == 2, "{voters:?}");
     cluster.isolated.clear();
     cluster.run(3000);
     assert!(!has_replica(&cluster, old));
@@ -255,14 +258,14 @@ fn a_removed_replica_learns_it_although_it_asks_only_whom_its_own_change_left() 
 
 /// A learner never campaigns. Instead, it asks whether it is still a member when it starts, and when it gets a request.
 #[test]
-fn a_removed_learner_that_missed_it_learns_it_when_it_starts_or_is_asked() {
+fn learner_that_missed_its_removal_learns_of_it_on_restart_or_request() {
     for restarts in [true, false] {
         let (mut cluster, leader) = four_nodes();
         add_spare(&mut cluster);
         cluster.isolated.insert(SPARE);
         assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Vacant)]), Answer::Done);
         cluster.run(3000);
-        assert!(has_replica(&cluster, SPARE), "nobody could tell it");
+        assert!(has_replica(&cluster, SPARE), "the partitioned replica cannot know of its removal");
         cluster.restart(SPARE, false);
         if restarts {
             cluster.isolated.clear();
@@ -271,8 +274,8 @@ fn a_removed_learner_that_missed_it_learns_it_when_it_starts_or_is_asked() {
             cluster.run(5000);
             cluster.isolated.clear();
             cluster.run(1000);
-            assert!(has_replica(&cluster, SPARE), "it has asked often enough");
-            let refused = cluster.ask(SPARE, crate::write(S1, b"x", b"1"));
+            assert!(has_replica(&cluster, SPARE), "the learner should have stopped querying its membership");
+            let refused = cluster.request(SPARE, crate::write(S1, b"x", b"1"));
             assert_eq!(refused, Answer::Refused(Refusal::NotLeader { leader: None }));
         }
         cluster.run_until("it is destroyed", |cluster| !has_replica(cluster, SPARE));
@@ -282,7 +285,7 @@ fn a_removed_learner_that_missed_it_learns_it_when_it_starts_or_is_asked() {
 
 /// A learner never campaigns, so nobody tells it of its removal until the leader places a new replica on its node.
 #[test]
-fn a_learner_that_missed_its_removal_makes_room_for_the_next_one() {
+fn learner_that_missed_its_removal_is_replaced_by_new_replica_on_its_node() {
     let (mut cluster, leader) = four_nodes();
     let first = add_spare(&mut cluster);
     cluster.isolated.insert(SPARE);
@@ -296,9 +299,9 @@ fn a_learner_that_missed_its_removal_makes_room_for_the_next_one() {
         fill(&mut cluster, leader, 1);
         cluster.run(100);
     }
-    assert!(has_replica(&cluster, SPARE), "nobody tells it any more");
+    assert!(has_replica(&cluster, SPARE), "the leader should have stopped its removal notices");
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
-    cluster.run_until("the next one comes", |cluster| {
+    cluster.run_until("the new replica is created", |cluster| {
         let here = cluster.nodes[SPARE].multi.raft(S1).map(|raft| raft.id());
         here.is_some_and(|here| here > first)
     });
@@ -307,7 +310,7 @@ fn a_learner_that_missed_its_removal_makes_room_for_the_next_one() {
 }
 
 #[test]
-fn changes_that_can_not_be_are_refused_by_name() {
+fn invalid_membership_changes_are_rejected_with_reason() {
     let (mut cluster, _) = four_nodes();
     let voter = |node| seat(node, Seat::Voter);
     let nothing: [MemberChange; 0] = [];
@@ -325,7 +328,7 @@ fn changes_that_can_not_be_are_refused_by_name() {
     }
     match change(&mut cluster, &[voter(SPARE)]) {
         Answer::Refused(Refusal::BadChange { reason }) => assert!(reason.contains("join as a learner first")),
-        answer => panic!("it may be taken later: {answer:?}"),
+        answer => panic!("expected `BadChange`, because a retry may succeed: {answer:?}"),
     }
     let refused = change(&mut cluster, &[seat(SPARE, Seat::Vacant)]);
     assert_eq!(refused, Answer::Refused(Refusal::NotAMember { node: addr(SPARE).node }));
@@ -339,7 +342,7 @@ fn changes_that_can_not_be_are_refused_by_name() {
 }
 
 #[test]
-fn in_a_quiet_shard_nobody_counts_as_alive_before_it_answers() {
+fn quiescent_leader_checks_voter_liveness_before_membership_change() {
     let mut cluster = Cluster::new(ShardConfig::default(), 1);
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -360,7 +363,7 @@ fn in_a_quiet_shard_nobody_counts_as_alive_before_it_answers() {
 }
 
 #[test]
-fn members_survive_a_restart_of_everybody() {
+fn membership_survives_restart_of_all_nodes() {
     let (mut cluster, leader) = four_nodes();
     add_spare(&mut cluster);
     let changes = [seat(SPARE, Seat::Voter), seat(crate::others(leader)[0], Seat::Learner)];
@@ -383,10 +386,10 @@ fn members_survive_a_restart_of_everybody() {
 /// The restarted voter needs the vote of a replica that its stored descriptor does not list yet. It has to find that
 /// replica's node in its log.
 #[test]
-fn a_restarted_voter_reaches_whom_only_its_log_names() {
+fn restarted_voter_reaches_member_listed_only_in_its_log() {
     let (mut cluster, leader) = four_nodes();
-    for gone in crate::others(leader) {
-        assert_eq!(change(&mut cluster, &[seat(gone, Seat::Vacant)]), Answer::Done);
+    for removed in crate::others(leader) {
+        assert_eq!(change(&mut cluster, &[seat(removed, Seat::Vacant)]), Answer::Done);
     }
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
     // Promote the learner as soon as it responds, before a snapshot is ready for it, and then partition it. The change
@@ -394,8 +397,8 @@ fn a_restarted_voter_reaches_whom_only_its_log_names() {
     let promotion =
         Request::ChangeMembers { shard: S1, changes: vec![seat(SPARE, Seat::Voter)], force: true };
     loop {
-        let asked = cluster.submit(leader, promotion.clone());
-        if !cluster.nodes[leader].answers.contains_key(&asked) {
+        let id = cluster.submit(leader, promotion.clone());
+        if !cluster.nodes[leader].answers.contains_key(&id) {
             break;
         }
         cluster.turn();
@@ -403,8 +406,8 @@ fn a_restarted_voter_reaches_whom_only_its_log_names() {
     cluster.cut_both_ways(leader, SPARE);
     cluster.run(5);
     cluster.restart(leader, false);
-    let named = descriptor(&cluster, leader).replica_on(addr(SPARE).node);
-    assert_eq!(named, None, "what it restarts from is older than the learner");
+    let listed = descriptor(&cluster, leader).replica_on(addr(SPARE).node);
+    assert_eq!(listed, None, "the stored descriptor should predate the learner");
     cluster.cut.clear();
     let leader = cluster.await_leader(S1);
     fill(&mut cluster, leader, 5);
@@ -413,7 +416,7 @@ fn a_restarted_voter_reaches_whom_only_its_log_names() {
 
 /// A voter would wake the leader by campaigning, but a learner does not campaign.
 #[test]
-fn a_learner_that_missed_how_its_group_went_quiet_finds_the_leader() {
+fn restarted_learner_of_quiescent_group_finds_leader() {
     let (mut cluster, leader) = four_nodes();
     add_spare(&mut cluster);
     cluster.run(3000);

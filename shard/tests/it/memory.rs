@@ -9,17 +9,17 @@ use floe_shard::*;
 const IDLE_REPLICA_BYTES_MAX: i64 = 1296;
 
 #[test]
-fn an_idle_replica_of_a_group_of_three_keeps_to_its_bytes() {
-    check(3_334);
+fn idle_replica_stays_within_memory_limit_at_ten_thousand_replicas() {
+    assert_memory_per_idle_replica(3_334);
 }
 
 /// This many shards are just above a power of two, where vectors have the most spare capacity.
 #[test]
-fn so_does_each_of_a_hundred_thousand() {
-    check(33_334);
+fn idle_replica_stays_within_memory_limit_at_a_hundred_thousand_replicas() {
+    assert_memory_per_idle_replica(33_334);
 }
 
-fn check(shards: u32) {
+fn assert_memory_per_idle_replica(shards: u32) {
     let mut cluster = idle_cluster(3, shards);
     // Let the timers that were set before the shards became idle expire.
     cluster.run(1500);
@@ -35,5 +35,5 @@ fn check(shards: u32) {
     let each = (with_replicas - HELD.get()) / i64::from(3 * shards);
     println!("{each} bytes per idle replica");
     assert!(each <= IDLE_REPLICA_BYTES_MAX, "{each} bytes per idle replica");
-    assert!(each > 300, "{each} bytes can't be all of it");
+    assert!(each > 300, "{each} bytes is implausibly low");
 }

@@ -16,7 +16,9 @@ fn carry_out(cluster: &mut Cluster, order: Move) {
         for node in cluster.nodes.iter_mut() {
             node.multi.order_move(cluster.now, order);
         }
-        cluster.leader_of(S1).map(|leader| cluster.submit(leader, write(S1, b"k", b"v")));
+        if let Some(leader) = cluster.leader_of(S1) {
+            cluster.submit(leader, write(S1, b"k", b"v"));
+        }
         cluster.turn();
     }
     let mut answers = cluster.nodes.iter().flat_map(|node| node.answers.values());
@@ -24,7 +26,7 @@ fn carry_out(cluster: &mut Cluster, order: Move) {
 }
 
 #[test]
-fn a_leader_moves_even_as_the_sole_voter_and_a_late_order_undoes_nothing() {
+fn leader_replica_moves_even_as_sole_voter_and_stale_order_is_ignored() {
     for voters in [3, 1] {
         let (mut cluster, leader) = four_nodes();
         for other in others(leader).into_iter().take(3 - voters) {
@@ -42,39 +44,42 @@ fn a_leader_moves_even_as_the_sole_voter_and_a_late_order_undoes_nothing() {
 }
 
 #[test]
-fn a_newcomer_that_holds_nothing_neither_votes_nor_serves_reads() {
+fn new_replica_without_state_is_not_promoted_and_serves_no_reads() {
     let (mut cluster, leader) = four_nodes();
     let from = others(leader)[0];
     cluster.nodes[SPARE].snapshots_stuck = true;
     let stuck = order(&cluster, from, SPARE);
     carry_out(&mut cluster, stuck);
     assert!(has_replica(&cluster, SPARE) && has_replica(&cluster, from));
-    let read = cluster.ask(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
+    let read = cluster.request(SPARE, get(S1, b"k7", Consistency::ANY_AGE));
     assert_eq!(read, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
-    let by_hand = change(&mut cluster, &[seat(SPARE, Seat::Voter), seat(from, Seat::Vacant)]);
-    assert!(format!("{by_hand:?}").contains("has not caught up"), "{by_hand:?}");
+    let manual_change = change(&mut cluster, &[seat(SPARE, Seat::Voter), seat(from, Seat::Vacant)]);
+    assert!(format!("{manual_change:?}").contains("has not caught up"), "{manual_change:?}");
     carry_out(&mut cluster, Move { is_given_up: true, ..stuck });
     assert!(!has_replica(&cluster, SPARE) && stuck.is_over(descriptor(&cluster, from)));
 }
 
 #[test]
-fn the_founders_of_the_meta_shard_stay_together_until_it_lives() {
+fn first_shard_defers_membership_changes_until_meta_shard_is_alive() {
     let (mut cluster, leader) = four_nodes();
     cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);
     let changes = vec![seat(SPARE, Seat::Learner)];
-    let asked = cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
+    let id = cluster.submit(leader, Request::ChangeMembers { shard: S1, changes, force: false });
     cluster.run(500);
     assert!((0..3).all(|node| cluster.nodes[node].multi.meta_founders().is_some()));
     cluster.nodes[leader].multi.note_meta_alive();
     cluster.run(500);
-    assert_eq!(cluster.nodes[leader].answers[&asked], Answer::Done);
+    assert_eq!(cluster.nodes[leader].answers[&id], Answer::Done);
     cluster.nodes[leader].multi.maybe_propose_meta(cluster.now);
     cluster.run(500);
-    assert!(cluster.nodes.iter().all(|node| node.multi.meta_founders().is_none()), "it is born once");
+    assert!(
+        cluster.nodes.iter().all(|node| node.multi.meta_founders().is_none()),
+        "the meta shard must be bootstrapped only once"
+    );
 }
 
 #[test]
-fn a_replica_stops_at_an_entry_of_a_later_release() {
+fn replica_stops_at_entry_from_later_release() {
     let (mut cluster, leader) = four_nodes();
     let follower = others(leader)[0];
     cluster.run(50);
@@ -88,7 +93,7 @@ fn a_replica_stops_at_an_entry_of_a_later_release() {
 }
 
 #[test]
-fn an_order_wakes_a_leader_that_has_gone_quiet_amid_the_move() {
+fn move_order_wakes_quiescent_leader_and_completes() {
     let (mut cluster, leader) = four_nodes();
     let order = order(&cluster, others(leader)[0], SPARE);
     assert_eq!(change(&mut cluster, &[seat(SPARE, Seat::Learner)]), Answer::Done);
@@ -98,7 +103,7 @@ fn an_order_wakes_a_leader_that_has_gone_quiet_amid_the_move() {
 }
 
 #[test]
-fn a_leader_with_a_slow_disk_answers_its_callers_before_it_goes() {
+fn moved_leader_with_slow_disk_leaves_no_write_with_unknown_outcome() {
     let (mut cluster, leader) = four_nodes();
     let order = order(&cluster, leader, SPARE);
     cluster.slow_disks.insert(leader, 200 * crate::cluster::MS);
@@ -109,7 +114,7 @@ fn a_leader_with_a_slow_disk_answers_its_callers_before_it_goes() {
 /// Cancels a move after 0 to 195 ms, alternating between moving the leader's replica and a follower's. Each move must
 /// either complete or be rolled back.
 #[test]
-fn a_move_that_is_given_up_at_any_moment_leaves_three_voters_and_no_learner() {
+fn move_cancelled_at_any_time_leaves_three_voters_and_no_learner() {
     let mut outcomes = std::collections::BTreeSet::new();
     for (ms, is_own) in (0..200).step_by(5).zip([true, false].into_iter().cycle()) {
         let (mut cluster, leader) = four_nodes();
@@ -128,5 +133,5 @@ fn a_move_that_is_given_up_at_any_moment_leaves_three_voters_and_no_learner() {
         assert_ne!(has_replica(&cluster, SPARE), has_replica(&cluster, from), "after {ms} ms");
         outcomes.insert(has_replica(&cluster, SPARE));
     }
-    assert_eq!(outcomes.len(), 2, "some were given up in time, and some too late");
+    assert_eq!(outcomes.len(), 2, "some moves should be rolled back, and some completed");
 }

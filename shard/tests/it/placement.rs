@@ -7,7 +7,7 @@ use crate::{S1, one_shard};
 use floe_shard::*;
 
 #[test]
-fn of_a_split_and_its_cancel_only_the_first_in_the_log_has_an_effect() {
+fn split_and_its_cancellation_are_decided_by_log_order() {
     let split = Split { shard: S1, range_epoch: 1, child: ShardId(2), key: "m".into() };
     for is_in_time in [true, false] {
         let mut cluster = one_shard();
@@ -32,7 +32,7 @@ fn of_a_split_and_its_cancel_only_the_first_in_the_log_has_an_effect() {
 }
 
 #[test]
-fn a_look_takes_the_replicas_that_have_changed_and_as_few_others_at_any_size() {
+fn take_changed_returns_changed_replicas_and_a_bounded_number_of_others() {
     let [few, many] = [1500, 6000].map(|shards| {
         let mut cluster = quiet_cluster(shards);
         assert_eq!(cluster.nodes[0].multi.take_changed().len(), shards as usize);
@@ -49,14 +49,14 @@ fn a_look_takes_the_replicas_that_have_changed_and_as_few_others_at_any_size() {
             most = most.max(taken.len());
             seen.extend(taken);
         }
-        assert_eq!(seen.len(), shards as usize, "each replica has its turn");
+        assert_eq!(seen.len(), shards as usize, "every replica should be reported in rotation");
         most
     });
-    assert!(many < few * 5 / 4, "{few} and {many} replicas in a look");
+    assert!(many < few * 5 / 4, "{few} and {many} replicas per call");
 }
 
 #[test]
-fn rows_that_cannot_be_read_for_a_split_are_told_of() {
+fn failed_split_key_search_is_reported() {
     let mut cluster = Cluster::alone(1);
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"k", &[7; 100]);
@@ -69,12 +69,14 @@ fn rows_that_cannot_be_read_for_a_split_are_told_of() {
 }
 
 #[test]
-fn a_shard_is_too_busy_to_merge_even_if_none_splits_by_load() {
+fn shard_counts_as_busy_even_if_load_splitting_is_off() {
     let mut cluster = Cluster::alone(1);
     let leader = cluster.await_leader(S1);
     let limits = SplitLimits { bytes: 0, requests: 0, window_ns: 1000 * MS };
     for (puts, is_busy) in [(0, false), (2000, true), (20, false)] {
-        (0..puts).for_each(|key: u32| _ = cluster.put(leader, S1, &key.reverse_bits().to_be_bytes(), b""));
+        for key in 0..puts {
+            cluster.put(leader, S1, &u32::reverse_bits(key).to_be_bytes(), b"");
+        }
         cluster.now += limits.window_ns;
         let multi = &mut cluster.nodes[leader].multi;
         multi.look_for_splits(cluster.now, limits, |_| true);

@@ -19,8 +19,8 @@ fn quiet_replicas(cluster: &Cluster) -> usize {
     cluster.nodes.iter().map(|node| node.multi.quiet_replicas()).sum()
 }
 
-fn words_sent(cluster: &Cluster) -> u64 {
-    cluster.nodes.iter().map(|node| node.words_sent).sum()
+fn group_messages_sent(cluster: &Cluster) -> u64 {
+    cluster.nodes.iter().map(|node| node.group_messages_sent).sum()
 }
 
 fn shards(cluster: &Cluster) -> Vec<ShardId> {
@@ -32,17 +32,17 @@ fn term(cluster: &Cluster, node: usize, shard: ShardId) -> Term {
 }
 
 #[test]
-fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
+fn quiescent_groups_send_only_one_heartbeat_per_core_pair() {
     let mut cluster = quiet_cluster(50);
     let shards = shards(&cluster);
     let leaders: Vec<_> = shards.iter().map(|shard| cluster.leader_of(*shard).unwrap()).collect();
     // Let the timers that were set before quiescence expire. Those of a new shard are long.
     cluster.run(5 * ELECTION_TIMEOUT_MS);
-    let words = words_sent(&cluster);
+    let messages = group_messages_sent(&cluster);
     let heartbeats = cluster.nodes[0].heartbeats_sent;
     let turns = cluster.nodes[0].turns;
     cluster.run(3000);
-    assert_eq!(words_sent(&cluster), words, "no word about any group in three seconds");
+    assert_eq!(group_messages_sent(&cluster), messages, "quiescent groups sent messages");
     let sent = cluster.nodes[0].heartbeats_sent - heartbeats;
     assert!((198..=202).contains(&sent), "{sent} heartbeats to 2 peers in 100 intervals");
     let turns = cluster.nodes[0].turns - turns;
@@ -57,7 +57,7 @@ fn of_idle_groups_nothing_is_sent_but_one_beat_per_core_pair() {
 }
 
 #[test]
-fn a_write_or_a_linearizable_read_wakes_its_group_and_no_other() {
+fn write_or_linearizable_read_wakes_only_its_group() {
     let mut cluster = quiet_cluster(12);
     for shard in shards(&cluster).into_iter().take(3) {
         let leader = cluster.leader_of(shard).unwrap();
@@ -68,20 +68,20 @@ fn a_write_or_a_linearizable_read_wakes_its_group_and_no_other() {
         assert_eq!(quiet_replicas(&cluster), 33);
         cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
         cluster.assert_equal_states(shard);
-        let begun = cluster.now;
+        let started_at = cluster.now;
         assert!(matches!(cluster.get(leader, shard, key), Answer::Value(Some(_))));
-        assert!(cluster.now - begun < 20 * MS, "woken within {} ns", cluster.now - begun);
-        assert_eq!(quiet_replicas(&cluster), 33, "a read is activity");
+        assert!(cluster.now - started_at < 20 * MS, "woken within {} ns", cluster.now - started_at);
+        assert_eq!(quiet_replicas(&cluster), 33, "a linearizable read should wake its group");
         let stale = crate::cluster::get(shard, key, Consistency::ANY_AGE);
         cluster.run_until("quiet again", |cluster| quiet_replicas(cluster) == 36);
-        assert!(matches!(cluster.ask(leader, stale), Answer::Value(Some(_))));
+        assert!(matches!(cluster.request(leader, stale), Answer::Value(Some(_))));
         cluster.run(5);
-        assert_eq!(quiet_replicas(&cluster), 36, "a stale read is not");
+        assert_eq!(quiet_replicas(&cluster), 36, "a stale read should wake no group");
     }
 }
 
 #[test]
-fn quiet_groups_of_a_dead_node_have_leaders_within_three_election_timeouts_and_not_in_one_burst() {
+fn quiescent_groups_of_dead_node_elect_within_three_timeouts_without_burst() {
     const SHARDS: u32 = 300;
     let mut cluster = quiet_cluster(SHARDS);
     let shards = shards(&cluster);
@@ -126,7 +126,7 @@ fn elections_that_are_due_at_once_are_spread_over_turns() {
     }
     assert_eq!(
         most, cluster.config.campaigns_per_turn_max as u64,
-        "all there may be in one turn, and no more"
+        "campaigns per turn should reach the limit exactly"
     );
     cluster.run(ELECTION_TIMEOUT_MS);
     let led = orphans.iter().filter(|shard| cluster.leader_of(**shard).is_some()).count();
@@ -137,44 +137,40 @@ fn elections_that_are_due_at_once_are_spread_over_turns() {
 /// with an election timer that has already expired. When the node resumes, its leaders also wake their groups. No turn
 /// may exceed the limit on campaigns, and groups that are led by other nodes must not hold elections.
 #[test]
-fn a_stall_that_wakes_quiet_groups_is_over_within_three_election_timeouts() {
+fn groups_woken_by_stall_quiesce_again_within_three_election_timeouts() {
     const SHARDS: u32 = 3_000;
     const STALL_MS: u64 = 170;
     let mut cluster = quiet_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
-    let sums = |cluster: &Cluster| {
-        let stats = cluster.nodes.iter().map(|node| node.multi.stats());
-        stats.fold((0, 0), |(campaigns, elections), stats| {
-            (campaigns + stats.campaigns, elections + stats.elections)
-        })
-    };
-    let before = sums(&cluster);
+    let campaigns =
+        |cluster: &Cluster| cluster.nodes.iter().map(|node| node.multi.stats().campaigns).sum::<u64>();
+    let elections_before = elections(&cluster);
     for node in cluster.nodes.iter_mut() {
         node.messages_per_turn = 0;
     }
     cluster.nodes[0].busy_until = cluster.now + STALL_MS * MS;
     let mut woken = 0;
     let mut most = 0;
-    let mut last = before.0;
+    let mut last = campaigns(&cluster);
     for _ in 0..STALL_MS + 3 * ELECTION_TIMEOUT_MS {
         cluster.turn();
         woken = woken.max(3 * SHARDS as usize - quiet_replicas(&cluster));
-        most = most.max(sums(&cluster).0 - last);
-        last = sums(&cluster).0;
+        most = most.max(campaigns(&cluster) - last);
+        last = campaigns(&cluster);
     }
     let max = cluster.config.campaigns_per_turn_max;
     let burst = cluster.nodes.iter().map(|node| node.messages_per_turn).max().unwrap_or(0);
-    let elections = sums(&cluster).1 - before.1;
-    assert!(woken >= SHARDS as usize, "{woken} woken: that was no stall");
+    let elections = elections(&cluster) - elections_before;
+    assert!(woken >= SHARDS as usize, "the stall woke only {woken} replicas");
     assert!(most <= 2 * max as u64 && burst <= 4 * max, "{most} begun in one turn, {burst} messages");
-    assert!(elections <= u64::from(SHARDS) / 3, "{elections} elections: only of groups that it leads");
+    assert!(elections <= u64::from(SHARDS) / 3, "{elections} elections, more than the stalled node's shards");
     assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize, "all are quiet again");
 }
 
 /// Three cores start with a thousand shards each. They are so slow that stepping every replica once takes longer than
 /// an election timeout. Shards that have a leader must keep it, and all others must eventually elect one.
 #[test]
-fn shards_that_start_all_at_once_on_slow_cores_elect_once_each() {
+fn shards_starting_together_on_slow_cores_elect_once_each() {
     const SHARDS: u32 = 1000;
     let mut cluster = Cluster::new(ShardConfig::default(), SHARDS);
     cluster.replica_turn = 200_000;
@@ -196,7 +192,7 @@ fn shards_that_start_all_at_once_on_slow_cores_elect_once_each() {
 /// The nodes can reach each other only after their election timers have expired. Many replicas are therefore already
 /// campaigning before the preferred leaders use their head start.
 #[test]
-fn a_head_start_deposes_nobody_who_stands_already() {
+fn head_start_does_not_depose_earlier_candidate() {
     const SHARDS: u32 = 1000;
     let mut cluster = Cluster::new(ShardConfig::default(), SHARDS);
     cluster.isolated.extend([0, 1, 2]);
@@ -212,7 +208,7 @@ fn elections(cluster: &Cluster) -> u64 {
 
 /// A core that was stalled must not treat its peers as silent, because their heartbeats may be waiting in its sockets.
 #[test]
-fn a_core_that_was_busy_itself_wakes_nobody() {
+fn long_turn_does_not_make_core_suspect_its_peers() {
     const SHARDS: u32 = 300;
     let mut cluster = quiet_cluster(SHARDS);
     cluster.run(ELECTION_TIMEOUT_MS);
@@ -224,14 +220,14 @@ fn a_core_that_was_busy_itself_wakes_nobody() {
     cluster.nodes[0].busy_until = before + 125 * MS;
     cluster.run(126);
     cluster.cut.clear();
-    assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize, "nobody has been silent");
+    assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize, "no peer should count as silent");
     cluster.run(ELECTION_TIMEOUT_MS);
     assert_eq!(quiet_replicas(&cluster), 3 * SHARDS as usize);
 }
 
 /// A client reads all 6,000 shards in sequence, on cores that are too slow to send heartbeats for all of them at once.
 #[test]
-fn who_reads_every_shard_costs_no_leadership() {
+fn reading_every_shard_causes_no_election() {
     const SHARDS: u32 = 6_000;
     let mut cluster = quiet_cluster(SHARDS);
     let leaders: Vec<_> =
@@ -249,13 +245,13 @@ fn who_reads_every_shard_costs_no_leadership() {
     cluster.run(ELECTION_TIMEOUT_MS);
     let served = cluster.nodes.iter().flat_map(|node| node.answers.values());
     assert_eq!(served.filter(|answer| matches!(answer, Answer::Value(None))).count(), SHARDS as usize);
-    assert_eq!(elections(&cluster), before, "nobody had to be replaced");
+    assert_eq!(elections(&cluster), before, "no leader should have been replaced");
 }
 
 /// A client writes to all 6,000 shards at once. No core can send heartbeats for all of them before the followers'
 /// election timers expire.
 #[test]
-fn who_writes_every_shard_at_once_costs_no_leadership() {
+fn writing_every_shard_at_once_causes_no_election() {
     const SHARDS: u32 = 6_000;
     let mut cluster = quiet_cluster(SHARDS);
     let before = elections(&cluster);
@@ -270,13 +266,13 @@ fn who_writes_every_shard_at_once_costs_no_leadership() {
         answers.filter(|answer| matches!(answer, Answer::Written { .. })).count() == SHARDS as usize
     });
     cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
-    assert_eq!(elections(&cluster), before, "nobody had to be replaced");
+    assert_eq!(elections(&cluster), before, "no leader should have been replaced");
 }
 
 /// A node with thousands of shards restarts. Its peers wake every group that has a replica there, which is more than
 /// they can send heartbeats for in time. Still, only the shards that the node led may elect a new leader.
 #[test]
-fn a_restart_costs_the_leaderships_of_that_node_and_no_others() {
+fn restart_causes_elections_only_in_shards_that_the_node_led() {
     const SHARDS: u32 = 6_000;
     let mut cluster = quiet_cluster(SHARDS);
     let others: Vec<_> =
@@ -296,7 +292,7 @@ fn a_restart_costs_the_leaderships_of_that_node_and_no_others() {
 /// leaders, and its requests for votes wake them. Their cores now have thousands of active groups, so the leaders'
 /// messages are delayed.
 #[test]
-fn a_planned_restart_costs_no_election() {
+fn restart_after_transferring_leaderships_causes_no_election() {
     const SHARDS: u32 = 6_000;
     let mut cluster = quiet_cluster(SHARDS);
     cluster.nodes[0].multi.retire(cluster.now);
@@ -312,11 +308,11 @@ fn a_planned_restart_costs_no_election() {
     cluster.run(200);
     cluster.cut.clear();
     cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3 * SHARDS as usize);
-    assert_eq!(elections(&cluster), before, "every shard had a leader");
+    assert_eq!(elections(&cluster), before, "the restart caused an election");
 }
 
 #[test]
-fn readers_of_a_dead_leaders_quiet_followers_put_off_no_election() {
+fn follower_reads_do_not_delay_election_after_leader_dies() {
     const SHARDS: u32 = 60;
     let mut cluster = quiet_cluster(SHARDS);
     let orphans = shards(&cluster);
@@ -338,7 +334,7 @@ fn readers_of_a_dead_leaders_quiet_followers_put_off_no_election() {
 }
 
 #[test]
-fn a_new_boot_of_the_leaders_node_is_not_trusted_for_what_the_old_one_led() {
+fn quiescent_followers_elect_after_leaders_node_restarts() {
     let mut cluster = quiet_cluster(3);
     let shard = shards(&cluster).into_iter().find(|shard| cluster.leader_of(*shard) == Some(1)).unwrap();
     // The node returns immediately and continues to send heartbeats, but has lost this replica. Only the followers can
@@ -351,14 +347,14 @@ fn a_new_boot_of_the_leaders_node_is_not_trusted_for_what_the_old_one_led() {
 }
 
 #[test]
-fn a_dead_peer_keeps_nobody_awake_and_is_led_again_when_it_is_back() {
+fn group_quiesces_despite_dead_follower_which_catches_up_on_return() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     let away = others(leader)[0];
     cluster.isolated.insert(away);
     cluster.put(leader, S1, b"a", b"2");
-    cluster.run_until("the living are quiet", |cluster| {
+    cluster.run_until("the connected replicas quiesce", |cluster| {
         (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.quiet_replicas() == 1))
     });
     cluster.run(2000);
@@ -372,36 +368,47 @@ fn a_dead_peer_keeps_nobody_awake_and_is_led_again_when_it_is_back() {
     cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3);
     cluster.assert_equal_states(S1);
     let terms = [0, 1, 2].map(|node| term(&cluster, node, S1));
-    assert_eq!((cluster.leader_of(S1), terms), (Some(leader), [before; 3]), "and disturbs nobody");
+    assert_eq!(
+        (cluster.leader_of(S1), terms),
+        (Some(leader), [before; 3]),
+        "the returning follower caused an election"
+    );
 }
 
 #[test]
-fn a_restarted_follower_of_a_quiet_group_finds_its_leader() {
+fn restarted_follower_of_quiescent_group_finds_leader() {
     let mut cluster = quiet_cluster(1);
     let leader = cluster.leader_of(S1).unwrap();
     let follower = others(leader)[0];
     // The boot epoch can also decrease, because a node that has lost its data directory starts counting again.
     for boot_epoch in [7, 8, 1, 2] {
-        cluster.restart_under(boot_epoch, follower, false);
+        cluster.restart_with_boot_epoch(boot_epoch, follower, false);
         cluster.run(70);
         let status = cluster.nodes[follower].multi.status(S1).unwrap();
-        assert_eq!(status.leader_node, Some(cluster.nodes[leader].addr.node), "told at once: {boot_epoch}");
+        assert_eq!(
+            status.leader_node,
+            Some(cluster.nodes[leader].addr.node),
+            "leader unknown in boot epoch {boot_epoch}"
+        );
         cluster.run_until("quiet", |cluster| quiet_replicas(cluster) == 3);
         cluster.run(ELECTION_TIMEOUT_MS);
-        assert_eq!(quiet_replicas(&cluster), 3, "and they stay so: {boot_epoch}");
+        assert_eq!(quiet_replicas(&cluster), 3, "woken again in boot epoch {boot_epoch}");
     }
     assert_eq!(cluster.leader_of(S1), Some(leader));
-    assert_eq!(term(&cluster, leader, S1), 1, "nobody had to campaign");
+    assert_eq!(term(&cluster, leader, S1), 1, "the restarts caused an election");
 }
 
 #[test]
-fn a_quiet_leader_that_was_replaced_serves_no_read() {
+fn deposed_quiescent_leader_serves_no_read() {
     let mut cluster = quiet_cluster(1);
     let old = cluster.leader_of(S1).unwrap();
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"new");
-    assert!(cluster.nodes[old].multi.raft(S1).unwrap().is_leader(), "it doesn't know");
+    assert!(
+        cluster.nodes[old].multi.raft(S1).unwrap().is_leader(),
+        "the old leader should not know that it was deposed"
+    );
     let id = cluster.submit(old, crate::cluster::get(S1, b"a", Consistency::Linearizable));
     cluster.run(2 * ELECTION_TIMEOUT_MS);
     let answer = cluster.nodes[old].answers.remove(&id);
@@ -409,7 +416,7 @@ fn a_quiet_leader_that_was_replaced_serves_no_read() {
 }
 
 #[test]
-fn groups_stay_awake_if_they_are_told_to() {
+fn groups_never_quiesce_if_quiescence_is_disabled() {
     let config = ShardConfig { quiet_after_ns: floe_raft::Nanos::MAX, ..ShardConfig::default() };
     let mut cluster = Cluster::new(config, 3);
     cluster.run(5000);
@@ -418,23 +425,26 @@ fn groups_stay_awake_if_they_are_told_to() {
 
 /// A quiesced group sends no messages, so the leader learns that a peer has returned only from that core's heartbeat.
 #[test]
-fn a_returning_peer_is_woken_although_nobody_has_anything_to_say() {
+fn heartbeat_of_returning_peer_wakes_quiescent_leader() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
     let away = others(leader)[0];
     cluster.isolated.insert(away);
     cluster.put(leader, S1, b"a", b"2");
-    cluster.run_until("the living are quiet", |cluster| {
+    cluster.run_until("the connected replicas quiesce", |cluster| {
         (0..3).all(|node| (node == away) != (cluster.nodes[node].multi.quiet_replicas() == 1))
     });
     cluster.run(1000);
     // The returning node receives everything, but only its heartbeats get through, so it cannot request anything
     // itself.
     cluster.isolated.clear();
-    cluster.beats_only.insert(away);
+    cluster.heartbeats_only.insert(away);
     cluster.run(100);
-    assert!(!cluster.nodes[leader].multi.raft(S1).unwrap().is_quiet(), "there is one who waits for a leader");
+    assert!(
+        !cluster.nodes[leader].multi.raft(S1).unwrap().is_quiet(),
+        "the returning follower should wake the leader"
+    );
     let follows = cluster.nodes[away].multi.status(S1).unwrap().leader_node;
     assert_eq!(follows, Some(cluster.nodes[leader].addr.node));
 }
@@ -442,7 +452,7 @@ fn a_returning_peer_is_woken_although_nobody_has_anything_to_say() {
 /// All followers of a dead node's leaders detect its failure at the same time. Each has its own randomized election
 /// timeout, counted from the last heartbeat, which spreads out their campaigns.
 #[test]
-fn timers_are_spread_when_orphans_wake() {
+fn campaigns_of_dead_nodes_followers_are_spread_over_time() {
     const SHARDS: u32 = 300;
     let mut cluster = quiet_cluster(SHARDS);
     let orphans: Vec<_> =
@@ -454,17 +464,17 @@ fn timers_are_spread_when_orphans_wake() {
     let mut waiting: std::collections::BTreeSet<_> = orphans.iter().copied().collect();
     while !waiting.is_empty() && cluster.now < died_at + ELECTION_TIMEOUT_MS * MS {
         cluster.turn();
-        let stands = |shard: &ShardId| {
+        let is_campaigning = |shard: &ShardId| {
             [1, 2].iter().any(|&node| {
                 let raft = cluster.nodes[node].multi.raft(*shard).unwrap();
                 raft.leader().is_none() && !raft.is_quiet()
             })
         };
-        let stood: Vec<_> = waiting.iter().copied().filter(stands).collect();
-        for shard in &stood {
+        let campaigning: Vec<_> = waiting.iter().copied().filter(is_campaigning).collect();
+        for shard in &campaigning {
             assert!(waiting.remove(shard));
         }
-        *campaigns.entry((cluster.now - died_at) / (10 * MS)).or_default() += stood.len();
+        *campaigns.entry((cluster.now - died_at) / (10 * MS)).or_default() += campaigning.len();
     }
     assert!(waiting.is_empty(), "{} groups didn't campaign within an election timeout", waiting.len());
     let most = campaigns.values().max();
@@ -473,7 +483,7 @@ fn timers_are_spread_when_orphans_wake() {
 
 /// The engine calls `note_read` for a shard that is read directly on its callers' threads.
 #[test]
-fn reads_past_the_core_keep_a_group_awake() {
+fn reads_that_bypass_the_core_keep_group_awake() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -483,5 +493,5 @@ fn reads_past_the_core_keep_a_group_awake() {
         assert_eq!(quiet_replicas(&cluster), 0, "at {} ms", cluster.now / MS);
     }
     cluster.run(1200);
-    assert_eq!(quiet_replicas(&cluster), 3, "nobody reads any more");
+    assert_eq!(quiet_replicas(&cluster), 3, "the group should quiesce once reads stop");
 }

@@ -8,20 +8,20 @@ use std::time::Duration;
 const LOCAL: Consistency = Consistency::LinearizableLocal;
 
 #[test]
-fn followers_and_learners_see_every_write_answered_before() {
+fn follower_and_learner_reads_see_all_acknowledged_writes() {
     let mut cluster = Cluster::with_spares(ShardConfig::default(), 1, 1);
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"0");
     let learner = MemberChange { node: cluster.nodes[3].addr.node, to: Seat::Learner };
     let change = Request::ChangeMembers { shard: S1, changes: vec![learner], force: false };
-    assert_eq!(cluster.ask(leader, change), Answer::Done);
+    assert_eq!(cluster.request(leader, change), Answer::Done);
     cluster.run_until("a learner", |cluster| cluster.nodes[3].multi.raft(S1).is_some());
     cluster.run(100);
     let others = [others(leader)[0], others(leader)[1], 3];
     for round in 0..20_u8 {
         cluster.put(leader, S1, b"a", &[round]);
         for node in others {
-            let answer = cluster.ask(node, get(S1, b"a", LOCAL));
+            let answer = cluster.request(node, get(S1, b"a", LOCAL));
             assert_eq!(value_of(&answer), Some(&[round][..]), "node {node}");
         }
     }
@@ -29,7 +29,7 @@ fn followers_and_learners_see_every_write_answered_before() {
 }
 
 #[test]
-fn all_reads_of_a_followers_turn_ask_the_leader_once() {
+fn follower_reads_of_one_turn_share_one_read_index_request() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -44,30 +44,30 @@ fn all_reads_of_a_followers_turn_ask_the_leader_once() {
     let node = &cluster.nodes[follower];
     let after = cluster.nodes[follower].multi.stats();
     assert_eq!((after.reads - before.reads, after.read_rounds - before.read_rounds), (50, 1));
-    assert_eq!(node.messages_per_turn, 1, "one question for all");
+    assert_eq!(node.messages_per_turn, 1, "all reads should share one ReadIndex request");
 }
 
 #[test]
-fn a_follower_that_lags_reads_only_once_it_has_caught_up() {
+fn lagging_follower_serves_read_only_after_catching_up() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"old");
     cluster.run(100);
-    let lags = others(leader)[0];
-    cluster.isolated.insert(lags);
+    let lagging = others(leader)[0];
+    cluster.isolated.insert(lagging);
     cluster.put(leader, S1, b"a", b"new");
     fill(&mut cluster, leader, 5);
-    let id = cluster.submit(lags, get(S1, b"a", LOCAL));
+    let id = cluster.submit(lagging, get(S1, b"a", LOCAL));
     cluster.run(20);
-    assert!(!cluster.nodes[lags].answers.contains_key(&id), "its leader hasn't said how far it must be");
+    assert!(!cluster.nodes[lagging].answers.contains_key(&id), "the read must wait for a read index");
     cluster.isolated.clear();
     // The first ReadIndex request was lost in the partition, but a new one gets through.
-    let value = cluster.ask(lags, get(S1, b"a", LOCAL));
+    let value = cluster.request(lagging, get(S1, b"a", LOCAL));
     assert_eq!(value_of(&value), Some(&b"new"[..]));
 }
 
 #[test]
-fn a_follower_that_reaches_no_leader_turns_readers_away() {
+fn partitioned_follower_rejects_read_within_election_timeout() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -75,14 +75,14 @@ fn a_follower_that_reaches_no_leader_turns_readers_away() {
     let alone = others(leader)[0];
     cluster.isolated.insert(alone);
     let began = cluster.now;
-    let answer = cluster.ask(alone, get(S1, b"a", LOCAL));
+    let answer = cluster.request(alone, get(S1, b"a", LOCAL));
     assert!(matches!(answer, Answer::Refused(Refusal::NotLeader { .. })), "{answer:?}");
     let waited = (cluster.now - began) / MS;
     assert!(waited <= 301, "{waited} ms, an election timeout has 300");
 }
 
 #[test]
-fn a_follower_waits_until_it_has_applied_what_the_leader_says() {
+fn follower_read_waits_until_read_index_is_applied() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"old");
@@ -91,14 +91,14 @@ fn a_follower_waits_until_it_has_applied_what_the_leader_says() {
     cluster.slow_disks.insert(slow, 40 * MS);
     let began = cluster.now;
     cluster.put(leader, S1, b"a", b"new");
-    let value = cluster.ask(slow, get(S1, b"a", LOCAL));
+    let value = cluster.request(slow, get(S1, b"a", LOCAL));
     assert_eq!(value_of(&value), Some(&b"new"[..]));
-    assert!(cluster.now - began >= 40 * MS, "what isn't durable here isn't applied here");
+    assert!(cluster.now - began >= 40 * MS, "the entry was applied before it was locally durable");
 }
 
 /// No timer of the group has fired since it quiesced, but the leader's state must age all the same.
 #[test]
-fn a_quiet_leader_that_was_replaced_is_as_old_as_its_last_answers() {
+fn deposed_quiescent_leader_rejects_stale_read_beyond_its_bound() {
     let mut cluster = one_shard();
     for node in cluster.nodes.iter_mut() {
         node.multi.allow_promises(150 * MS);
@@ -108,19 +108,22 @@ fn a_quiet_leader_that_was_replaced_is_as_old_as_its_last_answers() {
     let raft =
         |cluster: &Cluster| cluster.nodes[old].multi.raft(S1).map(|raft| (raft.is_quiet(), raft.lease()));
     cluster.run_until("quiet", |cluster| raft(cluster).is_some_and(|(is_quiet, _)| is_quiet));
-    assert!(raft(&cluster).is_some_and(|(_, lease)| lease.is_none()), "who is quiet has no lease");
+    assert!(
+        raft(&cluster).is_some_and(|(_, lease)| lease.is_none()),
+        "a quiescent leader must have no lease"
+    );
     cluster.isolated.insert(old);
     let new = cluster.await_leader(S1);
     cluster.put(new, S1, b"a", b"new");
     cluster.run(400);
     let max = Duration::from_millis(300);
-    let answer = cluster.ask(old, get(S1, b"a", Consistency::Stale { max }));
+    let answer = cluster.request(old, get(S1, b"a", Consistency::Stale { max }));
     assert!(matches!(answer, Answer::Refused(Refusal::TooStale { .. })), "{answer:?}");
 }
 
 /// The follower sends its ReadIndex request to a deposed leader, which it still believes to be the leader.
 #[test]
-fn a_deposed_leader_gives_its_last_follower_no_index() {
+fn deposed_leader_gives_no_read_index_to_remaining_follower() {
     let mut cluster = Cluster::of_five();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
@@ -135,13 +138,13 @@ fn a_deposed_leader_gives_its_last_follower_no_index() {
     cluster.run_until("a new leader", |cluster| rest(cluster).is_some());
     let new = rest(&cluster).unwrap();
     cluster.put(new, S1, b"a", b"new");
-    assert!(cluster.leads(old, S1), "it doesn't know yet");
-    let answer = cluster.ask(follower, get(S1, b"a", LOCAL));
+    assert!(cluster.leads(old, S1), "the old leader should not know yet that it was deposed");
+    let answer = cluster.request(follower, get(S1, b"a", LOCAL));
     assert!(matches!(answer, Answer::Refused(Refusal::NotLeader { .. })), "{answer:?}");
 }
 
 #[test]
-fn a_local_read_wakes_its_quiet_group_and_raises_no_term() {
+fn follower_read_wakes_quiescent_group_without_election() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -149,7 +152,7 @@ fn a_local_read_wakes_its_quiet_group_and_raises_no_term() {
     cluster.run_until("quiet", quiet);
     let term = cluster.nodes[leader].multi.status(S1).unwrap().term;
     let began = cluster.now;
-    let answer = cluster.ask(others(leader)[0], get(S1, b"a", LOCAL));
+    let answer = cluster.request(others(leader)[0], get(S1, b"a", LOCAL));
     assert_eq!(value_of(&answer), Some(&b"1"[..]));
     assert!(cluster.now - began <= 10 * MS, "{} ns for two rounds", cluster.now - began);
     cluster.run_until("quiet again", quiet);
@@ -161,7 +164,7 @@ fn stale(ms: u64) -> Consistency {
 }
 
 #[test]
-fn a_follower_serves_what_is_fresh_enough_at_once_and_without_a_word() {
+fn fresh_replica_serves_stale_read_immediately_without_read_index() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -171,26 +174,30 @@ fn a_follower_serves_what_is_fresh_enough_at_once_and_without_a_word() {
             cluster.turn();
             let id = cluster.submit(node, get(S1, b"a", stale(100)));
             let answer = cluster.nodes[node].answers.remove(&id);
-            assert_eq!(value_of(&answer.expect("at once")), Some(&b"1"[..]), "node {node}");
+            assert_eq!(
+                value_of(&answer.expect("the read is answered immediately")),
+                Some(&b"1"[..]),
+                "node {node}"
+            );
         }
         assert_eq!(cluster.nodes[node].multi.stats().read_rounds, 0);
     }
 }
 
 #[test]
-fn a_stale_read_never_misses_what_was_acknowledged_longer_ago_than_its_bound() {
+fn stale_read_sees_all_writes_older_than_its_bound() {
     const BOUND_MS: u64 = 40;
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
-    let lags = others(leader)[0];
-    cluster.slow_disks.insert(lags, 90 * MS);
+    let lagging = others(leader)[0];
+    cluster.slow_disks.insert(lagging, 90 * MS);
     let mut acknowledged = Vec::new();
     for round in 0..60_u8 {
         cluster.put(leader, S1, b"a", &[round]);
         acknowledged.push(cluster.now);
-        let asked = cluster.now;
-        let answer = cluster.ask(lags, get(S1, b"a", stale(BOUND_MS)));
-        let due = acknowledged.iter().filter(|at| **at < asked - BOUND_MS * MS).count();
+        let read_at = cluster.now;
+        let answer = cluster.request(lagging, get(S1, b"a", stale(BOUND_MS)));
+        let due = acknowledged.iter().filter(|at| **at < read_at - BOUND_MS * MS).count();
         let seen = value_of(&answer).map_or(0, |value| usize::from(value[0]) + 1);
         assert!(seen >= due, "write {due} was acknowledged {BOUND_MS} ms before, {seen} is seen");
     }
@@ -199,7 +206,7 @@ fn a_stale_read_never_misses_what_was_acknowledged_longer_ago_than_its_bound() {
 /// The followers commit an entry before it is on the leader's slow disk. They must not expose it while the leader still
 /// serves the older value.
 #[test]
-fn no_read_elsewhere_is_ahead_of_the_leader() {
+fn follower_read_is_never_ahead_of_leaders_applied_state() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"old");
@@ -212,18 +219,18 @@ fn no_read_elsewhere_is_ahead_of_the_leader() {
     let mut was_ahead = false;
     while !cluster.nodes[leader].answers.contains_key(&put) {
         assert!(cluster.now - began < 200 * MS, "{:?}", cluster.nodes[leader].multi.status(S1));
-        let answer = cluster.ask(follower, get(S1, b"a", stale(100)));
+        let answer = cluster.request(follower, get(S1, b"a", stale(100)));
         let raft = cluster.nodes[leader].multi.raft(S1).unwrap();
         was_ahead |= raft.commit() == commit && raft.status().applied < commit;
         let is_applied = raft.status().applied == commit;
-        assert!(is_applied || value_of(&answer) == Some(&b"old"[..]), "the leader still serves the old one");
+        assert!(is_applied || value_of(&answer) == Some(&b"old"[..]), "the follower is ahead of the leader");
         cluster.turn();
     }
-    assert!(was_ahead, "followers' disks were faster");
+    assert!(was_ahead, "the entry should commit before the leader applies it");
 }
 
 #[test]
-fn a_follower_that_is_cut_off_says_how_old_it_is() {
+fn partitioned_follower_rejects_stale_read_and_reports_its_age() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -231,19 +238,19 @@ fn a_follower_that_is_cut_off_says_how_old_it_is() {
     let alone = others(leader)[0];
     cluster.isolated.insert(alone);
     let began = cluster.now;
-    assert!(matches!(cluster.ask(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_))));
-    assert_eq!(cluster.now, began, "it was heard of a moment ago");
+    assert!(matches!(cluster.request(alone, get(S1, b"a", stale(200))), Answer::Value(Some(_))));
+    assert_eq!(cluster.now, began, "a fresh follower should respond immediately");
     cluster.run(150);
-    let answer = cluster.ask(alone, get(S1, b"a", stale(200)));
+    let answer = cluster.request(alone, get(S1, b"a", stale(200)));
     let Answer::Refused(Refusal::TooStale { age: Some(age) }) = answer else { panic!("{answer:?}") };
     let since_cut = Duration::from_nanos(cluster.now - began);
     let most = since_cut + Duration::from_millis(100);
     assert!(since_cut <= age && age <= most, "{age:?} old, cut off for {since_cut:?}");
-    assert!(matches!(cluster.ask(alone, get(S1, b"a", Consistency::ANY_AGE)), Answer::Value(Some(_))));
+    assert!(matches!(cluster.request(alone, get(S1, b"a", Consistency::ANY_AGE)), Answer::Value(Some(_))));
 }
 
 #[test]
-fn a_quiet_follower_asks_before_it_serves_a_stale_read() {
+fn quiescent_follower_requests_read_index_for_stale_read() {
     let mut cluster = one_shard();
     let leader = cluster.await_leader(S1);
     cluster.put(leader, S1, b"a", b"1");
@@ -251,7 +258,7 @@ fn a_quiet_follower_asks_before_it_serves_a_stale_read() {
     cluster.run_until("quiet", quiet);
     cluster.run(1000);
     let began = cluster.now;
-    let answer = cluster.ask(others(leader)[0], get(S1, b"a", stale(50)));
+    let answer = cluster.request(others(leader)[0], get(S1, b"a", stale(50)));
     assert_eq!(value_of(&answer), Some(&b"1"[..]));
     let took = (cluster.now - began) / MS;
     assert!((2..=10).contains(&took), "{took} ms for two rounds");
@@ -261,7 +268,7 @@ fn a_quiet_follower_asks_before_it_serves_a_stale_read() {
 /// A quiesced leader's core continues to send heartbeats. They prove nothing about freshness, because that core cannot
 /// know whether another leader has been elected.
 #[test]
-fn the_beats_of_a_quiet_leaders_core_vouch_for_nothing() {
+fn core_heartbeats_of_quiescent_leader_do_not_prove_freshness() {
     let mut cluster = Cluster::of_five();
     let old = cluster.await_leader(S1);
     cluster.put(old, S1, b"a", b"old");
@@ -277,7 +284,11 @@ fn the_beats_of_a_quiet_leaders_core_vouch_for_nothing() {
     cluster.run_until("a new leader", |cluster| rest(cluster).is_some());
     cluster.put(rest(&cluster).unwrap(), S1, b"a", b"new");
     cluster.run(200);
-    assert_eq!(cluster.nodes[follower].multi.quiet_replicas(), 1, "its leader's core heartbeats");
-    let answer = cluster.ask(follower, get(S1, b"a", stale(100)));
+    assert_eq!(
+        cluster.nodes[follower].multi.quiet_replicas(),
+        1,
+        "core heartbeats should keep the follower quiescent"
+    );
+    let answer = cluster.request(follower, get(S1, b"a", stale(100)));
     assert!(matches!(answer, Answer::Refused(Refusal::TooStale { .. })), "{answer:?}");
 }

@@ -33,20 +33,20 @@ fn assert_repaired(cluster: &mut Cluster, node: usize) {
 }
 
 #[test]
-fn a_leader_with_wrong_rows_serves_none_and_is_replaced() {
+fn corrupt_leader_serves_no_reads_and_is_repaired() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let leader = cluster.await_leader(S1);
         fill(&mut cluster, leader, 5);
         cluster.nodes[leader].multi.record_damage(S1, "its rows differ".into());
         assert!(cluster.nodes[leader].multi.status(S1).unwrap().fault.unwrap().contains("its rows differ"));
-        let answer = cluster.ask(leader, get(S1, b"k0", Consistency::ANY_AGE));
+        let answer = cluster.request(leader, get(S1, b"k0", Consistency::ANY_AGE));
         assert_eq!(answer, Answer::Refused(Refusal::NoSuchShard { shard: S1 }));
         assert_repaired(&mut cluster, leader);
     }
 }
 
 #[test]
-fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
+fn corrupt_follower_counts_toward_quorum_and_keeps_term_vote_and_log() {
     let mut cluster = Cluster::supporting(3, 1);
     let leader = cluster.await_leader(S1);
     let [damaged, other] = others(leader);
@@ -56,7 +56,7 @@ fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
     cluster.held.clear();
     cluster.run(1000);
     let kept = |cluster: &Cluster| {
-        cluster.nodes[damaged].multi.raft(S1).map(|it| (it.id(), it.durable_ballot(), it.last_mark()))
+        cluster.nodes[damaged].multi.raft(S1).map(|raft| (raft.id(), raft.durable_ballot(), raft.last_mark()))
     };
     let before = kept(&cluster);
     assert_repaired(&mut cluster, damaged);
@@ -65,7 +65,7 @@ fn a_damaged_follower_counts_for_the_majority_and_keeps_term_vote_and_log() {
 }
 
 #[test]
-fn a_replica_that_waits_for_its_repair_holds_a_bounded_log() {
+fn replica_awaiting_repair_holds_bounded_log() {
     let mut cluster = Cluster::new(ShardConfig { core_log_bytes_max: 8 << 20, ..ShardConfig::default() }, 1);
     let leader = cluster.await_leader(S1);
     let [damaged, _] = others(leader);
@@ -76,7 +76,7 @@ fn a_replica_that_waits_for_its_repair_holds_a_bounded_log() {
 }
 
 #[test]
-fn a_leader_whose_snapshot_has_rotted_saves_a_new_one() {
+fn leader_with_corrupt_snapshot_saves_a_new_one() {
     let mut cluster = small_logs();
     let leader = cluster.await_leader(S1);
     let [laggard, _] = others(leader);
@@ -94,7 +94,7 @@ fn a_leader_whose_snapshot_has_rotted_saves_a_new_one() {
 }
 
 #[test]
-fn a_follower_is_reported_only_if_it_has_lost_what_it_acknowledged() {
+fn follower_is_reported_only_if_it_lost_acknowledged_entries() {
     for has_lost in [false, true] {
         let mut cluster = one_shard();
         let leader = cluster.await_leader(S1);
@@ -110,12 +110,15 @@ fn a_follower_is_reported_only_if_it_has_lost_what_it_acknowledged() {
         fill(&mut cluster, leader, 5);
         cluster.run(1000);
         cluster.assert_equal_states(S1);
-        assert_eq!(cluster.nodes[leader].forgetful, Vec::from_iter(has_lost.then(|| addr(follower))));
+        assert_eq!(
+            cluster.nodes[leader].followers_with_lost_entries,
+            Vec::from_iter(has_lost.then(|| addr(follower)))
+        );
     }
 }
 
 #[test]
-fn the_last_sound_voters_leave_only_after_the_repair() {
+fn last_healthy_voters_are_removed_only_after_repair() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let leader = cluster.await_leader(S1);
         let [damaged, other] = others(leader);
@@ -133,7 +136,7 @@ fn the_last_sound_voters_leave_only_after_the_repair() {
 }
 
 #[test]
-fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
+fn change_leaving_only_corrupt_voter_is_rejected_until_repair() {
     let mut cluster = Cluster::supporting(3, 1);
     let leader = cluster.await_leader(S1);
     let [damaged, other] = others(leader);
@@ -144,7 +147,7 @@ fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
     run(&mut cluster, 10);
     let changes = vec![seat(leader, Seat::Vacant), seat(other, Seat::Vacant)];
     let change = Request::ChangeMembers { shard: S1, changes, force: true };
-    let answer = cluster.ask(leader, change.clone());
+    let answer = cluster.request(leader, change.clone());
     let Answer::Refused(Refusal::BadChange { reason }) = &answer else { panic!("{answer:?}") };
     assert!(reason.contains("only damaged voters would remain"), "{reason}");
     cluster.put(leader, S1, b"key", b"later");
@@ -161,7 +164,7 @@ fn a_change_that_leaves_only_a_damaged_voter_is_rejected() {
 /// Combined seed 1798858843806 found this. The replica stayed forever, and kept other shards with its keys off its
 /// node.
 #[test]
-fn a_damaged_former_leader_leaves_although_it_cannot_apply_its_proposals() {
+fn corrupt_former_leader_is_destroyed_despite_unapplied_proposals() {
     for mut cluster in [one_shard(), Cluster::supporting(3, 1)] {
         let damaged = cluster.await_leader(S1);
         fill(&mut cluster, damaged, 5);

@@ -31,10 +31,11 @@ fn short_lived(handles: u64) -> Vec<Request> {
 }
 
 /// Sends all requests to the shard's leader at once, and waits for their responses.
-fn ask_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
+fn request_all(cluster: &mut Cluster, requests: &[Request]) -> Vec<Answer> {
     let leader = cluster.await_leader(requests[0].shard());
     let ids: Vec<_> = requests.iter().map(|request| cluster.submit(leader, request.clone())).collect();
-    cluster.run_until("answers", |it| ids.iter().all(|id| it.nodes[leader].answers.contains_key(id)));
+    cluster
+        .run_until("answers", |cluster| ids.iter().all(|id| cluster.nodes[leader].answers.contains_key(id)));
     ids.iter().map(|id| cluster.nodes[leader].answers.remove(id).unwrap()).collect()
 }
 
@@ -78,9 +79,9 @@ fn snapshot_versions(cluster: &Cluster) -> Vec<u8> {
 }
 
 /// A state machine with files that was written for an earlier release, and expects at most 65 KiB of results.
-struct Released(MemoryStore);
+struct OlderStore(MemoryStore);
 
-impl StateMachine for Released {
+impl StateMachine for OlderStore {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.0.check(payload, range)
     }
@@ -115,17 +116,17 @@ impl StateMachine for Released {
 }
 
 #[test]
-fn a_machine_of_an_earlier_release_is_given_no_more_results_than_it_was_promised() {
+fn machine_from_earlier_release_gets_at_most_65_kib_of_results() {
     let mut cluster = Cluster::alone(1);
     let mut multi = MultiRaft::new(cluster.nodes[0].addr, cluster.config.clone(), 1, 7);
     multi.bootstrap(
         cluster.now,
         cluster.map.get(S1).unwrap().clone(),
-        Box::new(Released(MemoryStore::new())),
+        Box::new(OlderStore(MemoryStore::new())),
     );
     cluster.nodes[0].multi = multi;
     let mut cluster = upgraded(cluster);
-    ask_all(&mut cluster, &short_lived(3000));
+    request_all(&mut cluster, &short_lived(3000));
     for _ in 0..2 {
         cluster.nodes[0].multi.free_bases(&[S1]);
         cluster.run(50);
@@ -134,28 +135,28 @@ fn a_machine_of_an_earlier_release_is_given_no_more_results_than_it_was_promised
 }
 
 #[test]
-fn four_thousand_open_additions_outlive_two_leaders() {
+fn four_thousand_unacknowledged_results_survive_two_leader_changes() {
     let mut cluster = upgraded(Cluster::of_five());
     let requests = open_additions();
-    let first = ask_all(&mut cluster, &requests);
+    let first = request_all(&mut cluster, &requests);
     assert!(first.iter().all(is_done));
     for _ in 0..2 {
         let leader = cluster.await_leader(S1);
         cluster.isolated.insert(leader);
-        let again = ask_all(&mut cluster, &requests);
+        let again = request_all(&mut cluster, &requests);
         assert_eq!(first.iter().zip(&again).filter(|(first, again)| first != again).count(), 0);
     }
     assert_eq!(count(&mut cluster), 4000);
 }
 
 #[test]
-fn the_memory_of_short_lived_handles_comes_back_in_an_idle_shard() {
+fn idle_shard_frees_memory_of_expired_sessions() {
     let mut cluster = upgraded(crate::one_shard());
     let requests = short_lived(1400);
     limit(&mut cluster, |_| {});
-    assert!(ask_all(&mut cluster, &requests).iter().all(is_done));
+    assert!(request_all(&mut cluster, &requests).iter().all(is_done));
     cluster.run(EXPIRE_AFTER_MS - 500);
-    assert!(ask_all(&mut cluster, &requests).iter().all(is_done), "none expires early");
+    assert!(request_all(&mut cluster, &requests).iter().all(is_done), "none expires early");
     cluster.run(400);
     let counted = session_bytes(&cluster).iter().sum::<usize>() as i64;
     let held = HELD.get();
@@ -164,64 +165,80 @@ fn the_memory_of_short_lived_handles_comes_back_in_an_idle_shard() {
     let freed = held - HELD.get();
     assert!(counted > 3 * 1400 * 100, "{counted} bytes were counted");
     // Less is freed than was counted, because the count includes allocator overhead and the logs have grown since.
-    assert!((counted / 3..counted).contains(&freed), "{freed} bytes came back of {counted}");
+    assert!((counted / 3..counted).contains(&freed), "{freed} of {counted} bytes were freed");
 
     let last = |cluster: &Cluster| cluster.nodes[0].multi.status(S1).unwrap().last;
     let before = last(&cluster);
     cluster.run(3 * EXPIRE_AFTER_MS);
     assert_eq!(last(&cluster), before, "a shard without sessions writes nothing");
-    assert!(ask_all(&mut cluster, &requests).iter().all(is_forgotten));
+    assert!(request_all(&mut cluster, &requests).iter().all(is_forgotten));
     assert_eq!(count(&mut cluster), 1400);
     cluster.run(100);
     cluster.assert_equal_states(S1);
 }
 
 #[test]
-fn a_full_table_refuses_alike_on_all_replicas_until_sessions_expire() {
+fn full_session_table_rejects_identically_on_all_replicas_until_expiry() {
     let mut cluster = upgraded(crate::one_shard());
     let requests = short_lived(1000);
     limit(&mut cluster, |limits| limits.shard_bytes_max = 64 << 10);
-    let answers = ask_all(&mut cluster, &requests);
+    let answers = request_all(&mut cluster, &requests);
     let done = answers.iter().take_while(|answer| is_done(answer)).count();
     assert!((100..500).contains(&done) && answers[done..].iter().all(|answer| *answer == BUSY), "{done}");
     let leader = cluster.await_leader(S1);
     let proposals = cluster.nodes[leader].multi.stats().proposals;
-    assert_eq!(ask_all(&mut cluster, &requests), answers);
-    assert_eq!(cluster.nodes[leader].multi.stats().proposals, proposals, "refusals take no log");
-    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]), "it frees what it takes");
+    assert_eq!(request_all(&mut cluster, &requests), answers);
+    assert_eq!(
+        cluster.nodes[leader].multi.stats().proposals,
+        proposals,
+        "rejected writes must not be proposed"
+    );
+    assert!(
+        is_done(&request_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]),
+        "a write that frees an earlier result is admitted"
+    );
     cluster.run(2 * EXPIRE_AFTER_MS + 100);
-    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 999, 3000, 3000)])[0]));
+    assert!(is_done(&request_all(&mut cluster, &[addition(S1, 999, 3000, 3000)])[0]));
     assert_eq!(count(&mut cluster), done + 2);
     cluster.run(100);
     cluster.assert_equal_states(S1);
 }
 
 #[test]
-fn the_tables_of_a_core_share_a_budget() {
+fn session_tables_of_one_core_share_a_budget() {
     let mut cluster = upgraded(Cluster::alone(2));
     limit(&mut cluster, |limits| limits.core_bytes_max = 64 << 10);
-    assert!(ask_all(&mut cluster, &short_lived(300)).iter().all(is_done));
+    assert!(request_all(&mut cluster, &short_lived(300)).iter().all(is_done));
     let elsewhere = [addition(ShardId(2), 1, 5000, 5000)];
-    assert_eq!(ask_all(&mut cluster, &elsewhere), [BUSY]);
+    assert_eq!(request_all(&mut cluster, &elsewhere), [BUSY]);
     assert!(matches!(cluster.put(0, S1, b"b", b"plain"), Answer::Written { .. }));
-    assert!(is_done(&ask_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]), "it frees what it takes");
+    assert!(
+        is_done(&request_all(&mut cluster, &[addition(S1, 1, 2000, 2000)])[0]),
+        "a write that frees an earlier result is admitted"
+    );
     cluster.run(2 * EXPIRE_AFTER_MS + 100);
-    assert!(is_done(&ask_all(&mut cluster, &elsewhere)[0]));
+    assert!(is_done(&request_all(&mut cluster, &elsewhere)[0]));
 }
 
 /// A shard must use the older entry and snapshot formats until session expiry is allowed. After that it switches to the
 /// new ones, and keeps them after a restart.
 #[test]
-fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_back() {
+fn shard_uses_older_formats_until_expiry_is_allowed_and_never_reverts() {
     let mut cluster = crate::small_logs();
     let requests = open_additions();
     limit(&mut cluster, |_| {});
-    ask_all(&mut cluster, &requests[..100]);
+    request_all(&mut cluster, &requests[..100]);
     cluster.run(3 * EXPIRE_AFTER_MS);
     let entries = &cluster.nodes[0].disk[&S1].entries;
-    assert!(entries.len() > 100 && entries.iter().all(|it| it.kind != EntryKind::Admin && it.version <= 2));
-    ask_all(&mut cluster, &requests);
-    assert!(ask_all(&mut cluster, &requests).iter().any(is_forgotten), "as the older release has");
+    assert!(
+        entries.len() > 100
+            && entries.iter().all(|entry| entry.kind != EntryKind::Admin && entry.version <= 2)
+    );
+    request_all(&mut cluster, &requests);
+    assert!(
+        request_all(&mut cluster, &requests).iter().any(is_forgotten),
+        "the older format should forget results"
+    );
     cluster.run(100);
     assert_eq!(snapshot_versions(&cluster), [3; 3]);
 
@@ -238,29 +255,31 @@ fn a_shard_keeps_the_older_formats_until_all_nodes_know_expiry_and_never_goes_ba
     }
     limit(&mut cluster, |_| {});
     let requests = Vec::from_iter((5001..9000).map(|number| addition(S1, 9, number, 5001)));
-    let answers = ask_all(&mut cluster, &requests);
-    assert!(answers.iter().all(is_done) && ask_all(&mut cluster, &requests) == answers);
+    let answers = request_all(&mut cluster, &requests);
+    assert!(answers.iter().all(is_done) && request_all(&mut cluster, &requests) == answers);
     cluster.run(2 * EXPIRE_AFTER_MS + 100);
     assert_eq!(session_bytes(&cluster), [0; 3]);
 }
 
 #[test]
-fn a_table_of_megabytes_reaches_a_follower_by_a_snapshot_and_causes_no_further_snapshots() {
+fn large_session_table_is_sent_in_snapshot_and_causes_no_further_snapshots() {
     let mut cluster = upgraded(crate::small_logs());
     let leader = cluster.await_leader(S1);
     let away = crate::others(leader)[0];
     cluster.isolated.insert(away);
     let mut batch = WriteBatch::new();
-    (0..ADDITIONS_MAX).for_each(|_| _ = batch.add("a", 1));
+    for _ in 0..ADDITIONS_MAX {
+        batch.add("a", 1);
+    }
     let command = encode(&batch, 1).unwrap();
     let (head, payload) = CommandHead::split(&command).unwrap();
     for number in 1..=160 {
         let head = CommandHead { stamp: Some(Stamp { handle: 1, number, lowest_open: 1 }), ..head };
-        assert!(is_done(&cluster.ask(leader, Request::Write { shard: S1, command: head.join(payload) })));
+        assert!(is_done(&cluster.request(leader, Request::Write { shard: S1, command: head.join(payload) })));
     }
     cluster.isolated.clear();
     let bytes = cluster.nodes[leader].multi.session_bytes();
-    cluster.run_until("the follower has all", |it| session_bytes(it) == [bytes; 3]);
+    cluster.run_until("the follower has all sessions", |cluster| session_bytes(cluster) == [bytes; 3]);
     cluster.run(100);
     assert!(bytes > 1 << 20 && cluster.nodes[away].multi.stats().installs > 0, "{bytes}");
     cluster.assert_equal_states(S1);

@@ -7,7 +7,7 @@ use floe_shard::*;
 
 /// Readers keep the previous version of the map, so everything that an update copies stays allocated.
 #[test]
-fn learning_one_shard_copies_a_sliver_of_a_map_that_readers_hold() {
+fn updating_one_shard_copies_little_of_a_shared_map() {
     const SHARDS: u32 = 100_000;
     let whole = pre_split(&[NodeId(1)], 1, 1).remove(0);
     let bound =
@@ -33,17 +33,17 @@ fn learning_one_shard_copies_a_sliver_of_a_map_that_readers_hold() {
 /// Shards mostly split at first, and mostly merge later. The map learns of the changes in random order, and of some of
 /// them twice.
 #[test]
-fn a_map_covers_every_key_once_through_splits_and_merges() {
+fn map_covers_every_key_once_through_splits_and_merges() {
     let bound = |at: usize| Bytes::from(format!("{:02} alike {at:04}", at / 30));
     for seed in 0..10 {
         let mut random = Random(seed);
         let mut shards = pre_split(&[NodeId(1)], 1, 1);
         let mut map = ShardMap::new(shards.clone());
-        let mut news = Vec::new();
-        let mut over = Vec::new();
+        let mut updates = Vec::new();
+        let mut merged_away = Vec::new();
         for step in 0..3000 {
             let key = bound(random.below(3000));
-            let at = shards.partition_point(|it| it.range.start <= key) - 1;
+            let at = shards.partition_point(|shard| shard.range.start <= key) - 1;
             if random.below(3000) > step && shards[at].range.start != key {
                 shards[at].epoch.range += 1;
                 let range =
@@ -52,29 +52,39 @@ fn a_map_covers_every_key_once_through_splits_and_merges() {
                     at + 1,
                     Descriptor { shard: ShardId(step as u64 + 2), range, ..shards[at].clone() },
                 );
-                news.extend_from_slice(&shards[at..at + 2]);
+                updates.extend_from_slice(&shards[at..at + 2]);
             } else if at > 0 {
                 let right = shards.remove(at);
                 let left = &mut shards[at - 1];
                 left.range.end = right.range.end;
                 left.epoch.range = left.epoch.range.max(right.epoch.range) + 1;
-                news.push(left.clone());
-                over.push(right.shard);
+                updates.push(left.clone());
+                merged_away.push(right.shard);
             }
-            map.learn(&news[random.below(news.len())]);
+            map.learn(&updates[random.below(updates.len())]);
             let all = Vec::from_iter(map.iter());
-            assert_eq!((map.len(), map.has_gaps()), (all.len(), all.iter().any(|it| it.epoch.range == 0)));
+            assert_eq!(
+                (map.len(), map.has_gaps()),
+                (all.len(), all.iter().any(|shard| shard.epoch.range == 0))
+            );
             assert!(
-                all.iter().zip(all.iter().cycle().skip(1)).all(|(it, next)| it.range.end == next.range.start)
+                all.iter()
+                    .zip(all.iter().cycle().skip(1))
+                    .all(|(shard, next)| shard.range.end == next.range.start)
             );
             if step % 100 == 99 {
-                shards.iter().for_each(|it| _ = map.learn(it));
+                for shard in &shards {
+                    map.learn(shard);
+                }
                 assert!(map.iter().eq(&shards), "seed {seed}, step {step}");
                 assert!(
-                    shards.iter().all(|it| [map.get(it.shard), map.locate(&it.range.start)] == [Some(it); 2])
+                    shards
+                        .iter()
+                        .all(|shard| [map.get(shard.shard), map.locate(&shard.range.start)]
+                            == [Some(shard); 2])
                 );
-                assert!(over.iter().all(|&shard| map.get(shard).is_none()));
-                news.drain(..news.len() / 2);
+                assert!(merged_away.iter().all(|&shard| map.get(shard).is_none()));
+                updates.drain(..updates.len() / 2);
             }
         }
     }

@@ -27,7 +27,7 @@ fn entries_on_all(cluster: &Cluster, buffer: &Bytes) -> [usize; 3] {
 }
 
 #[test]
-fn an_idle_shard_keeps_no_shared_buffer() {
+fn idle_shard_pins_no_shared_buffer() {
     let mut cluster = idle_cluster(3, 1);
     let leader = cluster.await_leader(S1);
     let buffer = submit_slice(&mut cluster, leader);
@@ -37,7 +37,7 @@ fn an_idle_shard_keeps_no_shared_buffer() {
 }
 
 #[test]
-fn a_shard_that_never_rests_copies_late_and_keeps_no_shared_buffer_for_a_dead_follower() {
+fn busy_shard_with_dead_follower_detaches_old_entries_lazily() {
     let mut cluster = idle_cluster(3, 1);
     let leader = cluster.await_leader(S1);
     cluster.isolated.insert((leader + 1) % 3);
@@ -47,7 +47,9 @@ fn a_shard_that_never_rests_copies_late_and_keeps_no_shared_buffer_for_a_dead_fo
         cluster.run(1);
     }
     for node in [leader, (leader + 2) % 3] {
-        let kept = |buffers: &[Bytes]| buffers.iter().map(|it| entries_in(&cluster, node, it)).sum::<usize>();
+        let kept = |buffers: &[Bytes]| {
+            buffers.iter().map(|buffer| entries_in(&cluster, node, buffer)).sum::<usize>()
+        };
         let raft = cluster.nodes[node].multi.raft(S1).unwrap();
         let unapplied = (raft.last_mark().index - raft.applied_index()) as usize;
         assert_eq!(kept(&buffers[..100]), 0, "node {node}");
@@ -56,7 +58,7 @@ fn a_shard_that_never_rests_copies_late_and_keeps_no_shared_buffer_for_a_dead_fo
 }
 
 #[test]
-fn a_leader_that_loses_its_quorum_keeps_no_shared_buffer() {
+fn leader_that_loses_quorum_pins_no_shared_buffer() {
     let mut cluster = idle_cluster(3, 1);
     let leader = cluster.await_leader(S1);
     cluster.isolated.insert(leader);

@@ -11,27 +11,27 @@ use floe_shard::output::{LogWrite, Output};
 use floe_shard::*;
 use std::sync::{Arc, Mutex};
 
-const NAMES_FILES: &[u8] = b"names files";
+const FILE_REFERENCES: &[u8] = b"names files";
 const CHUNK: usize = 4096;
 
 type Calls = Arc<Mutex<Vec<&'static str>>>;
 
 /// A state machine with files that records the calls that it receives.
 #[derive(Default)]
-pub struct Filing {
+pub struct StagingStore {
     rows: MemoryStore,
     calls: Calls,
     /// The snapshot bytes that have been staged.
-    taken: Arc<Mutex<Vec<u8>>>,
+    staged: Arc<Mutex<Vec<u8>>>,
     /// The size that the machine reports.
     pub size_bytes: u64,
 }
 
 fn record(calls: &Calls, call: &'static str) {
-    calls.lock().expect("nobody panics with it").push(call);
+    calls.lock().expect("the lock is not poisoned").push(call);
 }
 
-impl StateMachine for Filing {
+impl StateMachine for StagingStore {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.rows.check(payload, range)
     }
@@ -48,17 +48,17 @@ impl StateMachine for Filing {
         true
     }
     fn flush(&mut self, _: &DumpHead) -> Option<Box<dyn Dump>> {
-        Some(Box::new(Bytes::from_static(NAMES_FILES)))
+        Some(Box::new(Bytes::from_static(FILE_REFERENCES)))
     }
     fn stage(&mut self) -> Box<dyn Stage> {
         record(&self.calls, "stage");
-        Box::new(Parts(self.taken.clone()))
+        Box::new(ChunkStage(self.staged.clone()))
     }
     fn unstage(&mut self) {
         record(&self.calls, "unstage");
     }
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        assert_eq!(snapshot, NAMES_FILES);
+        assert_eq!(snapshot, FILE_REFERENCES);
         record(&self.calls, "restore");
         Ok(())
     }
@@ -73,19 +73,19 @@ impl StateMachine for Filing {
     }
 }
 
-struct Parts(Arc<Mutex<Vec<u8>>>);
+struct ChunkStage(Arc<Mutex<Vec<u8>>>);
 
-impl Stage for Parts {
-    fn take(&mut self, part: Bytes) -> Job {
-        let taken = self.0.clone();
+impl Stage for ChunkStage {
+    fn take(&mut self, chunk: Bytes) -> Job {
+        let staged = self.0.clone();
         Box::new(move || {
-            taken.lock().expect("nobody panics with it").extend_from_slice(&part);
+            staged.lock().expect("the lock is not poisoned").extend_from_slice(&chunk);
             Ok(JobDone::Done)
         })
     }
     fn finish(&mut self, head: &DumpHead) -> Job {
         assert_eq!(head.mark, OFFERED);
-        Box::new(|| Ok(JobDone::Staged(Bytes::from_static(NAMES_FILES))))
+        Box::new(|| Ok(JobDone::Staged(Bytes::from_static(FILE_REFERENCES))))
     }
 }
 
@@ -96,7 +96,7 @@ struct Follower {
     multi: MultiRaft,
     descriptor: Descriptor,
     calls: Calls,
-    taken: Arc<Mutex<Vec<u8>>>,
+    staged: Arc<Mutex<Vec<u8>>>,
     /// The snapshot's file.
     file: Bytes,
     /// The offsets and lengths of the chunks that the follower has requested.
@@ -109,16 +109,17 @@ impl Follower {
         let config = ShardConfig { dump_chunk_bytes: CHUNK as u32, ..ShardConfig::default() };
         let mut multi = MultiRaft::new(addr(1), config, 1, 7);
         let descriptor = pre_split(&[0, 1, 2].map(|node| addr(node).node), 1, 3).remove(0);
-        let machine = Filing::default();
+        let machine = StagingStore::default();
         let calls = machine.calls.clone();
-        let taken = machine.taken.clone();
+        let staged = machine.staged.clone();
         multi.bootstrap(0, descriptor.clone(), Box::new(machine));
         for node in [0, 2] {
             multi.peer_up(0, addr(node).node, 1);
         }
         let file = snapshot_at(OFFERED, &descriptor);
-        let (pulled, stagings) = Default::default();
-        let mut follower = Self { multi, descriptor, calls, taken, file, pulled, stagings };
+
+        let mut follower =
+            Self { multi, descriptor, calls, staged, file, pulled: Vec::new(), stagings: Vec::new() };
         follower.turns();
         follower
     }
@@ -144,10 +145,10 @@ impl Follower {
     }
 
     fn replica(&self, node: usize) -> ReplicaId {
-        self.descriptor.replica_on(addr(node).node).expect("it has one").replica
+        self.descriptor.replica_on(addr(node).node).expect("the node has a replica").replica
     }
 
-    fn hear(&mut self, peer: usize, message: PeerMessage) -> Output {
+    fn deliver(&mut self, peer: usize, message: PeerMessage) -> Output {
         let batch = PeerBatch { messages: vec![message], ..PeerBatch::default() };
         self.multi.receive(0, addr(peer), batch);
         self.turns()
@@ -159,7 +160,7 @@ impl Follower {
         let to = self.replica(1);
         let len = self.file.len() as u64;
         let generation = 9;
-        self.hear(0, PeerMessage::DumpOffer { shard, from, to, term: 1, generation, mark: OFFERED, len });
+        self.deliver(0, PeerMessage::DumpOffer { shard, from, to, term: 1, generation, mark: OFFERED, len });
     }
 
     /// Delivers all chunks that the follower has requested.
@@ -169,20 +170,20 @@ impl Follower {
         let to = self.replica(1);
         for (offset, len) in std::mem::take(&mut self.pulled) {
             let data = self.file.slice(offset as usize..offset as usize + len as usize);
-            self.hear(0, PeerMessage::DumpChunk { shard, from, to, generation: 9, offset, data });
+            self.deliver(0, PeerMessage::DumpChunk { shard, from, to, generation: 9, offset, data });
         }
     }
 
     /// Runs the single pending job, which stages one part of the snapshot.
     fn run_staging(&mut self) -> Output {
-        assert_eq!(self.stagings.len(), 1, "one part at a time");
+        assert_eq!(self.stagings.len(), 1, "chunks are staged one at a time");
         let (token, job) = self.stagings.remove(0);
         self.multi.job_done(token, job());
         self.turns()
     }
 
     /// Receives the whole snapshot, and returns the generation under which it is saved.
-    fn take(&mut self) -> u64 {
+    fn receive_snapshot(&mut self) -> u64 {
         self.offer();
         assert_eq!(self.calls(), ["stage"]);
         loop {
@@ -194,17 +195,17 @@ impl Follower {
         }
     }
 
-    fn saved(&mut self, generation: u64, ok: Result<u64, String>) -> Output {
+    fn complete_save(&mut self, generation: u64, ok: Result<u64, String>) -> Output {
         self.multi.dump_saved(self.descriptor.shard, self.replica(1), generation, ok);
         self.turns()
     }
 
     fn calls(&self) -> Vec<&'static str> {
-        std::mem::take(&mut *self.calls.lock().expect("nobody panics with it"))
+        std::mem::take(&mut *self.calls.lock().expect("the lock is not poisoned"))
     }
 
-    fn taken(&self) -> Vec<u8> {
-        std::mem::take(&mut *self.taken.lock().expect("nobody panics with it"))
+    fn staged(&self) -> Vec<u8> {
+        std::mem::take(&mut *self.staged.lock().expect("the lock is not poisoned"))
     }
 }
 
@@ -221,11 +222,11 @@ fn snapshot_at(mark: Mark, descriptor: &Descriptor) -> Bytes {
 }
 
 #[test]
-fn a_staged_snapshot_is_installed_by_the_name_of_its_files() {
+fn staged_snapshot_is_installed_by_reference_to_its_files() {
     let mut follower = Follower::new();
-    let generation = follower.take();
-    assert_eq!(follower.taken(), body());
-    let out = follower.saved(generation, Ok(100));
+    let generation = follower.receive_snapshot();
+    assert_eq!(follower.staged(), body());
+    let out = follower.complete_save(generation, Ok(100));
     let installs =
         |write: &LogWrite| matches!(write, LogWrite::SnapshotInstall { mark, .. } if *mark == OFFERED);
     assert!(out.writes.iter().any(installs), "{:?}", out.writes);
@@ -234,36 +235,40 @@ fn a_staged_snapshot_is_installed_by_the_name_of_its_files() {
 }
 
 #[test]
-fn no_more_is_asked_for_than_the_disk_takes() {
+fn follower_pulls_chunks_only_as_fast_as_it_stages_them() {
     let mut follower = Follower::new();
     follower.offer();
     let chunk = CHUNK as u64;
     assert_eq!(follower.pulled, [(0, CHUNK as u32), (chunk, CHUNK as u32)]);
     follower.send_pulled();
-    assert_eq!(follower.pulled, [], "two parts are here, and none of them on the disk");
+    assert_eq!(follower.pulled, [], "no pull should be sent while two chunks are unstaged");
     for at in 2..6 {
         follower.run_staging();
-        assert_eq!(follower.pulled, [(at * chunk, CHUNK as u32)], "one is");
+        assert_eq!(
+            follower.pulled,
+            [(at * chunk, CHUNK as u32)],
+            "each staged chunk should allow one more pull"
+        );
         follower.send_pulled();
     }
 }
 
 #[test]
-fn a_disk_that_is_slow_is_no_leader_that_is_silent() {
+fn slow_staging_sends_keepalive_instead_of_timing_out() {
     let mut follower = Follower::new();
     follower.offer();
     follower.send_pulled();
     let timeout = 100 * ShardConfig::default().raft.election_timeout_max_ns;
     follower.multi.tick(timeout);
     follower.turns();
-    assert_eq!(follower.pulled, [(0, 0)], "the leader is told that it goes on");
+    assert_eq!(follower.pulled, [(0, 0)], "the follower should send a keepalive");
     follower.pulled.clear();
     follower.run_staging();
     assert_eq!(follower.pulled, [(2 * CHUNK as u64, CHUNK as u32)]);
 }
 
 #[test]
-fn what_can_not_be_put_into_files_is_given_up() {
+fn failed_staging_aborts_transfer_and_next_offer_is_accepted() {
     let mut follower = Follower::new();
     follower.offer();
     follower.send_pulled();
@@ -273,11 +278,11 @@ fn what_can_not_be_put_into_files_is_given_up() {
     assert_eq!(follower.calls(), ["stage", "unstage"]);
     // The next offer is still accepted.
     follower.pulled.clear();
-    follower.take();
+    follower.receive_snapshot();
 }
 
 #[test]
-fn a_part_of_a_snapshot_that_was_given_up_counts_for_no_other() {
+fn staging_result_of_aborted_transfer_is_ignored() {
     let mut follower = Follower::new();
     follower.offer();
     follower.send_pulled();
@@ -287,11 +292,15 @@ fn a_part_of_a_snapshot_that_was_given_up_counts_for_no_other() {
     follower.send_pulled();
     follower.multi.job_done(token, Ok(JobDone::Done));
     follower.turns();
-    assert_eq!((follower.stagings.len(), &follower.pulled[..]), (1, &[][..]), "its own first part waits");
+    assert_eq!(
+        (follower.stagings.len(), &follower.pulled[..]),
+        (1, &[][..]),
+        "the new transfer should still wait for its first chunk"
+    );
 }
 
 #[test]
-fn a_snapshot_with_a_byte_that_was_not_written_is_not_named() {
+fn staged_snapshot_with_bad_checksum_is_discarded() {
     let mut follower = Follower::new();
     let mut bytes = follower.file.to_vec();
     let at = bytes.len() / 2;
@@ -307,7 +316,7 @@ fn a_snapshot_with_a_byte_that_was_not_written_is_not_named() {
 }
 
 #[test]
-fn another_snapshot_than_the_one_that_was_offered_is_given_up_when_it_begins() {
+fn snapshot_that_differs_from_offer_is_rejected_at_its_header() {
     let mut follower = Follower::new();
     follower.file = snapshot_at(Mark::new(1, OFFERED.index + 1), &follower.descriptor);
     follower.offer();
@@ -316,25 +325,25 @@ fn another_snapshot_than_the_one_that_was_offered_is_given_up_when_it_begins() {
 }
 
 #[test]
-fn what_could_not_be_saved_is_given_up() {
+fn failed_save_discards_staged_snapshot_and_next_offer_is_accepted() {
     let mut follower = Follower::new();
-    let generation = follower.take();
-    let out = follower.saved(generation, Err("the disk is full".into()));
+    let generation = follower.receive_snapshot();
+    let out = follower.complete_save(generation, Err("the disk is full".into()));
     assert_eq!((follower.calls(), out.dump_removes.len()), (vec!["unstage"], 1));
     // The next offer is still accepted.
-    follower.take();
+    follower.receive_snapshot();
 }
 
 #[test]
-fn what_was_staged_for_a_leader_of_old_is_given_up() {
+fn snapshot_staged_from_deposed_leader_is_discarded() {
     let mut follower = Follower::new();
-    let generation = follower.take();
+    let generation = follower.receive_snapshot();
     let shard = follower.descriptor.shard;
     let epoch = follower.descriptor.epoch;
     let body = Body::Heartbeat { commit: 0, read_round: 0, stamp: LeaderStamp::default() };
     let message = Message { from: follower.replica(2), to: follower.replica(1), term: 2, body };
-    follower.hear(2, PeerMessage::Raft { shard, epoch, message });
-    let out = follower.saved(generation, Ok(100));
+    follower.deliver(2, PeerMessage::Raft { shard, epoch, message });
+    let out = follower.complete_save(generation, Ok(100));
     assert_eq!((follower.calls(), out.dump_removes.len()), (vec!["unstage"], 1));
     assert_eq!(follower.multi.stats().installs, 0);
 }

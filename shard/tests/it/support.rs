@@ -19,8 +19,9 @@ pub fn idle_cluster(members: usize, shards: u32) -> Cluster {
 fn await_idle(cluster: &mut Cluster) {
     let is_idle = |multi: &MultiRaft| multi.quiet_replicas() == multi.shards().count();
     cluster.run(100);
-    cluster
-        .run_until("idle", |it| it.now % (50 * MS) == 0 && it.nodes.iter().all(|node| is_idle(&node.multi)));
+    cluster.run_until("idle", |cluster| {
+        cluster.now % (50 * MS) == 0 && cluster.nodes.iter().all(|node| is_idle(&node.multi))
+    });
 }
 
 fn raft(cluster: &Cluster, node: usize, shard: ShardId) -> &Raft {
@@ -42,7 +43,7 @@ fn terms(cluster: &Cluster) -> Vec<Term> {
 
 /// Returns the number of per-group messages plus the number of times that a replica was stepped.
 fn cost(cluster: &Cluster) -> u64 {
-    cluster.nodes.iter().map(|node| node.words_sent + node.replica_turns).sum()
+    cluster.nodes.iter().map(|node| node.group_messages_sent + node.replica_turns).sum()
 }
 
 /// Returns a cluster with one idle shard, and the nodes of its leader and of two followers.
@@ -53,39 +54,44 @@ fn one_shard(members: usize) -> (Cluster, [usize; 3]) {
 }
 
 fn await_successor(cluster: &mut Cluster, of: usize) {
-    cluster
-        .run_until("another leader", |it| (0..it.nodes.len()).any(|node| node != of && it.leads(node, S1)));
+    cluster.run_until("another leader", |cluster| {
+        (0..cluster.nodes.len()).any(|node| node != of && cluster.leads(node, S1))
+    });
 }
 
 /// Runs the cluster, and checks after each turn that the deposed leader on `node` has no lease.
 fn run_without_lease(cluster: &mut Cluster, node: usize, ms: u64) {
     for _ in 0..ms {
         cluster.turn();
-        assert!(!has_lease(cluster, node, S1), "a leader that was replaced may read");
+        assert!(!has_lease(cluster, node, S1), "the deposed leader has a lease");
     }
 }
 
 #[test]
-fn idle_groups_cost_nothing_and_are_read_under_their_leases() {
+fn idle_groups_do_no_work_and_serve_reads_under_lease() {
     let mut cluster = idle_cluster(3, 200);
     let before = cost(&cluster);
     cluster.run(60_000);
-    assert_eq!(cost(&cluster), before, "in a minute");
-    let words = cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
+    assert_eq!(cost(&cluster), before, "idle groups did work");
+    let messages = cluster.nodes.iter().map(|node| node.group_messages_sent).sum::<u64>();
     for shard in shards(&cluster) {
         let leader = cluster.leader_of(shard).unwrap();
         let key = cluster.map.get(shard).unwrap().range.start.clone();
         let query = Query::Get { key };
         let consistency = Consistency::Linearizable;
         let id = cluster.submit(leader, Request::Read { shard, range_epoch: 1, query, consistency });
-        assert_eq!(cluster.nodes[leader].answers.get(&id), Some(&Answer::Value(None)), "at once");
+        assert_eq!(
+            cluster.nodes[leader].answers.get(&id),
+            Some(&Answer::Value(None)),
+            "the read is answered immediately"
+        );
     }
     cluster.run(100);
-    assert_eq!(cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>(), words);
+    assert_eq!(cluster.nodes.iter().map(|node| node.group_messages_sent).sum::<u64>(), messages);
 }
 
 #[test]
-fn a_write_takes_two_turns_of_the_leader_and_one_of_each_follower() {
+fn write_takes_two_leader_steps_and_one_step_per_follower() {
     let (mut cluster, nodes) = one_shard(3);
     let turns = |cluster: &Cluster| nodes.map(|node| cluster.nodes[node].replica_turns);
     let before = turns(&cluster);
@@ -96,29 +102,29 @@ fn a_write_takes_two_turns_of_the_leader_and_one_of_each_follower() {
 }
 
 #[test]
-fn a_write_takes_four_messages_and_its_commit_follows_later() {
+fn write_takes_four_messages_and_commit_index_is_sent_lazily() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
-    let words = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.words_sent).sum::<u64>();
-    let before = words(&cluster);
+    let messages = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.group_messages_sent).sum::<u64>();
+    let before = messages(&cluster);
     for _ in 0..10 {
         assert!(matches!(cluster.put(leader, S1, b"a", b"1"), Answer::Written { .. }));
     }
     cluster.run(5);
-    assert_eq!(words(&cluster) - before, 40);
+    assert_eq!(messages(&cluster) - before, 40);
     cluster.put(leader, S1, b"a", b"2");
-    let asked_at = cluster.now;
-    let answer = cluster.ask(follower, get(S1, b"a", Consistency::LinearizableLocal));
+    let read_at = cluster.now;
+    let answer = cluster.request(follower, get(S1, b"a", Consistency::LinearizableLocal));
     assert_eq!(
-        (value_of(&answer), cluster.now - asked_at < 5 * MS),
+        (value_of(&answer), cluster.now - read_at < 5 * MS),
         (Some(&b"2"[..]), true),
-        "a reader is told at once"
+        "a follower read should get the commit index immediately"
     );
     cluster.run(100);
     cluster.assert_equal_states(S1);
 }
 
 #[test]
-fn a_lapse_without_a_vote_changes_no_term_and_no_epoch() {
+fn support_lapse_without_vote_changes_no_term_or_epoch() {
     let mut cluster = idle_cluster(3, 100);
     let before = (terms(&cluster), cluster.nodes[0].multi.liveness().epochs);
     cluster.isolated.extend(0..3);
@@ -135,10 +141,14 @@ fn a_lapse_without_a_vote_changes_no_term_and_no_epoch() {
 }
 
 #[test]
-fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_first() {
+fn failover_of_ten_thousand_shards_is_balanced_and_prioritizes_waiting_callers() {
     let mut cluster = idle_cluster(3, 30_000);
     let orphans = Vec::from_iter(shards(&cluster).into_iter().filter(|&shard| cluster.leads(0, shard)));
-    assert!(orphans.len().abs_diff(10_000) < 100, "a new cluster begins even, not with {}", orphans.len());
+    assert!(
+        orphans.len().abs_diff(10_000) < 100,
+        "a new cluster should be balanced, but one node leads {}",
+        orphans.len()
+    );
     cluster.isolated.insert(0);
     let began = cluster.now;
     let wanted = orphans[orphans.len() - 10..].to_vec();
@@ -157,7 +167,7 @@ fn ten_thousand_leaderships_of_a_dead_node_spread_evenly_and_waiting_callers_go_
 }
 
 #[test]
-fn a_follower_that_is_parted_from_its_leader_alone_asks_ever_more_rarely() {
+fn follower_cut_off_only_from_leader_campaigns_with_backoff() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let term = raft(&cluster, leader, S1).term();
     cluster.cut_both_ways(leader, follower);
@@ -168,16 +178,16 @@ fn a_follower_that_is_parted_from_its_leader_alone_asks_ever_more_rarely() {
 }
 
 #[test]
-fn a_leader_whose_hand_over_comes_to_nothing_gets_a_lease_again() {
+fn leader_regains_lease_after_failed_transfer() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     cluster.held.insert((leader, follower));
-    let answer = cluster.ask(leader, Request::TransferLeadership { shard: S1, to: addr(follower).node });
+    let answer = cluster.request(leader, Request::TransferLeadership { shard: S1, to: addr(follower).node });
     assert_eq!(answer, Answer::Refused(Refusal::Busy(BusyReason::Transfer)));
     cluster.run_until("a lease", |cluster| has_lease(cluster, leader, S1));
 }
 
 #[test]
-fn a_long_entry_costs_no_election_and_leaves_no_longer_timeout_behind() {
+fn large_entry_causes_no_election_and_does_not_slow_later_failover() {
     let mut cluster = idle_cluster(3, 6);
     let leader = cluster.leader_of(S1).unwrap();
     let before = terms(&cluster);
@@ -186,9 +196,9 @@ fn a_long_entry_costs_no_election_and_leaves_no_longer_timeout_behind() {
     // First the leader is busy with the large entry. Then both followers are, while another write waits for them.
     cluster.nodes[leader].busy_until = cluster.now + 700 * MS;
     cluster.run_until("an answer", |cluster| cluster.nodes[leader].answers.contains_key(&id));
-    [1, 2]
-        .into_iter()
-        .for_each(|step| cluster.nodes[(leader + step) % 3].busy_until = cluster.now + 700 * MS);
+    for step in [1, 2] {
+        cluster.nodes[(leader + step) % 3].busy_until = cluster.now + 700 * MS;
+    }
     assert!(matches!(cluster.put(leader, S1, b"\0", b"1"), Answer::Written { .. }));
     await_idle(&mut cluster);
     assert_eq!(terms(&cluster), before);
@@ -200,7 +210,7 @@ fn a_long_entry_costs_no_election_and_leaves_no_longer_timeout_behind() {
 /// A peer sends unsolicited heartbeat responses (calls) for shards that do not exist here, and never acknowledges the
 /// releases that it gets in return. The list of pending releases must stay bounded.
 #[test]
-fn a_peer_that_calls_absent_replicas_and_never_answers_is_owed_few_releases() {
+fn releases_queued_for_calls_to_absent_replicas_are_bounded() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
@@ -212,8 +222,10 @@ fn a_peer_that_calls_absent_replicas_and_never_answers_is_owed_few_releases() {
         let mut released = std::collections::BTreeSet::new();
         for _ in 0..1000 {
             cluster.turn();
-            let heartbeats = cluster.support_network.iter().filter_map(|(.., it)| it.heartbeat.as_ref());
-            released.extend(heartbeats.flat_map(|it| &it.releases).map(|release| release.shard));
+            let heartbeats =
+                cluster.support_network.iter().filter_map(|sent| sent.message.heartbeat.as_ref());
+            released
+                .extend(heartbeats.flat_map(|heartbeat| &heartbeat.releases).map(|release| release.shard));
         }
         released.len()
     };
@@ -222,16 +234,16 @@ fn a_peer_that_calls_absent_replicas_and_never_answers_is_owed_few_releases() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "only time shows that replicas are looked at")]
-fn the_heartbeats_of_a_stalled_core_cost_the_same_at_any_number_of_replicas() {
+#[allow(clippy::disallowed_methods, reason = "only elapsed time shows whether replicas are visited")]
+fn heartbeat_cost_of_stalled_core_is_independent_of_replica_count() {
     let [few, many] = [100, 10_000].map(|shards| {
         let mut cluster = Cluster::alone(shards);
-        cluster.run_until("leaders", |it| it.nodes[0].multi.leaders() == shards as usize);
+        cluster.run_until("leaders", |cluster| cluster.nodes[0].multi.leaders() == shards as usize);
         cluster.run(2000);
         let mut now = cluster.now;
         let multi = &mut cluster.nodes[0].multi;
         multi.set_stalled(now, true, 3_600_000 * MS);
-        let rounds = (0..20).map(|_| {
+        let samples = (0..20).map(|_| {
             let began = std::time::Instant::now();
             for _ in 0..20 {
                 now += 30 * MS;
@@ -239,12 +251,12 @@ fn the_heartbeats_of_a_stalled_core_cost_the_same_at_any_number_of_replicas() {
             }
             began.elapsed()
         });
-        rounds.min().unwrap()
+        samples.min().unwrap()
     });
     assert!(many < 10 * few, "{few:?} and {many:?}");
 }
 
-fn the_shards_of_a_dead_node_elect() {
+fn shard_of_dead_node_elects_new_leader() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     // Wait until the initial timers of the new shard have expired.
     cluster.run(2000);
@@ -252,7 +264,7 @@ fn the_shards_of_a_dead_node_elect() {
     await_successor(&mut cluster, leader);
 }
 
-fn a_restarted_follower_of_an_idle_shard_is_fed() {
+fn restarted_follower_of_idle_shard_catches_up() {
     let (mut cluster, [leader, follower, other]) = one_shard(3);
     cluster.put(leader, S1, b"a", b"1");
     await_idle(&mut cluster);
@@ -263,21 +275,21 @@ fn a_restarted_follower_of_an_idle_shard_is_fed() {
     cluster.assert_equal_states(S1);
 }
 
-fn a_restarted_leader_holds_nobody() {
+fn followers_of_restarted_leader_elect_successor() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     // Otherwise the restarted leader's own pre-votes would release its followers.
-    cluster.beats_only.insert(leader);
+    cluster.heartbeats_only.insert(leader);
     cluster.restart(leader, false);
     await_successor(&mut cluster, leader);
 }
 
-fn a_deaf_leader_holds_nobody() {
+fn followers_of_leader_that_cannot_receive_elect_successor() {
     let (mut cluster, [leader, follower, other]) = one_shard(3);
     cluster.cut.extend([(follower, leader), (other, leader)]);
     await_successor(&mut cluster, leader);
 }
 
-fn a_leader_that_holds_a_minority_lets_it_go() {
+fn leader_supported_by_minority_releases_its_followers() {
     let (mut cluster, [leader, _, dead]) = one_shard(5);
     cluster.isolated.insert(dead);
     for step in [3, 4] {
@@ -292,40 +304,43 @@ fn break_leader(cluster: &mut Cluster, leader: usize) {
     cluster.nodes[leader].multi.set_wedged(now, true);
     cluster.turn();
     cluster.nodes[leader].multi.set_wedged(now, false);
-    cluster.beats_only.insert(leader);
+    cluster.heartbeats_only.insert(leader);
 }
 
-fn has_releases((.., message): &(usize, usize, SupportMessage)) -> bool {
+fn has_releases(message: &SupportMessage) -> bool {
     matches!(&message.heartbeat, Some(Heartbeat { releases, .. }) if !releases.is_empty())
 }
 
-fn a_lost_release_is_repeated() {
+fn lost_release_is_repeated() {
     let (mut cluster, [leader, ..]) = one_shard(3);
     break_leader(&mut cluster, leader);
-    cluster.run_until("a release", |cluster| cluster.support_network.iter().any(has_releases));
+    cluster.run_until("a release", |cluster| {
+        cluster.support_network.iter().any(|sent| has_releases(&sent.message))
+    });
     cluster.support_network.clear();
     await_successor(&mut cluster, leader);
 }
 
-fn a_late_append_ties_nobody_who_was_released() {
+fn late_append_does_not_tie_released_follower_again() {
     let (mut cluster, [leader, follower, other]) = one_shard(3);
     cluster.held.extend([(leader, follower), (leader, other)]);
     cluster.submit(leader, write(S1, b"a", b"1"));
     cluster.turn();
     break_leader(&mut cluster, leader);
     cluster.run(40);
-    (cluster.held, cluster.beats_only) = Default::default();
+    cluster.held.clear();
+    cluster.heartbeats_only.clear();
     cluster.turn();
-    cluster.beats_only.insert(leader);
+    cluster.heartbeats_only.insert(leader);
     await_successor(&mut cluster, leader);
 }
 
-fn a_removed_replica_that_misses_its_farewells_is_released() {
+fn removed_replica_that_misses_its_notices_is_released_and_destroyed() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     cluster.held.insert((leader, follower));
     let changes = vec![MemberChange { node: addr(follower).node, to: Seat::Vacant }];
     assert_eq!(
-        cluster.ask(leader, Request::ChangeMembers { shard: S1, changes, force: false }),
+        cluster.request(leader, Request::ChangeMembers { shard: S1, changes, force: false }),
         Answer::Done
     );
     cluster.run_until("destroyed", |cluster| cluster.nodes[follower].multi.raft(S1).is_none());
@@ -347,15 +362,15 @@ fn support_resumes_after_an_election(restarts: bool) {
     run_without_lease(&mut cluster, leader, 500);
 }
 
-fn a_lease_ends_with_the_epoch() {
+fn deposed_leader_gets_no_lease_from_new_support_epoch() {
     support_resumes_after_an_election(false);
 }
 
-fn a_lease_ends_with_the_boot() {
+fn deposed_leader_gets_no_lease_from_restarted_supporters() {
     support_resumes_after_an_election(true);
 }
 
-fn a_late_answer_gives_no_lease() {
+fn delayed_heartbeat_response_gives_no_lease() {
     let (mut cluster, [leader, follower, other]) = one_shard(3);
     cluster.support_held.insert((follower, leader));
     cluster.run(40);
@@ -366,27 +381,29 @@ fn a_late_answer_gives_no_lease() {
     run_without_lease(&mut cluster, leader, 100);
 }
 
-fn no_release_leaves_before_its_leaders_turn() {
+fn release_is_not_sent_before_leaders_turn() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
-    let row = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
-    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![row] });
+    let reply = GroupBeatReply { shard: S1, from, to, term: 9, read_round: 0, stamp: Default::default() };
+    let beat_reply = Some(BeatReply { boot_epoch: 1, groups: vec![reply] });
     let now = cluster.now + 30 * MS;
     let multi = &mut cluster.nodes[leader].multi;
     multi.receive(now, addr(follower), PeerBatch { beat_reply, ..PeerBatch::default() });
     let mut releases_at = |now, has_turn: bool| {
         multi.tick(now);
-        has_turn.then(|| multi.collect(now, &mut Output::default()));
+        if has_turn {
+            multi.collect(now, &mut Output::default());
+        }
         let mut sent = false;
-        multi.take_support(|_, message| sent |= has_releases(&(0, 0, message)));
+        multi.take_support(|_, message| sent |= has_releases(&message));
         sent
     };
-    assert!(!releases_at(now, false), "readers still have the grant");
+    assert!(!releases_at(now, false), "a release was sent while readers still had the lease");
     assert!(releases_at(now + 30 * MS, true));
 }
 
-fn support_is_that_of_the_core_that_answered() {
+fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let (mut cluster, [leader, follower, _]) = one_shard(3);
     let from = raft(&cluster, follower, S1).id();
     let to = raft(&cluster, leader, S1).id();
@@ -417,12 +434,12 @@ fn support_is_that_of_the_core_that_answered() {
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }
 
-fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
+fn leader_without_lease_validates_no_lock_and_resumes_no_pause() {
     use floe_shard::transaction::Span;
     use floe_shard::{LeaderReply, LeaderRequest};
     let (mut cluster, [leader, ..]) = one_shard(3);
     let mut ids = (1 << 40..).map(RequestId);
-    let mut ask = |cluster: &mut Cluster, request| {
+    let mut submit = |cluster: &mut Cluster, request| {
         let now = cluster.now;
         let multi = &mut cluster.nodes[leader].multi;
         multi
@@ -439,18 +456,20 @@ fn a_leader_without_a_lease_vouches_for_no_lock_and_no_pause() {
     let reader = 1;
     let span = Span::Key("a".into());
     let read = LeaderRequest::Read { reader, lock: None, span: span.clone(), limit: 1, reverse: false };
-    let Some(Event::Reply(_, LeaderReply::Page(page))) = ask(&mut cluster, read) else { panic!("no page") };
+    let Some(Event::Reply(_, LeaderReply::Page(page))) = submit(&mut cluster, read) else {
+        panic!("no page")
+    };
     let pause =
         LeaderRequest::Pause { spans: vec![span], limit_ns: 9_000 * MS, snapshot: 1, is_for_backup: false };
-    let Some(Event::Reply(_, LeaderReply::Paused(pause))) = ask(&mut cluster, pause) else {
+    let Some(Event::Reply(_, LeaderReply::Paused(pause))) = submit(&mut cluster, pause) else {
         panic!("no view")
     };
     let validate = LeaderRequest::Validate { reader, lock: page.lock };
-    assert!(matches!(ask(&mut cluster, validate.clone()), Some(Event::Reply(_, LeaderReply::Done))));
+    assert!(matches!(submit(&mut cluster, validate.clone()), Some(Event::Reply(_, LeaderReply::Done))));
     cluster.isolated.insert(leader);
-    cluster.run_until("the lease's end", |it| !has_lease(it, leader, S1));
-    assert!(ask(&mut cluster, validate).is_none());
-    assert!(ask(&mut cluster, LeaderRequest::Resume { pause, keeps_view: true }).is_none());
+    cluster.run_until("the lease's end", |cluster| !has_lease(cluster, leader, S1));
+    assert!(submit(&mut cluster, validate).is_none());
+    assert!(submit(&mut cluster, LeaderRequest::Resume { pause, keeps_view: true }).is_none());
 }
 
 /// Generates a test for each scenario, and one that checks that each scenario fails with each of its planted bugs.
@@ -473,18 +492,18 @@ macro_rules! scenarios {
 }
 
 scenarios! {
-    the_shards_of_a_dead_node_elect: NoLapsePass;
-    a_restarted_follower_of_an_idle_shard_is_fed: NoSettlePass;
-    a_restarted_leader_holds_nobody: Released(Planted::LeaderRestartIgnored);
-    a_deaf_leader_holds_nobody: AsksWhenDeaf;
-    a_leader_that_holds_a_minority_lets_it_go: NoCall;
-    a_lost_release_is_repeated: ReleaseOnce;
-    a_late_append_ties_nobody_who_was_released: TieAfterRelease;
-    a_removed_replica_that_misses_its_farewells_is_released: RemovedNotReleased;
-    a_lease_ends_with_the_epoch: SupportReused, VoteKeepsEpoch, StandKeepsEpoch;
-    a_lease_ends_with_the_boot: EpochOfFormerBoot;
-    a_late_answer_gives_no_lease: SupportFromReceipt;
-    no_release_leaves_before_its_leaders_turn: ReleaseBeforePublish;
-    support_is_that_of_the_core_that_answered: SupportByRoute;
-    a_leader_without_a_lease_vouches_for_no_lock_and_no_pause: ValidatedByOldLeader;
+    shard_of_dead_node_elects_new_leader: NoLapsePass;
+    restarted_follower_of_idle_shard_catches_up: NoSettlePass;
+    followers_of_restarted_leader_elect_successor: Released(Planted::LeaderRestartIgnored);
+    followers_of_leader_that_cannot_receive_elect_successor: AsksWhenDeaf;
+    leader_supported_by_minority_releases_its_followers: NoCall;
+    lost_release_is_repeated: ReleaseOnce;
+    late_append_does_not_tie_released_follower_again: TieAfterRelease;
+    removed_replica_that_misses_its_notices_is_released_and_destroyed: RemovedNotReleased;
+    deposed_leader_gets_no_lease_from_new_support_epoch: SupportReused, VoteKeepsEpoch, StandKeepsEpoch;
+    deposed_leader_gets_no_lease_from_restarted_supporters: EpochOfFormerBoot;
+    delayed_heartbeat_response_gives_no_lease: SupportFromReceipt;
+    release_is_not_sent_before_leaders_turn: ReleaseBeforePublish;
+    follower_is_confirmed_with_support_of_the_core_that_responded: SupportByRoute;
+    leader_without_lease_validates_no_lock_and_resumes_no_pause: ValidatedByOldLeader;
 }

@@ -21,7 +21,7 @@
 //! member lacks, so that a new leader can still send it.
 
 use super::log_budget::LogBudget;
-use super::schedule::{Reason, SaveState, Schedule};
+use super::schedule::{SnapshotReason, SnapshotSchedule};
 use crate::config::ShardConfig;
 use crate::group::{OwnRecord, Replica};
 use crate::ids::ShardId;
@@ -35,11 +35,11 @@ const RESET_BYTES_MAX: usize = 1 << 20;
 const BUSY_BYTES: usize = 128 << 10;
 /// The busy threshold is at most `flush_log_bytes` divided by this. With a small setting, the shard would otherwise
 /// be saved before it ever became busy.
-const BUSY_PART: usize = 32;
+const BUSY_DIVISOR: usize = 32;
 /// When all logs in memory exceed this size, every shard that is written counts as busy.
 const CROWDED_BYTES: usize = 4 << 20;
 /// That threshold is at most the core's log budget divided by this.
-const CROWDED_PART: usize = 4;
+const CROWDED_DIVISOR: usize = 4;
 /// The most shards that one pass copies forward. At one pass every 20 ms, ten thousand cold shards take less than a
 /// second.
 const RESETS_PER_PASS: usize = 256;
@@ -48,7 +48,7 @@ const RESET_BYTES_PER_PASS: usize = 4 << 20;
 /// An estimate of the fixed cost of a new base that needs no file, as an equivalent amount of WAL.
 const RESET_COST_BYTES: u64 = 8 << 10;
 
-impl Schedule {
+impl SnapshotSchedule {
     /// Copies these shards forward, or queues them for a snapshot first, up to the limits of one pass.
     pub(crate) fn free_bases(&mut self, pinning: &[ShardId], table: &mut ReplicaTable) {
         let now = table.now();
@@ -61,7 +61,9 @@ impl Schedule {
             if replica.work.own_records.iter().any(|record| matches!(record, OwnRecord::WithSnapshot(..))) {
                 continue;
             }
-            if let Some(copied) = replica.copyable_bytes().filter(|_| !replica.incoming.is_installing()) {
+            if let Some(copied) = replica.copyable_bytes()
+                && !replica.incoming.is_installing()
+            {
                 replica.save.is_copied = replica.save.unsaved_bytes > 0;
                 replica.write_reset(None);
                 table.touch(slot);
@@ -70,7 +72,7 @@ impl Schedule {
             } else {
                 replica.save.reset_after = true;
                 if !replica.incoming.is_installing() && replica.save.not_before <= now {
-                    self.want_for(Reason::PinsLog, slot, replica);
+                    self.request_for(SnapshotReason::PinsLog, slot, replica);
                 }
             }
             if resets == RESETS_PER_PASS || bytes >= RESET_BYTES_PER_PASS {
@@ -98,12 +100,14 @@ impl Replica {
     /// It should if it is small and has not been copied before, or if nothing was applied since the last snapshot,
     /// so that a new one would gain nothing.
     fn copyable_bytes(&self) -> Option<usize> {
-        let bytes_max = match self.save {
-            _ if !self.has_base_at_hand() => return None,
-            SaveState { unsaved_bytes: 0, .. } => usize::MAX,
-            SaveState { is_copied: true, .. } => return None,
-            _ => RESET_BYTES_MAX,
-        };
+        if !self.can_write_reset() {
+            return None;
+        }
+        let has_applied = self.save.unsaved_bytes > 0;
+        if has_applied && self.save.is_copied {
+            return None;
+        }
+        let bytes_max = if has_applied { RESET_BYTES_MAX } else { usize::MAX };
         self.log_bytes_after(self.base.flushed, bytes_max)
     }
 
@@ -144,9 +148,9 @@ impl LogBudget {
     /// large.
     #[inline]
     fn is_busy(&self, replica: &Replica, config: &ShardConfig) -> bool {
-        let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_PART);
+        let is_crowded = self.bytes() > CROWDED_BYTES.min(config.core_log_bytes_max / CROWDED_DIVISOR);
         let has_dropped = replica.raft.first_index() > replica.base.flushed.index + 1;
-        let busy_bytes = BUSY_BYTES.min(ShardConfig::flush_bytes_min(config.flush_log_bytes) / BUSY_PART);
+        let busy_bytes = BUSY_BYTES.min(ShardConfig::flush_bytes_min(config.flush_log_bytes) / BUSY_DIVISOR);
         let kept_bytes = if is_crowded || has_dropped { 0 } else { busy_bytes };
         replica.save.unsaved_bytes > kept_bytes
     }
@@ -163,9 +167,9 @@ pub(super) fn maybe_compact(replica: &mut Replica, log_bytes_max: Option<usize>)
     let Replica { raft, base, machine, work, incoming, .. } = replica;
     if raft.first_index() <= base.flushed.index && !incoming.is_installing() {
         let log_bytes = raft.log_bytes();
-        let is_worth_it = |max| log_bytes <= max || log_bytes as u64 <= machine.size_bytes() / 2;
-        let held = if log_bytes_max.is_some_and(is_worth_it) { raft.held_by_all() } else { u64::MAX };
-        let to = base.flushed.index.min(work.outgoing.holds_from()).min(held);
+        let is_worth_keeping = |max| log_bytes <= max || log_bytes as u64 <= machine.size_bytes() / 2;
+        let held = if log_bytes_max.is_some_and(is_worth_keeping) { raft.held_by_all() } else { u64::MAX };
+        let to = base.flushed.index.min(work.outgoing.log_needed_from()).min(held);
         if to >= raft.first_index() {
             raft.compact(to);
         }

@@ -18,22 +18,22 @@ use crate::descriptor::{Descriptor, KeyRange, ReplicaRole};
 use crate::group::{ADMIN_VERSION, Replica};
 use crate::ids::{Epoch, ShardId};
 use crate::table::ReplicaTable;
-use floe_raft::{EntryKind, Planted, if_planted, is_planted};
+use floe_raft::{EntryKind, if_planted};
 
-const FIRST: ShardId = ShardId(1);
+const FIRST_SHARD: ShardId = ShardId(1);
 
 /// Whether this descriptor of shard 1 is the one whose voters bootstrap the meta shard.
-fn names_founders(first: &Descriptor) -> bool {
+fn lists_meta_voters(first: &Descriptor) -> bool {
     if_planted!(Planted::MetaBornTwice if first.feature_level > 0 => return true);
     u64::from(first.feature_level) == first.epoch.membership
 }
 
 /// The initial descriptor of the meta shard, if the local replica of shard 1 knows it.
 pub(crate) fn meta_founders(table: &ReplicaTable) -> Option<Descriptor> {
-    let Replica { descriptor: first, id, .. } = table.get(FIRST)?;
+    let Replica { descriptor: first, id, .. } = table.get(FIRST_SHARD)?;
     // A replica that joined later may receive a snapshot whose descriptor lists an earlier replica on the same
     // node, from a lost directory. It must not act for that one.
-    (names_founders(first) && first.node_of(*id).is_some()).then(|| Descriptor {
+    (lists_meta_voters(first) && first.node_of(*id).is_some()).then(|| Descriptor {
         shard: ShardId::META,
         range: KeyRange::all(),
         epoch: Epoch { range: 1, membership: 1 },
@@ -46,7 +46,7 @@ pub(crate) fn meta_founders(table: &ReplicaTable) -> Option<Descriptor> {
 impl Placement {
     /// Performs step 1, if this core leads shard 1 and the shard has not decided yet.
     pub(crate) fn maybe_propose_meta(&self, table: &mut ReplicaTable) {
-        let Some(slot) = table.running(FIRST) else { return };
+        let Some(slot) = table.running(FIRST_SHARD) else { return };
         let now = table.now();
         let replica = &mut table[slot];
         let first = &replica.descriptor;
@@ -63,9 +63,10 @@ impl Placement {
     }
 
     /// Whether this node is one of the meta shard's initial voters, and has never had a replica of it.
-    pub(crate) fn may_found_meta(&self, founders: &Descriptor, table: &ReplicaTable) -> bool {
-        let had_one = self.has_tombstone(ShardId::META) && !is_planted(Planted::MetaTombstoneIgnored);
-        founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !had_one
+    pub(crate) fn may_bootstrap_meta(&self, founders: &Descriptor, table: &ReplicaTable) -> bool {
+        let mut has_tombstone = self.has_tombstone(ShardId::META);
+        if_planted!(Planted::MetaTombstoneIgnored if has_tombstone => has_tombstone = false);
+        founders.replica_on(self.me.node).is_some() && table.slot(ShardId::META).is_none() && !has_tombstone
     }
 
     pub(crate) fn record_meta_alive(&mut self) {
@@ -74,8 +75,8 @@ impl Placement {
 
     /// Whether the replica's members must not change, because they are about to bootstrap the meta shard.
     pub(crate) fn awaits_meta(&self, replica: &Replica) -> bool {
-        replica.shard == FIRST
+        replica.shard == FIRST_SHARD
             && !self.is_meta_alive
-            && (names_founders(&replica.descriptor) || replica.has_unapplied(ADMIN_VERSION))
+            && (lists_meta_voters(&replica.descriptor) || replica.has_unapplied(ADMIN_VERSION))
     }
 }
