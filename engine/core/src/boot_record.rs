@@ -215,7 +215,7 @@ impl BootRecord {
     /// Whether a stream has lost its log, given the number of its frames and whether a segment begins a log at all.
     pub fn has_lost(&self, stream: u32, frames: u64, has_segment: bool) -> bool {
         let is_empty = frames == 0 && (self.has_frames || !has_segment);
-        is_empty && self.settled_streams().any(|it| it == stream)
+        is_empty && self.settled_streams().any(|settled| settled == stream)
     }
 
     /// Encodes the record as the contents of the file.
@@ -243,7 +243,7 @@ impl BootRecord {
             out.put_u16_le(set.cores);
             out.put_u16_le(0);
         }
-        for member in members.iter() {
+        for member in members {
             out.put_u64_le(member.0);
         }
         out.extend(self.founding.boundary_bytes());
@@ -257,8 +257,8 @@ impl BootRecord {
     /// # Errors
     /// The file is corrupt or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, BootRecordError> {
-        const FIXED: usize = 8 + 4 + 4 + 16 + 8 + 16 + 8 + 4 + 4 + 4 + 4;
-        if bytes.len() < FIXED + 4 || !bytes.starts_with(MAGIC) {
+        const FIXED_LEN: usize = 8 + 4 + 4 + 16 + 8 + 16 + 8 + 4 + 4 + 4 + 4;
+        if bytes.len() < FIXED_LEN + 4 || !bytes.starts_with(MAGIC) {
             return Err(BootRecordError::Magic);
         }
         let (body, mut tail) = bytes.split_at(bytes.len() - 4);
@@ -279,19 +279,21 @@ impl BootRecord {
         let node = NodeId(rest.get_u64_le());
         let store_uuid = rest.get_u128_le();
         let boot_epoch = rest.get_u64_le();
-        let count = rest.get_u32_le() as usize;
+        let set_count = rest.get_u32_le() as usize;
         let members = rest.get_u32_le() as usize;
         let shards = rest.get_u32_le();
         let replication = rest.get_u32_le();
         // Check the counts against the remaining length before allocating. Version 2 ends after the members, and
         // version 3 must continue with boundaries.
-        let left = rest.len().checked_sub((count + members) * 8);
-        if count == 0 || left.is_none_or(|left| (left == 0) != (version == VERSION)) {
-            return Err(BootRecordError::Length { sets: count, members, bytes: rest.len() });
+        let boundary_bytes = rest.len().checked_sub((set_count + members) * 8);
+        if set_count == 0
+            || boundary_bytes.is_none_or(|boundary_bytes| (boundary_bytes == 0) != (version == VERSION))
+        {
+            return Err(BootRecordError::Length { sets: set_count, members, bytes: rest.len() });
         }
 
-        let mut sets = Vec::with_capacity(count);
-        for _ in 0..count {
+        let mut sets = Vec::with_capacity(set_count);
+        for _ in 0..set_count {
             sets.push(StreamSet { first: rest.get_u32_le(), cores: rest.get_u16_le() });
             rest.advance(2);
         }
@@ -352,7 +354,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_record_survives_its_encoding() {
+    fn record_round_trips_in_every_stage() {
         for stage in [Stage::Founded, Stage::New, Stage::Ready, Stage::Joined] {
             for settled in [false, true] {
                 let record = BootRecord { stage, settled, ..record() };
@@ -364,7 +366,7 @@ pub(crate) mod tests {
     /// Older builds bootstrap the cluster at their first start and record no stage. This is such a record, for node
     /// 3 of nodes 1 to 3 in cluster 7.
     #[test]
-    fn a_record_without_a_stage_is_of_a_node_that_has_founded() {
+    fn record_without_a_stage_decodes_as_bootstrapped() {
         for settled in [0, 1] {
             let mut bytes = b"FLOENODE".to_vec();
             bytes.extend([2, settled].map(u32::to_le_bytes).concat());
@@ -381,15 +383,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn decoding_rejects_every_bit_flip_and_truncation() {
         let bytes = record().encode();
         for bit in 0..bytes.len() * 8 {
-            let mut bad = bytes.to_vec();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(BootRecord::decode(&bad).is_err(), "bit {bit}");
+            let mut corrupted = bytes.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(BootRecord::decode(&corrupted).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(BootRecord::decode(&bytes[..len]).is_err(), "cut at {len}");
+            assert!(BootRecord::decode(&bytes[..len]).is_err(), "truncated to {len} bytes");
         }
     }
 }

@@ -377,7 +377,7 @@ macro_rules! from_refusal {
 from_refusal! { WriteError:
     Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
     Refusal::SpansShards { boundary } => Self::SpansShards { boundary },
-    lasting @ Refusal::NotAMember { .. } => Self::Refused(explain(&lasting)),
+    permanent @ Refusal::NotAMember { .. } => Self::Refused(explain(&permanent)),
 }
 from_refusal! { ReadError:
     Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. } => Self::Rerouted,
@@ -385,7 +385,7 @@ from_refusal! { ReadError:
     Refusal::ViewGone => Self::SnapshotGone,
 }
 from_refusal! { TransferError:
-    lasting @ Refusal::NotAMember { .. } => Self::Refused(explain(&lasting)),
+    permanent @ Refusal::NotAMember { .. } => Self::Refused(explain(&permanent)),
 }
 
 /// Describes a refusal for which the error type has no dedicated variant.

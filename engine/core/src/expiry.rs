@@ -42,7 +42,7 @@ pub use tasks::{ExpiryTask, Sweep, Sweeper};
 
 use crate::placement::ttl::{Rule, Rules};
 use bytes::Bytes;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::transaction::Span;
 use floe_shard::{Row, ShardMap, WriteBatch};
@@ -79,10 +79,10 @@ fn window(overdue_ns: Nanos, ttl_ns: Nanos) -> usize {
 }
 
 /// A rule's id, a span, and a version.
-type Finding = (u64, Span, u64);
+type SurveyResult = (u64, Span, u64);
 
 /// States that all rows of a span up to `version` were written before `time`.
-struct Mark {
+struct ExpiryMark {
     /// The mark's key in the meta shard.
     row: Bytes,
     version: u64,
@@ -98,14 +98,24 @@ struct Mark {
 #[derive(Default)]
 struct Track {
     /// Oldest first.
-    marks: VecDeque<Mark>,
+    marks: VecDeque<ExpiryMark>,
     /// The highest version that a survey has reported, and when to ask again.
     version: u64,
-    ask_at: Nanos,
+    next_survey_at: Nanos,
     /// The [`window`] for the sweep of its oldest mark.
     window: usize,
     /// The version of its newest due mark.
     due_through: u64,
+}
+
+/// Identifies a track by its rule's id and its span.
+type TrackId = (u64, Span);
+
+/// A value of the logical clock, and the local time at which the leader read or set it.
+#[derive(Clone, Copy, Default)]
+struct ClockReading {
+    value: Nanos,
+    at: Nanos,
 }
 
 /// The state of expiry in one term of the meta shard.
@@ -113,54 +123,58 @@ struct Track {
 pub(crate) struct Expiry {
     /// The committed rules and clock.
     pub rules: Rules,
-    /// The clock value that this leader last read or set, and the local time at which it did.
-    clock: (Nanos, Nanos),
-    tracks: BTreeMap<(u64, Span), Track>,
+    /// The clock value that this leader last read or set.
+    clock: ClockReading,
+    tracks: BTreeMap<TrackId, Track>,
     /// The survey results that the next tick saves as marks.
-    unsaved: Vec<Finding>,
+    unsaved: Vec<SurveyResult>,
     /// The keys of removed marks, which the next tick deletes.
     dropped: Vec<Bytes>,
     /// When each rule next needs a survey.
     survey_at: BTreeMap<u64, Nanos>,
     surveys: BTreeMap<u64, (Nanos, Arc<Survey>)>,
     /// For each rule, since when every survey has missed a shard. That shard's rows get no marks in the meantime.
-    unheard_since: BTreeMap<u64, Nanos>,
+    unresponsive_since: BTreeMap<u64, Nanos>,
     /// The tracks that have a due mark, grouped by the node that leads them. The next one to sweep comes last.
-    due: BTreeMap<Option<u64>, Vec<(u64, Span)>>,
-    sweeps: BTreeMap<(u64, Span), (Option<u64>, Arc<Sweep>)>,
+    due: BTreeMap<Option<u64>, Vec<TrackId>>,
+    sweeps: BTreeMap<TrackId, (Option<u64>, Arc<Sweep>)>,
     /// By how much the oldest due mark of each rule is late.
     overdue_ns: BTreeMap<u64, Nanos>,
 }
 
 impl Expiry {
     pub fn new(now: Nanos, rules: Rules, marks: Vec<Row>) -> Self {
-        let mut expiry = Self { clock: (rules.clock, now), rules, ..Self::default() };
+        let mut expiry =
+            Self { clock: ClockReading { value: rules.clock, at: now }, rules, ..Self::default() };
         for Row { key, value } in marks {
             match unpack_behind(b"", &value.value) {
-                Some((finding, time)) => expiry.add_mark(key, finding, time),
+                Some((surveyed, time)) => expiry.add_mark(key, surveyed, time),
                 None => expiry.dropped.push(key),
             }
         }
         expiry
     }
 
-    fn add_mark(&mut self, row: Bytes, (rule, span, version): Finding, time: Nanos) {
+    fn add_mark(&mut self, row: Bytes, (rule, span, version): SurveyResult, time: Nanos) {
         let track = self.tracks.entry((rule, span.clone())).or_default();
         track.version = track.version.max(version);
-        track.marks.push_back(Mark { row, version, time, waits_since: time, rest: span, failed_at: 0 });
+        track.marks.push_back(ExpiryMark { row, version, time, waits_since: time, rest: span, failed_at: 0 });
     }
 
     fn clock_at(&self, now: Nanos) -> Nanos {
-        self.clock.0 + (now - self.clock.1) / 100 * 99
+        self.clock.value + (now - self.clock.at) / 100 * 99
     }
 
     /// Adopts the committed rules and clock. If the rules have changed, running sweeps stop after their current
     /// slice.
     pub fn on_committed(&mut self, rules: Rules) {
         if rules.version != self.rules.version {
-            (self.sweeps, self.survey_at, self.surveys, self.unheard_since) = Default::default();
+            self.sweeps.clear();
+            self.survey_at.clear();
+            self.surveys.clear();
+            self.unresponsive_since.clear();
             for track in self.tracks.values_mut() {
-                track.ask_at = 0;
+                track.next_survey_at = 0;
             }
         }
         self.rules = rules;
@@ -170,19 +184,21 @@ impl Expiry {
     /// tracks.
     pub fn review(&mut self, now: Nanos, leader_at: impl Fn(&[u8]) -> Option<u64>) {
         let ttls = BTreeMap::from_iter(self.rules.all.iter().map(|rule| (rule.id, rule.ttl_ns)));
-        let clock = if Bug::DueBeforeTick.is_planted() { self.clock_at(now) } else { self.rules.clock };
+        let mut clock = self.rules.clock;
+        if_planted!(Bug::DueBeforeTick => clock = self.clock_at(now));
         let mut due = Vec::new();
-        (self.due, self.overdue_ns) = Default::default();
-        self.tracks.retain(|id, Track { marks, ask_at, window: own_window, due_through, .. }| {
+        self.due.clear();
+        self.overdue_ns.clear();
+        self.tracks.retain(|id, Track { marks, next_survey_at, window: own_window, due_through, .. }| {
             let Some(&ttl_ns) = ttls.get(&id.0) else {
                 self.dropped.extend(marks.drain(..).map(|mark| mark.row));
                 return false;
             };
-            let is_due = |mark: &&Mark| clock.saturating_sub(mark.time) >= ttl_ns;
-            let is_swept = self.sweeps.contains_key(id);
+            let is_due = |mark: &&ExpiryMark| clock.saturating_sub(mark.time) >= ttl_ns;
+            let is_being_swept = self.sweeps.contains_key(id);
             // A newer due mark covers all rows of an older one, so only the newest needs a sweep. The marks of a
             // running sweep stay, because its result refers to the first one.
-            while !is_swept
+            while !is_being_swept
                 && marks.get(1).filter(is_due).is_some()
                 && let Some(covered) = marks.pop_front()
             {
@@ -192,19 +208,19 @@ impl Expiry {
             }
             if let Some(oldest) = marks.front().filter(is_due) {
                 let overdue_ns = clock - oldest.waits_since - ttl_ns;
-                let most = self.overdue_ns.entry(id.0).or_default();
-                *most = overdue_ns.max(*most);
+                let rule_overdue_ns = self.overdue_ns.entry(id.0).or_default();
+                *rule_overdue_ns = overdue_ns.max(*rule_overdue_ns);
                 *own_window = window(overdue_ns, ttl_ns);
                 *due_through = marks.iter().take_while(is_due).last().unwrap_or(oldest).version;
                 // A track whose sweep has failed goes behind the others. Otherwise a few stuck shards could occupy
                 // all sweeps of their node.
-                due.extend(
-                    (!is_swept).then(|| (std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone())),
-                );
+                if !is_being_swept {
+                    due.push((std::cmp::Reverse(oldest.failed_at), overdue_ns, id.clone()));
+                }
             }
             // A track without marks is kept for a while, because it remembers the last version and so avoids
             // needless marks. It is dropped once it is no longer surveyed, for example after a split.
-            !marks.is_empty() || now < ask_at.saturating_add(ttl_ns.saturating_mul(4))
+            !marks.is_empty() || now < next_survey_at.saturating_add(ttl_ns.saturating_mul(4))
         });
         due.sort_unstable();
         for (.., id) in due {
@@ -214,14 +230,14 @@ impl Expiry {
 
     /// By how much a rule's rows are late, because a shard cannot be swept or does not respond.
     pub fn overdue_ns(&self, now: Nanos, rule: &Rule) -> Nanos {
-        let unheard_ns = self.unheard_since.get(&rule.id).map_or(0, |since| now - since);
-        unheard_ns.max(self.overdue_ns.get(&rule.id).copied().unwrap_or(0))
+        let unresponsive_ns = self.unresponsive_since.get(&rule.id).map_or(0, |since| now - since);
+        unresponsive_ns.max(self.overdue_ns.get(&rule.id).copied().unwrap_or(0))
     }
 
     /// Proposes a tick if there are marks. `write` proposes the batch, and returns whether it has entered the log.
     pub fn maybe_tick(&mut self, now: Nanos, write: impl FnOnce(&mut WriteBatch) -> bool) {
-        if self.unsaved.len() + self.dropped.len() == 0 && self.tracks.values().all(|it| it.marks.is_empty())
-        {
+        let has_changes = !self.unsaved.is_empty() || !self.dropped.is_empty();
+        if !has_changes && self.tracks.values().all(|track| track.marks.is_empty()) {
             return;
         }
 
@@ -231,10 +247,11 @@ impl Expiry {
         let mut bytes = 0;
         // New marks get the clock value of this tick, which is later than their survey, so they never understate
         // when their rows were written.
-        let time = if Bug::MarkStampedEarly.is_planted() { self.rules.clock } else { clock };
-        for (finding, number) in self.unsaved.iter().zip(0_u32..) {
+        let mut time = clock;
+        if_planted!(Bug::MarkStampedEarly => time = self.rules.clock);
+        for (surveyed, number) in self.unsaved.iter().zip(0_u32..) {
             let row = Bytes::from([MARKS_PREFIX, &clock.to_be_bytes(), &number.to_be_bytes()].concat());
-            let value = pack_behind(b"", &(finding.clone(), time));
+            let value = pack_behind(b"", &(surveyed.clone(), time));
             bytes += value.len();
             batch.put(row.clone(), value);
             rows.push(row);
@@ -244,13 +261,16 @@ impl Expiry {
         }
 
         let kept = self.dropped.len().saturating_sub(TICK_DELETES);
-        self.dropped[kept..].iter().for_each(|row| _ = batch.delete(row.clone()));
-        if write(batch.put(RULES_KEY, Rules { clock, ..self.rules.clone() }.encode())) {
-            self.clock = (clock, now);
+        for row in &self.dropped[kept..] {
+            batch.delete(row.clone());
+        }
+        batch.put(RULES_KEY, Rules { clock, ..self.rules.clone() }.encode());
+        if write(&mut batch) {
+            self.clock = ClockReading { value: clock, at: now };
             self.dropped.truncate(kept);
             let saved = Vec::from_iter(self.unsaved.drain(..rows.len()));
-            for (row, finding) in rows.into_iter().zip(saved) {
-                self.add_mark(row, finding, time);
+            for (row, surveyed) in rows.into_iter().zip(saved) {
+                self.add_mark(row, surveyed, time);
             }
         }
     }
@@ -265,9 +285,12 @@ impl Expiry {
             let mut shards = Vec::new();
             for shard in map.covering(&span.to_range()) {
                 let Some(own) = span.clip(&shard.range).map(Span::from) else { continue };
-                let ask_at = self.tracks.get(&(*id, own.clone())).map_or(0, |track| track.ask_at);
-                shards.extend((ask_at <= now).then(|| (shard.route(), own)));
-                next_at = next_at.min(ask_at);
+                let next_survey_at =
+                    self.tracks.get(&(*id, own.clone())).map_or(0, |track| track.next_survey_at);
+                if next_survey_at <= now {
+                    shards.push((shard.route(), own));
+                }
+                next_at = next_at.min(next_survey_at);
             }
             self.survey_at.insert(*id, next_at);
             if !shards.is_empty() && !self.surveys.contains_key(id) {
@@ -280,40 +303,62 @@ impl Expiry {
 
     /// Collects the results of surveys and sweeps, and starts the next sweeps. Returns the number of rows deleted.
     pub fn follow_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
+        self.collect_surveys(now);
+        let deleted = self.collect_sweeps(now);
+        self.start_sweeps(sweeper, start);
+        deleted
+    }
+
+    /// Queues the versions that the finished surveys have found, for the next tick to save as marks.
+    fn collect_surveys(&mut self, now: Nanos) {
         // A task that was dropped counts as failed, and is started again.
         let is_over = |survey: &Arc<Survey>| survey.found.get().is_some() || Arc::strong_count(survey) == 1;
-        for (rule, (ask_at, survey)) in self.surveys.extract_if(.., |_, (_, it)| is_over(it)) {
-            match survey.found.get().is_some_and(|found| found.len() == survey.shards.len()) {
-                true => _ = self.unheard_since.remove(&rule),
-                false => _ = self.unheard_since.entry(rule).or_insert(now),
+        for (rule, (next_survey_at, survey)) in self.surveys.extract_if(.., |_, (_, survey)| is_over(survey))
+        {
+            let found = survey.found.get().map_or(&[][..], Vec::as_slice);
+            debug_assert!(!survey.shards.is_empty(), "rule {rule} has a survey of no shards");
+            if found.len() == survey.shards.len() {
+                self.unresponsive_since.remove(&rule);
+            } else {
+                self.unresponsive_since.entry(rule).or_insert(now);
             }
-            for (span, version) in survey.found.get().into_iter().flatten() {
+            for (span, version) in found {
                 let track = self.tracks.entry((rule, span.clone())).or_default();
-                self.unsaved.extend((*version > track.version).then(|| (rule, span.clone(), *version)));
-                track.version = track.version.max(*version);
-                track.ask_at = ask_at;
+                if *version > track.version {
+                    self.unsaved.push((rule, span.clone(), *version));
+                    track.version = *version;
+                }
+                track.next_survey_at = next_survey_at;
             }
         }
+    }
 
+    /// Updates the marks of finished sweeps, and the limits of running ones. Returns the number of rows deleted.
+    fn collect_sweeps(&mut self, now: Nanos) -> u64 {
         let mut deleted = 0;
         self.sweeps.retain(|id, (_, sweep)| {
+            // A task sets `rest` before it ends, so in this order a finished task is never mistaken for a dropped one.
             let has_task = Arc::weak_count(sweep) > 0;
-            let rest = sweep.rest.get();
+            let result = sweep.rest.get();
             deleted += sweep.deleted.swap(0, Relaxed);
             let Track { marks, window, due_through, .. } =
                 self.tracks.get_mut(id).expect("a track outlives its sweep");
+            debug_assert!(!marks.is_empty(), "{id:?} has lost the mark that its sweep refers to");
             sweep.through.store(*due_through, Relaxed);
             sweep.window.store(*window, Relaxed);
-            match rest {
-                Some(Some(rest)) if !Bug::MarkDroppedEarly.is_planted() => {
-                    (marks[0].rest, marks[0].failed_at) = (rest.clone(), now)
-                }
-                Some(_) => self.dropped.extend(marks.pop_front().map(|mark| mark.row)),
-                None => {}
+            let Some(rest) = result else { return has_task };
+
+            // The mark is removed only when its whole span has been swept.
+            let mut unswept = rest.as_ref();
+            if_planted!(Bug::MarkDroppedEarly if unswept.is_some() => unswept = None);
+            if let Some(unswept) = unswept {
+                marks[0].rest = unswept.clone();
+                marks[0].failed_at = now;
+            } else if let Some(mark) = marks.pop_front() {
+                self.dropped.push(mark.row);
             }
-            rest.is_none() && has_task
+            false
         });
-        self.start_sweeps(sweeper, start);
         deleted
     }
 
@@ -329,6 +374,7 @@ impl Expiry {
         for (&node, due) in &mut self.due {
             for _ in running.get(&node).copied().unwrap_or(0)..sweeps_max {
                 let Some(id) = due.pop() else { break };
+                debug_assert!(!self.sweeps.contains_key(&id), "{id:?} is already being swept");
                 let track = &self.tracks[&id];
                 let sweep = Arc::new(Sweep::new(track.due_through, track.window));
                 start(ExpiryTask::Sweep(track.marks[0].rest.clone(), sweeper, Arc::downgrade(&sweep)));

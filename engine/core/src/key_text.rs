@@ -21,7 +21,7 @@ pub fn escape(bytes: &[u8]) -> String {
                 c => out.push(c),
             }
         }
-        for &byte in chunk.invalid().iter() {
+        for &byte in chunk.invalid() {
             escape_byte(&mut out, byte);
         }
     }

@@ -15,16 +15,16 @@ use std::sync::Arc;
 /// Asks the right shard to freeze, provided that the left one could absorb it, and records the result in the order.
 pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
     let MergeOrder { left, right, deadline, outcome } = &*order;
-    let ask = |shard: &Descriptor, request| {
+    let send = |shard: &Descriptor, request| {
         port.ask_leader(shard.route(), LeaderRequest::Merge(request), *deadline)
     };
     port.routing_table().learn([left, right]);
 
-    // Ask the left shard first, because a frozen shard never resumes by itself.
+    // Ask the left shard first, because a frozen shard never resumes automatically.
     let mut result =
-        ask(left, MergeRequest::MayAbsorb(right.range.start.clone(), right.epoch.range + 1)).await.outcome();
+        send(left, MergeRequest::MayAbsorb(right.range.start.clone(), right.epoch.range + 1)).await.outcome();
     if result.is_ok() {
-        result = ask(right, MergeRequest::Freeze).await.outcome();
+        result = send(right, MergeRequest::Freeze).await.outcome();
     }
 
     // `BadCommand` is a permanent rejection. After any other failure the placement driver may order the merge
@@ -42,11 +42,11 @@ pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }:
     let deadline = port.now() + 1_000 * MS;
     // `MayAbsorb` is a small request. It finds the leader before the state is sent, and fetches the left shard's
     // new descriptor afterwards.
-    let question = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
-    let ask =
-        || port.route(&left, deadline, |shard| port.ask_leader(shard.route(), question.clone(), deadline));
-    if let Ok((route, _)) = ask().await {
+    let may_absorb = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
+    let send =
+        || port.route(&left, deadline, |shard| port.ask_leader(shard.route(), may_absorb.clone(), deadline));
+    if let Ok((route, _)) = send().await {
         drop(port.ask_leader(route, LeaderRequest::Merge(MergeRequest::Absorb(snapshot)), deadline).await);
-        drop(ask().await);
+        drop(send().await);
     }
 }

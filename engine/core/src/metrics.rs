@@ -417,8 +417,11 @@ pub fn set(counter: &AtomicU64, to: u64) {
 /// Returns the notice for the operator of the node that has these cores, or `None` if the node has replicas.
 #[doc(hidden)]
 pub fn notice(cores: &[Arc<CoreMetrics>]) -> Option<Notice> {
-    let has_none = cores.iter().all(|core| core.leaders.lock().is_empty());
-    cores.first().filter(|_| has_none)?.notice.lock().clone()
+    let has_replicas = cores.iter().any(|core| !core.leaders.lock().is_empty());
+    if has_replicas {
+        return None;
+    }
+    cores.first()?.notice.lock().clone()
 }
 
 #[cfg(test)]
@@ -426,15 +429,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gauge_is_known_by_its_name_and_by_its_meaning() {
-        for (name, meaning, _) in Metrics::sum([]).counters() {
-            assert_eq!(Metrics::is_gauge(name), Metrics::is_gauge(meaning), "{name}");
+    fn is_gauge_accepts_a_name_or_a_description() {
+        for (name, description, _) in Metrics::sum([]).counters() {
+            assert_eq!(Metrics::is_gauge(name), Metrics::is_gauge(description), "{name}");
         }
         assert!(Metrics::is_gauge("requests_pending") && !Metrics::is_gauge("requests"));
     }
 
     #[test]
-    fn a_turn_as_long_as_a_bound_is_counted_below_it_and_a_longer_one_above() {
+    fn turn_histogram_buckets_include_their_upper_bound() {
         for (at, bound) in TURN_BOUNDS_NS.into_iter().enumerate() {
             let lengths = TurnLengths::default();
             lengths.record(bound);

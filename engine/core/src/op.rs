@@ -160,7 +160,9 @@ impl Op {
     pub(crate) fn keep_version(&self, reply: Reply) -> Reply {
         match (self, reply) {
             (Self::Leader(..), Reply::Written { version })
-                if self.command().is_some_and(|it| CommandHead::version_of(it) >= STEP_VERSION_OF_0_5) =>
+                if self
+                    .command()
+                    .is_some_and(|command| CommandHead::version_of(command) >= STEP_VERSION_OF_0_5) =>
             {
                 Reply::Leader(LeaderReply::Written(version).into())
             }
@@ -194,7 +196,11 @@ impl Op {
     /// other.
     #[inline]
     pub fn parks(&self) -> bool {
-        matches!(self, Self::Leader(_, it) if matches!(**it, LeaderRequest::Changes(ChangesRequest::Poll { wait_policy: WaitPolicy::Write, .. })))
+        let Self::Leader(_, request) = self else { return false };
+        matches!(
+            **request,
+            LeaderRequest::Changes(ChangesRequest::Poll { wait_policy: WaitPolicy::Write, .. })
+        )
     }
 
     /// Whether the op belongs to a watch or to TTL expiry.
@@ -229,7 +235,7 @@ impl Op {
                 Self::Snapshot { spans, .. } => spans.iter().map(Span::size).sum(),
                 Self::Holder(_, HolderRequest::DropCheckpoints(_, Some(all))) => size_of_val(&all[..]),
                 Self::Holder(_, HolderRequest::Share(_, all)) => {
-                    all.iter().map(|it| 32 + size_of_val(&it.1[..])).sum()
+                    all.iter().map(|(_, numbers)| 32 + size_of_val(&numbers[..])).sum()
                 }
                 Self::TransferLeadership { .. } | Self::Holder(..) | Self::Meta(_) => 0,
             }

@@ -145,6 +145,6 @@ impl Iterator for WatchIter {
     type Item = Result<Event, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.0.next_at_hand().or_else(|| block_on(self.0.next(), u64::MAX)?)
+        self.0.next_buffered().or_else(|| block_on(self.0.next(), u64::MAX)?)
     }
 }

@@ -11,10 +11,10 @@ impl Op {
     /// The client still sends its probes to the routing key. That is safe, because an append can only be written if
     /// both keys are in one shard.
     pub fn for_0_5(&self) -> Option<Self> {
-        let Self::Transact(transact, line) = self else { return None };
+        let Self::Transact(transact, queue_entry) = self else { return None };
         // A transaction's appends are its last changes.
         let Change::Append(append) = transact.batch.changes.last()? else { return None };
         let transact = Transact { primary: append.highest_key(), ..Transact::clone(transact) };
-        Some(Self::Transact(Arc::new(transact), *line))
+        Some(Self::Transact(Arc::new(transact), *queue_entry))
     }
 }

@@ -7,7 +7,7 @@
 //! | TLS | 0 | `floetls1` | `floetls1`, then an archived `CertificateInfo` |
 //! | tune | 0 | `floetun1`, then an archived `Tune` | `floetun1`, then an archived `Result` of settings |
 //! | meta | 1 | `floemet2`, then an archived `MetaRequest` | `floemet2`, then an archived `Result` of a `MetaReply` |
-//! | founding | 0 | like a notice, but between cores and with a reserved id | the name of the stage; its version is the checksum |
+//! | bootstrap | 0 | like a notice, but between cores and with a reserved id | the name of the stage; its version is the checksum |
 //! | ranges | 1 | like a meta request, with a reserved id | like a meta request |
 //!
 //! A farewell is a response with the id [`ALL_OTHERS`]. A node responds to an unknown key with its notice. The
@@ -31,11 +31,11 @@ const TLS: &[u8] = b"floetls1";
 const TUNE: &[u8] = b"floetun1";
 /// The range epoch of the meta shard. A read of shard 0 with epoch 0 is a request about the node itself.
 const META_EPOCH: u64 = 1;
-const FOUNDING_ID: u64 = u64::MAX - 1;
+const BOOTSTRAP_ID: u64 = u64::MAX - 1;
 const RANGES_ID: u64 = u64::MAX - 3;
 /// The text with which an older placement driver rejects a request of a later release.
 const UNSUPPORTED: &str = "the meta shard's leader doesn't know this question: upgrade its node";
-const STAGES: [(Stage, &str); 4] =
+const STAGE_NAMES: [(Stage, &str); 4] =
     [(Stage::New, "new"), (Stage::Ready, "ready"), (Stage::Founded, "founded"), (Stage::Joined, "founded")];
 
 const _: () = assert!(
@@ -54,7 +54,7 @@ pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
                 ControlRequest::Tls => (id, 0, TLS.into()),
                 ControlRequest::Tune(tune) => (id, 0, pack_behind(TUNE, &tune)),
                 ControlRequest::Meta(request) => (id, META_EPOCH, placement::pack(&request)),
-                ControlRequest::Founding => (FOUNDING_ID, 0, Bytes::new()),
+                ControlRequest::Founding => (BOOTSTRAP_ID, 0, Bytes::new()),
                 ControlRequest::Ranges(after) => {
                     (RANGES_ID, META_EPOCH, placement::pack(&MetaRequest::Ranges(after)))
                 }
@@ -97,12 +97,13 @@ pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Optio
         }
         PeerMessage::Answer { id: ALL_OTHERS, .. } => Some(ControlMessage::Farewell),
         PeerMessage::Answer { id, ref answer } => {
-            let asked = match id {
-                FOUNDING_ID => ControlRequest::Founding,
+            let request = match id {
+                BOOTSTRAP_ID => ControlRequest::Founding,
                 RANGES_ID => ControlRequest::Ranges(0),
-                _ => is_meta(id).then_some(ControlRequest::Meta(MetaRequest::Status))?,
+                _ if is_meta(id) => ControlRequest::Meta(MetaRequest::Status),
+                _ => return None,
             };
-            Some(ControlMessage::Reply(id, decode_reply(&asked, answer)))
+            Some(ControlMessage::Reply(id, decode_reply(&request, answer)))
         }
         _ => None,
     }
@@ -110,8 +111,10 @@ pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Optio
 
 /// Decodes a client's control request. Returns `None` if it is an ordinary request to a shard.
 pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, ControlError>> {
-    let known = match request {
-        _ if request.shard() != ShardId::META => return None,
+    if request.shard() != ShardId::META {
+        return None;
+    }
+    let decoded = match request {
         Request::Read { range_epoch: META_EPOCH, query: Query::Get { key }, .. } => placement::unpack(key)
             .map(|request| match request {
                 MetaRequest::Ranges(after) => ControlRequest::Ranges(after),
@@ -123,7 +126,7 @@ pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, Contro
         }
         _ => Some(ControlRequest::Notice),
     };
-    Some(known.ok_or(ControlError::Unsupported))
+    Some(decoded.ok_or(ControlError::Unsupported))
 }
 
 /// Encodes a reply as the response to a get.
@@ -136,10 +139,10 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
         Ok(ControlReply::Tune(settings)) => value(1, pack_behind(TUNE, &settings)),
         Ok(ControlReply::Meta(reply)) => meta(Ok(reply)),
         Ok(ControlReply::Founding(stage, digest)) => {
-            let word = STAGES.iter().find(|(known, _)| *known == stage).map_or("", |(_, word)| word);
-            value(digest.unwrap_or(0), word.into())
+            let name = STAGE_NAMES.iter().find(|(known, _)| *known == stage).map_or("", |(_, name)| name);
+            value(digest.unwrap_or(0), name.into())
         }
-        Ok(ControlReply::Ranges(told, descriptors)) => meta(Ok(MetaReply::Ranges(told, descriptors))),
+        Ok(ControlReply::Ranges(total, descriptors)) => meta(Ok(MetaReply::Ranges(total, descriptors))),
         Ok(_) => Answer::Value(None),
         Err(ControlError::Refused(reason)) => meta(Err(reason)),
         Err(ControlError::Unsupported) => meta(Err(UNSUPPORTED.into())),
@@ -152,10 +155,10 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
     }
 }
 
-/// Decodes the response to a request. Only the variant of `asked` matters, not its contents.
-pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlReply, ControlError> {
-    let said = match (asked, answer) {
-        (_, Answer::Value(said)) => said.as_ref(),
+/// Decodes the response to a request. Only the variant of `request` matters, not its contents.
+pub fn decode_reply(request: &ControlRequest, answer: &Answer) -> Result<ControlReply, ControlError> {
+    let found = match (request, answer) {
+        (_, Answer::Value(found)) => found.as_ref(),
         (ControlRequest::Founding, Answer::Refused(Refusal::NoSuchShard { .. })) => {
             // The first release bootstraps the cluster at its first start.
             return Ok(ControlReply::Founding(Stage::Founded, None));
@@ -165,10 +168,10 @@ pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlRe
         }
         _ => None,
     };
-    let value = said.map_or(&[][..], |said| &said.value);
-    let reply = match asked {
-        ControlRequest::Notice => Some(ControlReply::Notice(said.map(|said| Notice {
-            waits: said.version > 1,
+    let value = found.map_or(&[][..], |found| &found.value);
+    let reply = match request {
+        ControlRequest::Notice => Some(ControlReply::Notice(found.map(|found| Notice {
+            waits: found.version > 1,
             text: String::from_utf8_lossy(value).into_owned(),
         }))),
         ControlRequest::Tls => {
@@ -176,11 +179,11 @@ pub fn decode_reply(asked: &ControlRequest, answer: &Answer) -> Result<ControlRe
         }
         ControlRequest::Tune(_) => unpack_behind(TUNE, value).map(ControlReply::Tune),
         ControlRequest::Founding => {
-            let stage = STAGES.iter().find(|(_, word)| word.as_bytes() == value);
-            stage.map(|(stage, _)| ControlReply::Founding(*stage, said.map(|said| said.version)))
+            let stage = STAGE_NAMES.iter().find(|(_, name)| name.as_bytes() == value);
+            stage.map(|(stage, _)| ControlReply::Founding(*stage, found.map(|found| found.version)))
         }
         ControlRequest::Ranges(_) => match placement::unpack::<Result<MetaReply, String>>(value) {
-            Some(Ok(MetaReply::Ranges(told, descriptors))) => Some(ControlReply::Ranges(told, descriptors)),
+            Some(Ok(MetaReply::Ranges(total, descriptors))) => Some(ControlReply::Ranges(total, descriptors)),
             _ => None,
         },
         ControlRequest::Meta(_) => match placement::unpack::<Result<MetaReply, String>>(value) {

@@ -23,7 +23,8 @@ pub(crate) struct LeaderSweeps {
 
 impl LeaderSweeps {
     pub fn is_asked_by(op: &Op) -> bool {
-        matches!(op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Changes(ChangesRequest::Sweep { .. })))
+        let Op::Leader(_, request) = op else { return false };
+        matches!(**request, LeaderRequest::Changes(ChangesRequest::Sweep { .. }))
     }
 
     /// Returns the task that runs the op's slice, or `None` if too many are already running.

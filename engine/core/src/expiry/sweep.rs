@@ -30,25 +30,25 @@ const BATCH_ROWS: usize = 1024;
 /// No further batch is sent while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// Writers queue behind the batches in flight, so a slice uses slow start. It begins with at most this many, even
-/// if its window is larger. It adds one for each batch that is applied within [`PROMPT_NS`], and removes one for
+/// if its window is larger. It adds one for each batch that is applied within [`FAST_BATCH_NS`], and removes one for
 /// each that is slower.
 const SLOW_START_BATCHES: usize = 8;
-const PROMPT_NS: Nanos = 500 * MS;
+const FAST_BATCH_NS: Nanos = 500 * MS;
 
 /// A range whose keys have yet to be read.
-struct Unread {
+struct UnreadRange {
     range: KeyRange,
     /// How many of their rows go into one batch.
     batch_rows: usize,
 }
 
 /// Expired rows of one shard, in key order. There is at least one.
-struct Batch {
+struct DeleteBatch {
     route: Route,
     rows: Vec<(SmallBytes, u64)>,
 }
 
-impl Batch {
+impl DeleteBatch {
     fn range(&self) -> KeyRange {
         let (first, _) = &self.rows[0];
         let (last, _) = &self.rows[self.rows.len() - 1];
@@ -57,7 +57,7 @@ impl Batch {
 }
 
 /// A batch that was sent.
-struct InFlight {
+struct SentBatch {
     range: KeyRange,
     rows: usize,
     bytes: usize,
@@ -72,11 +72,11 @@ struct Slice<'a> {
     ends_at: Nanos,
     unread: Option<KeyRange>,
     /// The ranges of failed batches, which have to be read again.
-    retries: Vec<Unread>,
-    ready: VecDeque<Batch>,
-    in_flight: VecDeque<InFlight>,
+    retries: Vec<UnreadRange>,
+    ready: VecDeque<DeleteBatch>,
+    in_flight: VecDeque<SentBatch>,
     /// The slow-start limit on batches in flight.
-    prompt_batches: usize,
+    slow_start_window: usize,
     backoff: Backoff,
 }
 
@@ -90,16 +90,16 @@ pub(super) async fn sweep_slice(port: &dyn Port, range: KeyRange, sweep: &Weak<S
         retries: Vec::new(),
         ready: VecDeque::new(),
         in_flight: VecDeque::new(),
-        prompt_batches: SLOW_START_BATCHES,
+        slow_start_window: SLOW_START_BATCHES,
         backoff: Backoff::default(),
     };
     slice.run().await;
     // After a failure, the other batches may still succeed.
     while let Some(batch) = slice.in_flight.pop_front() {
-        slice.settle(batch).await;
+        slice.await_batch(batch).await;
     }
     let unread = slice.unread.into_iter().chain(slice.retries.into_iter().map(|retry| retry.range));
-    let unsent = slice.ready.front().map(Batch::range);
+    let unsent = slice.ready.front().map(DeleteBatch::range);
     let start = unread.chain(unsent).map(|left| left.start).min()?;
     Some(KeyRange { start, end: range.end })
 }
@@ -108,18 +108,18 @@ impl Slice<'_> {
     /// Returns when the span is swept, the time is up, a request has failed, or the sweep has been cancelled.
     async fn run(&mut self) -> Option<()> {
         loop {
-            let window = self.sweep.upgrade()?.window.load(Relaxed).clamp(1, self.prompt_batches);
+            let window = self.sweep.upgrade()?.window.load(Relaxed).clamp(1, self.slow_start_window);
             let in_flight_bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
             let has_room = self.in_flight.len() < window && in_flight_bytes < len_limit(IN_FLIGHT_BYTES_MAX);
             // Pages are read only when `ready` is empty, so it holds at most one page.
             let may_read = self.ready.is_empty();
             if has_room && !may_read {
                 self.send_next()?;
-            } else if may_read && let Some(Unread { range, batch_rows }) = self.retries.last() {
+            } else if may_read && let Some(UnreadRange { range, batch_rows }) = self.retries.last() {
                 let batch_rows = *batch_rows;
                 let rest = self.read_page(range.clone(), batch_rows).await?;
                 self.retries.pop();
-                self.retries.extend(rest.map(|range| Unread { range, batch_rows }));
+                self.retries.extend(rest.map(|range| UnreadRange { range, batch_rows }));
             } else if may_read
                 && self.port.now() < self.ends_at
                 && let Some(range) = self.unread.clone()
@@ -127,7 +127,7 @@ impl Slice<'_> {
                 self.unread = self.read_page(range, len_limit(BATCH_ROWS)).await?;
             } else {
                 let oldest = self.in_flight.pop_front()?;
-                self.settle(oldest).await?;
+                self.await_batch(oldest).await?;
             }
         }
     }
@@ -135,21 +135,22 @@ impl Slice<'_> {
     /// Queues the expired rows of the range's first page, and returns the rest of the range. The outer `None` means
     /// that the read failed.
     async fn read_page(&mut self, range: KeyRange, batch_rows: usize) -> Option<Option<KeyRange>> {
+        debug_assert!(self.ready.is_empty(), "{} batches of the previous page are unsent", self.ready.len());
         let port = self.port;
         let through = self.sweep.upgrade()?.through.load(Relaxed);
         let deadline = port.now() + UNAWAITED_NS;
         let span = Span::from(range.clone());
-        let ask = |shard: &Descriptor| {
+        let send = |shard: &Descriptor| {
             let mut own = span.clip(&shard.range).expect("the shard contains the first key");
             if_planted!(Bug::MarkKeptByShard => own.end = shard.range.end.clone());
             let request = ChangesRequest::Expired { span: own.into(), through };
             port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
         };
-        let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
+        let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
         let Found::Page(page) = changes_of(reply).ok()?.found else { return None };
         for rows in page.rows.chunks(batch_rows) {
             let rows = rows.iter().map(|(key, version, _)| (key.clone(), *version)).collect();
-            self.ready.push_back(Batch { route, rows });
+            self.ready.push_back(DeleteBatch { route, rows });
         }
         let start = page.covered.to_range().end;
         Some((start > range.start && range.contains(&start)).then_some(KeyRange { start, end: range.end }))
@@ -157,6 +158,7 @@ impl Slice<'_> {
 
     fn send_next(&mut self) -> Option<()> {
         let batch = self.ready.front()?;
+        debug_assert!(self.in_flight.len() < WINDOW_MAX, "{} batches are in flight", self.in_flight.len());
         let mut deletes = WriteBatch::new();
         for (key, version) in &batch.rows {
             let key = key.to_bytes();
@@ -169,27 +171,27 @@ impl Slice<'_> {
         let sent_at = self.port.now();
         let reply = self.port.send(Op::Write { shard: batch.route.shard, command }, sent_at + UNAWAITED_NS);
         let rows = batch.rows.len();
-        self.in_flight.push_back(InFlight { range: batch.range(), rows, bytes, sent_at, reply });
+        self.in_flight.push_back(SentBatch { range: batch.range(), rows, bytes, sent_at, reply });
         self.ready.pop_front();
         Some(())
     }
 
     /// Waits for a batch's outcome. `None` means that the slice has to end.
-    async fn settle(&mut self, InFlight { range, rows, sent_at, reply, .. }: InFlight) -> Option<()> {
+    async fn await_batch(&mut self, SentBatch { range, rows, sent_at, reply, .. }: SentBatch) -> Option<()> {
         match reply.await {
             Reply::Written { .. } => {
                 self.sweep.upgrade()?.deleted.fetch_add(rows as u64, Relaxed);
-                self.prompt_batches = if self.port.now() - sent_at <= PROMPT_NS {
-                    WINDOW_MAX.min(self.prompt_batches + 1)
+                self.slow_start_window = if self.port.now() - sent_at <= FAST_BATCH_NS {
+                    WINDOW_MAX.min(self.slow_start_window + 1)
                 } else {
-                    SLOW_START_BATCHES.max(self.prompt_batches - 1)
+                    SLOW_START_BATCHES.max(self.slow_start_window - 1)
                 };
             }
             Reply::ConditionFailed { .. } => {
-                self.retries.push(Unread { range, batch_rows: rows.div_ceil(4) })
+                self.retries.push(UnreadRange { range, batch_rows: rows.div_ceil(4) })
             }
             failure => {
-                self.retries.push(Unread { range, batch_rows: rows });
+                self.retries.push(UnreadRange { range, batch_rows: rows });
                 // Writers that overload the shard retry, so the sweep must retry too, or it would fall behind them.
                 let is_busy = matches!(failure, Reply::Refused(Refusal::Busy(_)));
                 if !is_busy && !failure.is_of_routing() {

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 
 /// The maximum number of shards that a survey asks at once.
-const ASKED_MAX: usize = 1024;
+const SURVEY_REQUESTS_MAX: usize = 1024;
 
 /// A request for the last written version of some shards, and its result.
 pub struct Survey {
@@ -85,12 +85,13 @@ pub(super) fn changes_of(reply: Reply) -> Outcome<ChangesReply> {
 
 async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u64)> {
     let mut found = Vec::new();
-    for shards in shards.chunks(ASKED_MAX) {
+    for shards in shards.chunks(SURVEY_REQUESTS_MAX) {
         let deadline = port.now() + 1000 * MS;
-        let ask = |(route, _): &(Route, Span)| {
+        let send = |(route, _): &(Route, Span)| {
             port.ask_leader(*route, LeaderRequest::Changes(ChangesRequest::LastWrite), deadline)
         };
-        for (reply, (_, span)) in Vec::from_iter(shards.iter().map(ask)).into_iter().zip(shards) {
+        let replies = Vec::from_iter(shards.iter().map(send));
+        for (reply, (_, span)) in replies.into_iter().zip(shards) {
             match changes_of(reply.await) {
                 Ok(reply) => found.push((span.clone(), reply.version)),
                 Err(failure) => {
@@ -112,7 +113,10 @@ async fn sweep_span(
     loop {
         let rest = match sweeper {
             Sweeper::PlacementDriver => sweep_slice(port, range.clone(), sweep).await?,
-            Sweeper::Leader => ask_for_slice(port, &range, sweep).await.unwrap_or(Some(range.clone()))?,
+            Sweeper::Leader => {
+                let Some(rest) = request_slice(port, &range, sweep).await else { return Some(range) };
+                rest?
+            }
         };
         if rest.start <= range.start {
             return Some(range);
@@ -123,24 +127,24 @@ async fn sweep_span(
 
 /// Has the leader of the range's first shard sweep one slice, and returns the rest of the range. The outer `None`
 /// means that the request failed or the sweep was cancelled.
-async fn ask_for_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -> Option<Option<KeyRange>> {
+async fn request_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -> Option<Option<KeyRange>> {
     let through = sweep.upgrade()?.through.load(Relaxed);
     let window = sweep.upgrade()?.window.load(Relaxed) as u32;
     // The slice's last batch may be sent after its time is up, and may then take until its own deadline.
     let deadline = port.now() + 2 * UNAWAITED_NS;
     let span = Span::from(range.clone());
-    let mut asked = range.clone();
-    let ask = |shard: &Descriptor| {
-        asked = span.clip(&shard.range).expect("the shard contains the first key");
-        let request = ChangesRequest::Sweep { span: asked.clone().into(), through, window };
+    let mut requested = range.clone();
+    let send = |shard: &Descriptor| {
+        requested = span.clip(&shard.range).expect("the shard contains the first key");
+        let request = ChangesRequest::Sweep { span: requested.clone().into(), through, window };
         port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
     };
-    let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, ask).await.ok()?;
+    let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
     let Found::Swept { rest } = changes_of(reply).ok()?.found else { return None };
     let start = match rest {
-        Some(rest) => rest.clip(&asked)?.start,
-        None if asked.end == range.end => return Some(None),
-        None => asked.end,
+        Some(rest) => rest.clip(&requested)?.start,
+        None if requested.end == range.end => return Some(None),
+        None => requested.end,
     };
     Some(Some(KeyRange { start, end: range.end.clone() }))
 }

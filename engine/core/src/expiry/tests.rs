@@ -8,7 +8,7 @@ use floe_shard::KeyRange;
 const TTL_NS: Nanos = 10_000_000_000;
 
 /// Creates an `Expiry` with one rule for all keys, and one mark for version 7 at time 0.
-fn marked() -> Expiry {
+fn expiry_with_one_mark() -> Expiry {
     let span = Span::from(KeyRange::all());
     let mut expiry = Expiry::new(0, Rules::default().with(&span, Some(TTL_NS)).unwrap(), Vec::new());
     expiry.unsaved.push((1, span, 7));
@@ -22,34 +22,34 @@ fn sweep_at(expiry: &mut Expiry, clock: Nanos) -> Option<(Span, Arc<Sweep>)> {
     let mut task = None;
     expiry.on_committed(Rules { clock, ..expiry.rules.clone() });
     expiry.review(3 * TTL_NS, |_| None);
-    expiry.follow_tasks(3 * TTL_NS, Sweeper::Leader, |begun| task = Some(begun));
-    let ExpiryTask::Sweep(span, _, sweep) = task? else { panic!("it is another task") };
+    expiry.follow_tasks(3 * TTL_NS, Sweeper::Leader, |started| task = Some(started));
+    let ExpiryTask::Sweep(span, _, sweep) = task? else { panic!("a task of the wrong kind was started") };
     let sweep = sweep.upgrade()?;
     assert_eq!(sweep.through.load(Relaxed), 7);
     Some((span, sweep))
 }
 
 #[test]
-fn only_a_committed_clock_makes_a_mark_due() {
-    let mut expiry = marked();
+fn mark_is_due_only_by_the_committed_clock() {
+    let mut expiry = expiry_with_one_mark();
     assert!(sweep_at(&mut expiry, TTL_NS - 1).is_none() && sweep_at(&mut expiry, TTL_NS).is_some());
 }
 
 #[test]
-fn a_mark_stays_until_all_its_span_is_swept() {
-    let mut expiry = marked();
+fn mark_is_kept_until_its_whole_span_is_swept() {
+    let mut expiry = expiry_with_one_mark();
     let rest = Span::Range("m".into(), "".into());
-    for (asked, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
+    for (swept, left) in [(KeyRange::all().into(), Some(rest.clone())), (rest, None)] {
         let (span, sweep) = sweep_at(&mut expiry, TTL_NS).unwrap();
-        assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (asked, Ok(()), 0));
+        assert_eq!((span, sweep.rest.set(left), expiry.dropped.len()), (swept, Ok(()), 0));
         expiry.follow_tasks(TTL_NS, Sweeper::Leader, drop);
     }
     assert!(sweep_at(&mut expiry, TTL_NS).is_none() && expiry.dropped.len() == 1);
 }
 
 #[test]
-fn tasks_that_are_dropped_are_begun_again() {
-    let mut expiry = marked();
+fn dropped_surveys_and_sweeps_are_restarted() {
+    let mut expiry = expiry_with_one_mark();
     let mut surveys = 0;
     let map = ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1));
     for _ in 0..2 {
@@ -61,13 +61,13 @@ fn tasks_that_are_dropped_are_begun_again() {
 }
 
 #[test]
-fn a_rule_is_overdue_while_a_shard_does_not_answer() {
-    let mut expiry = marked();
+fn rule_is_overdue_while_a_shard_does_not_respond() {
+    let mut expiry = expiry_with_one_mark();
     let map = ShardMap::new(floe_shard::pre_split(&[floe_shard::NodeId(1)], 1, 1));
-    for (now, answers, overdue_ns) in [(10, 0, 0), (50, 0, 40), (60, 1, 0)] {
+    for (now, responses, overdue_ns) in [(10, 0, 0), (50, 0, 40), (60, 1, 0)] {
         expiry.survey(now, &map, |task| {
-            let ExpiryTask::Survey(survey) = task else { panic!("it is another task") };
-            survey.found.set(vec![(KeyRange::all().into(), 7); answers]).unwrap();
+            let ExpiryTask::Survey(survey) = task else { panic!("a task of the wrong kind was started") };
+            survey.found.set(vec![(KeyRange::all().into(), 7); responses]).unwrap();
         });
         expiry.follow_tasks(now, Sweeper::Leader, drop);
         assert_eq!(expiry.overdue_ns(now, &expiry.rules.all[0]), overdue_ns);
@@ -75,8 +75,8 @@ fn a_rule_is_overdue_while_a_shard_does_not_answer() {
 }
 
 #[test]
-fn a_sweep_that_falls_behind_gets_more_batches_in_flight() {
-    let mut expiry = marked();
+fn overdue_sweep_gets_a_larger_window() {
+    let mut expiry = expiry_with_one_mark();
     let mut tasks = Vec::new();
     for (late_seconds, expected) in [(0, WINDOW_MIN), (1, 4 * WINDOW_MIN), (1000, WINDOW_MAX)] {
         let clock = TTL_NS + late_seconds * 1_000_000_000;
@@ -89,8 +89,8 @@ fn a_sweep_that_falls_behind_gets_more_batches_in_flight() {
 }
 
 #[test]
-fn a_running_sweep_also_deletes_what_falls_due_meanwhile_and_nothing_younger() {
-    let mut expiry = marked();
+fn running_sweep_extends_only_to_marks_that_have_become_due() {
+    let mut expiry = expiry_with_one_mark();
     for (now, version) in [(TTL_NS / 4, 8), (TTL_NS / 2, 9)] {
         expiry.unsaved.push((1, KeyRange::all().into(), version));
         expiry.maybe_tick(now, |_| true);
@@ -108,8 +108,9 @@ fn a_running_sweep_also_deletes_what_falls_due_meanwhile_and_nothing_younger() {
 #[test]
 #[cfg(feature = "planted")]
 fn planted_bugs_fail_their_tests() {
+    use floe_raft::Bug;
     Bug::plant(Some(Bug::DueBeforeTick));
-    assert!(std::panic::catch_unwind(only_a_committed_clock_makes_a_mark_due).is_err());
+    assert!(std::panic::catch_unwind(mark_is_due_only_by_the_committed_clock).is_err());
     Bug::plant(Some(Bug::MarkDroppedEarly));
-    assert!(std::panic::catch_unwind(a_mark_stays_until_all_its_span_is_swept).is_err());
+    assert!(std::panic::catch_unwind(mark_is_kept_until_its_whole_span_is_swept).is_err());
 }

@@ -91,7 +91,7 @@ const KIND_PIECE: u8 = 2;
 /// The version in frame headers. It is independent of the protocol version.
 const FRAME_VERSION: u16 = 1;
 /// The flags that a receiver must understand. None is defined yet.
-const FLAGS_MUST: u8 = 0x0F;
+const MANDATORY_FLAGS: u8 = 0x0F;
 /// The size of the two lengths at the start of a body.
 const PROLOGUE_LEN: usize = 8;
 
@@ -250,7 +250,7 @@ fn parse_header_of(kinds: &[FrameKind], header: &[u8; HEADER_LEN]) -> Result<Fra
         return Err(CodecError::HeaderChecksum);
     }
     let kind = *kinds.iter().find(|kind| **kind as u8 == header[6]).ok_or(CodecError::Kind(header[6]))?;
-    if header[7] & FLAGS_MUST != 0 {
+    if header[7] & MANDATORY_FLAGS != 0 {
         return Err(CodecError::Flags(header[7]));
     }
     let meta_len = u32_at(header, 8);

@@ -60,7 +60,7 @@ use crate::features::{Feature, ProtocolVersion};
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
 use crate::protocol::incarnations::Objection;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use floe_shard::NodeId;
 
 /// The size of a hello.
@@ -73,7 +73,7 @@ const HELLO_MAGIC: [u8; 8] = *b"FLOEHELO";
 const REPLY_MAGIC: [u8; 8] = *b"FLOEREPL";
 const POSTSCRIPT_MAGIC: [u8; 8] = *b"FLOEPOST";
 const POSTSCRIPT_LEN: usize = 36;
-const CODE_GO_ON: u16 = u16::MAX;
+const CODE_SEND_POSTSCRIPT: u16 = u16::MAX;
 const REPLY_HELLO_AT: usize = 12;
 const TEXT_AT: usize = REPLY_HELLO_AT + HELLO_LEN;
 const TEXT_LEN: usize = 160;
@@ -291,15 +291,19 @@ impl Hello {
     /// # Errors
     /// The sender has reached the wrong cluster or the wrong node.
     pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
-        let are_known = self.origin != 0 && own.origin != 0;
-        if are_known && self.origin != own.origin && !Bug::OriginNotChecked.is_planted() {
+        let are_origins_known = self.origin != 0 && own.origin != 0;
+        let mut is_other_cluster = are_origins_known && self.origin != own.origin;
+        if_planted!(Bug::OriginNotChecked if is_other_cluster => is_other_cluster = false);
+        if is_other_cluster {
             let text = format!(
                 "{} of cluster {:032x} reached {} of another cluster, {:032x}: check the address",
                 self.node, self.origin, own.node, own.origin
             );
             return Err((RefusalCode::WrongCluster, text));
         }
-        if ![NodeId(0), own.node].contains(&self.target) && !Bug::IdentityByAddress.is_planted() {
+        let names_target = self.target != NodeId(0);
+        if names_target && self.target != own.node {
+            if_planted!(Bug::IdentityByAddress => return Ok(()));
             let text = format!("{} answers at this address instead of {}", own.node, self.target);
             return Err((RefusalCode::Misfit, text));
         }
@@ -422,7 +426,7 @@ impl HelloReply {
                 out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
                 out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
             }
-            Self::GoOn => out[8..10].copy_from_slice(&CODE_GO_ON.to_le_bytes()),
+            Self::GoOn => out[8..10].copy_from_slice(&CODE_SEND_POSTSCRIPT.to_le_bytes()),
             Self::Refused { code, text } => {
                 let text = &text.as_bytes()[..text.floor_char_boundary(TEXT_LEN)];
                 out[8..10].copy_from_slice(&(*code as u16).to_le_bytes());
@@ -446,7 +450,7 @@ impl HelloReply {
             let hello = Hello::parse(&field(bytes, REPLY_HELLO_AT))?;
             return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
         }
-        if code == CODE_GO_ON {
+        if code == CODE_SEND_POSTSCRIPT {
             return Ok(Self::GoOn);
         }
         let code = RefusalCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;

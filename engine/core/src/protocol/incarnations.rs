@@ -52,8 +52,8 @@ pub const MAGIC: &[u8; 8] = b"FLOEPEER";
 const VERSION: u32 = 2;
 const FLAG_OLDER_COPY: u32 = 1;
 const FLAG_CERTAIN: u32 = 2;
-const PEER_LEN_1: usize = 8 + 16;
-const PEER_LEN: usize = PEER_LEN_1 + 8 + 4;
+const PEER_LEN_V1: usize = 8 + 16;
+const PEER_LEN: usize = PEER_LEN_V1 + 8 + 4;
 /// The number of starts that are remembered. Once the list is full, an unknown start proves nothing, because it may
 /// have been forgotten.
 const STARTS_MAX: usize = 1 << 16;
@@ -133,9 +133,12 @@ impl PeerIncarnations {
             return Err(self.verdict(own.node));
         }
 
-        let is_its = |(owner, its): &(&NodeId, &Peer)| its.store == store && **owner != node;
-        let owner = self.peers.iter().find(is_its).map(|(owner, _)| *owner);
-        if let Some(owner) = owner.or((store == own.store_uuid).then_some(own.node)) {
+        let other_owner = self.peers.iter().find(|(owner, known)| known.store == store && **owner != node);
+        let owner = match other_owner {
+            Some((owner, _)) => Some(*owner),
+            None => (store == own.store_uuid).then_some(own.node),
+        };
+        if let Some(owner) = owner {
             let text = format!("store {store:032x} belongs to {owner}: was a data directory copied?");
             return Err((RefusalCode::DuplicateStore, text));
         }
@@ -145,14 +148,14 @@ impl PeerIncarnations {
             return Err(other_store(node));
         }
         if_planted!(Planted::OlderCopyTaken => return Ok(()));
-        let is_another = before.start != 0 && peer.start != 0 && before.start != peer.start;
-        if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_another) {
+        let is_other_start = before.start != 0 && peer.start != 0 && before.start != peer.start;
+        if peer.boot_epoch < before.boot_epoch || (peer.boot_epoch == before.boot_epoch && is_other_start) {
             return Err(older_copy(RefusalCode::OlderCopy, node));
         }
 
         // Finally check this node itself: the peer must not know of a start that this directory has never seen.
-        let has_all = self.starts.len() < STARTS_MAX;
-        if peer.known != 0 && has_all && !self.knows(peer.known) {
+        let remembers_all_starts = self.starts.len() < STARTS_MAX;
+        if peer.known != 0 && remembers_all_starts && !self.knows(peer.known) {
             return Err(own_copy(own.node));
         }
         Ok(())
@@ -250,7 +253,7 @@ impl PeerIncarnations {
         let version = rest.get_u32_le();
         let peers = rest.get_u32_le() as usize;
         let (flags, starts, peer_len) = match version {
-            1 => (0, 0, PEER_LEN_1),
+            1 => (0, 0, PEER_LEN_V1),
             VERSION if rest.len() >= 8 => (rest.get_u32_le(), rest.get_u32_le() as usize, PEER_LEN),
             _ => return Err(IncarnationsError::Version(version)),
         };
@@ -283,15 +286,17 @@ impl PeerIncarnations {
 /// The peer is gone, or has a replaced or outdated directory.
 pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
     let Hello { node, store_uuid, boot_epoch, .. } = *peer;
-    match () {
-        () if record.standing == MemberState::Gone => Err((
-            RefusalCode::UnknownNode,
-            format!("{node} was drained, or given up as lost. To rejoin, it needs an empty directory"),
-        )),
-        () if record.has_other_store(store_uuid) => Err(other_store(node)),
-        () if record.has_later_start(store_uuid, boot_epoch) => Err(older_copy(RefusalCode::OlderCopy, node)),
-        () => Ok(()),
+    if record.standing == MemberState::Gone {
+        let text = format!("{node} was drained, or given up as lost. To rejoin, it needs an empty directory");
+        return Err((RefusalCode::UnknownNode, text));
     }
+    if record.has_other_store(store_uuid) {
+        return Err(other_store(node));
+    }
+    if record.has_later_start(store_uuid, boot_epoch) {
+        return Err(older_copy(RefusalCode::OlderCopy, node));
+    }
+    Ok(())
 }
 
 fn other_store(node: NodeId) -> Objection {
@@ -374,14 +379,14 @@ mod tests {
     }
 
     #[test]
-    fn an_older_copy_is_refused_however_often_it_is_started() {
+    fn older_copy_is_rejected_however_often_it_is_started() {
         let mut first = Node::new(1);
         let mut second = Node::new(2);
         first.start(11);
         for number in [21, 22, 23] {
             second.start(number);
-            assert_eq!(connect(&mut first, &mut second), None, "a restart is none");
-            assert_eq!(connect(&mut first, &mut second), None, "nor is a connection of another core");
+            assert_eq!(connect(&mut first, &mut second), None, "a restarted node is not an older copy");
+            assert_eq!(connect(&mut first, &mut second), None, "another core may connect too");
         }
         let copy = second.clone();
         second.start(24);
@@ -394,13 +399,13 @@ mod tests {
             }
             assert_eq!(connect(&mut first, &mut restored), Some(2), "started {starts} times");
         }
-        assert_eq!(connect(&mut first, &mut second), None, "the right directory is taken back");
+        assert_eq!(connect(&mut first, &mut second), None, "the real directory is still accepted");
         second.start(26);
         assert_eq!(connect(&mut first, &mut second), None);
     }
 
     #[test]
-    fn who_knows_that_it_is_an_older_copy_stays_away_from_all() {
+    fn node_marked_as_older_copy_rejects_all_peers_after_restart() {
         let mut first = Node::new(1);
         let mut second = Node::new(2);
         let mut third = Node::new(3);
@@ -414,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_made_its_list_anew_is_no_copy() {
+    fn node_that_rebuilt_its_peer_list_is_not_treated_as_older_copy() {
         let mut first = Node::new(1);
         let mut second = Node::new(2);
         first.start(11);
@@ -432,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_an_older_build_tells_its_boot_epoch_alone() {
+    fn older_copy_without_start_numbers_is_detected_by_boot_epoch() {
         let mut first = Node::new(1);
         let mut second = Node::new(2);
         first.start(11);
@@ -447,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn decoding_rejects_every_bit_flip_and_truncation() {
         let mut incarnations = PeerIncarnations::default();
         for start in [3, 5, 7] {
             incarnations.begin(start);
@@ -461,12 +466,12 @@ mod tests {
         let bytes = incarnations.encode();
         assert_eq!(PeerIncarnations::decode(&bytes), Ok(incarnations));
         for bit in 0..bytes.len() * 8 {
-            let mut bad = bytes.to_vec();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(PeerIncarnations::decode(&bad).is_err(), "bit {bit}");
+            let mut corrupted = bytes.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(PeerIncarnations::decode(&corrupted).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "cut at {len}");
+            assert!(PeerIncarnations::decode(&bytes[..len]).is_err(), "truncated to {len} bytes");
         }
     }
 }

@@ -43,8 +43,8 @@ impl Message {
             Op::Leader(route, request) => {
                 transaction(TransactionRequest::Leader((route.shard.0, route.range_epoch), request))
             }
-            Op::Transact(transact, Some(line)) => {
-                transaction(TransactionRequest::TransactInLine(InLine(transact, line).into()))
+            Op::Transact(transact, Some(queue_entry)) => {
+                transaction(TransactionRequest::TransactInLine(InLine(transact, queue_entry).into()))
             }
             Op::Transact(transact, None) => transaction(TransactionRequest::Transact(transact)),
             Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
@@ -152,13 +152,13 @@ mod tests {
 
     fn sent(op: &Op) -> Request {
         let Message::Batch(PeerMessage::Request { request, .. }) = Message::of_op(1, NodeId(1), 0, op) else {
-            panic!("{op:?} is in no batch")
+            panic!("{op:?} was not sent in a batch")
         };
         request
     }
 
     #[test]
-    fn a_scan_asks_for_keys_only_as_the_releases_do() {
+    fn keys_only_scan_uses_the_released_marker_in_bytes_max() {
         for (is_keys_only, on_the_wire) in [(false, 0x1FF), (true, 0x1A5)] {
             let scan = |bytes_max| {
                 let query = Query::Scan {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_sends_readers_on_is_a_missing_one_on_the_wire() {
+    fn ask_another_is_sent_as_no_such_shard() {
         for class in [OpClass::Shard, OpClass::Coordination, OpClass::Meta] {
             let shard = ShardId::META;
             let arrived: Reply =
@@ -190,14 +190,14 @@ mod tests {
                     Message::Batch(PeerMessage::Answer { answer, .. }) => answer.into(),
                     Message::Transaction(TransactionMessage::Reply(_, result)) => result.into(),
                     Message::Control(ControlMessage::Reply(_, Err(error))) => MetaResult::Err(error).into(),
-                    _ => panic!("{class:?} has sent no refusal"),
+                    _ => panic!("the reply of class {class:?} is not a rejection"),
                 };
             assert_eq!(arrived, Reply::Refused(Refusal::NoSuchShard { shard }), "{class:?}");
         }
     }
 
     #[test]
-    fn a_query_arrives_as_a_query_and_accepts_only_a_value() {
+    fn custom_query_round_trips_and_accepts_only_a_value() {
         let route = Route { shard: ShardId(1), range_epoch: 2 };
         let query =
             Op::Query { route, key: "k".into(), payload: "p".into(), consistency: Consistency::ANY_AGE };

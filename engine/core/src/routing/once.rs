@@ -11,17 +11,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The maximum number of writes that a client session may have in flight.
-const OPEN_MAX: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 
 /// A client session, which numbers the exactly-once writes of one client and its clones.
 #[derive(Debug)]
 pub struct Handle {
     id: u128,
-    numbers: Mutex<Numbers>,
+    numbers: Mutex<SequenceNumbers>,
 }
 
 #[derive(Debug, Default)]
-struct Numbers {
+struct SequenceNumbers {
     last: u64,
     open: BTreeSet<u64>,
 }
@@ -33,10 +33,15 @@ pub struct OpenWrite {
     pub(crate) stamp: Stamp,
 }
 
-impl Numbers {
+impl SequenceNumbers {
     fn open_above(&mut self, handle: u128, floor: u64) -> Stamp {
         self.last = self.last.max(floor).saturating_add(1);
         self.open.insert(self.last);
+        debug_assert!(
+            self.open.len() <= IN_FLIGHT_MAX,
+            "the session has {} writes in flight",
+            self.open.len()
+        );
         Stamp { handle, number: self.last, lowest_open: self.open.first().copied().unwrap_or(self.last) }
     }
 }
@@ -51,8 +56,11 @@ impl Handle {
     /// are in flight.
     pub fn open(self: &Arc<Self>, clock_ns: u64) -> Option<OpenWrite> {
         let mut numbers = self.numbers.lock();
-        (numbers.open.len() < OPEN_MAX)
-            .then(|| OpenWrite { handle: self.clone(), stamp: numbers.open_above(self.id, clock_ns) })
+        if numbers.open.len() >= IN_FLIGHT_MAX {
+            return None;
+        }
+        let stamp = numbers.open_above(self.id, clock_ns);
+        Some(OpenWrite { handle: self.clone(), stamp })
     }
 }
 

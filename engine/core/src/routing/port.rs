@@ -56,7 +56,7 @@ impl dyn Port + '_ {
         Ticket { number: highest.saturating_add(1), call: self.random() }
     }
 
-    pub(crate) fn hear_of_ticket(&self, number: u64) {
+    pub(crate) fn observe_ticket(&self, number: u64) {
         let highest = &self.routing_table().highest_ticket;
         if highest.load(Relaxed) < number {
             highest.fetch_max(number, Relaxed);
@@ -102,7 +102,8 @@ impl dyn Port + '_ {
         loop {
             let sent = {
                 let map = self.routing_table().map();
-                position.entry_in(&map).filter(|it| it.epoch.range > 0).map(|it| (it.route(), send(it)))
+                let known_shard = position.entry_in(&map).filter(|shard| shard.epoch.range > 0);
+                known_shard.map(|shard| (shard.route(), send(shard)))
             };
             match sent {
                 None => drop(self.look_up(position.clone(), deadline).await.outcome()?),
@@ -148,7 +149,9 @@ impl Backoff {
     /// The pause would reach the deadline.
     pub async fn wait(&mut self, port: &dyn Port, deadline: Nanos) -> Outcome<()> {
         let longest = self.longest_ms[self.tries % self.longest_ms.len()] * MS;
-        let pause = port.random() % longest.min(Self::SHORT_NS.max(deadline.saturating_sub(port.now()) / 2));
+        let random = port.random();
+        let half_of_remaining = deadline.saturating_sub(port.now()) / 2;
+        let pause = random % longest.min(half_of_remaining.max(Self::SHORT_NS));
         self.tries += 1;
         if port.now() + pause >= deadline {
             return Err(Reply::Refused(Refusal::DeadlinePassed));

@@ -21,7 +21,7 @@ use super::once::OpenWrite;
 use super::routing_table::{Position, RoutingTable};
 use crate::op::{Op, Reply};
 use bytes::Bytes;
-use floe_raft::{Nanos, Planted, is_planted};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::decode_mutating_batch;
 use floe_shard::{CommandHead, Descriptor, KeyRange, Query, Refusal, ShardMap, UnknownReason, with_batch};
 
@@ -49,7 +49,7 @@ pub struct RoutedRequest {
     request: Op,
     routing_key: RoutingKey,
     deadline: Nanos,
-    once: Option<Box<Once>>,
+    once: Option<Box<ExactlyOnce>>,
     /// The refusal that showed the route to be outdated.
     misrouted: Option<Box<Refusal>>,
     pause_ns: Nanos,
@@ -58,7 +58,7 @@ pub struct RoutedRequest {
 }
 
 #[derive(Debug)]
-struct Once {
+struct ExactlyOnce {
     write: OpenWrite,
     timeout_ns: Nanos,
     /// Why the outcome of an earlier copy is unknown, if it is.
@@ -82,8 +82,9 @@ impl RoutedRequest {
 
     /// Makes the write exactly-once.
     pub fn count_once(&mut self, write: OpenWrite) {
+        debug_assert!(self.once.is_none(), "the write already has a stamp: {:?}", self.once);
         change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
-        self.once = Some(Box::new(Once { write, timeout_ns: TIMEOUT_NS, doubt: None }));
+        self.once = Some(Box::new(ExactlyOnce { write, timeout_ns: TIMEOUT_NS, doubt: None }));
     }
 
     /// Returns the copy to send now, and its deadline.
@@ -101,28 +102,32 @@ impl RoutedRequest {
     pub fn on_answer(
         &mut self,
         now: Nanos,
-        answer: Reply,
+        reply: Reply,
         routing_table: &RoutingTable,
     ) -> Result<Nanos, Reply> {
-        let mut last_word = Refusal::DeadlinePassed;
-        match (answer, &mut self.once) {
+        let mut final_rejection = Refusal::DeadlinePassed;
+        match (reply, &mut self.once) {
             (Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })), _) => {
                 if let Refusal::WrongEpoch { descriptor } = &refusal {
                     routing_table.learn([&**descriptor]);
                 }
                 self.misrouted = Some(Box::new(refusal));
                 // Do not pause if a newer route is already known, or if `reroute` is going to end the call.
-                if self
-                    .owner(&routing_table.map())
-                    .is_some_and(|owner| owner.map_or(true, |owner| self.is_better(owner)))
-                {
+                let needs_pause = match self.owner(&routing_table.map()) {
+                    Some(Ok(owner)) => !self.is_newer_route(owner),
+                    Some(Err(_)) => false,
+                    None => true,
+                };
+                if !needs_pause {
                     return Ok(0);
                 }
             }
             (Reply::Unknown(reason), Some(once)) => {
-                once.doubt = Some(reason).filter(|_| !is_planted(Planted::DoubtForgotten));
-                once.timeout_ns =
-                    once.timeout_ns.saturating_mul(1 + u64::from(reason == UnknownReason::DeadlinePassed));
+                once.doubt = Some(reason);
+                if_planted!(Planted::DoubtForgotten => once.doubt = None);
+                if reason == UnknownReason::DeadlinePassed {
+                    once.timeout_ns = once.timeout_ns.saturating_mul(2);
+                }
             }
             // The shard no longer remembers numbers this low. Renumbering is safe only if no earlier copy can have
             // been executed.
@@ -130,13 +135,17 @@ impl RoutedRequest {
                 once.write.renumber_above(horizon);
                 change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
             }
-            (Reply::Refused(refusal), Some(once)) if once.may_outlast(&refusal) => last_word = refusal,
-            (answer, _) => return Err(self.end_with(answer)),
+            (Reply::Refused(refusal), Some(once)) if once.should_retry(&refusal) => final_rejection = refusal,
+            (reply, _) => return Err(self.end_with(reply)),
         }
 
         let pause = self.pause_ns;
         self.pause_ns = PAUSE_MAX_NS.min(2 * pause);
-        if now + pause < self.deadline { Ok(pause) } else { Err(self.end_with(Reply::Refused(last_word))) }
+        if now + pause < self.deadline {
+            Ok(pause)
+        } else {
+            Err(self.end_with(Reply::Refused(final_rejection)))
+        }
     }
 
     /// Routes the next copy by the newest map, if the last one was misrouted.
@@ -144,7 +153,8 @@ impl RoutedRequest {
     /// # Errors
     /// No single shard can serve the request, and the error is the reply for its caller.
     pub fn reroute(&mut self, routing_table: &RoutingTable) -> Result<(), Reply> {
-        let (Some(refusal), map) = (self.misrouted.take(), routing_table.map()) else { return Ok(()) };
+        let Some(refusal) = self.misrouted.take() else { return Ok(()) };
+        let map = routing_table.map();
         let owner = self
             .owner(&map)
             .unwrap_or(Err(*refusal))
@@ -152,7 +162,10 @@ impl RoutedRequest {
         self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
-            Op::Read { shard, range_epoch, .. } => (*shard, *range_epoch) = (owner.shard, owner.epoch.range),
+            Op::Read { shard, range_epoch, .. } => {
+                *shard = owner.shard;
+                *range_epoch = owner.epoch.range;
+            }
             Op::Write { shard, .. } => *shard = owner.shard,
             Op::Query { route, .. } => *route = owner.route(),
             _ => {}
@@ -162,7 +175,7 @@ impl RoutedRequest {
 
     /// The position of the request's keys, if the request is aimed at a gap in the map.
     pub fn position_in_gap(&self) -> Option<Position> {
-        (range_epoch_of(&self.request)? == 0).then(|| self.position())?
+        if range_epoch_of(&self.request) == Some(0) { self.position() } else { None }
     }
 
     /// The position of the request's keys.
@@ -208,10 +221,10 @@ impl RoutedRequest {
 
     /// The reply for the caller if no retry follows this response. A refusal becomes an unknown outcome if an
     /// earlier copy is in doubt.
-    pub fn end_with(&self, answer: Reply) -> Reply {
-        match (answer, self.once.as_ref().and_then(|once| once.doubt)) {
+    pub fn end_with(&self, reply: Reply) -> Reply {
+        match (reply, self.once.as_ref().and_then(|once| once.doubt)) {
             (Reply::Refused(_), Some(doubt)) => Reply::Unknown(doubt),
-            (answer, _) => answer,
+            (reply, _) => reply,
         }
     }
 
@@ -249,7 +262,7 @@ impl RoutedRequest {
         }
     }
 
-    fn is_better(&self, owner: &Descriptor) -> bool {
+    fn is_newer_route(&self, owner: &Descriptor) -> bool {
         range_epoch_of(&self.request).is_some_and(|epoch| epoch < owner.epoch.range)
     }
 }
@@ -264,10 +277,10 @@ fn range_epoch_of(request: &Op) -> Option<u64> {
     }
 }
 
-impl Once {
+impl ExactlyOnce {
     /// Whether to retry after this refusal. Overload is reported to the caller immediately, unless that would leave
     /// the write in doubt.
-    fn may_outlast(&self, refusal: &Refusal) -> bool {
+    fn should_retry(&self, refusal: &Refusal) -> bool {
         match refusal {
             Refusal::DeadlinePassed | Refusal::Unavailable { .. } | Refusal::NotLeader { .. } => true,
             Refusal::Busy(_) => self.doubt.is_some(),

@@ -56,7 +56,7 @@ pub struct RoutingTable {
     map: ArcSwap<ShardMap>,
     /// The descriptors that the map has learned, in order. Its lock also serializes changes to the map.
     journal: Mutex<Vec<Descriptor>>,
-    is_doubted: AtomicBool,
+    needs_refresh: AtomicBool,
     /// The highest ticket number of any transaction that was issued here or reported by a leader.
     pub(super) highest_ticket: AtomicU64,
 }
@@ -82,13 +82,14 @@ impl RoutingTable {
     /// is new.
     pub fn learn<'a>(&self, descriptors: impl IntoIterator<Item = &'a Descriptor>) {
         // Filter first, so that the common case of nothing new takes no lock and copies nothing.
-        let mut news = descriptors.into_iter().filter(|descriptor| self.map().lacks(descriptor)).peekable();
-        if news.peek().is_none() {
+        let mut unknown =
+            descriptors.into_iter().filter(|descriptor| self.map().lacks(descriptor)).peekable();
+        if unknown.peek().is_none() {
             return;
         }
         let mut journal = self.journal.lock();
         let mut map = ShardMap::clone(&self.map());
-        journal.extend(news.filter(|descriptor| map.learn(descriptor)).cloned());
+        journal.extend(unknown.filter(|descriptor| map.learn(descriptor)).cloned());
         self.map.store(Arc::new(map));
     }
 
@@ -99,11 +100,11 @@ impl RoutingTable {
 
     /// Requests a refresh from the node's peers, because a shard is not serving and may have a successor.
     pub fn doubt(&self) {
-        self.is_doubted.store(true, Relaxed);
+        self.needs_refresh.store(true, Relaxed);
     }
 
     pub fn take_doubt(&self) -> bool {
-        self.is_doubted.swap(false, Relaxed)
+        self.needs_refresh.swap(false, Relaxed)
     }
 
     /// Fails if the map does not contain the shard.

@@ -16,7 +16,7 @@ enum SlotState {
     Empty,
     Waiting(Waker),
     /// Nobody is waiting. This callback gets the response instead.
-    Calls(Box<dyn FnOnce(Reply) + Send>),
+    Callback(Box<dyn FnOnce(Reply) + Send>),
     Answered(Reply),
     Taken,
 }
@@ -36,7 +36,7 @@ impl Slot {
     /// Creates a slot with a callback. `call` runs on the thread that delivers the response, which may be a core,
     /// so it must be quick.
     pub fn calling(call: Box<dyn FnOnce(Reply) + Send>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(SlotState::Calls(call)), arrived: Condvar::new() })
+        Arc::new(Self { state: Mutex::new(SlotState::Callback(call)), arrived: Condvar::new() })
     }
 
     /// Stores the response and wakes the waiter. Any later response is ignored.
@@ -47,7 +47,7 @@ impl Slot {
                 *state = before;
                 return;
             }
-            SlotState::Calls(call) => {
+            SlotState::Callback(call) => {
                 drop(state);
                 return call(answer);
             }
@@ -75,8 +75,8 @@ impl Slot {
                 drop(state);
                 call(answer);
             }
-            SlotState::Empty | SlotState::Waiting(_) => *state = SlotState::Calls(Box::new(call)),
-            other @ (SlotState::Calls(_) | SlotState::Taken) => *state = other,
+            SlotState::Empty | SlotState::Waiting(_) => *state = SlotState::Callback(Box::new(call)),
+            other @ (SlotState::Callback(_) | SlotState::Taken) => *state = other,
         }
     }
 
@@ -109,7 +109,7 @@ impl Slot {
                 *state = SlotState::Waiting(waker.clone());
                 Poll::Pending
             }
-            SlotState::Taken | SlotState::Calls(_) => {
+            SlotState::Taken | SlotState::Callback(_) => {
                 panic!("polled a slot whose reply was already taken, or goes to a callback")
             }
         }
@@ -148,13 +148,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_waits_for_a_core_that_hangs_until_the_deadline_and_a_grace_and_no_longer() {
+    fn blocking_wait_times_out_after_the_deadline_and_grace_period() {
         let slot = Slot::new();
         let deadline = clock::now();
         let unknown = Reply::Unknown(UnknownReason::DeadlinePassed);
-        assert_eq!(Wait { slot: slot.clone(), deadline }.wait(), unknown, "nobody answers");
-        assert!(clock::now() >= deadline + GRACE_NS, "the core may be late");
+        assert_eq!(Wait { slot: slot.clone(), deadline }.wait(), unknown, "no response has arrived");
+        assert!(clock::now() >= deadline + GRACE_NS, "the wait includes the grace period");
         slot.answer(Reply::Done);
-        assert_eq!(Wait { slot, deadline }.wait(), Reply::Done, "what is there is taken at any time");
+        assert_eq!(
+            Wait { slot, deadline }.wait(),
+            Reply::Done,
+            "a stored response is returned even after the deadline"
+        );
     }
 }

@@ -11,36 +11,37 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-type Boxed = Pin<Box<dyn Future<Output = ()> + Send>>;
+type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-enum State {
-    Waiting(Boxed),
+enum TaskState {
+    Waiting(BoxedFuture),
     /// A thread is polling the future, or the future has completed.
     Polled {
         is_woken: bool,
     },
 }
 
-struct Task(Mutex<State>);
+struct Task(Mutex<TaskState>);
 
 /// Polls a future now, and again on whichever thread wakes it. That thread may be a core, so the future must never
 /// block.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) {
-    Arc::new(Task(Mutex::new(State::Waiting(Box::pin(future))))).wake();
+    Arc::new(Task(Mutex::new(TaskState::Waiting(Box::pin(future))))).wake();
 }
 
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
         let mut state = self.0.lock();
         // If another thread is already polling the future, setting the flag makes that thread poll once more.
-        let State::Waiting(mut future) = std::mem::replace(&mut *state, State::Polled { is_woken: true })
+        let TaskState::Waiting(mut future) =
+            std::mem::replace(&mut *state, TaskState::Polled { is_woken: true })
         else {
             return;
         };
 
         let waker = Waker::from(Arc::clone(&self));
         // Poll without holding the lock, because the future may wake itself or be woken meanwhile.
-        while let State::Polled { is_woken: is_woken @ true } = &mut *state {
+        while let TaskState::Polled { is_woken: is_woken @ true } = &mut *state {
             *is_woken = false;
             drop(state);
             if future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
@@ -48,7 +49,8 @@ impl Wake for Task {
             }
             state = self.0.lock();
         }
-        *state = State::Waiting(future);
+        debug_assert!(matches!(*state, TaskState::Polled { is_woken: false }), "a wakeup would be lost");
+        *state = TaskState::Waiting(future);
     }
 }
 
@@ -69,17 +71,16 @@ pub fn block_on<T>(future: impl Future<Output = T>, deadline: Nanos) -> Option<T
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        thread::park_timeout(Duration::from_nanos(
-            deadline.saturating_add(GRACE_NS).checked_sub(clock::now())?,
-        ));
+        let remaining_ns = deadline.saturating_add(GRACE_NS).checked_sub(clock::now())?;
+        thread::park_timeout(Duration::from_nanos(remaining_ns));
     }
 }
 
 /// Yields to the executor once.
 pub async fn yield_now() {
-    let mut went = false;
+    let mut has_yielded = false;
     std::future::poll_fn(|context| {
-        if std::mem::replace(&mut went, true) {
+        if std::mem::replace(&mut has_yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();
@@ -102,21 +103,23 @@ impl<T> Default for Promise<T> {
 
 impl<T> Promise<T> {
     /// Sets the value, unless it is already set, and wakes all waiters.
-    pub(crate) fn keep(&self, value: T) {
+    pub(crate) fn fulfill(&self, value: T) {
         _ = self.value.set(value);
         let wakers = std::mem::take(&mut *self.wakers.lock());
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     pub(crate) fn wait(&self) -> impl Future<Output = &T> {
-        let mut place = None;
+        let mut waker_index = None;
         std::future::poll_fn(move |context| {
-            // Check the value under the lock. `keep` sets it before taking the wakers, so no wakeup is lost.
+            // Check the value under the lock. `fulfill` sets it before taking the wakers, so no wakeup is lost.
             let mut wakers = self.wakers.lock();
             if let Some(value) = self.value.get() {
                 return Poll::Ready(value);
             }
-            let at = *place.get_or_insert(wakers.len());
+            let at = *waker_index.get_or_insert(wakers.len());
             match wakers.get_mut(at) {
                 Some(waker) => waker.clone_from(context.waker()),
                 None => wakers.push(context.waker().clone()),

@@ -2,23 +2,43 @@
 //! request. It has no durable state, because the shards' lock tables record everything that remains to be done after a
 //! crash.
 //!
-//! For each attempt, `Plan` divides the batch into one part per shard, and `Attempt` runs one of two protocols under a
-//! new transaction id. `StagingPolicy` chooses between them.
+//! For each attempt, `CommitPlan` divides the batch into one part per shard, and `Attempt` runs one of two protocols
+//! under a new transaction id. `StagingPolicy` chooses between them.
 //!
 //! Invariant: a commit starts to abort all its parts before it queues for a key, so it never waits while keeping locks.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `service` | admits requests once the cluster has enabled transactions |
+//! | `plan` | divides a batch by shard |
+//! | `attempt`, `staging` | the commit protocols, in one round and in two; the choice between them |
+//! | `claims`, `resolver` | queues a rejected commit; resolves prepared parts |
+//! | `silent_shards` | remembers which shard a stuck recovery waits for |
+//! | `snapshot`, `snapshot_batcher` | takes a snapshot by pausing writers, once for all waiting callers |
 
-use super::attempt::Attempt;
-use super::plan::Plan;
-use super::resolver::Resolver;
-use super::sharing::Sharing;
-use super::snapshot;
-use super::staging::{StagingPolicy, suits_staging};
-use super::turn::Turn;
+mod attempt;
+mod claims;
+mod plan;
+mod resolver;
+mod service;
+mod silent_shards;
+mod snapshot;
+mod snapshot_batcher;
+mod staging;
+
+pub use service::Service;
+
+use self::attempt::Attempt;
+use self::claims::CommitClaims;
+use self::plan::CommitPlan;
+use self::resolver::Resolver;
+use self::snapshot_batcher::SnapshotBatcher;
+use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
 use crate::op::{Line, Op, Outcome, Reply, Transact};
 use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{Backoff, Port};
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Change, Check, Span, Ticket, TransactionId};
 use floe_shard::{BusyReason, KEY_BYTES_MAX, Refusal};
 use std::sync::Arc;
@@ -34,7 +54,7 @@ const REQUEST_BYTES: usize = 1024;
 const TIME_TO_LIVE_MS: u32 = 1_000;
 const TIME_TO_LIVE_MS_MAX: u32 = 16_000;
 /// After this many rejections a queued commit also backs off, because its claims are evidently not helping.
-const TURNS_MAX: u32 = 4;
+const QUEUED_RETRIES_MAX: u32 = 4;
 
 /// A node's transaction coordinator.
 pub struct Coordinator {
@@ -49,14 +69,14 @@ pub struct Coordinator {
     commits: AtomicUsize,
     staging: StagingPolicy,
     pub resolver: Arc<Resolver>,
-    sharing: Arc<Sharing>,
+    snapshot_batcher: Arc<SnapshotBatcher>,
     /// The first core's metrics, which count for the whole node.
     metrics: Arc<CoreMetrics>,
 }
 
 /// What may differ between the attempts of one commit.
 #[derive(Clone, Copy)]
-struct Terms {
+struct AttemptOptions {
     ticket: Option<Ticket>,
     time_to_live_ms: u32,
     is_staged: bool,
@@ -70,19 +90,18 @@ impl Coordinator {
         boot_epoch: u64,
         metrics: Arc<CoreMetrics>,
     ) -> Arc<Self> {
-        let (attempts, bytes, commits, staging) = Default::default();
         let resolver = Resolver::new(port.clone());
-        let sharing = Sharing::new(port.clone());
+        let snapshot_batcher = SnapshotBatcher::new(port.clone());
         Arc::new(Self {
             port,
             directory_id,
             boot_epoch,
-            attempts,
-            bytes,
-            commits,
-            staging,
+            attempts: AtomicU64::new(0),
+            bytes: AtomicUsize::new(0),
+            commits: AtomicUsize::new(0),
+            staging: StagingPolicy::default(),
             resolver,
-            sharing,
+            snapshot_batcher,
             metrics,
         })
     }
@@ -93,11 +112,11 @@ impl Coordinator {
         self.resolver.cluster_version.raise_to(version);
     }
 
-    pub(super) fn cluster_version(&self) -> ClusterVersion {
+    fn cluster_version(&self) -> ClusterVersion {
         self.resolver.cluster_version.get()
     }
 
-    pub(super) fn is_upgraded(&self) -> bool {
+    fn is_upgraded(&self) -> bool {
         self.cluster_version().has(ClusterFeature::ExtendedTransactions)
     }
 
@@ -116,26 +135,21 @@ impl Coordinator {
         let request = if self.is_upgraded() { request } else { request.for_0_3().ok_or_else(too_new)? };
 
         let bytes = REQUEST_BYTES + request.size();
+        // Every request is charged, even one that is then rejected, and the charge is returned below.
+        let bytes_in_flight = self.bytes.fetch_add(bytes, Relaxed) + bytes;
         let result = match request {
-            // The guard charges the budget for every request, and the charge is returned below.
-            _ if self.bytes.fetch_add(bytes, Relaxed) + bytes > BYTES_MAX => {
-                Err(Reply::busy(BusyReason::Requests))
-            }
-            Op::Transact(batch, line) => {
+            _ if bytes_in_flight > BYTES_MAX => Err(Reply::busy(BusyReason::Requests)),
+            Op::Transact(batch, queue_entry) => {
                 self.commits.fetch_add(1, Relaxed);
-                let result = self.commit(&batch, line, deadline).await;
+                let result = self.commit(&batch, queue_entry, deadline).await;
                 self.commits.fetch_sub(1, Relaxed);
-                result.inspect(|reply| match reply {
-                    _ if reply.is_written() => _ = self.metrics.transaction_commits.fetch_add(1, Relaxed),
-                    Reply::ConditionFailed { .. } => {
-                        _ = self.metrics.transaction_conflicts.fetch_add(1, Relaxed)
-                    }
-                    _ => {}
-                })
+                self.count_in_metrics(&result);
+                result
             }
             Op::Snapshot { spans, backup } => {
-                let sharing = (self.is_upgraded() && backup.is_none()).then_some(&self.sharing);
-                Box::pin(snapshot::take(&*self.port, sharing, spans, backup, deadline)).await
+                let may_share = self.is_upgraded() && backup.is_none();
+                let batcher = may_share.then_some(&self.snapshot_batcher);
+                Box::pin(snapshot::take(&*self.port, batcher, spans, backup, deadline)).await
             }
             request => self.port.send(request, deadline).await.outcome(),
         };
@@ -143,32 +157,32 @@ impl Coordinator {
         result
     }
 
+    fn count_in_metrics(&self, commit: &Outcome) {
+        let counter = match commit {
+            Ok(reply) if reply.is_written() => &self.metrics.transaction_commits,
+            Ok(Reply::ConditionFailed { .. }) => &self.metrics.transaction_conflicts,
+            _ => return,
+        };
+        counter.fetch_add(1, Relaxed);
+    }
+
     /// Commits a batch. Retries until it succeeds, fails for a reason that a retry cannot fix, or times out.
-    async fn commit(&self, transact: &Transact, line: Option<Line>, deadline: Nanos) -> Outcome {
+    async fn commit(&self, transact: &Transact, queue_entry: Option<Line>, deadline: Nanos) -> Outcome {
         transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
-        // The client's role was checked only against the batch's keys, so the primary key must be one of them. A
-        // range with an empty start uses the lowest valid key, a single zero byte.
-        let Transact { batch, primary, .. } = transact;
-        let key = Span::Key(&transact.primary);
-        let mut spans = batch.changes.iter().map(Change::span).chain(batch.checks.iter().map(Check::span));
-        if primary.len() > KEY_BYTES_MAX
-            || !spans.any(|span| span.overlaps(&key) || span.start().is_empty() && **primary == [0])
-        {
-            return Err(Reply::bad("the primary key is not one of the batch's keys".into()));
-        }
+        check_primary_key(transact)?;
 
         // The first attempt uses a ticket only if the call has already queued.
-        let mut ticket = line.filter(|line| line.is_joined).map(|line| line.ticket);
-        if ticket.is_none() && batch.validated_ranges().next().is_some() {
+        let mut ticket = queue_entry.filter(|entry| entry.is_joined).map(|entry| entry.ticket);
+        if ticket.is_none() && transact.batch.validated_ranges().next().is_some() {
             return Err(Reply::bad("a transaction with leader-validated ranges needs a ticket".into()));
         }
 
         let mut backoff = Backoff::default();
         let mut time_to_live_ms = TIME_TO_LIVE_MS;
-        let mut refusals = 0;
+        let mut rejections = 0;
         let mut may_stage =
-            self.cluster_version().has(ClusterFeature::StagedCommits) && suits_staging(transact);
-        let mut turn = Turn::new(&*self.port, line.is_some(), self.cluster_version());
+            self.cluster_version().has(ClusterFeature::StagedCommits) && can_be_staged(transact);
+        let mut claims = CommitClaims::new(&*self.port, queue_entry.is_some(), self.cluster_version());
         loop {
             let plan = self.plan(transact);
             let now = self.port.now();
@@ -177,24 +191,26 @@ impl Coordinator {
                 && plan.as_ref().is_ok_and(|plan| self.staging.may_lock_primary(now, plan));
             let mut result = match plan {
                 Ok(plan) => {
-                    self.attempt(transact, plan, Terms { ticket, time_to_live_ms, is_staged }, deadline).await
+                    let options = AttemptOptions { ticket, time_to_live_ms, is_staged };
+                    self.attempt(transact, plan, options, deadline).await
                 }
                 Err(reply) => reply.outcome(),
             };
-            let mut has_turn = false;
+            let mut is_first_in_queue = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
             if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) && self.is_upgraded() {
-                let ticket = *ticket
-                    .get_or_insert_with(|| line.map_or_else(|| self.port.draw_ticket(), |it| it.ticket));
-                refusals += 1;
+                let ticket = *ticket.get_or_insert_with(|| {
+                    queue_entry.map_or_else(|| self.port.draw_ticket(), |entry| entry.ticket)
+                });
+                rejections += 1;
                 let queued = async {
                     let plan = self.plan(transact)?;
                     let locks_primary = may_stage && self.stages_retry(&plan, is_staged);
-                    turn.wait(plan, ticket, locks_primary, deadline).await
+                    claims.wait(plan, ticket, locks_primary, deadline).await
                 };
                 match Box::pin(queued).await {
-                    Ok(()) => has_turn = refusals <= TURNS_MAX,
+                    Ok(()) => is_first_in_queue = rejections <= QUEUED_RETRIES_MAX,
                     Err(reply) => result = reply.outcome(),
                 }
             }
@@ -210,22 +226,22 @@ impl Coordinator {
                 Err(Reply::Refused(
                     Refusal::Locked { .. } | Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. },
                 )) => {}
-                result => return turn.end(result),
+                result => return claims.end(result),
             }
 
-            if !has_turn {
+            if !is_first_in_queue {
                 backoff.wait(&*self.port, deadline).await?;
             }
             self.metrics.commit_retries.fetch_add(1, Relaxed);
         }
     }
 
-    fn plan(&self, transact: &Transact) -> Outcome<Plan> {
-        Plan::new(transact, &self.port.routing_table().map())
+    fn plan(&self, transact: &Transact) -> Outcome<CommitPlan> {
+        CommitPlan::new(transact, &self.port.routing_table().map())
     }
 
     /// Called when an attempt has met a lock. Returns whether the next one is going to lock the primary's part.
-    fn stages_retry(&self, plan: &Plan, was_staged: bool) -> bool {
+    fn stages_retry(&self, plan: &CommitPlan, was_staged: bool) -> bool {
         if plan.others.is_empty() {
             return false;
         }
@@ -237,11 +253,19 @@ impl Coordinator {
     }
 
     /// Runs one attempt under a new transaction id.
-    async fn attempt(&self, transact: &Transact, mut plan: Plan, terms: Terms, deadline: Nanos) -> Outcome {
-        let Terms { ticket, time_to_live_ms, is_staged } = terms;
-        if ticket.is_some() && Bug::ClaimTrusted.is_planted() {
-            plan.primary.1.part.checks.clear();
-        }
+    async fn attempt(
+        &self,
+        transact: &Transact,
+        mut plan: CommitPlan,
+        options: AttemptOptions,
+        deadline: Nanos,
+    ) -> Outcome {
+        let AttemptOptions { ticket, time_to_live_ms, is_staged } = options;
+        if_planted!(Bug::ClaimTrusted if ticket.is_some() => plan.primary.part.checks.clear());
+        debug_assert!(
+            time_to_live_ms <= TIME_TO_LIVE_MS_MAX,
+            "a part would keep its locks for {time_to_live_ms} ms"
+        );
 
         // The boot epoch keeps ids increasing across restarts, which the shards' abort watermarks rely on.
         let serial = (self.boot_epoch, self.attempts.fetch_add(1, Relaxed) + 1);
@@ -264,29 +288,51 @@ impl Coordinator {
     }
 }
 
+/// Checks that the primary key is one of the batch's keys, because the client's role was checked only against those.
+fn check_primary_key(Transact { batch, primary, .. }: &Transact) -> Outcome<()> {
+    let key = Span::Key(primary);
+    // A range with an empty start uses the lowest valid key, a single zero byte.
+    let is_lowest_key = **primary == [0];
+    let mut spans = batch.changes.iter().map(Change::span).chain(batch.checks.iter().map(Check::span));
+    let is_in_batch = primary.len() <= KEY_BYTES_MAX
+        && spans.any(|span| span.overlaps(&key) || (is_lowest_key && span.start().is_empty()));
+    if is_in_batch {
+        Ok(())
+    } else {
+        Err(Reply::bad("the primary key is not one of the batch's keys".into()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::super::attempt::BUSY_TRIES;
+    use super::attempt::BUSY_TRIES;
     use super::*;
     use crate::routing::port::UNAWAITED_NS;
     use crate::routing::routing_table::{Position, RoutingTable};
-    use crate::routing::slot::{Slot, Wait};
+    use crate::routing::slot::Wait;
     use crate::routing::task::block_on;
+    use crate::transaction::tests::ready;
+    use SentStep::{Commit, Prepare};
     use floe_shard::transaction::TransactionStep;
     use floe_shard::{NodeId, Refusal, UnknownReason, WriteBatch, pre_split, split_head};
     use parking_lot::Mutex;
 
     /// A port that responds to writes immediately with scripted replies, and records the transaction step in each
     /// write.
-    struct Script(RoutingTable, Vec<Reply>, Mutex<Vec<TransactionStep>>);
-
-    fn ready(answer: Reply) -> Wait {
-        let slot = Slot::new();
-        slot.answer(answer);
-        Wait { slot, deadline: 0 }
+    struct ScriptedPort {
+        table: RoutingTable,
+        replies: Vec<Reply>,
+        steps: Mutex<Vec<TransactionStep>>,
     }
 
-    impl Port for Script {
+    /// What the tests check of a step that the coordinator has sent.
+    #[derive(Debug, PartialEq, Eq)]
+    enum SentStep {
+        Prepare { attempt: u64, ttl_ms: u32 },
+        Commit { attempt: u64 },
+    }
+
+    impl Port for ScriptedPort {
         fn now(&self) -> Nanos {
             0
         }
@@ -300,33 +346,34 @@ mod tests {
             ready(Reply::Done)
         }
         fn routing_table(&self) -> &RoutingTable {
-            &self.0
+            &self.table
         }
         fn look_up(&self, _: Position, _: Nanos) -> Wait {
             ready(Reply::Done)
         }
         fn send(&self, request: Op, _: Nanos) -> Wait {
-            let (Op::Write { command, .. }, mut steps) = (request, self.2.lock()) else {
-                return ready(Reply::Done);
-            };
+            let Op::Write { command, .. } = request else { return ready(Reply::Done) };
+            let mut steps = self.steps.lock();
             steps.push(TransactionStep::decode(split_head(&command).unwrap().1).unwrap());
-            ready(self.1[steps.len() - 1].clone())
+            ready(self.replies[steps.len() - 1].clone())
         }
     }
 
-    /// Commits a batch on two shards. Returns the result, and the attempt number and time to live of each step.
-    fn commit(answers: Vec<Reply>) -> (Outcome, Vec<(u64, Option<u32>)>) {
-        let port =
-            Arc::new(Script(RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1)), answers, Mutex::default()));
+    /// Commits a batch on two shards. Returns the result, and the steps that were sent.
+    fn commit(replies: Vec<Reply>) -> (Outcome, Vec<SentStep>) {
+        let table = RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1));
+        let port = Arc::new(ScriptedPort { table, replies, steps: Mutex::default() });
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
         let transact = Transact { batch, primary: "a".into(), stamp: None };
         let result = block_on(
             Coordinator::new(port.clone(), 1, 1, Arc::default()).commit(&transact, None, UNAWAITED_NS),
             0,
         );
-        let sent = Vec::from_iter(port.2.lock().iter().map(|step| match step {
-            TransactionStep::Prepare { id, time_to_live_ms, .. } => (id.serial.1, Some(*time_to_live_ms)),
-            TransactionStep::Commit { id, .. } => (id.serial.1, None),
+        let sent = Vec::from_iter(port.steps.lock().iter().map(|step| match step {
+            TransactionStep::Prepare { id, time_to_live_ms, .. } => {
+                Prepare { attempt: id.serial.1, ttl_ms: *time_to_live_ms }
+            }
+            TransactionStep::Commit { id, .. } => Commit { attempt: id.serial.1 },
             TransactionStep::Cleanup(_) | TransactionStep::Stage { .. } => panic!("{step:?}"),
         }));
         (result.unwrap(), sent)
@@ -336,7 +383,7 @@ mod tests {
     /// third succeeds and its commit has an unknown outcome. No step with an unknown outcome may be resent, and only
     /// the abort may lengthen the locks' time to live.
     #[test]
-    fn no_step_is_repeated_after_a_doubt_and_a_broken_connection_earns_no_longer_locks() {
+    fn step_in_doubt_is_never_resent_and_only_an_abort_extends_the_lock_ttl() {
         let doubt = Reply::Unknown(UnknownReason::Disconnected);
         let (result, sent) = commit(vec![
             doubt.clone(),
@@ -346,25 +393,51 @@ mod tests {
             doubt.clone(),
         ]);
         assert_eq!(result, doubt.outcome());
-        assert_eq!(sent, [(1, Some(1000)), (2, Some(1000)), (2, None), (3, Some(2000)), (3, None)]);
+        assert_eq!(
+            sent,
+            [
+                Prepare { attempt: 1, ttl_ms: 1000 },
+                Prepare { attempt: 2, ttl_ms: 1000 },
+                Commit { attempt: 2 },
+                Prepare { attempt: 3, ttl_ms: 2000 },
+                Commit { attempt: 3 }
+            ]
+        );
     }
 
     /// Seed 0 of the simulator's combined runs found this. A transaction's parts in some 70 shards exceeded the log
     /// memory of their cores in every attempt, so it never committed.
     #[test]
-    fn a_prepare_that_finds_its_shard_busy_is_sent_again_a_few_times() {
+    fn prepare_is_resent_to_a_busy_shard_a_limited_number_of_times() {
         let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
-        let after = |refusals| commit([vec![busy.clone(); refusals], vec![Reply::Done; 2]].concat());
-        assert_eq!(after(1), (Ok(Reply::Done), vec![(1, Some(1000)), (1, Some(1000)), (1, None)]));
+        let after = |rejections| commit([vec![busy.clone(); rejections], vec![Reply::Done; 2]].concat());
+        assert_eq!(
+            after(1),
+            (
+                Ok(Reply::Done),
+                vec![
+                    Prepare { attempt: 1, ttl_ms: 1000 },
+                    Prepare { attempt: 1, ttl_ms: 1000 },
+                    Commit { attempt: 1 }
+                ]
+            )
+        );
         assert_eq!(after(BUSY_TRIES as usize).0, busy.outcome());
     }
 
     #[test]
-    fn a_commit_that_finds_its_shard_busy_is_sent_again_a_few_times() {
+    fn commit_is_resent_to_a_busy_shard_a_limited_number_of_times() {
         let busy = Reply::Refused(Refusal::Busy(BusyReason::LogMemory));
-        let after =
-            |refusals| commit([vec![Reply::Done], vec![busy.clone(); refusals], vec![Reply::Done]].concat());
-        assert_eq!(after(1), (Ok(Reply::Done), vec![(1, Some(1000)), (1, None), (1, None)]));
+        let after = |rejections| {
+            commit([vec![Reply::Done], vec![busy.clone(); rejections], vec![Reply::Done]].concat())
+        };
+        assert_eq!(
+            after(1),
+            (
+                Ok(Reply::Done),
+                vec![Prepare { attempt: 1, ttl_ms: 1000 }, Commit { attempt: 1 }, Commit { attempt: 1 }]
+            )
+        );
         assert_eq!(after(BUSY_TRIES as usize).0, busy.outcome());
     }
 }

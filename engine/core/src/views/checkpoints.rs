@@ -24,10 +24,10 @@ const SAVE_USE_NS: Nanos = 1_000_000_000;
 
 /// A node's checkpoints.
 #[derive(Default)]
-pub struct Checkpoints(Mutex<List>);
+pub struct Checkpoints(Mutex<CheckpointList>);
 
 #[derive(Default)]
-struct List {
+struct CheckpointList {
     backup: u128,
     /// The time of the last use, or of the node's start.
     used_at: Nanos,
@@ -42,7 +42,7 @@ struct List {
     dropped: Vec<(u64, Option<StateView>)>,
 }
 
-impl List {
+impl CheckpointList {
     fn on_used(&mut self, now: Nanos) {
         self.used_at = now;
         self.unused_before_ns = 0;
@@ -101,12 +101,17 @@ impl Checkpoints {
 
     /// Makes a checkpoint readable once it is durable. Returns `false` if it was dropped in the meantime.
     pub fn serve(&self, number: u64, state: StateView) -> bool {
-        self.0.lock().states.get_mut(&number).map(|place| *place = Some(state)).is_some()
+        let mut list = self.0.lock();
+        let Some(slot) = list.states.get_mut(&number) else { return false };
+        *slot = Some(state);
+        true
     }
 
     pub(crate) fn get(&self, now: Nanos, number: u64) -> Option<StateView> {
         let mut list = self.0.lock();
-        list.states.get(&number)?.clone().inspect(|_| list.on_used(now))
+        let state = list.states.get(&number)?.clone()?;
+        list.on_used(now);
+        Some(state)
     }
 
     /// Lists the backup's checkpoints, each with whether it is durable. This counts as a use.
@@ -132,10 +137,12 @@ impl Checkpoints {
     /// Drops some of a backup's checkpoints, or all of them if `numbers` is `None`.
     pub fn release(&self, backup: u128, numbers: Option<&[u64]>) {
         let list = &mut *self.0.lock();
+        if list.backup != backup {
+            return;
+        }
         match numbers {
-            _ if list.backup != backup => {}
             Some(numbers) => {
-                list.dropped.extend(numbers.iter().filter_map(|it| list.states.remove_entry(it)))
+                list.dropped.extend(numbers.iter().filter_map(|number| list.states.remove_entry(number)))
             }
             None => list.drop_all(),
         }
@@ -146,9 +153,9 @@ impl Checkpoints {
     pub(crate) fn take_dropped(&self, now: Nanos, is_disk_short: bool) -> Vec<(u64, Option<StateView>)> {
         let mut list = self.0.lock();
         if !list.states.is_empty() && (is_disk_short || list.unused_ns(now) >= UNUSED_NS_MAX) {
-            let why =
+            let reason =
                 if is_disk_short { "the disk is nearly full" } else { "they have not been read for an hour" };
-            tracing::warn!("dropping a backup's checkpoints: {why}");
+            tracing::warn!("dropping a backup's checkpoints: {reason}");
             list.drop_all();
         }
         std::mem::take(&mut list.dropped)
@@ -160,18 +167,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_give_way_only_when_their_backup_has_ended_or_the_disk_is_short() {
-        let all = Checkpoints::default();
-        let dropped = |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|it| (*it, None)));
-        all.begin(0, 1, 10).unwrap();
-        assert_eq!(all.list(RUNNING_NS, 1), [(10, false)]);
-        assert_eq!(all.begin(2 * RUNNING_NS - 1, 2, 20), Err(MaintenanceError::BackupRunning));
-        all.release(2, None);
-        assert_eq!(all.take_dropped(UNUSED_NS_MAX, false), []);
-        all.begin(UNUSED_NS_MAX, 2, 20).unwrap();
-        assert_eq!(all.take_dropped(UNUSED_NS_MAX, false), dropped(&[10]));
-        assert_eq!(all.take_dropped(2 * UNUSED_NS_MAX, false), dropped(&[20]));
-        all.begin(2 * UNUSED_NS_MAX, 3, 30).unwrap();
-        assert_eq!(all.take_dropped(2 * UNUSED_NS_MAX, true), dropped(&[30]));
+    fn checkpoints_are_dropped_only_when_unused_or_the_disk_is_nearly_full() {
+        let checkpoints = Checkpoints::default();
+        let dropped = |numbers: &[u64]| Vec::from_iter(numbers.iter().map(|number| (*number, None)));
+        checkpoints.begin(0, 1, 10).unwrap();
+        assert_eq!(checkpoints.list(RUNNING_NS, 1), [(10, false)]);
+        assert_eq!(checkpoints.begin(2 * RUNNING_NS - 1, 2, 20), Err(MaintenanceError::BackupRunning));
+        checkpoints.release(2, None);
+        assert_eq!(checkpoints.take_dropped(UNUSED_NS_MAX, false), []);
+        checkpoints.begin(UNUSED_NS_MAX, 2, 20).unwrap();
+        assert_eq!(checkpoints.take_dropped(UNUSED_NS_MAX, false), dropped(&[10]));
+        assert_eq!(checkpoints.take_dropped(2 * UNUSED_NS_MAX, false), dropped(&[20]));
+        checkpoints.begin(2 * UNUSED_NS_MAX, 3, 30).unwrap();
+        assert_eq!(checkpoints.take_dropped(2 * UNUSED_NS_MAX, true), dropped(&[30]));
     }
 }

@@ -24,10 +24,10 @@ const PAGE_BYTES: u32 = (256 << 10) + 1;
 
 /// The checks in progress on a node, and the findings of earlier ones.
 #[derive(Default)]
-pub struct Checks(Mutex<State>);
+pub struct Checks(Mutex<CheckTable>);
 
 #[derive(Default)]
-struct State {
+struct CheckTable {
     running: BTreeMap<u128, Check>,
     orders: BTreeSet<(ShardId, CoreOrder)>,
     /// The replicas that differ from others and were not replaced, each with a message for the operator.
@@ -39,7 +39,7 @@ struct Check {
     used_at: Nanos,
     /// The shards whose check entry has not been applied here yet.
     awaited: BTreeSet<ShardId>,
-    unread: Vec<Reading>,
+    unread: Vec<ChecksumScan>,
     sums: Vec<ReplicaSum>,
 }
 
@@ -69,7 +69,7 @@ impl Checks {
             let awaited = shards.iter().copied().map(ShardId).collect();
             state.running.entry(id).or_insert(Check { awaited, ..Check::default() });
         }
-        let State { running, orders, differing } = &mut *state;
+        let CheckTable { running, orders, differing } = &mut *state;
         let check = running.get_mut(&id).ok_or(MaintenanceError::UnknownCheck)?;
         check.used_at = clock();
         let reply = CheckReply { bytes, sums: check.sums.clone() };
@@ -85,13 +85,16 @@ impl Checks {
                     differing.remove(&ShardId(shard));
                     match verdict {
                         Verdict::Agrees => {}
-                        Verdict::Replace(why) => _ = orders.insert((ShardId(shard), CoreOrder::Replace(why))),
-                        Verdict::Differs(why) => _ = differing.insert(ShardId(shard), why),
+                        Verdict::Replace(reason) => {
+                            _ = orders.insert((ShardId(shard), CoreOrder::Replace(reason)))
+                        }
+                        Verdict::Differs(reason) => _ = differing.insert(ShardId(shard), reason),
                     }
                 }
                 // Free the views after releasing the lock, because that takes time and cores wait for the lock.
                 let ended = running.remove(&id);
-                drop((state, ended));
+                drop(state);
+                drop(ended);
             }
         }
         Ok(reply)
@@ -104,12 +107,12 @@ impl Checks {
         let until = clock() + STEP_NS;
         while bytes < bytes_max
             && clock() < until
-            && let Some(mut reading) = next()
+            && let Some(mut scan) = next()
         {
-            let sum = reading.read_page(&mut bytes).map(|contents| reading.sum(contents));
+            let sum = scan.read_page(&mut bytes).map(|contents| scan.sum(contents));
             match (self.0.lock().running.get_mut(&id), sum) {
                 (Some(check), Some(sum)) => check.sums.push(sum),
-                (Some(check), None) => check.unread.push(reading),
+                (Some(check), None) => check.unread.push(scan),
                 (None, _) => {}
             }
         }
@@ -122,7 +125,7 @@ impl Checks {
         let check = all.running.get_mut(&state.check).filter(|check| check.awaited.contains(&state.shard));
         let Some(check) = check else { return Err(state.rows) };
         check.awaited.remove(&state.shard);
-        check.unread.push(Reading::new(state));
+        check.unread.push(ChecksumScan::new(state));
         Ok(())
     }
 
@@ -135,7 +138,7 @@ impl Checks {
     pub fn take_unused(&self, now: Nanos) -> Vec<StateView> {
         let running = &mut self.0.lock().running;
         let unused = running.extract_if(.., |_, check| now >= check.used_at + UNUSED_NS);
-        unused.flat_map(|(_, check)| check.unread).filter_map(|reading| reading.state.rows).collect()
+        unused.flat_map(|(_, check)| check.unread).filter_map(|scan| scan.state.rows).collect()
     }
 
     /// Describes how the local replica of the shard differs from the others, if it does.
@@ -152,7 +155,7 @@ impl Checks {
 }
 
 /// A view whose checksum is being computed.
-struct Reading {
+struct ChecksumScan {
     state: CheckedState,
     /// The key at which the next page starts.
     start: Bytes,
@@ -160,7 +163,7 @@ struct Reading {
     digest: Digest,
 }
 
-impl Reading {
+impl ChecksumScan {
     fn new(state: CheckedState) -> Self {
         let start = state.rows.as_ref().map(|rows| rows.range.start.clone()).unwrap_or_default();
         let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
@@ -177,7 +180,7 @@ impl Reading {
         let (rows, has_more) = match view.read(&query, range) {
             Ok(QueryResult::Rows(rows, has_more)) => (rows, has_more),
             Ok(QueryResult::Value(_)) => return Some(Contents::Opaque),
-            Err(why) if view.is_damaged() => return Some(Contents::Unreadable(why)),
+            Err(reason) if view.is_damaged() => return Some(Contents::Unreadable(reason)),
             // Any other error may be transient, and must not get the replica replaced.
             Err(_) => return Some(Contents::Opaque),
         };
@@ -186,16 +189,16 @@ impl Reading {
         for row in rows.iter().filter(|row| !row.is_place()) {
             let head =
                 [row.key.len() as u64, row.value.value.len() as u64, row.value.version].map(u64::to_le_bytes);
-            [head.as_flattened(), &row.key, &row.value.value]
-                .into_iter()
-                .for_each(|part| self.digest.update(part));
+            self.digest.update(head.as_flattened());
+            self.digest.update(&row.key);
+            self.digest.update(&row.value.value);
             self.rows += 1;
         }
-        let Some(last) = rows.last().filter(|_| has_more) else {
-            return Some(Contents::Rows(self.rows, self.digest.finalize()));
-        };
-        self.start = [&last.key[..], &[0]].concat().into();
-        None
+        if has_more && let Some(last) = rows.last() {
+            self.start = [&last.key[..], &[0]].concat().into();
+            return None;
+        }
+        Some(Contents::Rows(self.rows, self.digest.finalize()))
     }
 
     fn sum(&self, contents: Contents) -> ReplicaSum {

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use floe_raft::{Index, Nanos};
-use floe_shard::{Compacting, KeyRange, MultiRaft, ShardId};
+use floe_shard::{Compacting, Descriptor, KeyRange, MultiRaft, ShardId};
 use parking_lot::Mutex;
 
 use super::MaintenanceError;
@@ -19,28 +19,28 @@ pub(super) const ORDERS_MAX: usize = 16;
 /// An order is abandoned after this long without a request. Compactions that have already started continue.
 const UNUSED_NS: Nanos = 60_000_000_000;
 /// The maximum number of replicas that a core examines in one turn.
-const LOOKS_MAX: usize = 256;
+const REPLICAS_PER_TURN_MAX: usize = 256;
 /// The maximum number of failures that are reported.
 const FAILURES_MAX: usize = 16;
 
 /// The compaction orders in progress on a node.
 #[derive(Default)]
 pub struct Compactions {
-    orders: Mutex<BTreeMap<u64, Order>>,
+    orders: Mutex<BTreeMap<u64, RunningOrder>>,
     /// Lets the cores skip the lock when there are no orders.
     has_any: AtomicBool,
 }
 
-struct Order {
+struct RunningOrder {
     range: KeyRange,
     used_at: Nanos,
     /// The position of each core that has not finished.
-    walks: BTreeMap<u16, Walk>,
-    so_far: Compacted,
+    unfinished_cores: BTreeMap<u16, CoreProgress>,
+    progress: Compacted,
 }
 
 #[derive(Default)]
-struct Walk {
+struct CoreProgress {
     last_done: Option<ShardId>,
     /// The shard that the core is working on, and the log index up to which it must be compacted.
     current: Option<(ShardId, Index)>,
@@ -58,15 +58,17 @@ impl Compactions {
         if orders.len() >= ORDERS_MAX && !orders.contains_key(&id) {
             return Err(MaintenanceError::TooManyCompactions);
         }
-        let order = orders.entry(id).or_insert_with(|| Order {
+        let order = orders.entry(id).or_insert_with(|| RunningOrder {
             range: KeyRange { start: start.into(), end: end.into() },
             used_at: now,
-            walks: (0..cores).map(|core| (core, Walk::default())).collect(),
-            so_far: Compacted::default(),
+            unfinished_cores: (0..cores).map(|core| (core, CoreProgress::default())).collect(),
+            progress: Compacted::default(),
         });
         order.used_at = now;
-        let reply = Compacted { is_done: order.walks.is_empty(), ..order.so_far.clone() };
-        orders.retain(|other, _| *other != id || !reply.is_done);
+        let reply = Compacted { is_done: order.unfinished_cores.is_empty(), ..order.progress.clone() };
+        if reply.is_done {
+            orders.remove(&id);
+        }
         self.has_any.store(true, Relaxed);
         Ok(reply)
     }
@@ -77,35 +79,42 @@ impl Compactions {
             let mut orders = self.orders.lock();
             orders.retain(|_, order| now < order.used_at + UNUSED_NS);
             for order in orders.values_mut() {
-                order.go_on(core, multi);
+                order.advance(core, multi);
             }
             self.has_any.store(!orders.is_empty(), Relaxed);
         }
     }
 }
 
-impl Order {
-    fn go_on(&mut self, core: u16, multi: &mut MultiRaft) {
-        let Some(walk) = self.walks.get_mut(&core) else { return };
-        for _ in 0..LOOKS_MAX {
-            let Some(shard) = multi.statuses_after(walk.last_done, 1).next().map(|status| status.shard)
+impl RunningOrder {
+    fn advance(&mut self, core: u16, multi: &mut MultiRaft) {
+        let Some(position) = self.unfinished_cores.get_mut(&core) else { return };
+        for _ in 0..REPLICAS_PER_TURN_MAX {
+            let Some(shard) = multi.statuses_after(position.last_done, 1).next().map(|status| status.shard)
             else {
-                self.walks.remove(&core);
+                self.unfinished_cores.remove(&core);
                 return;
             };
-            let range = multi.descriptor(shard).filter(|_| shard != ShardId::META).map(|it| &it.range);
-            if range.is_some_and(|it| it.clip(&self.range.start, &self.range.end).is_some()) {
-                let mut up_to = walk.current.filter(|it| it.0 == shard).map(|it| it.1);
+            let overlaps =
+                |descriptor: &Descriptor| descriptor.range.clip(&self.range.start, &self.range.end).is_some();
+            if shard != ShardId::META && multi.descriptor(shard).is_some_and(overlaps) {
+                let mut up_to = match position.current {
+                    Some((current, index)) if current == shard => Some(index),
+                    _ => None,
+                };
                 match multi.compact(shard, &mut up_to) {
                     Compacting::NeedsFlush | Compacting::UnderWay => {
-                        return walk.current = Some(shard).zip(up_to);
+                        position.current = up_to.map(|index| (shard, index));
+                        return;
                     }
-                    Compacting::Done => self.so_far.replicas += 1,
-                    Compacting::Failed(why) => self.so_far.failures.push(format!("shard {}: {why}", shard.0)),
+                    Compacting::Done => self.progress.replicas += 1,
+                    Compacting::Failed(reason) => {
+                        self.progress.failures.push(format!("shard {}: {reason}", shard.0))
+                    }
                 }
-                self.so_far.failures.truncate(FAILURES_MAX);
+                self.progress.failures.truncate(FAILURES_MAX);
             }
-            walk.last_done = Some(shard);
+            position.last_done = Some(shard);
         }
     }
 }

@@ -76,18 +76,18 @@ impl HeldViews {
     }
 
     /// Completes a response that was read on this node. If the scan has more pages, its view is held and the
-    /// response names it. After the last page the view is released. `of` is the view that the page was read from,
-    /// or `None` for a first page.
-    pub fn hold_rest(&self, now: Nanos, of: Option<ViewId>, answer: Reply) -> Reply {
+    /// response names it. After the last page the view is released. `read_from` is the view that the page was read
+    /// from, or `None` for a first page.
+    pub fn hold_rest(&self, now: Nanos, read_from: Option<ViewId>, answer: Reply) -> Reply {
         let Reply::Rows { rows, rest } = answer else { return answer };
-        let rest = match (rest, of) {
+        let rest = match (rest, read_from) {
             (Rest::In(_), Some(view)) => Rest::Held(view),
             (Rest::In(state), None) => match self.hold(now, state) {
                 Some(view) => Rest::Held(view),
                 None => return Reply::Refused(Refusal::Busy(BusyReason::Views)),
             },
-            (rest, of) => {
-                if let Some(view) = of {
+            (rest, read_from) => {
+                if let Some(view) = read_from {
                     self.let_go(view);
                 }
                 rest
@@ -104,7 +104,8 @@ impl HeldViews {
         }
         held.last += 1;
         let number = held.last;
-        held.states.insert(number, (now, state));
+        let replaced = held.states.insert(number, (now, state));
+        debug_assert!(replaced.is_none(), "view number {number} is used twice");
         Some(ViewId { node: self.node, number })
     }
 
@@ -160,7 +161,8 @@ impl HeldViews {
         let state = held.states.get(&view.number).map(|(_, state)| state.clone());
         drop(held);
         let state = state.or_else(|| self.snapshots.lock().get(view.number));
-        state.or_else(|| self.checkpoints.get(now, view.number)).filter(|_| view.node == self.node)
+        let state = state.or_else(|| self.checkpoints.get(now, view.number));
+        if view.node == self.node { state } else { None }
     }
 
     /// Reads a later page of a scan on the calling thread, from a view that is held here.
@@ -215,7 +217,10 @@ mod tests {
     use floe_shard::{KeyRange, MemoryStore, StateMachine};
 
     fn state() -> StateView {
-        StateView { view: MemoryStore::new().view().expect("it has views"), range: KeyRange::all() }
+        StateView {
+            view: MemoryStore::new().view().expect("the memory store supports views"),
+            range: KeyRange::all(),
+        }
     }
 
     fn page(rest: Rest) -> Reply {
@@ -231,23 +236,24 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_held_until_the_last_page() {
+    fn scan_view_is_held_until_the_last_page() {
         let views = HeldViews::new(NodeId(3), 1);
-        let view = hold(&views, 1).expect("there is room");
+        let view = hold(&views, 1).expect("the view limit is not reached");
         let next = views.hold_rest(2, Some(view), page(Rest::In(state())));
         assert_eq!(next, page(Rest::Held(view)), "the same view for all pages");
         assert!(views.get(2, view).is_some() && views.take_gone(2).is_empty());
         assert_eq!(views.hold_rest(3, Some(view), page(Rest::Nothing)), page(Rest::Nothing));
         assert!(views.get(3, view).is_none());
-        assert_eq!(views.take_gone(3).len(), 1, "it is handed out to be freed, once");
+        assert_eq!(views.take_gone(3).len(), 1, "the released view is returned to be freed");
         assert!(views.take_gone(3).is_empty());
     }
 
     #[test]
-    fn states_are_bounded_in_number_and_age() {
+    fn scan_views_are_limited_in_number_and_age() {
         let views = HeldViews::new(NodeId(3), 1);
-        let all: Vec<_> =
-            (0..VIEWS_MAX as u64).map(|now| hold(&views, now).expect("there is room")).collect();
+        let all: Vec<_> = (0..VIEWS_MAX as u64)
+            .map(|now| hold(&views, now).expect("the view limit is not reached"))
+            .collect();
         assert_eq!(hold(&views, VIEWS_MAX as u64), None);
         assert!(views.get(HELD_NS_MAX, all[0]).is_some());
         assert!(views.get(HELD_NS_MAX + 1, all[0]).is_none() && views.get(HELD_NS_MAX + 1, all[1]).is_some());
@@ -256,21 +262,21 @@ mod tests {
     }
 
     #[test]
-    fn writers_who_need_the_memory_get_it() {
+    fn releasing_all_scan_views_frees_them_without_reusing_numbers() {
         let views = HeldViews::new(NodeId(3), 1);
-        let view = hold(&views, 1).expect("there is room");
+        let view = hold(&views, 1).expect("the view limit is not reached");
         views.let_all_go();
         assert!(views.get(1, view).is_none());
-        assert_eq!(views.take_gone(1).len(), 1, "it is handed out to be freed");
-        assert!(hold(&views, 1).is_some_and(|next| next > view), "no number comes twice");
+        assert_eq!(views.take_gone(1).len(), 1, "the released view is returned to be freed");
+        assert!(hold(&views, 1).is_some_and(|next| next > view), "view numbers are never reused");
     }
 
     #[test]
-    fn a_view_of_another_node_or_boot_is_gone() {
+    fn view_id_of_another_node_or_boot_is_rejected_as_gone() {
         let before = HeldViews::new(NodeId(3), 1);
         let after = HeldViews::new(NodeId(3), 2);
-        let view = hold(&before, 1).expect("there is room");
-        hold(&after, 1).expect("there is room");
+        let view = hold(&before, 1).expect("the view limit is not reached");
+        hold(&after, 1).expect("the view limit is not reached");
         let start = Bytes::new();
         let end = Bytes::new();
         let query = Query::Scan { start, end, limit: 0, bytes_max: 1, reverse: false, view: Some(view) };

@@ -40,7 +40,7 @@ use crate::views::checks::Checks;
 use crate::views::compactions::Compactions;
 use crate::views::held_views::HeldViews;
 use arc_swap::{ArcSwapOption, Guard};
-use floe_raft::{Index, Nanos, Planted, Support, Term, if_planted, is_planted};
+use floe_raft::{Index, Nanos, Support, Term, if_planted};
 use floe_shard::descriptor::Descriptor;
 use floe_shard::request::{Consistency, Query, Refusal, Versioned};
 use floe_shard::transaction::ViewNote;
@@ -66,7 +66,7 @@ struct Grant {
 }
 
 /// What a core could publish for a shard right now.
-struct Current<'a> {
+struct Publishable<'a> {
     multi: &'a MultiRaft,
     shard: ShardId,
     readable: Readable,
@@ -74,7 +74,7 @@ struct Current<'a> {
     term: Term,
 }
 
-impl<'a> Current<'a> {
+impl<'a> Publishable<'a> {
     fn of(multi: &'a MultiRaft, shard: ShardId) -> Option<Self> {
         let readable = multi.readable(shard)?;
         let term = readable.lease.map(|lease| lease.term).or_else(|| Some(multi.lease_supports(shard)?.term));
@@ -90,32 +90,44 @@ impl<'a> Current<'a> {
     /// The number of supports that the lease needs, and the supports to choose from.
     fn supports(&self) -> (usize, impl Iterator<Item = &'a Arc<Support>> + use<'a>) {
         let lease = self.multi.lease_supports(self.shard);
-        (lease.as_ref().map_or(usize::MAX, |it| it.needed), lease.into_iter().flat_map(|it| it.supports))
+        let needed = lease.as_ref().map_or(usize::MAX, |lease| lease.needed);
+        (needed, lease.into_iter().flat_map(|lease| lease.supports))
     }
 }
 
 impl Grant {
-    fn new(now: &Current<'_>) -> Arc<Self> {
-        let (needed, supports) = now.supports();
-        let until = AtomicU64::new(now.until());
+    fn new(current: &Publishable<'_>) -> Arc<Self> {
+        let (needed, supports) = current.supports();
+        let until = AtomicU64::new(current.until());
         let supports = supports.cloned().collect();
-        Arc::new(Self { term: now.term, range_epoch: now.readable.range_epoch, until, supports, needed })
+        Arc::new(Self {
+            term: current.term,
+            range_epoch: current.readable.range_epoch,
+            until,
+            supports,
+            needed,
+        })
     }
 
     /// Whether this grant is for the current term, range epoch and supports, so that it can be extended.
-    fn is_of(&self, now: &Current<'_>) -> bool {
-        let (needed, supports) = now.supports();
+    fn can_extend_to(&self, current: &Publishable<'_>) -> bool {
+        let (needed, supports) = current.supports();
         let same_supports =
             needed == self.needed && supports.map(Arc::as_ptr).eq(self.supports.iter().map(Arc::as_ptr));
-        let same_lease = self.term == now.term && same_supports || is_planted(Planted::GrantOutlivesTerm);
-        same_lease && self.range_epoch == now.readable.range_epoch
+        let mut same_lease = self.term == current.term && same_supports;
+        if_planted!(Planted::GrantOutlivesTerm if !same_lease => same_lease = true);
+        same_lease && self.range_epoch == current.readable.range_epoch
     }
 
     fn holds(&self, now: Nanos) -> bool {
         let until = self.until.load(Ordering::SeqCst);
-        let running = self.supports.iter().filter(|support| now < support.until());
+        if now < until {
+            return true;
+        }
         // Supports outlive grants, so they count only while this grant has not ended.
-        now < until || until > 0 && running.take(self.needed).count() == self.needed
+        let has_ended = until == 0;
+        let valid = self.supports.iter().filter(|support| now < support.until());
+        !has_ended && valid.take(self.needed).count() == self.needed
     }
 }
 
@@ -199,14 +211,14 @@ impl ReadCells {
         consistency: Consistency,
         clock: impl FnOnce() -> Nanos,
     ) -> Option<Option<Versioned>> {
-        let open = self.look(shard, consistency)?;
+        let open = self.peek(shard, consistency)?;
         open.as_ref()?.view_with(range_epoch, key, consistency, clock())?.get_now(key)
     }
 
     /// Like [`ReadCells::get_now`], for a transaction. It also returns `None` unless the row is known to be old.
     pub fn get_dated(&self, key: &[u8], clock: impl FnOnce() -> Nanos) -> Option<DatedRow> {
         let route = self.routing_table.map().locate(key)?.route();
-        let open = self.look(route.shard, Consistency::Linearizable)?;
+        let open = self.peek(route.shard, Consistency::Linearizable)?;
         let open = open.as_ref()?;
         let note = open.note?;
         let row = open.view_with(route.range_epoch, key, Consistency::Linearizable, clock())?.get_now(key)?;
@@ -229,7 +241,7 @@ impl ReadCells {
         if let Some(view) = request.view() {
             return self.views.get(clock(), view);
         }
-        let open = self.look(*shard, *consistency)?;
+        let open = self.peek(*shard, *consistency)?;
         let open = open.as_ref()?;
         let is_foreign = matches!(query, Query::Get { key } if !open.state.range.contains(key));
         (!is_foreign && open.may_be_read(*range_epoch, *consistency, clock())).then(|| open.state.clone())
@@ -244,7 +256,7 @@ impl ReadCells {
         consistency: Consistency,
         clock: impl FnOnce() -> Nanos,
     ) -> Option<Option<Versioned>> {
-        let open = self.look(shard, consistency)?;
+        let open = self.peek(shard, consistency)?;
         open.as_ref()?.get(range_epoch, key, consistency, clock())
     }
 
@@ -253,18 +265,23 @@ impl ReadCells {
     pub fn read(&self, request: &Op, clock: impl FnOnce() -> Nanos) -> Option<Reply> {
         let Op::Read { shard, range_epoch, query, consistency, .. } = request else { return None };
         if let Some(view) = request.view() {
-            let page = (view.node == self.views.node()).then(|| self.go_on_in(*shard, view, query, clock()));
-            // Leave a failed read to the core, which knows whether another replica can serve it.
-            return page.filter(|page| !matches!(page, Reply::Refused(Refusal::Unavailable { .. })));
+            if view.node != self.views.node() {
+                return None;
+            }
+            return match self.read_next_page(*shard, view, query, clock()) {
+                // Leave a failed read to the core, which knows whether another replica can serve it.
+                Reply::Refused(Refusal::Unavailable { .. }) => None,
+                page => Some(page),
+            };
         }
-        let open = self.look(*shard, *consistency)?;
+        let open = self.peek(*shard, *consistency)?;
         let now = clock();
         let answer = open.as_ref()?.read(*range_epoch, query, *consistency, now)?;
         Some(self.views.hold_rest(now, None, answer))
     }
 
     /// Reads a later page of a scan from the view that it names.
-    fn go_on_in(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
+    fn read_next_page(&self, shard: ShardId, view: ViewId, query: &Query, now: Nanos) -> Reply {
         if_planted!(Planted::PageOfCurrentState => return self.read_current(shard, view, query, now));
         self.views.read(now, view, query)
     }
@@ -273,7 +290,7 @@ impl ReadCells {
     /// its clock after this call, and pass the time to [`Open::get`] or [`Open::read`], as [`ReadCells::get`] and
     /// [`ReadCells::read`] do.
     pub fn load(&self, shard: ShardId, consistency: Consistency) -> Option<Arc<Open>> {
-        Guard::into_inner(self.look(shard, consistency)?)
+        Guard::into_inner(self.peek(shard, consistency)?)
     }
 
     fn cell(&self, shard: ShardId) -> Option<&Cell> {
@@ -289,13 +306,13 @@ impl ReadCells {
 
     /// Like [`ReadCells::load`], but without incrementing the reference count, on which many reader threads would
     /// contend.
-    fn look(&self, shard: ShardId, consistency: Consistency) -> Option<Guard<Option<Arc<Open>>>> {
+    fn peek(&self, shard: ShardId, consistency: Consistency) -> Option<Guard<Option<Arc<Open>>>> {
         let cell = self.cell(shard)?;
         let open = cell.open.load();
         let is_linearizable = consistency.is_linearizable();
         if open.as_ref().is_none_or(|open| is_linearizable && open.grant.term == 0) {
             let wanted = if is_linearizable { &cell.wanted_leased } else { &cell.wanted };
-            raise(wanted);
+            set_flag(wanted);
         }
         Some(open)
     }
@@ -304,14 +321,18 @@ impl ReadCells {
     /// turn leaves.
     pub fn refresh(&self, shard: ShardId, multi: &MultiRaft) {
         let Some(cell) = self.cell_or_new(shard) else { return };
-        let is_asked = cell.wanted.load(Ordering::Relaxed) || cell.wanted_leased.load(Ordering::Relaxed);
-        if !cell.is_open.load(Ordering::Relaxed) && !is_asked {
+        let is_requested = cell.wanted.load(Ordering::Relaxed) || cell.wanted_leased.load(Ordering::Relaxed);
+        if !cell.is_open.load(Ordering::Relaxed) && !is_requested {
             return;
         }
-        match (Current::of(multi, shard), cell.open.load_full()) {
+        match (Publishable::of(multi, shard), cell.open.load_full()) {
             (None, open) => cell.close(open),
-            (Some(now), Some(open)) => cell.renew(&now, open, self.unread_max.load(Ordering::Relaxed)),
-            (Some(now), None) if cell.is_wanted(&now) => cell.publish(&now, Grant::new(&now), 0),
+            (Some(current), Some(open)) => {
+                cell.renew(&current, open, self.unread_max.load(Ordering::Relaxed))
+            }
+            (Some(current), None) if cell.is_wanted(&current) => {
+                cell.publish(&current, Grant::new(&current), 0)
+            }
             (Some(_), None) => {}
         }
     }
@@ -343,42 +364,48 @@ impl ReadCells {
 
 impl Cell {
     /// Updates a published view, or withdraws it if it is outdated and nobody reads it.
-    fn renew(&self, now: &Current<'_>, open: Arc<Open>, unread_max: u8) {
-        let goes_on = open.grant.is_of(now);
+    fn renew(&self, current: &Publishable<'_>, open: Arc<Open>, unread_max: u8) {
+        let keeps_grant = open.grant.can_extend_to(current);
         // Update or end the grant first, because readers may still hold the old `Open`.
-        open.grant.until.store(if goes_on { now.until() } else { 0 }, Ordering::SeqCst);
-        let is_same = goes_on && open.applied == now.readable.applied;
-        let has_newer_note = || now.multi.view_note(now.shard).is_some_and(|it| it.supersedes(open.note));
+        open.grant.until.store(if keeps_grant { current.until() } else { 0 }, Ordering::SeqCst);
+        let is_same = keeps_grant && open.applied == current.readable.applied;
+        let has_newer_note =
+            || current.multi.view_note(current.shard).is_some_and(|note| note.supersedes(open.note));
         if is_same && !open.state.view.is_outdated() && !has_newer_note() {
-            return open.fresh_at.store(now.readable.fresh_at, Ordering::Relaxed);
+            return open.fresh_at.store(current.readable.fresh_at, Ordering::Relaxed);
         }
 
-        let is_in_use = is_same || open.used.load(Ordering::Relaxed) || self.is_wanted(now);
+        let is_in_use = is_same || open.used.load(Ordering::Relaxed) || self.is_wanted(current);
         let unread = if is_in_use { 0 } else { open.unread_before + 1 };
         if unread < unread_max {
-            let grant = if goes_on { open.grant.clone() } else { Grant::new(now) };
-            self.publish(now, grant, unread);
+            let grant = if keeps_grant { open.grant.clone() } else { Grant::new(current) };
+            self.publish(current, grant, unread);
         } else {
             self.close(Some(open));
         }
     }
 
     /// Whether a reader has asked for a view that could be published now. Clears the flags that it can satisfy.
-    fn is_wanted(&self, now: &Current<'_>) -> bool {
-        let leased = now.term > 0 && self.wanted_leased.swap(false, Ordering::Relaxed);
+    fn is_wanted(&self, current: &Publishable<'_>) -> bool {
+        let leased = current.term > 0 && self.wanted_leased.swap(false, Ordering::Relaxed);
         self.wanted.swap(false, Ordering::Relaxed) || leased
     }
 
-    fn publish(&self, now: &Current<'_>, grant: Arc<Grant>, unread_before: u8) {
-        let Some(state) = now.multi.view(now.shard) else { return };
-        let applied = now.readable.applied;
-        let fresh_at = AtomicU64::new(now.readable.fresh_at);
+    fn publish(&self, current: &Publishable<'_>, grant: Arc<Grant>, unread_before: u8) {
+        let Some(state) = current.multi.view(current.shard) else { return };
+        debug_assert_eq!(
+            grant.range_epoch, current.readable.range_epoch,
+            "a grant must not outlive its range epoch in shard {}",
+            current.shard
+        );
+        let applied = current.readable.applied;
+        let fresh_at = AtomicU64::new(current.readable.fresh_at);
         self.is_open.store(true, Ordering::Relaxed);
         self.open.store(Some(Arc::new(Open {
             grant,
             state,
             applied,
-            note: now.multi.view_note(now.shard),
+            note: current.multi.view_note(current.shard),
             fresh_at,
             used: AtomicBool::new(false),
             unread_before,
@@ -406,7 +433,7 @@ impl fmt::Debug for Open {
 }
 
 /// Sets a flag. Most readers find it already set and skip the write, so its cache line stays shared.
-fn raise(flag: &AtomicBool) {
+fn set_flag(flag: &AtomicBool) {
     if !flag.load(Ordering::Relaxed) {
         flag.store(true, Ordering::Relaxed);
     }
@@ -424,11 +451,11 @@ impl Open {
         if range_epoch != self.grant.range_epoch {
             return false;
         }
-        let may = self.grant.holds(now) || consistency.allows(self.age_ns(now));
-        if may {
-            raise(&self.used);
+        let is_readable = self.grant.holds(now) || consistency.allows(self.age_ns(now));
+        if is_readable {
+            set_flag(&self.used);
         }
-        may
+        is_readable
     }
 
     /// An upper bound on the staleness of the view, or `None` if it is unknown.
@@ -457,8 +484,8 @@ impl Open {
         consistency: Consistency,
         now: Nanos,
     ) -> Option<&dyn View> {
-        let may = self.state.range.contains(key) && self.may_be_read(range_epoch, consistency, now);
-        may.then_some(&*self.state.view)
+        let is_readable = self.state.range.contains(key) && self.may_be_read(range_epoch, consistency, now);
+        is_readable.then_some(&*self.state.view)
     }
 
     /// Serves a query. `now` must have been read after this was loaded. `None` means that the core must be asked.
@@ -472,8 +499,10 @@ impl Open {
         if let Query::Get { key } = query {
             return self.get(range_epoch, key, consistency, now).map(Reply::Value);
         }
-        let may = self.may_be_read(range_epoch, consistency, now);
-        may.then(|| self.state.read(query).ok().map(Reply::from)).flatten()
+        if !self.may_be_read(range_epoch, consistency, now) {
+            return None;
+        }
+        self.state.read(query).ok().map(Reply::from)
     }
 }
 
@@ -508,7 +537,7 @@ mod tests {
 
     /// Returns a sole voter that is the leader, and the cells in which its view is published. The view can also serve
     /// linearizable reads.
-    fn opened() -> (MultiRaft, Arc<ReadCells>) {
+    fn published_leader() -> (MultiRaft, Arc<ReadCells>) {
         let descriptors = pre_split(&[NodeId(1)], 1, 1);
         let multi = sole_leader(&descriptors);
         let cells = ReadCells::new(NodeId(1), 1, &descriptors);
@@ -540,17 +569,17 @@ mod tests {
     /// Commits a write and publishes the new view. Tests call this from a reader's clock callback, to interleave it
     /// with the read. Returns the time afterwards.
     fn put(multi: &mut MultiRaft, cells: &ReadCells, at: Nanos) -> Nanos {
-        let command = encode_put(1, b"a", b"1").expect("it is small");
+        let command = encode_put(1, b"a", b"1").expect("the put is valid");
         let id = RequestId(at);
-        multi.submit_write(at, id, SHARD, command).expect("it leads");
+        multi.submit_write(at, id, SHARD, command).expect("the replica is the leader");
         run(multi, at..at + 10);
         cells.refresh(SHARD, multi);
         at + 10
     }
 
     #[test]
-    fn a_view_is_withdrawn_only_after_consecutive_unread_ones() {
-        let (mut multi, cells) = opened();
+    fn view_is_withdrawn_only_after_consecutive_unread_ones() {
+        let (mut multi, cells) = published_leader();
         cells.keep_unread_views(3);
         let mut now = 30;
         for (puts, is_published) in [(3, true), (3, true), (4, false)] {
@@ -562,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_has_its_cell_in_whatever_order_they_come() {
+    fn every_shard_gets_a_cell_regardless_of_order() {
         let mut descriptors = pre_split(&[NodeId(1)], 9, 1);
         descriptors.reverse();
         let cells = ReadCells::new(NodeId(1), 1, &descriptors);
@@ -571,28 +600,29 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_takes_its_view_first_and_the_clock_after() {
-        let (mut multi, cells) = opened();
+    fn reader_loads_the_view_before_reading_the_clock() {
+        let (mut multi, cells) = published_leader();
         assert_eq!(get(&cells, || put(&mut multi, &cells, 30)), Some(None), "the view before the write");
-        let Some(Some(first)) = get(&cells, || 40) else { panic!("the write isn't there") };
+        let Some(Some(first)) = get(&cells, || 40) else { panic!("the written row is missing") };
         let before = read(&cells, || put(&mut multi, &cells, 50));
         assert_eq!(before, Some(Reply::Value(Some(first.clone()))), "the view before the second write");
-        let Some(Some(second)) = get(&cells, || 60) else { panic!("the write isn't there") };
+        let Some(Some(second)) = get(&cells, || 60) else { panic!("the written row is missing") };
         assert!(second.version > first.version, "{second:?} after {first:?}");
         let before =
             cells.get_now((SHARD, 1), b"a", Consistency::Linearizable, || put(&mut multi, &cells, 70));
         assert_eq!(before, Some(Some(second)), "the view before the third write");
         let third = get(&cells, || 80);
-        let before = cells.state_for(&request(), || put(&mut multi, &cells, 90)).expect("it has a lease");
+        let before =
+            cells.state_for(&request(), || put(&mut multi, &cells, 90)).expect("the leader has a lease");
         assert_eq!(before.view.get(b"a").ok(), third, "the view before the fourth write");
     }
 
     #[test]
-    fn a_lease_that_ends_while_a_reader_looks_at_its_clock_serves_it_nothing() {
+    fn read_is_not_served_if_the_lease_ends_while_it_reads_the_clock() {
         for has_ended in [false, true] {
-            let (_multi, cells) = opened();
+            let (_multi, cells) = published_leader();
             let until = |ns| {
-                let open = cells.load(SHARD, Consistency::Linearizable).expect("it was published");
+                let open = cells.load(SHARD, Consistency::Linearizable).expect("the view was published");
                 open.grant.until.store(ns, Ordering::SeqCst);
             };
             until(100);

@@ -5,7 +5,7 @@
 //! exceed the budget, the youngest snapshots are ended.
 
 use super::held_views::HELD_NS_MAX;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::Footprint;
 use floe_shard::{ShardId, StateView};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ struct Snapshot {
     views: Vec<u64>,
 }
 
-struct Held {
+struct SharedView {
     state: StateView,
     shard: ShardId,
     footprint: Footprint,
@@ -33,7 +33,7 @@ struct Held {
 pub(crate) struct Snapshots {
     by_id: BTreeMap<u128, Snapshot>,
     /// The views by number, which also orders them from oldest to newest.
-    views: BTreeMap<u64, Held>,
+    views: BTreeMap<u64, SharedView>,
     pub(super) budget: u64,
     /// The sum of the views' charges.
     pub(crate) charged: u64,
@@ -63,37 +63,46 @@ impl Snapshots {
         if self.len() >= SNAPSHOTS_MAX && !self.by_id.contains_key(&id) {
             return false;
         }
-        self.by_id
-            .entry(id)
-            .or_insert(Snapshot { taken_at: now, renewed_at: now, views: Vec::new() })
-            .views
-            .push(number);
+        let snapshot =
+            self.by_id.entry(id).or_insert(Snapshot { taken_at: now, renewed_at: now, views: Vec::new() });
+        snapshot.views.push(number);
+        debug_assert!(!self.views.contains_key(&number), "view number {number} is used twice");
         let footprint = Footprint { bytes: state.view.buffered_bytes(), ..footprint };
         state.view = state.view.uncharged().unwrap_or(state.view);
-        self.views.insert(number, Held { state, shard, footprint, charge: 0, users: 1 });
+        self.views.insert(number, SharedView { state, shard, footprint, charge: 0, users: 1 });
         true
     }
 
     pub(super) fn renew(&mut self, now: Nanos, id: u128) {
-        self.by_id.entry(id).and_modify(|it| it.renewed_at = now);
+        if let Some(snapshot) = self.by_id.get_mut(&id) {
+            snapshot.renewed_at = now;
+        }
     }
 
     /// Replaces one snapshot with several that share its views. Returns `false` if that would make too many.
     pub(super) fn share(&mut self, common: u128, shares: Vec<(u128, Vec<u64>)>) -> bool {
         // The request may be a duplicate.
         let Some(&Snapshot { taken_at, renewed_at, .. }) = self.by_id.get(&common) else { return true };
-        let has_room = self.len() + shares.len() <= SNAPSHOTS_MAX;
-        for (id, mut views) in shares.into_iter().filter(|_| has_room) {
-            views.retain(|number| self.views.get_mut(number).map(|held| held.users += 1).is_some());
+        if self.len() + shares.len() > SNAPSHOTS_MAX {
+            self.release(common);
+            return false;
+        }
+        for (id, mut views) in shares {
+            views.retain(|number| {
+                let Some(held) = self.views.get_mut(number) else { return false };
+                held.users += 1;
+                true
+            });
             self.release(id);
             self.by_id.insert(id, Snapshot { taken_at, renewed_at, views });
         }
         self.release(common);
-        has_room
+        true
     }
 
     pub(super) fn release(&mut self, id: u128) {
-        for number in self.by_id.remove(&id).into_iter().flat_map(|it| it.views) {
+        let Some(snapshot) = self.by_id.remove(&id) else { return };
+        for number in snapshot.views {
             let held = self.views.get_mut(&number).expect("a view outlives the snapshots that use it");
             held.users -= 1;
             if held.users == 0 {
@@ -101,14 +110,22 @@ impl Snapshots {
                 self.gone.extend(self.views.remove(&number).map(|held| held.state));
             }
         }
+        debug_assert!(
+            !self.views.is_empty() || self.charged == 0,
+            "{} bytes are charged, but no view is held",
+            self.charged
+        );
     }
 
     /// Ends the snapshots that were not renewed. Views keep obsolete SSTables on disk, so renewals are ignored
     /// while the disk is nearly full.
     pub(crate) fn expire(&mut self, now: Nanos, is_disk_short: bool) {
-        let is_over =
-            |it: &Snapshot| now > HELD_NS_MAX + if is_disk_short { it.taken_at } else { it.renewed_at };
-        let over = Vec::from_iter(self.by_id.iter().filter(|(_, it)| is_over(it)).map(|(id, _)| *id));
+        let is_over = |snapshot: &Snapshot| {
+            let held_since = if is_disk_short { snapshot.taken_at } else { snapshot.renewed_at };
+            now > held_since + HELD_NS_MAX
+        };
+        let over =
+            Vec::from_iter(self.by_id.iter().filter(|(_, snapshot)| is_over(snapshot)).map(|(id, _)| *id));
         for id in over {
             self.release(id);
         }
@@ -120,20 +137,22 @@ impl Snapshots {
         let mut newer = BTreeMap::new();
         // Go from newest to oldest and compare each view with the next newer one, so that shared memory is charged
         // only once.
-        for held in self.views.values_mut().rev().filter(|_| !Bug::ViewNotCharged.is_planted()) {
+        for held in self.views.values_mut().rev() {
+            if_planted!(Bug::ViewNotCharged => continue);
             let Some(next) = newer.get(&held.shard).copied().or_else(|| current(held.shard)) else {
                 continue;
             };
-            self.charged -= std::mem::replace(&mut held.charge, held.footprint.beyond(next));
+            self.charged -= held.charge;
+            held.charge = held.footprint.beyond(next);
             self.charged += held.charge;
             newer.insert(held.shard, held.footprint);
         }
 
         if self.charged > self.budget {
-            let is_charged = |it: &Snapshot| it.views.iter().any(|number| self.views[number].charge > 0);
-            let mut by_age = Vec::from_iter(
-                self.by_id.iter().filter(|it| is_charged(it.1)).map(|(id, it)| (it.taken_at, *id)),
-            );
+            let is_charged =
+                |snapshot: &Snapshot| snapshot.views.iter().any(|number| self.views[number].charge > 0);
+            let charged = self.by_id.iter().filter(|(_, snapshot)| is_charged(snapshot));
+            let mut by_age = Vec::from_iter(charged.map(|(id, snapshot)| (snapshot.taken_at, *id)));
             by_age.sort_unstable();
             // The oldest snapshot is always kept, because its rows once fitted in the write buffer.
             while self.charged > self.budget
@@ -152,26 +171,27 @@ mod tests {
     use floe_shard::{KeyRange, MemoryStore, StateMachine};
 
     /// Holds three snapshots of one shard, under a budget of 100 bytes. The shard flushes 40 bytes after each.
-    fn three() -> Snapshots {
-        let mut all = Snapshots { budget: 100, ..Snapshots::default() };
+    fn three_snapshots() -> Snapshots {
+        let mut snapshots = Snapshots { budget: 100, ..Snapshots::default() };
         for at in 1..=3 {
             let state = StateView { view: MemoryStore::new().view().unwrap(), range: KeyRange::all() };
-            assert!(all.hold(at, at.into(), at, ShardId(1), state, Footprint::default()));
-            all.views.get_mut(&at).unwrap().footprint = Footprint { generation: at, written: 0, bytes: 40 };
+            assert!(snapshots.hold(at, at.into(), at, ShardId(1), state, Footprint::default()));
+            snapshots.views.get_mut(&at).unwrap().footprint =
+                Footprint { generation: at, written: 0, bytes: 40 };
         }
-        all
+        snapshots
     }
 
-    fn held(all: &Snapshots) -> Vec<u64> {
-        (1..=3).filter(|number| all.get(*number).is_some()).collect()
+    fn held(snapshots: &Snapshots) -> Vec<u64> {
+        (1..=3).filter(|number| snapshots.get(*number).is_some()).collect()
     }
 
     #[test]
-    fn the_youngest_ends_once_its_rows_are_flushed() {
-        let mut all = three();
+    fn youngest_snapshot_is_released_when_flushed_rows_exceed_the_budget() {
+        let mut snapshots = three_snapshots();
         for (generation, left) in [(3, vec![1, 2, 3]), (4, vec![1, 2])] {
-            all.charge(|_| Some(Footprint { generation, written: 0, bytes: 40 }));
-            assert_eq!((held(&all), all.charged), (left, 80));
+            snapshots.charge(|_| Some(Footprint { generation, written: 0, bytes: 40 }));
+            assert_eq!((held(&snapshots), snapshots.charged), (left, 80));
         }
     }
 
@@ -179,19 +199,20 @@ mod tests {
     #[test]
     #[should_panic = "left == right"]
     fn planted_view_not_charged_is_found() {
+        use floe_raft::Bug;
         Bug::plant(Some(Bug::ViewNotCharged));
-        the_youngest_ends_once_its_rows_are_flushed();
+        youngest_snapshot_is_released_when_flushed_rows_exceed_the_budget();
     }
 
     #[test]
-    fn a_shared_view_lasts_while_one_client_renews_it_and_the_disk_has_room() {
-        let mut all = three();
-        assert!(all.share(1, vec![(7, vec![1]), (8, vec![1]), (9, vec![1])]));
-        all.release(7);
-        all.renew(HELD_NS_MAX, 8);
-        all.expire(2 * HELD_NS_MAX, false);
-        assert_eq!((held(&all), all.len()), (vec![1], 1));
-        all.expire(2 * HELD_NS_MAX, true);
-        assert_eq!((held(&all), all.gone.len()), (vec![], 3));
+    fn shared_view_is_kept_while_one_client_renews_it_and_the_disk_has_room() {
+        let mut snapshots = three_snapshots();
+        assert!(snapshots.share(1, vec![(7, vec![1]), (8, vec![1]), (9, vec![1])]));
+        snapshots.release(7);
+        snapshots.renew(HELD_NS_MAX, 8);
+        snapshots.expire(2 * HELD_NS_MAX, false);
+        assert_eq!((held(&snapshots), snapshots.len()), (vec![1], 1));
+        snapshots.expire(2 * HELD_NS_MAX, true);
+        assert_eq!((held(&snapshots), snapshots.gone.len()), (vec![], 3));
     }
 }

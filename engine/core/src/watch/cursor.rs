@@ -53,21 +53,22 @@ impl Cursor {
     /// Returns the pieces that overlap `range`, clipped to it.
     pub(super) fn within(&self, range: &KeyRange) -> Vec<(KeyRange, Option<u64>)> {
         let mut all = Vec::new();
-        let mut last = (range.clone(), self.at(&range.start));
-        for (start, version) in self.pieces.range::<Bytes, _>(bounds(range)).filter(|it| *it.0 > range.start)
-        {
-            let next = (
-                KeyRange { start: start.clone(), end: std::mem::replace(&mut last.0.end, start.clone()) },
-                *version,
-            );
-            all.push(std::mem::replace(&mut last, next));
+        let mut start = range.start.clone();
+        let mut version = self.at(&range.start);
+        for (next_start, next_version) in self.pieces.range::<Bytes, _>(bounds(range)) {
+            if *next_start > range.start {
+                all.push((KeyRange { start, end: next_start.clone() }, version));
+                start = next_start.clone();
+                version = *next_version;
+            }
         }
-        all.push(last);
+        all.push((KeyRange { start, end: range.end.clone() }, version));
         all
     }
 
     /// Sets the version of a part of the range, merging it with equal neighbours. `None` marks it as not loaded.
     pub(super) fn set(&mut self, range: &KeyRange, version: Option<u64>) {
+        // The keys after the range keep their version, so they need a piece of their own unless it is the same.
         if range.end != self.range.end {
             match self.at(&range.end) {
                 after if after == version => self.pieces.remove(&range.end),
@@ -78,13 +79,18 @@ impl Cursor {
         if range.start == self.range.start || self.at(&range.start) != version {
             self.pieces.insert(range.start.clone(), version);
         }
+        debug_assert_eq!(
+            self.pieces.keys().next(),
+            Some(&self.range.start),
+            "the pieces must cover the range"
+        );
     }
 
     /// Raises the loaded pieces in a range to `version`. Returns whether any has changed.
     pub(super) fn raise(&mut self, range: &KeyRange, version: u64) -> bool {
         let mut lower = self.within(range);
         lower.retain(|(_, own)| own.is_some_and(|own| own < version));
-        for (piece, _) in lower.iter() {
+        for (piece, _) in &lower {
             self.set(piece, Some(version));
         }
         !lower.is_empty()
@@ -134,7 +140,7 @@ impl FromStr for Cursor {
             text => text
                 .rsplit_once('.')
                 .and_then(|(body, _)| Self::parse(body))
-                .filter(|it| it.to_string() == text)
+                .filter(|cursor| cursor.to_string() == text)
                 .ok_or(BadCursor("is corrupt")),
         }
     }

@@ -6,7 +6,7 @@
 
 use super::Cursor;
 use bytes::Bytes;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::KeyRange;
 use floe_shard::changes::{ChangesRequest, PIECES_MAX, WaitPolicy};
 use floe_shard::transaction::Span;
@@ -19,9 +19,9 @@ pub(super) struct Feed {
     pub is_fresh: bool,
     /// Its last poll returned little, so the next one may be a long poll, whose response is limited to a small
     /// size.
-    pub may_park: bool,
+    pub may_long_poll: bool,
     /// In a watch without rows, a gap that is held back until its keys have a new position.
-    pub lost: Option<KeyRange>,
+    pub pending_gap: Option<KeyRange>,
     /// The end of the last page. Loading continues from there and wraps around, because a slow consumer that always
     /// restarted at the lowest missing key would never reach the last keys.
     pub load_from: Bytes,
@@ -37,8 +37,8 @@ impl Feed {
             range,
             number,
             is_fresh,
-            may_park: true,
-            lost: None,
+            may_long_poll: true,
+            pending_gap: None,
             load_from: Bytes::new(),
             polls_next: true,
             failing: None,
@@ -48,7 +48,7 @@ impl Feed {
     /// Whether this feed still delays `CaughtUp`.
     pub fn is_behind(&self, cursor: &Cursor) -> bool {
         !self.is_fresh
-            || self.lost.is_some()
+            || self.pending_gap.is_some()
             || cursor.within(&self.range).iter().any(|(_, version)| version.is_none())
     }
 
@@ -60,26 +60,30 @@ impl Feed {
         wait_policy: WaitPolicy,
     ) -> (KeyRange, ChangesRequest) {
         let all = cursor.within(&self.range);
-        let mut lacking = all.iter().filter(|(_, version)| version.is_none()).map(|(range, _)| range.clone());
+        let mut unloaded =
+            all.iter().filter(|(_, version)| version.is_none()).map(|(range, _)| range.clone());
         let rest = KeyRange { start: self.load_from.clone(), end: Bytes::new() };
-        let further = lacking.clone().find_map(|range| Span::from(range).clip(&rest));
-        let next = further.filter(|_| !Bug::PagesFromLowestKey.is_planted()).or_else(|| lacking.next());
+        let mut after_last_page = unloaded.clone().find_map(|range| Span::from(range).clip(&rest));
+        if_planted!(Bug::PagesFromLowestKey if after_last_page.is_some() => after_last_page = None);
+        let next_page = after_last_page.or_else(|| unloaded.next());
         let loaded = all.iter().filter_map(|(range, version)| Some((Span::from(range.clone()), (*version)?)));
         let pieces = Vec::from_iter(loaded.take(PIECES_MAX));
-        match self.lost.clone().or(next.filter(|_| pieces.is_empty() || !self.polls_next || !with_rows)) {
-            Some(range) => {
-                (range.clone(), ChangesRequest::Load { span: range.into(), with_rows, wait_policy })
-            }
-            None => {
-                let end = pieces
-                    .get(PIECES_MAX - 1)
-                    .map_or(self.range.end.clone(), |(last, _)| last.to_range().end);
-                (
-                    KeyRange { start: self.range.start.clone(), end },
-                    ChangesRequest::Poll { pieces, wait_policy },
-                )
-            }
+
+        // A gap that is held back comes first. Otherwise pages alternate with polls, once a piece is loaded.
+        let must_poll = self.polls_next && with_rows && !pieces.is_empty();
+        let to_load = match &self.pending_gap {
+            Some(gap) => Some(gap.clone()),
+            None if must_poll => None,
+            None => next_page,
+        };
+        if let Some(range) = to_load {
+            return (range.clone(), ChangesRequest::Load { span: range.into(), with_rows, wait_policy });
         }
+
+        // A poll with the maximum number of pieces covers the keys only up to the last of them.
+        let end = pieces.get(PIECES_MAX - 1).map_or(self.range.end.clone(), |(last, _)| last.to_range().end);
+        let polled = KeyRange { start: self.range.start.clone(), end };
+        (polled, ChangesRequest::Poll { pieces, wait_policy })
     }
 }
 
@@ -88,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_gap_loading_goes_on_from_the_last_page_and_wraps_round() {
+    fn loading_resumes_after_the_last_page_and_wraps_around() {
         let feed = Feed { load_from: "m".into(), polls_next: false, ..Feed::new(KeyRange::all(), 1, true) };
         let mut cursor = Cursor::new(KeyRange::all());
         for (start, end) in [("m", ""), ("", "m")] {
@@ -100,10 +104,9 @@ mod tests {
 
     #[test]
     #[cfg(feature = "planted")]
-    fn its_planted_bug_fails_that_test() {
+    fn planted_pages_from_lowest_key_is_found() {
+        use floe_raft::Bug;
         Bug::plant(Some(Bug::PagesFromLowestKey));
-        assert!(
-            std::panic::catch_unwind(after_a_gap_loading_goes_on_from_the_last_page_and_wraps_round).is_err()
-        );
+        assert!(std::panic::catch_unwind(loading_resumes_after_the_last_page_and_wraps_around).is_err());
     }
 }

@@ -2,7 +2,7 @@
 //! per shard, and the feeds are rebuilt when the routing table shows a split or a merge.
 //!
 //! Memory stays bounded however many shards there are. An idle feed uses a long poll, whose response is small, and
-//! only `LONG_MAX` requests that may return a large response are in flight at a time.
+//! only `LARGE_IN_FLIGHT_MAX` requests that may return a large response are in flight at a time.
 //!
 //! Invariants:
 //!
@@ -35,18 +35,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 /// The maximum number of requests in flight that may return a large response.
-const LONG_MAX: usize = 8;
+const LARGE_IN_FLIGHT_MAX: usize = 8;
 const SECOND: Nanos = 1000 * MS;
 /// Every node learns within this time that an upgrade has been finished.
-const NEWS_NS: Nanos = 2 * SECOND;
+const UPGRADE_PROPAGATION_NS: Nanos = 2 * SECOND;
 
 type Item = Result<Event, ReadError>;
 /// A feed's first key and its number.
-type FeedId = (Bytes, u64);
+struct FeedId {
+    start: Bytes,
+    number: u64,
+}
 
 /// What the stream is waiting for: a feed's response, the end of a feed's backoff, or the timer for `Progress`.
 enum Awaited {
-    Reply { feed: FeedId, range: KeyRange, parks: bool },
+    Reply { feed: FeedId, range: KeyRange, is_long_poll: bool },
     Pause(FeedId),
     Progress,
 }
@@ -58,7 +61,7 @@ struct Inbox {
 }
 
 /// The response to a poll, while its records are being yielded.
-struct Batch {
+struct PollResponse {
     feed: FeedId,
     range: KeyRange,
     records: Bytes,
@@ -76,15 +79,15 @@ pub struct WatchStream {
     cursor: Cursor,
     is_resumed: bool,
     feeds: BTreeMap<Bytes, Feed>,
-    feeds_made: u64,
+    feeds_created: u64,
     /// The first keys of the feeds that still delay `CaughtUp`, or `None` after that event.
     behind: Option<BTreeSet<Bytes>>,
     /// The feeds that are ready to send a long poll, and those that are ready to send another request.
-    to_park: Vec<FeedId>,
-    to_ask: VecDeque<FeedId>,
-    long_under_way: usize,
+    ready_to_long_poll: Vec<FeedId>,
+    ready_to_request: VecDeque<FeedId>,
+    large_in_flight: usize,
     inbox: Arc<Mutex<Inbox>>,
-    batch: Option<Batch>,
+    batch: Option<PollResponse>,
     /// The cursor has moved, and the timer for the next `Progress` is running.
     has_moved: bool,
     /// No retryable error is yielded before this time.
@@ -106,24 +109,23 @@ impl WatchStream {
             }
             _ => None,
         };
-        let (feeds, to_park, to_ask, inbox) = Default::default();
         let cursor = cursor.unwrap_or_else(|| Cursor::new(range.unwrap_or_else(KeyRange::all)));
         let mut stream = Self {
             caller,
             with_rows,
             is_resumed: cursor.origin > 0,
             cursor,
-            feeds,
-            feeds_made: 0,
+            feeds: BTreeMap::new(),
+            feeds_created: 0,
             behind: Some(BTreeSet::new()),
-            to_park,
-            to_ask,
-            long_under_way: 0,
-            inbox,
+            ready_to_long_poll: Vec::new(),
+            ready_to_request: VecDeque::new(),
+            large_in_flight: 0,
+            inbox: Arc::default(),
             batch: None,
             has_moved: false,
             errors_muted_until: 0,
-            end: refusal.map(|why| Some(ReadError::Refused(why))),
+            end: refusal.map(|reason| Some(ReadError::Refused(reason))),
         };
         stream.add_feed(stream.cursor.range.clone());
         stream
@@ -138,7 +140,9 @@ impl WatchStream {
     /// shards.
     pub fn cursor(&self) -> Cursor {
         let mut cursor = self.cursor.clone();
-        self.batch.iter().for_each(|batch| _ = cursor.raise(&batch.range, batch.yielded));
+        if let Some(batch) = &self.batch {
+            cursor.raise(&batch.range, batch.yielded);
+        }
         cursor
     }
 
@@ -147,7 +151,7 @@ impl WatchStream {
             if let Some(end) = &mut self.end {
                 return Poll::Ready(end.take().map(Err));
             }
-            if let item @ Some(_) = self.next_at_hand() {
+            if let item @ Some(_) = self.next_buffered() {
                 return Poll::Ready(item);
             }
             self.send_all();
@@ -169,12 +173,12 @@ impl WatchStream {
 
     /// Returns the next record of the response that is being yielded. After the last one, advances the cursor and
     /// lets the feed continue.
-    pub(super) fn next_at_hand(&mut self) -> Option<Item> {
+    pub(super) fn next_buffered(&mut self) -> Option<Item> {
         let batch = self.batch.as_mut()?;
         let mut rest = Records(&batch.records);
         let own = |bytes| batch.records.slice_ref(bytes);
         let Some((version, record)) = rest.next() else {
-            let Batch { feed, range, through, .. } = self.batch.take()?;
+            let PollResponse { feed, range, through, .. } = self.batch.take()?;
             if self.cursor.raise(&range, through) {
                 self.on_moved();
             }
@@ -199,52 +203,67 @@ impl WatchStream {
     }
 
     fn on_moved(&mut self) {
-        if !self.is_silent() && !std::mem::replace(&mut self.has_moved, true) {
-            self.expect(Awaited::Progress, self.caller.port.sleep(SECOND));
+        if !self.is_silent() && !self.has_moved {
+            self.has_moved = true;
+            self.deliver_to_inbox(Awaited::Progress, self.caller.port.sleep(SECOND));
         }
     }
 
-    fn expect(&self, awaited: Awaited, wait: Wait) {
+    fn deliver_to_inbox(&self, awaited: Awaited, wait: Wait) {
         let inbox = Arc::downgrade(&self.inbox);
         spawn(async move {
-            let (reply, Some(inbox)) = (wait.await, inbox.upgrade()) else { return };
+            let reply = wait.await;
+            let Some(inbox) = inbox.upgrade() else { return };
             inbox.lock().arrived.push_back((awaited, reply));
             let waker = inbox.lock().waker.take();
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         });
     }
 
     // --- requests
 
-    fn feed(&mut self, (start, number): &FeedId) -> Option<&mut Feed> {
+    fn feed(&mut self, FeedId { start, number }: &FeedId) -> Option<&mut Feed> {
         self.feeds.get_mut(start).filter(|feed| feed.number == *number)
     }
 
     fn add_feed(&mut self, range: KeyRange) {
-        self.feeds_made += 1;
+        self.feeds_created += 1;
         let start = range.start.clone();
         let is_fresh = !self.is_resumed || self.behind.is_none();
-        self.feeds.insert(start.clone(), Feed::new(range, self.feeds_made, is_fresh));
-        self.queue((start, self.feeds_made));
+        let replaced = self.feeds.insert(start.clone(), Feed::new(range, self.feeds_created, is_fresh));
+        debug_assert!(replaced.is_none(), "two feeds start at {start:?}");
+        self.queue(FeedId { start, number: self.feeds_created });
     }
 
     /// Schedules a feed's next request. The feed must have none in flight.
     fn queue(&mut self, id: FeedId) {
-        let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
+        let Some(feed) = self.feeds.get(&id.start).filter(|feed| feed.number == id.number) else { return };
         let is_behind = feed.is_behind(&self.cursor);
         if let Some(behind) = &mut self.behind {
-            _ = if is_behind { behind.insert(id.0.clone()) } else { behind.remove(&id.0) };
+            if is_behind {
+                behind.insert(id.start.clone());
+            } else {
+                behind.remove(&id.start);
+            }
         }
-        if feed.may_park && !is_behind { self.to_park.push(id) } else { self.to_ask.push_back(id) }
+        if feed.may_long_poll && !is_behind {
+            self.ready_to_long_poll.push(id)
+        } else {
+            self.ready_to_request.push_back(id)
+        }
     }
 
     fn send_all(&mut self) {
         loop {
             if !self.is_silent()
-                && let Some(id) = self.to_park.pop()
+                && let Some(id) = self.ready_to_long_poll.pop()
             {
                 self.send(id, true);
-            } else if let Some(id) = self.to_ask.pop_front_if(|_| self.long_under_way < LONG_MAX) {
+            } else if self.large_in_flight < LARGE_IN_FLIGHT_MAX
+                && let Some(id) = self.ready_to_request.pop_front()
+            {
                 self.send(id, false);
             } else {
                 return;
@@ -252,49 +271,56 @@ impl WatchStream {
         }
     }
 
-    fn send(&mut self, id: FeedId, parks: bool) {
-        let Some(feed) = self.feeds.get(&id.0).filter(|feed| feed.number == id.1) else { return };
+    fn send(&mut self, id: FeedId, is_long_poll: bool) {
+        let Some(feed) = self.feeds.get(&id.start).filter(|feed| feed.number == id.number) else { return };
         let port = &*self.caller.port;
         let map = self.caller.port.routing_table().map();
-        let shard = map.locate(&id.0).expect("the map covers every key");
+        let shard = map.locate(&id.start).expect("the map covers every key");
         let range = Span::from(shard.range.clone())
             .clip(&self.cursor.range)
             .expect("both ranges contain the feed's first key");
         // The shard has split or merged, so the feed no longer matches it.
-        if shard.epoch.range > 0 && range != feed.range || !range.covers(&feed.range) {
+        let is_known_shard = shard.epoch.range > 0;
+        if (is_known_shard && range != feed.range) || !range.covers(&feed.range) {
             return self.reshape(range);
         }
 
         // Before `CaughtUp`, wait for locks, because a transaction may be acknowledged while its part is still only
         // prepared.
-        let wait_policy = match self.behind {
-            _ if parks => WaitPolicy::Write,
-            Some(_) => WaitPolicy::Locks,
-            None => WaitPolicy::None,
+        let wait_policy = if is_long_poll {
+            WaitPolicy::Write
+        } else if self.behind.is_some() {
+            WaitPolicy::Locks
+        } else {
+            WaitPolicy::None
         };
         let (range, request) = feed.request(&self.cursor, self.with_rows, wait_policy);
-        let deadline = self.caller.deadline().saturating_add(if parks { PARKED_NS_MAX } else { 0 });
-        let wait = match shard.epoch.range {
-            0 => port.look_up(Position::At(id.0.clone()), self.caller.deadline()),
-            _ => port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline),
+        let deadline = self.caller.deadline().saturating_add(if is_long_poll { PARKED_NS_MAX } else { 0 });
+        let wait = if is_known_shard {
+            port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+        } else {
+            port.look_up(Position::At(id.start.clone()), self.caller.deadline())
         };
-        self.long_under_way += usize::from(!parks);
-        self.expect(Awaited::Reply { feed: id, range, parks }, wait);
+        self.large_in_flight += usize::from(!is_long_poll);
+        debug_assert!(
+            self.large_in_flight <= LARGE_IN_FLIGHT_MAX,
+            "{} large responses may arrive",
+            self.large_in_flight
+        );
+        self.deliver_to_inbox(Awaited::Reply { feed: id, range, is_long_poll }, wait);
     }
 
     /// Replaces the feeds that overlap `range` with one feed for exactly that range, and with feeds for any
     /// remainders. Responses to the old feeds are ignored from now on.
     fn reshape(&mut self, range: KeyRange) {
-        let first = self
-            .feeds
-            .range::<Bytes, _>(..=&range.start)
-            .next_back()
-            .expect("feeds cover the range")
-            .0
-            .clone();
+        let mut preceding = self.feeds.range::<Bytes, _>(..=&range.start);
+        let (first, _) = preceding.next_back().expect("feeds cover the range");
+        let first = first.clone();
         let mut end = first.clone();
         while let Some(former) = self.feeds.remove(&end) {
-            self.behind.iter_mut().for_each(|behind| _ = behind.remove(&end));
+            if let Some(behind) = &mut self.behind {
+                behind.remove(&end);
+            }
             end = former.range.end;
             if end.is_empty() || !range.contains(&end) {
                 break;
@@ -310,22 +336,25 @@ impl WatchStream {
     // --- replies
 
     fn on_arrived(&mut self, awaited: Awaited, reply: Reply) -> Option<Item> {
+        debug_assert!(self.batch.is_none(), "the events of the previous response must be yielded first");
         match (awaited, reply) {
             (Awaited::Progress, _) => std::mem::take(&mut self.has_moved).then_some(Ok(Event::Progress)),
             (Awaited::Pause(feed), _) => {
                 self.queue(feed);
                 None
             }
-            (Awaited::Reply { feed, range, parks }, reply) => {
-                self.long_under_way -= usize::from(!parks);
+            (Awaited::Reply { feed, range, is_long_poll }, reply) => {
+                self.large_in_flight -= usize::from(!is_long_poll);
                 match reply.outcome().map(Reply::of_leader) {
                     Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
                     // The shard has just started recording, its leader's tenure has ended, or a range lookup has
                     // completed. In each case the request should simply be sent again.
-                    Ok(_) => {
-                        self.on_failure(feed, parks, Reply::Refused(Refusal::NotLeader { leader: None }))
-                    }
-                    Err(failure) => self.on_failure(feed, parks, failure),
+                    Ok(_) => self.on_failure(
+                        feed,
+                        is_long_poll,
+                        Reply::Refused(Refusal::NotLeader { leader: None }),
+                    ),
+                    Err(failure) => self.on_failure(feed, is_long_poll, failure),
                 }
             }
         }
@@ -334,17 +363,18 @@ impl WatchStream {
     fn on_reply(
         &mut self,
         id: FeedId,
-        asked: KeyRange,
+        requested: KeyRange,
         ChangesReply { origin, version, found }: ChangesReply,
     ) -> Option<Item> {
-        if ![0, origin].contains(&self.cursor.origin) {
-            return self
-                .fail(ReadError::Refused("the cursor belongs to another cluster: watch without it".into()));
-        } else if !fits(&found, &asked) {
+        if self.cursor.origin != 0 && self.cursor.origin != origin {
+            let reason = "the cursor belongs to another cluster: watch without it";
+            return self.fail(ReadError::Refused(reason.into()));
+        }
+        if !is_valid_response(&found, &requested) {
             return self.on_failure(id, false, Reply::MISFIT);
         }
         let with_rows = self.with_rows;
-        let feed = self.feeds.get_mut(&id.0).filter(|feed| feed.number == id.1)?;
+        let feed = self.feeds.get_mut(&id.start).filter(|feed| feed.number == id.number)?;
         self.cursor.origin = origin;
         feed.failing = None;
         feed.polls_next = matches!(found, Found::Page(_));
@@ -357,25 +387,25 @@ impl WatchStream {
                     value: Versioned { version, value: value.to_bytes() },
                 });
                 let event = with_rows.then(|| Event::Rows { range: range.clone(), rows: rows.collect() });
-                (range, Some(version), event.or(feed.lost.take().map(|range| Event::Gap { range })))
+                (range, Some(version), event.or(feed.pending_gap.take().map(|range| Event::Gap { range })))
             }
             Found::Gap(span) if with_rows => {
                 (span.to_range(), None, Some(Event::Gap { range: span.to_range() }))
             }
             Found::Gap(span) => {
-                feed.lost = Some(span.to_range());
+                feed.pending_gap = Some(span.to_range());
                 self.queue(id);
                 return None;
             }
             found => {
-                let (records, has_more) = if let Found::Records { records, has_more } = found {
-                    (records, has_more)
-                } else {
-                    Default::default()
+                let (records, has_more) = match found {
+                    Found::Records { records, has_more } => (records, has_more),
+                    _ => (Bytes::new(), false),
                 };
-                feed.is_fresh |= !has_more && asked == feed.range;
-                feed.may_park = !has_more && records.len() < SHORT_REPLY_BYTES / 2;
-                self.batch = Some(Batch { feed: id, range: asked, records, yielded: 0, through: version });
+                feed.is_fresh |= !has_more && requested == feed.range;
+                feed.may_long_poll = !has_more && records.len() < SHORT_REPLY_BYTES / 2;
+                self.batch =
+                    Some(PollResponse { feed: id, range: requested, records, yielded: 0, through: version });
                 return None;
             }
         };
@@ -386,40 +416,49 @@ impl WatchStream {
     }
 
     /// Schedules a retry for a failed request, or ends the stream if a retry cannot help.
-    fn on_failure(&mut self, id: FeedId, has_parked: bool, failure: Reply) -> Option<Item> {
+    fn on_failure(&mut self, id: FeedId, was_long_poll: bool, failure: Reply) -> Option<Item> {
         let port = self.caller.port.clone();
         let timeout_ns = self.caller.timeout_ns;
         let now = self.caller.port.now();
         let feed = self.feed(&id)?;
         let (since, tries) = feed.failing.unwrap_or((now, 0));
         // If there is no room for another parked poll, fall back to polling once a second.
-        let has_no_place = has_parked && failure == Reply::busy(BusyReason::Requests);
+        let is_at_poll_limit = was_long_poll && failure == Reply::busy(BusyReason::Requests);
         feed.failing = Some((since, tries + 1));
-        feed.may_park = feed.may_park && !has_no_place;
-        let error = match port.refresh_route(&Position::At(id.0.clone()), failure, self.caller.deadline()) {
-            Err(Reply::Refused(Refusal::Disabled { .. })) if now < since + NEWS_NS.min(timeout_ns) => None,
+        feed.may_long_poll = feed.may_long_poll && !is_at_poll_limit;
+        let error = match port.refresh_route(&Position::At(id.start.clone()), failure, self.caller.deadline())
+        {
+            Err(Reply::Refused(Refusal::Disabled { .. }))
+                if now < since + UPGRADE_PROPAGATION_NS.min(timeout_ns) =>
+            {
+                None
+            }
             Err(Reply::Refused(Refusal::Disabled { reason })) => {
                 Some(ReadError::Refused(format!("watches need `floe upgrade finish`: {reason}")))
             }
-            mended => mended.err().map(read_failure),
+            refreshed => refreshed.err().map(read_failure),
         };
         if let Some(error) = error.clone().filter(|error| !error.is_retryable()) {
             return self.fail(error);
         }
 
-        match tries {
-            _ if has_no_place => self.expect(Awaited::Pause(id), port.sleep(SECOND)),
-            0 => self.queue(id),
-            _ => self.expect(Awaited::Pause(id), port.sleep(MS << (tries / 2).min(8))),
+        if is_at_poll_limit {
+            self.deliver_to_inbox(Awaited::Pause(id), port.sleep(SECOND));
+        } else if tries == 0 {
+            self.queue(id);
+        } else {
+            let backoff_ns = MS << (tries / 2).min(8);
+            self.deliver_to_inbox(Awaited::Pause(id), port.sleep(backoff_ns));
         }
 
         // Report a feed that has been failing for a whole timeout, but at most once per timeout for the entire
         // stream.
         let is_late = error == Some(ReadError::TimedOut) || now - since >= timeout_ns;
-        (is_late && now >= self.errors_muted_until).then(|| {
-            self.errors_muted_until = now.saturating_add(timeout_ns);
-            Err(error.unwrap_or(ReadError::TimedOut))
-        })
+        if !is_late || now < self.errors_muted_until {
+            return None;
+        }
+        self.errors_muted_until = now.saturating_add(timeout_ns);
+        Some(Err(error.unwrap_or(ReadError::TimedOut)))
     }
 
     fn fail(&mut self, error: ReadError) -> Option<Item> {
@@ -429,12 +468,12 @@ impl WatchStream {
 }
 
 /// Whether a correct node could have sent this response.
-fn fits(found: &Found, asked: &KeyRange) -> bool {
+fn is_valid_response(found: &Found, requested: &KeyRange) -> bool {
     match found {
         Found::Nothing => true,
         Found::Swept { .. } => false,
         Found::Gap(span) | Found::Page(Page { covered: span, .. }) => {
-            span.overlaps(span) && span.lies_in(asked)
+            span.overlaps(span) && span.lies_in(requested)
         }
         Found::Records { records, .. } => {
             let mut rest = Records(records);

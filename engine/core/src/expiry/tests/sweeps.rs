@@ -71,11 +71,12 @@ impl State {
     fn page(&self, span: &Span, limit: u32, through: u64) -> Page {
         let KeyRange { start, end } = span.to_range();
         let scan = Query::Scan { start, end, limit, bytes_max: u32::MAX, reverse: false, view: None };
-        let QueryResult::Rows(rows, is_cut) = StateMachine::read(&self.store, &scan, &KeyRange::all()) else {
-            panic!("a scan brings rows")
+        let QueryResult::Rows(rows, has_more) = StateMachine::read(&self.store, &scan, &KeyRange::all())
+        else {
+            panic!("expected the rows of a scan")
         };
         let mut covered = span.to_range();
-        if is_cut {
+        if has_more {
             covered.end = [&rows[rows.len() - 1].key[..], &[0]].concat().into();
         }
         let expired = rows.into_iter().filter(|row| row.value.version <= through);
@@ -129,7 +130,7 @@ impl Port for Shard {
 }
 
 /// The results of a finished sweep.
-struct Run {
+struct SweepResult {
     shard: Arc<Shard>,
     round_trips: usize,
     batches: usize,
@@ -139,7 +140,7 @@ struct Run {
 
 /// Sweeps all old rows. Each round trip takes 300 ms, so there are several slices. `intervene` is called with each
 /// batch's number before it is applied, and may reply in its place.
-fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<Reply>) -> Run {
+fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<Reply>) -> SweepResult {
     let routing_table = RoutingTable::new(&pre_split(&[NodeId(1)], 1, 1));
     let shard = Arc::new(Shard { routing_table, state: Mutex::default() });
     shard.state.lock().put(0..ROWS);
@@ -162,11 +163,11 @@ fn sweep(window: usize, mut intervene: impl FnMut(usize, &mut State) -> Option<R
         }
     }
     let rest = sweep.rest.get().unwrap().clone();
-    Run { shard, round_trips, batches, deleted: sweep.deleted.load(Relaxed), rest }
+    SweepResult { shard, round_trips, batches, deleted: sweep.deleted.load(Relaxed), rest }
 }
 
 #[test]
-fn a_sweep_fills_its_window_across_pages() {
+fn sweep_fills_its_window_across_pages() {
     for (window, round_trips) in [(2, 10..=12), (64, 2..=2)] {
         let run = sweep(window, |_, _| None);
         assert!(round_trips.contains(&run.round_trips), "{} round trips", run.round_trips);
@@ -176,7 +177,7 @@ fn a_sweep_fills_its_window_across_pages() {
 }
 
 #[test]
-fn a_slow_shard_gets_few_batches_at_a_time_whatever_the_window() {
+fn slow_shard_keeps_the_sweep_in_slow_start() {
     let run = sweep(64, |_, state| {
         state.now += 300 * MS;
         None
@@ -186,7 +187,7 @@ fn a_slow_shard_gets_few_batches_at_a_time_whatever_the_window() {
 }
 
 #[test]
-fn rows_that_are_renewed_together_cost_a_few_batches_and_stay() {
+fn rows_renewed_in_bulk_survive_and_cost_few_extra_batches() {
     let run = sweep(2, |batch, state| {
         if batch == 0 {
             state.put(3500..6500);
@@ -200,7 +201,7 @@ fn rows_that_are_renewed_together_cost_a_few_batches_and_stay() {
 }
 
 #[test]
-fn a_sweep_ends_although_a_row_is_renewed_before_each_batch() {
+fn sweep_finishes_although_a_row_is_renewed_before_each_batch() {
     let run = sweep(8, |batch, state| {
         let row = batch as u32 * 7919 % ROWS;
         state.put(row..row + 1);
@@ -212,13 +213,13 @@ fn a_sweep_ends_although_a_row_is_renewed_before_each_batch() {
 }
 
 #[test]
-fn a_batch_that_is_rejected_as_busy_is_sent_again() {
+fn batch_rejected_as_busy_is_resent() {
     let run = sweep(4, |batch, _| (batch % 3 == 0).then(|| Reply::busy(BusyReason::Requests)));
     assert_eq!((run.deleted, run.rest), (ROWS.into(), None));
 }
 
 #[test]
-fn a_sweep_that_fails_names_all_rows_that_may_be_left() {
+fn failed_sweep_reports_all_rows_that_may_remain() {
     let run = sweep(4, |batch, _| (batch >= 5).then_some(Reply::Unknown(UnknownReason::Disconnected)));
     assert_eq!(run.rest, Some(Span::Range(key(5 * 1024).into(), "".into())));
 }

@@ -14,7 +14,9 @@ pub(crate) fn encode_archive(
     kind: FrameKind,
     value: &impl for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Panic>>,
 ) -> Option<Vec<u8>> {
-    Some(frame_head(kind, value, 0, 0, |_| {})).filter(|frame| frame.len() - HEADER_LEN <= FRAME_BYTES_MAX)
+    let frame = frame_head(kind, value, 0, 0, |_| {});
+    let body_len = frame.len() - HEADER_LEN;
+    (body_len <= FRAME_BYTES_MAX).then_some(frame)
 }
 
 /// Encodes everything in a frame that precedes its payloads, into a buffer of at least `capacity` bytes.

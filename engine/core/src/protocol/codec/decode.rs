@@ -66,11 +66,11 @@ impl<'a> Columns<'a> {
         let meta = rkyv::access::<ArchivedWireBatch, rkyv::rancor::Error>(&body[PROLOGUE_LEN..payload_at])
             .map_err(|error| CodecError::Metadata(error.to_string()))?;
 
-        let parallel = meta.run_terms.len() == meta.run_counts.len()
+        let are_parallel = meta.run_terms.len() == meta.run_counts.len()
             && meta.entry_kinds.len() == meta.entry_versions.len()
             && meta.place_replicas.len() == meta.place_nodes.len()
             && meta.place_replicas.len() == meta.place_roles.len();
-        if !parallel {
+        if !are_parallel {
             return Err(CodecError::Inconsistent("parallel columns differ in length"));
         }
         Ok(Self {
@@ -86,20 +86,24 @@ impl<'a> Columns<'a> {
         })
     }
 
-    fn check_used_up(&self) -> Result<()> {
-        let all = self.payload_at == self.body.len()
+    fn check_fully_consumed(&self) -> Result<()> {
+        let is_consumed = self.payload_at == self.body.len()
             && self.len_at == self.meta.lens.len()
             && self.run_at == self.meta.run_terms.len()
             && self.entry_at == self.meta.entry_kinds.len()
             && self.version_at == self.meta.row_versions.len()
             && self.place_at == self.meta.place_replicas.len()
             && self.member_at == self.meta.members.len();
-        if all { Ok(()) } else { Err(CodecError::Inconsistent("some columns or payloads are left over")) }
+        if is_consumed {
+            Ok(())
+        } else {
+            Err(CodecError::Inconsistent("some columns or payloads are left over"))
+        }
     }
 
     /// Consumes the next payload, and returns its position in the body.
     #[inline]
-    fn place(&mut self, len: usize) -> Result<Range<usize>> {
+    fn payload_range(&mut self, len: usize) -> Result<Range<usize>> {
         // `payload_at` is within the body and `len` is below 2^32, so neither sum can overflow.
         let start = self.payload_at;
         let end = self.payload_at + len;
@@ -113,7 +117,7 @@ impl<'a> Columns<'a> {
 
     #[inline]
     fn slice(&mut self, len: usize) -> Result<Bytes> {
-        Ok(self.body.slice(self.place(len)?))
+        Ok(self.body.slice(self.payload_range(len)?))
     }
 
     fn payload(&mut self) -> Result<Bytes> {

@@ -41,7 +41,7 @@ pub fn encode_for_peer(batch: &PeerBatch) -> OutFrame {
 }
 
 /// The space in a frame's body that is available for messages and heartbeats.
-const ROOM_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
+const CAPACITY_BYTES: usize = FRAME_BYTES_MAX - PROLOGUE_LEN - ROOT_BYTES;
 /// After a frame with more metadata than this, an encoder frees its columns instead of reusing them.
 const KEPT_BYTES_MAX: usize = 128 << 10;
 const BEAT_BYTES: usize = 120;
@@ -52,36 +52,41 @@ const ENTRY_BYTES: usize = 24;
 const ITEM_BYTES: usize = 32;
 /// A run of short rows costs one full-size row itself. Without the fast path, which takes only short rows, a run is
 /// therefore started only once the frame has this many rows.
-const LONG_ROWS_FIRST: usize = 8;
+const FULL_ROWS_FIRST: usize = 8;
 
 /// An upper bound on a message's encoded size.
 fn message_bytes(message: &PeerMessage) -> usize {
     let payload = |len: usize| len + ITEM_BYTES;
-    let descriptor = |d: &Descriptor| {
-        payload(d.range.start.len()) + payload(d.range.end.len()) + ITEM_BYTES * d.replicas.len()
+    let descriptor_bytes = |descriptor: &Descriptor| {
+        let Descriptor { range, replicas, .. } = descriptor;
+        payload(range.start.len()) + payload(range.end.len()) + ITEM_BYTES * replicas.len()
     };
     let extra = match message {
         PeerMessage::Raft { message, .. } => match &message.body {
             Body::Append { entries, .. } => entries_bytes(Entries::of(entries)),
-            Body::InstallSnapshot { membership: m, .. } => {
-                let lists = [&m.voters, &m.voters_outgoing, &m.learners, &m.learners_next];
+            Body::InstallSnapshot { membership, .. } => {
+                let lists = [
+                    &membership.voters,
+                    &membership.voters_outgoing,
+                    &membership.learners,
+                    &membership.learners_next,
+                ];
                 ITEM_BYTES + 8 * lists.iter().map(|list| list.len()).sum::<usize>()
             }
             _ => 0,
         },
         PeerMessage::DumpOffer { .. } | PeerMessage::DumpPull { .. } => 0,
-        PeerMessage::Placement { descriptor: d, .. } => descriptor(d),
+        PeerMessage::Placement { descriptor, .. } => descriptor_bytes(descriptor),
         PeerMessage::DumpChunk { data, .. } => payload(data.len()),
         PeerMessage::Request { request, .. } => payload(request.size()) + ITEM_BYTES,
         PeerMessage::Answer { answer, .. } => match answer {
             Answer::Value(Some(value)) => payload(value.value.len()),
             Answer::Rows { rows, .. } => {
-                let row = |row: &floe_shard::request::Row| row.key.len() + row.value.value.len();
-                rows.iter().map(|r| row(r) + 2 * ITEM_BYTES).sum()
+                rows.iter().map(|row| row.key.len() + row.value.value.len() + 2 * ITEM_BYTES).sum()
             }
-            Answer::Refused(
-                Refusal::WrongEpoch { descriptor: d } | Refusal::OutOfRange { descriptor: d },
-            ) => descriptor(d),
+            Answer::Refused(Refusal::WrongEpoch { descriptor } | Refusal::OutOfRange { descriptor }) => {
+                descriptor_bytes(descriptor)
+            }
             Answer::Refused(
                 Refusal::BadCommand { reason }
                 | Refusal::Unavailable { reason }
@@ -103,7 +108,7 @@ fn padded(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// Converts a length to `u32`. `make_room` has already bounded it.
+/// Converts a length to `u32`. `reserve` has already bounded it.
 fn narrow(len: usize) -> u32 {
     u32::try_from(len).expect("bounded by FRAME_BYTES_MAX when the frame was planned")
 }
@@ -117,11 +122,11 @@ pub struct Encoder {
     /// An upper bound on their size.
     planned_bytes: usize,
     /// The frames that have already been completed.
-    ended: OutFrame,
+    finished_frames: OutFrame,
     /// Whether the receiver understands [`ShortRow`]s.
     may_shorten: bool,
     /// The number of rows that a frame must have before short rows are used.
-    long_rows_first: usize,
+    full_rows_first: usize,
     /// The number of short rows in the open frame.
     short_rows: usize,
     /// An empty vector for the first run of the next frame.
@@ -132,23 +137,23 @@ impl Encoder {
     /// Encodes for a receiver with this protocol version. By default, every version can read the frames.
     pub(crate) fn set_version(&mut self, version: ProtocolVersion, has_fast_path: bool) {
         self.may_shorten = version.has(Feature::CompactAppends);
-        self.long_rows_first = if has_fast_path { 0 } else { LONG_ROWS_FIRST };
+        self.full_rows_first = if has_fast_path { 0 } else { FULL_ROWS_FIRST };
     }
 
     /// Whether nothing was added since the last [`Encoder::finish`].
     pub(crate) fn is_empty(&self) -> bool {
-        self.planned_bytes == 0 && self.ended.parts.is_empty()
+        self.planned_bytes == 0 && self.finished_frames.parts.is_empty()
     }
 
     /// Adds a batch. At most one batch before each [`Encoder::finish`] may contain heartbeats or responses to them.
     pub(crate) fn push_batch(&mut self, batch: &PeerBatch) {
         if let Some(beat) = &batch.beat
-            && self.make_room(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
+            && self.reserve(BEAT_BYTES + (beat.groups.len() + beat.quiet.len()) * BEAT_ROW_BYTES)
         {
             self.meta.beat = Some(wire_beat(beat));
         }
         if let Some(reply) = &batch.beat_reply
-            && self.make_room(BEAT_BYTES + reply.groups.len() * BEAT_ROW_BYTES)
+            && self.reserve(BEAT_BYTES + reply.groups.len() * BEAT_ROW_BYTES)
         {
             self.meta.beat_reply = Some(wire_beat_reply(reply));
         }
@@ -159,7 +164,7 @@ impl Encoder {
 
     /// Adds a message.
     pub(crate) fn push(&mut self, message: &PeerMessage) {
-        if self.make_room(message_bytes(message)) {
+        if self.reserve(message_bytes(message)) {
             let row = self.message(message);
             self.push_row(row);
         }
@@ -168,7 +173,7 @@ impl Encoder {
     /// Adds an append whose entries are borrowed from the log. It is encoded exactly like any other append.
     pub(crate) fn push_append(&mut self, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
         let LentAppend { from, to, term, prev, commit, held_by_all, entries, stamp, .. } = append;
-        if self.make_room(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
+        if self.reserve(ROW_BYTES + ITEM_BYTES + entries_bytes(entries)) {
             let body = self.append(prev, commit, held_by_all, entries, stamp);
             self.push_row(raft_row(route(shard, from, to), epoch, term, body));
         }
@@ -176,7 +181,7 @@ impl Encoder {
 
     /// Adds an acknowledgement. It is encoded exactly like the corresponding message.
     pub(crate) fn push_ack(&mut self, shard: ShardId, epoch: Epoch, ack: Ack) {
-        if self.make_room(ROW_BYTES + ITEM_BYTES) {
+        if self.reserve(ROW_BYTES + ITEM_BYTES) {
             let body = WireBody::AppendAccepted { matched: ack.matched, stamp: follower_stamp(ack.stamp) };
             self.push_row(raft_row(route(shard, ack.from, ack.to), epoch, ack.term, body));
         }
@@ -187,9 +192,12 @@ impl Encoder {
     fn push_row(&mut self, row: WireMessage) {
         let rows = &mut self.meta.messages;
         let may_shorten = self.may_shorten
-            && rows.len() >= self.long_rows_first
-            && self.planned_bytes + ROW_BYTES <= ROOM_BYTES;
-        let Some(short) = may_shorten.then(|| ShortRow::of(&row)).flatten() else { return rows.push(row) };
+            && rows.len() >= self.full_rows_first
+            && self.planned_bytes + ROW_BYTES <= CAPACITY_BYTES;
+        if !may_shorten {
+            return rows.push(row);
+        }
+        let Some(short) = ShortRow::of(&row) else { return rows.push(row) };
         self.short_rows += 1;
         if let Some(WireMessage::ShortRows(run)) = rows.last_mut() {
             return run.push(short);
@@ -202,28 +210,33 @@ impl Encoder {
         run.push(first);
         self.meta.messages.push(WireMessage::ShortRows(run));
         self.planned_bytes += ROW_BYTES;
+        debug_assert!(
+            self.planned_bytes <= CAPACITY_BYTES,
+            "{} bytes overflow the frame",
+            self.planned_bytes
+        );
     }
 
     /// Returns everything that was added, as one or more frames, and leaves the encoder empty.
     pub(crate) fn finish(&mut self) -> OutFrame {
         self.end_frame();
-        std::mem::take(&mut self.ended)
+        std::mem::take(&mut self.finished_frames)
     }
 
     /// Reserves space for `bytes`, and first ends the open frame if they do not fit. Returns `false` if they are
     /// too large for any frame.
     #[inline]
-    fn make_room(&mut self, bytes: usize) -> bool {
-        if self.planned_bytes + bytes > ROOM_BYTES {
-            return self.make_room_in_next_frame(bytes);
+    fn reserve(&mut self, bytes: usize) -> bool {
+        if self.planned_bytes + bytes > CAPACITY_BYTES {
+            return self.reserve_in_next_frame(bytes);
         }
         self.planned_bytes += bytes;
         true
     }
 
     #[cold]
-    fn make_room_in_next_frame(&mut self, bytes: usize) -> bool {
-        if bytes > ROOM_BYTES {
+    fn reserve_in_next_frame(&mut self, bytes: usize) -> bool {
+        if bytes > CAPACITY_BYTES {
             throttled!(ERROR, "dropping a message that exceeds the frame limit", bytes);
             return false;
         }
@@ -252,14 +265,14 @@ impl Encoder {
             }
             self.meta.clear();
         }
-        self.payloads.move_behind(head, &mut self.ended.parts);
+        self.payloads.move_behind(head, &mut self.finished_frames.parts);
         self.planned_bytes = 0;
         self.short_rows = 0;
     }
 
     /// Adds a payload. A large one is shared instead of being copied.
     #[inline]
-    fn shared(&mut self, bytes: &Bytes) {
+    fn push_payload(&mut self, bytes: &Bytes) {
         self.meta.lens.push(narrow(bytes.len()));
         self.payloads.put_payload(bytes, COPY_BYTES_MAX);
     }
@@ -295,7 +308,7 @@ impl Encoder {
                 len: *len,
             },
             PeerMessage::DumpChunk { shard, from, to, generation, offset, data } => {
-                self.shared(data);
+                self.push_payload(data);
                 WireMessage::DumpChunk {
                     route: route(*shard, *from, *to),
                     generation: *generation,
@@ -385,7 +398,7 @@ impl Encoder {
             }
             meta.entry_kinds.push(entry.kind as u8);
             meta.entry_versions.push(entry.version);
-            self.shared(&entry.data);
+            self.push_payload(&entry.data);
         }
         let prev = wire_mark(prev);
         let entries = narrow(entries.len());
@@ -404,7 +417,7 @@ impl Encoder {
     fn request(&mut self, request: &Request) -> WireRequest {
         match request {
             Request::Write { shard, command } => {
-                self.shared(command);
+                self.push_payload(command);
                 WireRequest::Write { shard: shard.0 }
             }
             Request::Read { shard, range_epoch, query, consistency } => {
@@ -412,18 +425,18 @@ impl Encoder {
                 let range_epoch = *range_epoch;
                 let consistency = wire_consistency(*consistency);
                 if let Some((key, payload)) = query.as_custom() {
-                    self.shared(key);
-                    self.shared(payload);
+                    self.push_payload(key);
+                    self.push_payload(payload);
                     return WireRequest::Query { shard, range_epoch, consistency };
                 }
                 match query {
                     Query::Get { key } => {
-                        self.shared(key);
+                        self.push_payload(key);
                         WireRequest::Get { shard, range_epoch, consistency }
                     }
                     Query::Scan { start, end, limit, bytes_max, reverse, view } => {
-                        self.shared(start);
-                        self.shared(end);
+                        self.push_payload(start);
+                        self.push_payload(end);
                         WireRequest::Scan {
                             shard,
                             range_epoch,
@@ -453,13 +466,13 @@ impl Encoder {
             Answer::ConditionFailed { condition } => WireAnswer::ConditionFailed { condition: *condition },
             Answer::Value(None) => WireAnswer::NoValue,
             Answer::Value(Some(value)) => {
-                self.shared(&value.value);
+                self.push_payload(&value.value);
                 WireAnswer::Value { version: value.version }
             }
             Answer::Rows { rows, rest } => {
                 for row in rows {
-                    self.shared(&row.key);
-                    self.shared(&row.value.value);
+                    self.push_payload(&row.key);
+                    self.push_payload(&row.value.value);
                     self.meta.row_versions.push(row.value.version);
                 }
                 let view = match rest {
@@ -515,8 +528,8 @@ impl Encoder {
     }
 
     fn descriptor(&mut self, descriptor: &Descriptor) -> WireDescriptor {
-        self.shared(&descriptor.range.start);
-        self.shared(&descriptor.range.end);
+        self.push_payload(&descriptor.range.start);
+        self.push_payload(&descriptor.range.end);
         for place in &*descriptor.replicas {
             self.meta.place_replicas.push(place.replica.get());
             self.meta.place_nodes.push(place.node.0);

@@ -194,36 +194,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_comes_back_and_is_no_frame_between_cores() {
+    fn info_round_trips_and_is_rejected_between_cores() {
         for info in infos() {
-            let frame = encode_info(&info).expect("it is small");
+            let frame = encode_info(&info).expect("the info fits into a frame");
             let header = frame[..HEADER_LEN].try_into().expect("a header's length");
-            let (head, kind) = parse_client_header(&header).expect("it was just made");
+            let (head, kind) = parse_client_header(&header).expect("a freshly encoded frame is valid");
             assert_eq!(kind, FrameKind::Info);
             assert_eq!(parse_header(&header), Err(CodecError::Kind(FrameKind::Info as u8)));
             let body = aligned(&frame[HEADER_LEN..]);
-            check_body(&head, &body).expect("it was just made");
+            check_body(&head, &body).expect("a freshly encoded frame is valid");
             assert_eq!(decode_info(&body), Ok(info));
         }
     }
 
     #[test]
-    fn spoiled_bytes_are_an_error_or_another_info_and_no_panic() {
-        let mut refused = 0;
+    fn decoding_a_corrupted_info_never_panics() {
+        let mut rejected = 0;
         for info in infos() {
-            let frame = encode_info(&info).expect("it is small");
+            let frame = encode_info(&info).expect("the info fits into a frame");
             let body = &frame[HEADER_LEN..];
             for len in 0..body.len() {
                 drop(decode_info(&aligned(&body[..len])));
             }
             for at in 0..body.len() {
                 for change in [1, 0x80, 0xFF] {
-                    let mut spoiled = aligned(body);
-                    spoiled[at] ^= change;
-                    refused += u32::from(decode_info(&spoiled).is_err());
+                    let mut corrupted = aligned(body);
+                    corrupted[at] ^= change;
+                    rejected += u32::from(decode_info(&corrupted).is_err());
                 }
             }
         }
-        assert!(refused > 100, "{refused}");
+        assert!(rejected > 100, "only {rejected} corrupted bodies were rejected");
     }
 }

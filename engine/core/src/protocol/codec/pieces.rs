@@ -5,7 +5,7 @@
 //! bytes gives the original frames. They have no checksum of their own, because the frame inside has one.
 
 use super::{
-    CodecError, FLAGS_MUST, FRAME_BYTES_MAX, FrameHead, HEADER_LEN, KIND_PIECE, parse_header, u32_at,
+    CodecError, FRAME_BYTES_MAX, FrameHead, HEADER_LEN, KIND_PIECE, MANDATORY_FLAGS, parse_header, u32_at,
     write_header,
 };
 use crate::protocol::codec::OutFrame;
@@ -30,13 +30,14 @@ pub enum PeerHead {
 /// # Errors
 /// The header is invalid. Nothing has been allocated at that point.
 pub fn parse_peer_header(header: &[u8; HEADER_LEN]) -> Result<PeerHead, CodecError> {
-    match parse_header(header) {
-        Err(CodecError::Kind(KIND_PIECE)) if header[7] & FLAGS_MUST == 0 => match u32_at(header, 12) as usize
-        {
-            len @ 1..=PIECE_BYTES => Ok(PeerHead::Piece(len)),
-            len => Err(CodecError::TooLong(len as u64)),
-        },
-        frame => frame.map(PeerHead::Frame),
+    let frame = parse_header(header);
+    let is_piece = matches!(frame, Err(CodecError::Kind(KIND_PIECE))) && header[7] & MANDATORY_FLAGS == 0;
+    if !is_piece {
+        return frame.map(PeerHead::Frame);
+    }
+    match u32_at(header, 12) as usize {
+        len @ 1..=PIECE_BYTES => Ok(PeerHead::Piece(len)),
+        len => Err(CodecError::TooLong(len as u64)),
     }
 }
 
@@ -62,5 +63,6 @@ pub fn cut(frame: OutFrame) -> Vec<Vec<Bytes>> {
         }
         pieces.push(piece);
     }
+    debug_assert!(part.is_empty(), "{} bytes of the frame are in no piece", part.len());
     pieces
 }

@@ -181,7 +181,9 @@ impl PlainFrames {
 
     fn push_full(&mut self, row: WireMessage, payload: Option<&[u8]>) {
         self.rows.push(row);
-        self.lens.extend(payload.map(|payload| payload.len() as u32));
+        if let Some(payload) = payload {
+            self.lens.push(payload.len() as u32);
+        }
         self.end_message(payload.unwrap_or_default());
     }
 
@@ -217,8 +219,9 @@ impl PlainFrames {
         self.short_rows = 0;
         let meta = WireBatch { messages, lens, ..WireBatch::default() };
         let payloads = &mut self.payloads;
-        let head =
-            frame_head(FrameKind::Batch, &meta, capacity, payloads.len() as u32, |it| it.update(payloads));
+        let head = frame_head(FrameKind::Batch, &meta, capacity, payloads.len() as u32, |digest| {
+            digest.update(payloads)
+        });
         self.parts.push(head.into());
         if !payloads.is_empty() {
             self.parts.push(std::mem::take(payloads).into());
@@ -234,8 +237,10 @@ fn short_request(
     request: PlainRequest,
     payload: &[u8],
 ) -> Option<ShortRequest> {
+    if request.shard() == ShardId::META {
+        return None;
+    }
     let (kind, range_epoch) = match request {
-        _ if request.shard() == ShardId::META => return None,
         PlainRequest::Write { .. } => (ShortRequestKind::Write, 0),
         PlainRequest::Get { consistency, range_epoch, .. } => match consistency {
             Consistency::Linearizable => (ShortRequestKind::LinearizableGet, range_epoch),

@@ -27,7 +27,7 @@ struct WireHeartbeat {
 }
 
 const _: () =
-    assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`fitness` must move no field");
+    assert!(std::mem::offset_of!(ArchivedWireHeartbeat, pause_ns) == 12, "`health` must move no field");
 
 #[derive(Archive, Serialize, Deserialize)]
 struct WireRelease {
@@ -45,13 +45,13 @@ pub fn encode_support(message: &SupportMessage) -> OutFrame {
         to: to.get(),
         term,
     };
-    let heartbeat = |it: &Heartbeat| WireHeartbeat {
-        sent_at: it.sent_at,
-        asks: it.asks,
-        shares_nothing: it.shares_nothing,
-        health: it.health as u8,
-        pause_ns: it.pause_ns,
-        releases: it.releases.iter().copied().map(release).collect(),
+    let heartbeat = |sent: &Heartbeat| WireHeartbeat {
+        sent_at: sent.sent_at,
+        asks: sent.asks,
+        shares_nothing: sent.shares_nothing,
+        health: sent.health as u8,
+        pause_ns: sent.pause_ns,
+        releases: sent.releases.iter().copied().map(release).collect(),
     };
     let wire = WireSupport {
         boot: message.boot,
@@ -130,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_back_as_sent_unless_it_has_too_many_releases() {
+    fn support_message_round_trips_unless_it_has_too_many_releases() {
         let (message, encoded) = body(RELEASES_MAX);
         assert_eq!(decode_support(&encoded), Ok(message));
         assert!(decode_support(&body(RELEASES_MAX + 1).1).is_err());
     }
 
     #[test]
-    fn a_changed_or_cut_body_is_refused_or_says_something_else() {
+    fn corrupted_or_truncated_body_is_rejected_or_decodes_differently() {
         let (message, whole) = body(2);
         assert!((0..whole.len()).all(|len| decode_support(&whole[..len]).is_err()));
         let changed = (0..whole.len()).filter(|&at| {
@@ -145,6 +145,6 @@ mod tests {
             body[at] ^= 1;
             decode_support(&body).as_ref() != Ok(&message)
         });
-        assert!(changed.count() > whole.len() * 3 / 4, "all but padding counts");
+        assert!(changed.count() > whole.len() * 3 / 4, "only a change to padding may go unnoticed");
     }
 }

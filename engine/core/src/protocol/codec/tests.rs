@@ -16,9 +16,9 @@ use rkyv::util::AlignedVec;
 use std::time::Duration;
 
 /// A generator of random message batches.
-struct Prng(Random);
+struct BatchGenerator(Random);
 
-impl Prng {
+impl BatchGenerator {
     fn new(seed: u64) -> Self {
         Self(Random::new(seed))
     }
@@ -161,9 +161,9 @@ impl Prng {
                 consistency,
             },
             3 => {
-                let one = |p: &mut Self| MemberChange {
-                    node: p.node(),
-                    to: Seat::from_u8(p.below(3) as u8).unwrap(),
+                let one = |this: &mut Self| MemberChange {
+                    node: this.node(),
+                    to: Seat::from_u8(this.below(3) as u8).unwrap(),
                 };
                 let count = self.below(4);
                 let changes = (0..count).map(|_| one(self)).collect();
@@ -211,7 +211,7 @@ impl Prng {
             2 => return Answer::Value(None),
             3 => return Answer::Value(Some(self.versioned())),
             4 => {
-                let row = |p: &mut Self| Row { key: p.bytes(), value: p.versioned() };
+                let row = |this: &mut Self| Row { key: this.bytes(), value: this.versioned() };
                 let rows = (0..self.below(9)).map(|_| row(self)).collect();
                 let rest = match self.below(3) {
                     0 => Rest::Nothing,
@@ -355,35 +355,35 @@ impl Prng {
     }
 
     fn beat(&mut self) -> Beat {
-        let group = |p: &mut Self| GroupBeat {
-            shard: p.shard(),
-            from: p.id(),
-            to: p.id(),
-            term: p.number(),
-            commit: p.number(),
-            read_round: p.number(),
-            stamp: p.leader_stamp(),
+        let group = |this: &mut Self| GroupBeat {
+            shard: this.shard(),
+            from: this.id(),
+            to: this.id(),
+            term: this.number(),
+            commit: this.number(),
+            read_round: this.number(),
+            stamp: this.leader_stamp(),
         };
         let groups = (0..self.below(5)).map(|_| group(self)).collect();
-        let quiet = |p: &mut Self| GroupQuiet {
-            shard: p.shard(),
-            from: p.id(),
-            to: p.id(),
-            term: p.number(),
-            last: p.mark(),
+        let quiet = |this: &mut Self| GroupQuiet {
+            shard: this.shard(),
+            from: this.id(),
+            to: this.id(),
+            term: this.number(),
+            last: this.mark(),
         };
         let quiet = (0..self.below(5)).map(|_| quiet(self)).collect();
         Beat { boot_epoch: self.number(), groups, quiet }
     }
 
     fn beat_reply(&mut self) -> BeatReply {
-        let group = |p: &mut Self| GroupBeatReply {
-            shard: p.shard(),
-            from: p.id(),
-            to: p.id(),
-            term: p.number(),
-            read_round: p.number(),
-            stamp: p.follower_stamp(),
+        let group = |this: &mut Self| GroupBeatReply {
+            shard: this.shard(),
+            from: this.id(),
+            to: this.id(),
+            term: this.number(),
+            read_round: this.number(),
+            stamp: this.follower_stamp(),
         };
         let groups = (0..self.below(5)).map(|_| group(self)).collect();
         BeatReply { boot_epoch: self.number(), groups }
@@ -398,7 +398,7 @@ impl Prng {
     }
 }
 
-fn flat(frame: &OutFrame) -> Vec<u8> {
+fn flatten(frame: &OutFrame) -> Vec<u8> {
     frame.parts.concat()
 }
 
@@ -406,10 +406,10 @@ fn flat(frame: &OutFrame) -> Vec<u8> {
 fn receive(mut wire: &[u8]) -> Result<Vec<PeerBatch>, CodecError> {
     let mut batches = Vec::new();
     while !wire.is_empty() {
-        let header = wire.first_chunk().ok_or(CodecError::Inconsistent("test: cut header"))?;
+        let header = wire.first_chunk().ok_or(CodecError::Inconsistent("test: truncated header"))?;
         let head = parse_header(header)?;
         let Some(body) = wire[HEADER_LEN..].get(..head.body_len()) else {
-            return Err(CodecError::Inconsistent("test: cut body"));
+            return Err(CodecError::Inconsistent("test: truncated body"));
         };
         batches.push(decode_body(&head, body)?);
         wire = &wire[HEADER_LEN + head.body_len()..];
@@ -429,46 +429,46 @@ fn decode_body(head: &FrameHead, body: &[u8]) -> Result<PeerBatch, CodecError> {
 }
 
 #[test]
-fn every_batch_comes_back_exactly() {
+fn random_batches_round_trip() {
     for seed in 1..=1500 {
-        let mut prng = Prng::new(seed);
-        let batch = prng.batch();
+        let mut generator = BatchGenerator::new(seed);
+        let batch = generator.batch();
         let frame = encode(&batch);
-        let wire = flat(&frame);
+        let wire = flatten(&frame);
         assert_eq!(wire.len(), frame.len(), "seed {seed}");
         assert_eq!(receive(&wire), Ok(vec![batch]), "seed {seed}");
     }
 }
 
 #[test]
-fn short_rows_come_back_exactly() {
+fn short_rows_round_trip_and_save_space() {
     let mut saved = 0;
     for seed in 1..=300 {
-        let batch = Prng::new(seed).busy_batch();
-        let wire = flat(&encode_for_peer(&batch));
+        let batch = BatchGenerator::new(seed).busy_batch();
+        let wire = flatten(&encode_for_peer(&batch));
         saved += encode(&batch).len() as i64 - wire.len() as i64;
         assert_eq!(decode(aligned(&wire[HEADER_LEN..])).unwrap(), batch, "seed {seed}");
     }
-    assert!(saved > 300 * 1000, "{saved} bytes");
+    assert!(saved > 300 * 1000, "short rows saved only {saved} bytes");
 }
 
 #[test]
-fn an_older_peer_gets_no_short_rows() {
-    let batch = Prng::new(1).busy_batch();
+fn peer_of_protocol_6_gets_no_short_rows() {
+    let batch = BatchGenerator::new(1).busy_batch();
     let mut encoder = Encoder::default();
     encoder.set_version(ProtocolVersion(6), true);
     encoder.push_batch(&batch);
-    assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)));
+    assert_eq!(flatten(&encoder.finish()), flatten(&encode(&batch)));
 }
 
 #[test]
-fn a_reused_encoder_makes_the_same_bytes_as_a_new_one() {
+fn reused_encoder_produces_the_same_bytes_as_a_new_one() {
     let mut encoder = Encoder::default();
     for seed in 1..=300 {
-        let batch = Prng::new(seed).batch();
+        let batch = BatchGenerator::new(seed).batch();
         encoder.push_batch(&batch);
         assert_eq!(encoder.is_empty(), batch.is_empty(), "seed {seed}");
-        assert_eq!(flat(&encoder.finish()), flat(&encode(&batch)), "seed {seed}");
+        assert_eq!(flatten(&encoder.finish()), flatten(&encode(&batch)), "seed {seed}");
     }
 }
 
@@ -490,55 +490,58 @@ fn payloads_are_aligned_and_big_ones_are_not_copied() {
     let frame = encode(&batch);
     assert_eq!(frame.parts.len(), 3);
     assert_eq!(frame.parts[1].as_ptr(), big.as_ptr());
-    for message in &receive(&flat(&frame)).unwrap()[0].messages {
+    for message in &receive(&flatten(&frame)).unwrap()[0].messages {
         let PeerMessage::DumpChunk { data, .. } = message else { panic!("{message:?}") };
         assert!((data.as_ptr() as usize).is_multiple_of(8));
     }
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_is_noticed() {
+fn decoding_rejects_every_bit_flip_and_truncation() {
     for seed in [3, 14, 159] {
-        let mut prng = Prng::new(seed);
-        let messages = (0..3).map(|_| prng.message()).collect();
-        let batch = PeerBatch { beat: Some(prng.beat()), beat_reply: None, messages };
-        let wire = flat(&encode(&batch));
+        let mut generator = BatchGenerator::new(seed);
+        let messages = (0..3).map(|_| generator.message()).collect();
+        let batch = PeerBatch { beat: Some(generator.beat()), beat_reply: None, messages };
+        let wire = flatten(&encode(&batch));
         for cut in 1..wire.len() {
             assert!(receive(&wire[..cut]).is_err(), "seed {seed} cut at {cut}");
         }
         for bit in 0..(wire.len() * 8).min(40_000) {
-            let mut damaged = wire.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(receive(&damaged).is_err(), "seed {seed} bit {bit}");
+            let mut corrupted = wire.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(receive(&corrupted).is_err(), "seed {seed} bit {bit}");
         }
     }
 }
 
 /// The checksum does not protect against a peer that sends garbage with a matching checksum.
 #[test]
-fn bodies_with_nonsense_under_a_right_checksum_never_panic() {
+fn decoding_garbage_with_a_valid_checksum_never_panics() {
     for seed in 1..=400 {
-        let mut prng = Prng::new(seed);
-        let wire =
-            flat(&if seed <= 300 { encode(&prng.batch()) } else { encode_for_peer(&prng.busy_batch()) });
+        let mut generator = BatchGenerator::new(seed);
+        let wire = flatten(&if seed <= 300 {
+            encode(&generator.batch())
+        } else {
+            encode_for_peer(&generator.busy_batch())
+        });
         let body = &wire[HEADER_LEN..];
         let meta = u32_at(body, 0) as usize + PROLOGUE_LEN;
         for _ in 0..200 {
-            let mut damaged = body.to_vec();
-            for _ in 0..=prng.below(3) {
-                let at = prng.below(meta as u64) as usize;
-                damaged[at] = [0, 1, 0xFF, prng.next() as u8][prng.below(4) as usize];
+            let mut corrupted = body.to_vec();
+            for _ in 0..=generator.below(3) {
+                let at = generator.below(meta as u64) as usize;
+                corrupted[at] = [0, 1, 0xFF, generator.next() as u8][generator.below(4) as usize];
             }
-            damaged.truncate(damaged.len() - (prng.below(8) == 0) as usize * 8);
-            let _ = decode(aligned(&damaged));
+            corrupted.truncate(corrupted.len() - (generator.below(8) == 0) as usize * 8);
+            let _ = decode(aligned(&corrupted));
         }
-        let noise: Vec<u8> = (0..prng.below(400)).map(|_| prng.next() as u8).collect();
+        let noise: Vec<u8> = (0..generator.below(400)).map(|_| generator.next() as u8).collect();
         assert!(decode(aligned(&noise)).is_err());
     }
 }
 
 #[test]
-fn a_claimed_length_over_the_bound_is_refused_from_the_header_alone() {
+fn header_with_an_oversized_body_length_is_rejected() {
     let mut header = [0; HEADER_LEN];
     write_header(&mut header, FrameKind::Batch as u8, u32::MAX - 7, u32::MAX - 7, 0);
     assert!(matches!(parse_header(&header), Err(CodecError::TooLong(_))));
@@ -547,7 +550,7 @@ fn a_claimed_length_over_the_bound_is_refused_from_the_header_alone() {
 }
 
 #[test]
-fn a_batch_over_the_bound_becomes_several_frames() {
+fn oversized_batch_is_split_into_several_frames() {
     let from = ReplicaId::new(9).unwrap();
     let data = Bytes::from(vec![1; 5 << 20]);
     let chunk = |offset| PeerMessage::DumpChunk {
@@ -558,10 +561,10 @@ fn a_batch_over_the_bound_becomes_several_frames() {
         offset,
         data: data.clone(),
     };
-    let mut prng = Prng::new(77);
+    let mut generator = BatchGenerator::new(77);
     let messages: Vec<_> = (0..11).map(chunk).collect();
-    let batch = PeerBatch { beat: Some(prng.beat()), beat_reply: None, messages };
-    let got = receive(&flat(&encode(&batch))).unwrap();
+    let batch = PeerBatch { beat: Some(generator.beat()), beat_reply: None, messages };
+    let got = receive(&flatten(&encode(&batch))).unwrap();
     assert_eq!(got.len(), 3);
     assert_eq!(got[0].beat, batch.beat);
     assert!(got[1..].iter().all(|batch| batch.beat.is_none()));

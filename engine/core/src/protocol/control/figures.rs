@@ -22,7 +22,7 @@ pub struct NodeFigures {
 
 impl NodeFigures {
     pub fn counter(&self, name: &str) -> u64 {
-        self.counters.iter().find(|it| it.0 == name).map_or(0, |it| it.1)
+        self.counters.iter().find(|(counter, _)| counter == name).map_or(0, |(_, value)| *value)
     }
 }
 

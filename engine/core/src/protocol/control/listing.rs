@@ -98,9 +98,9 @@ impl Page {
 /// The key range that a list of adjacent shards covers. Returns `None` if the list is empty or the shards are not
 /// adjacent.
 pub fn span_of(shards: &[Descriptor]) -> Option<KeyRange> {
-    let joins =
+    let are_adjacent =
         |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;
     let start = shards.first()?.range.start.clone();
     let end = shards.last()?.range.end.clone();
-    shards.windows(2).all(joins).then_some(KeyRange { start, end })
+    shards.windows(2).all(are_adjacent).then_some(KeyRange { start, end })
 }

@@ -46,9 +46,9 @@ fn aligned(bytes: &[u8]) -> AlignedVec {
 }
 
 #[test]
-fn messages_come_back_from_their_frames_and_damage_causes_no_panic() {
-    for (asked, reply) in exchanges() {
-        for message in [request(asked), ControlMessage::Reply(1, reply)] {
+fn control_messages_round_trip_and_corruption_never_panics() {
+    for (original, reply) in exchanges() {
+        for message in [request(original), ControlMessage::Reply(1, reply)] {
             let frame = message.encode().unwrap();
             let (head, kind) = parse_client_header(frame[..HEADER_LEN].try_into().unwrap()).unwrap();
             let body = aligned(&frame[HEADER_LEN..]);
@@ -56,47 +56,47 @@ fn messages_come_back_from_their_frames_and_damage_causes_no_panic() {
             assert_eq!(ControlMessage::decode(&body), Ok(message));
             for at in 0..body.len() {
                 assert!(ControlMessage::decode(&aligned(&body[..at])).is_err());
-                let mut damaged = body.clone();
-                damaged[at] ^= 0xFF;
-                drop(ControlMessage::decode(&damaged));
+                let mut corrupted = body.clone();
+                corrupted[at] ^= 0xFF;
+                drop(ControlMessage::decode(&corrupted));
             }
         }
     }
 }
 
 #[test]
-fn requests_and_replies_come_back_from_the_older_encoding() {
-    for (asked, reply) in exchanges() {
-        let sent = v5::encode(request(asked.clone()), NodeId(1));
+fn requests_and_replies_round_trip_in_the_protocol_5_encoding() {
+    for (original, reply) in exchanges() {
+        let sent = v5::encode(request(original.clone()), NodeId(1));
         let Some(PeerMessage::Request { request, .. }) = sent else { panic!("{sent:?}") };
-        assert_eq!(v5::decode_request(&request), Some(Ok(asked.clone())));
-        assert_eq!(v5::decode_reply(&asked, &v5::encode_reply(reply.clone())), reply);
+        assert_eq!(v5::decode_request(&request), Some(Ok(original.clone())));
+        assert_eq!(v5::decode_reply(&original, &v5::encode_reply(reply.clone())), reply);
     }
 }
 
 #[test]
-fn a_founding_is_asked_and_told_as_older_nodes_do() {
+fn bootstrap_messages_match_the_encoding_of_older_nodes() {
     let id = u64::MAX - 1;
     let query = Query::Get { key: "".into() };
     let read = Request::Read { shard: ShardId(0), range_epoch: 0, query, consistency: Consistency::ANY_AGE };
-    let asked = PeerMessage::Request { id, origin: NodeId(1), remaining_ns: 2, request: read };
-    assert_eq!(v5::encode(request(ControlRequest::Founding), NodeId(1)).as_ref(), Some(&asked));
+    let original = PeerMessage::Request { id, origin: NodeId(1), remaining_ns: 2, request: read };
+    assert_eq!(v5::encode(request(ControlRequest::Founding), NodeId(1)).as_ref(), Some(&original));
     let founding = ControlMessage::Request { id, remaining_ns: 2, request: ControlRequest::Founding };
-    assert_eq!(v5::decode(&asked, |_| false), Some(founding));
+    assert_eq!(v5::decode(&original, |_| false), Some(founding));
     let reply = |stage, digest| ControlMessage::Reply(id, Ok(ControlReply::Founding(stage, digest)));
-    let told = PeerMessage::Answer {
+    let response = PeerMessage::Answer {
         id,
         answer: Answer::Value(Some(Versioned { version: 7, value: "founded".into() })),
     };
-    assert_eq!(v5::encode(reply(Stage::Joined, Some(7)), NodeId(1)).as_ref(), Some(&told));
-    assert_eq!(v5::decode(&told, |_| false), Some(reply(Stage::Founded, Some(7))));
+    assert_eq!(v5::encode(reply(Stage::Joined, Some(7)), NodeId(1)).as_ref(), Some(&response));
+    assert_eq!(v5::decode(&response, |_| false), Some(reply(Stage::Founded, Some(7))));
     let first_release =
         PeerMessage::Answer { id, answer: Answer::Refused(Refusal::NoSuchShard { shard: ShardId(0) }) };
     assert_eq!(v5::decode(&first_release, |_| false), Some(reply(Stage::Founded, None)));
 }
 
 #[test]
-fn what_an_older_node_does_not_know_is_unsupported() {
+fn request_unknown_to_an_older_node_fails_as_unsupported() {
     let notice = |notice| v5::encode_reply(Ok(ControlReply::Notice(notice)));
     let first_release = Answer::Refused(Refusal::NoSuchShard { shard: ShardId::META });
     for answer in [first_release, notice(None), notice(Some(Notice { waits: true, text: "waits".into() }))] {

@@ -74,7 +74,7 @@ pub fn decode_client_batch(body: Bytes) -> Result<ClientBatch> {
             row => messages.push(columns.client_message(row)?),
         }
     }
-    columns.check_used_up()?;
+    columns.check_fully_consumed()?;
     let has_heartbeat = meta.beat.is_some() || meta.beat_reply.is_some();
     Ok(ClientBatch { body, messages, has_heartbeat })
 }
@@ -96,7 +96,7 @@ impl Columns<'_> {
             ArchivedShortRequestKind::AnyAgeGet => get(Consistency::ANY_AGE),
         };
         let remaining_ns = Nanos::from(row.remaining_us.to_native()) * 1_000;
-        let payload = self.place(row.len.to_native().into())?;
+        let payload = self.payload_range(row.len.to_native().into())?;
         Ok(ClientMessage::Request { id: row.id.to_native(), remaining_ns, request, payload })
     }
 
@@ -122,7 +122,7 @@ impl Columns<'_> {
                     let len = take(&self.meta.lens, &mut self.len_at, 1)?[0].to_native();
                     let id = id.to_native();
                     let remaining_ns = remaining_ns.to_native();
-                    let payload = self.place(len as usize)?;
+                    let payload = self.payload_range(len as usize)?;
                     return Ok(ClientMessage::Request { id, remaining_ns, request, payload });
                 }
             }

@@ -70,7 +70,7 @@ pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(Part<'_, '_>)) 
         }
     }
 
-    rows.columns.check_used_up()?;
+    rows.columns.check_fully_consumed()?;
     if !batch.is_empty() {
         take_part(Part::Messages(batch));
     }

@@ -24,7 +24,7 @@ fn add(frames: &mut PlainFrames, id: u64) -> PeerMessage {
         }
         kind => {
             let found = (kind == 3).then_some(Versioned { version: 4 * id, value: payload });
-            frames.value(id, found.as_ref().map(|it| (it.version, &it.value[..])));
+            frames.value(id, found.as_ref().map(|row| (row.version, &row.value[..])));
             return PeerMessage::Answer { id, answer: Answer::Value(found) };
         }
     };
@@ -61,7 +61,7 @@ fn encoded(messages: &[PeerMessage]) -> Vec<u8> {
 }
 
 #[test]
-fn plain_messages_have_the_bytes_of_any_other_batch() {
+fn plain_encoder_produces_the_same_bytes_as_the_general_one() {
     for ids in [0..1, 1..2, 2..3, 3..4, 4..5, 0..400] {
         let mut frames = PlainFrames::default();
         let messages = Vec::from_iter(ids.clone().map(|id| add(&mut frames, id)));
@@ -71,7 +71,7 @@ fn plain_messages_have_the_bytes_of_any_other_batch() {
 }
 
 #[test]
-fn many_plain_messages_become_several_frames_in_their_order() {
+fn many_plain_messages_are_split_into_frames_in_order() {
     let mut frames = PlainFrames::default();
     let messages = Vec::from_iter((0..12_000).map(|id| add(&mut frames, id)));
     let (frames, plain) = decoded(&frames.finish().concat());
@@ -80,7 +80,7 @@ fn many_plain_messages_become_several_frames_in_their_order() {
 }
 
 #[test]
-fn short_rows_and_full_ones_keep_their_order_and_their_payloads() {
+fn mixed_short_and_full_rows_round_trip_in_order() {
     let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
     // The timeouts, epochs and shards of the large ids do not fit into short rows.
     let ids = (0..12_000).flat_map(|id| [id, id << (id % 22)]);
@@ -91,7 +91,7 @@ fn short_rows_and_full_ones_keep_their_order_and_their_payloads() {
 }
 
 #[test]
-fn only_a_receiver_of_protocol_8_gets_short_rows() {
+fn short_rows_are_sent_only_from_protocol_8() {
     let bytes_per_message = |version| {
         let mut frames = PlainFrames::new(ProtocolVersion(version));
         for id in 0..1000 {
@@ -106,7 +106,7 @@ fn only_a_receiver_of_protocol_8_gets_short_rows() {
 }
 
 #[test]
-fn a_short_request_for_the_meta_shard_is_never_sent_and_never_accepted() {
+fn short_request_for_the_meta_shard_is_neither_sent_nor_accepted() {
     let mut frames = PlainFrames::new(ProtocolVersion::NEWEST);
     frames.request(1, 0, PlainRequest::Write { shard: ShardId::META }, b"control");
     assert_eq!(decoded(&frames.finish().concat()).1, 0);
@@ -121,7 +121,7 @@ fn a_short_request_for_the_meta_shard_is_never_sent_and_never_accepted() {
 }
 
 #[test]
-fn other_messages_keep_their_payloads_between_plain_ones() {
+fn general_messages_round_trip_between_plain_ones() {
     let mut messages = Vec::from_iter((0..20).map(|id| add(&mut PlainFrames::default(), id)));
     let refused = Answer::Refused(Refusal::Unavailable { reason: "why".into() });
     messages.insert(3, PeerMessage::Answer { id: 30, answer: refused });

@@ -13,7 +13,7 @@
 //! staged, and all but one are rejected by its lock. That marks `shop/total` as contended, so the commits that write it
 //! take two rounds for the next two seconds. A single caller meets no lock, and keeps one round.
 
-use super::plan::Plan;
+use super::plan::CommitPlan;
 use crate::op::{Outcome, Reply, Transact};
 use crate::routing::port::MS;
 use floe_os::environment::len_limit;
@@ -51,7 +51,7 @@ pub(super) struct StagingPolicy {
 }
 
 /// Whether a batch may commit in one round at all. An append needs the single entry at which a transaction commits.
-pub(super) fn suits_staging(Transact { batch, primary, .. }: &Transact) -> bool {
+pub(super) fn can_be_staged(Transact { batch, primary, .. }: &Transact) -> bool {
     let key = Span::Key(primary);
     batch.checks.iter().any(|check| check.span().overlaps(&key))
         && batch.changes.iter().any(|change| change.span().overlaps(&key))
@@ -69,21 +69,22 @@ impl StagingPolicy {
     }
 
     /// Whether the primary's part can be locked without holding up other callers.
-    pub(super) fn may_lock_primary(&self, now: Nanos, plan: &Plan) -> bool {
-        let keys = plan.primary.1.part.changes.iter().map(hash_of);
+    pub(super) fn may_lock_primary(&self, now: Nanos, plan: &CommitPlan) -> bool {
+        let keys = plan.primary.part.changes.iter().map(hash_of);
         let shards = plan.others.keys().map(|route| route.shard.0);
         !self.contended_keys.contains_any(now, keys) && !self.unresponsive_shards.contains_any(now, shards)
     }
 
     /// Records that a staged attempt has met a lock. The rejection does not name the key, so this marks all that the
     /// primary's part writes without reading them. That does no harm to a key that is never written again.
-    pub(super) fn on_locked(&self, now: Nanos, plan: &Plan) {
-        let part = &plan.primary.1.part;
+    pub(super) fn on_locked(&self, now: Nanos, plan: &CommitPlan) {
+        let part = &plan.primary.part;
         let read = BTreeSet::from_iter(part.checks.iter().map(|check| check.span()));
-        let mut blind = Vec::from_iter(part.changes.iter().filter(|change| !read.contains(&change.span())));
+        let mut blind_writes =
+            Vec::from_iter(part.changes.iter().filter(|change| !read.contains(&change.span())));
         // Additions and mutations are the most likely to be contended.
-        blind.sort_by_key(|change| !change.reads_row());
-        for change in blind.into_iter().take(len_limit(CONTENDED_KEYS_MAX)) {
+        blind_writes.sort_by_key(|change| !change.reads_row());
+        for change in blind_writes.into_iter().take(len_limit(CONTENDED_KEYS_MAX)) {
             self.contended_keys.insert(hash_of(change), now + CONTENDED_NS);
         }
     }
@@ -151,9 +152,10 @@ mod tests {
     use crate::placement::ClusterVersion;
     use crate::routing::port::{Port, UNAWAITED_NS};
     use crate::routing::routing_table::{Position, RoutingTable};
-    use crate::routing::slot::{Slot, Wait};
+    use crate::routing::slot::Wait;
     use crate::routing::task::block_on;
     use crate::transaction::Coordinator;
+    use crate::transaction::tests::ready;
     use floe_shard::transaction::TransactionStep;
     use floe_shard::{CommandHead, LeaderReply, LeaderRequest, NodeId, UnknownReason, WriteBatch, pre_split};
     use std::collections::VecDeque;
@@ -163,7 +165,7 @@ mod tests {
     const SILENCE: Reply = Reply::Unknown(UnknownReason::DeadlinePassed);
 
     /// Two shards that give scripted replies to their next steps, and accept all others.
-    struct Shards {
+    struct ScriptedShards {
         table: RoutingTable,
         now: AtomicU64,
         replies: Mutex<VecDeque<Reply>>,
@@ -171,13 +173,7 @@ mod tests {
         steps: Mutex<String>,
     }
 
-    fn ready(reply: Reply) -> Wait {
-        let slot = Slot::new();
-        slot.answer(reply);
-        Wait { slot, deadline: 0 }
-    }
-
-    impl Port for Shards {
+    impl Port for ScriptedShards {
         fn now(&self) -> Nanos {
             self.now.load(Relaxed)
         }
@@ -198,7 +194,8 @@ mod tests {
         }
         fn send(&self, op: Op, _: Nanos) -> Wait {
             let Some(command) = op.command() else {
-                let is_claim = matches!(&op, Op::Leader(_, it) if matches!(**it, LeaderRequest::Claim(_)));
+                let is_claim =
+                    matches!(&op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Claim(_)));
                 let turn = Reply::Leader(LeaderReply::Turn { highest_ticket: 0 }.into());
                 return ready(if is_claim { turn } else { Reply::Done });
             };
@@ -208,22 +205,27 @@ mod tests {
         }
     }
 
-    fn coordinator() -> (Arc<Shards>, Arc<Coordinator>) {
+    struct Node {
+        shards: Arc<ScriptedShards>,
+        coordinator: Arc<Coordinator>,
+    }
+
+    fn new_node() -> Node {
         let table = RoutingTable::new(&pre_split(&[NodeId(1)], 2, 1));
-        let shards =
-            Arc::new(Shards { table, now: 0.into(), replies: Mutex::default(), steps: Mutex::default() });
+        let shards = Arc::new(ScriptedShards {
+            table,
+            now: 0.into(),
+            replies: Mutex::default(),
+            steps: Mutex::default(),
+        });
         let coordinator = Coordinator::new(shards.clone(), 1, 1, Arc::default());
         coordinator.on_cluster_version(ClusterVersion::NEWEST);
-        (shards, coordinator)
+        Node { shards, coordinator }
     }
 
     /// Commits an order, an addition in the same shard, and a row in the other one. Returns the steps that this takes:
     /// `SS` is one round, and `PC` is two.
-    fn commit(
-        (shards, coordinator): &(Arc<Shards>, Arc<Coordinator>),
-        counter: &'static str,
-        replies: &[Reply],
-    ) -> String {
+    fn commit(Node { shards, coordinator }: &Node, counter: &'static str, replies: &[Reply]) -> String {
         shards.replies.lock().extend(replies.iter().cloned());
         let batch =
             (&*WriteBatch::new().if_absent("order").put("order", "").add(counter, 1).put(&[0xF0], "")).into();
@@ -234,36 +236,36 @@ mod tests {
     }
 
     #[test]
-    fn commits_with_a_contended_counter_in_the_primary_take_two_rounds_for_a_while() {
-        let node = coordinator();
+    fn contended_counter_in_the_primary_disables_staging_until_it_expires() {
+        let node = new_node();
         assert_eq!(commit(&node, "total", &[]), "SS");
         assert_eq!(commit(&node, "total", &[LOCKED]), "SSPC");
         assert_eq!(commit(&node, "total", &[]), "PC");
         assert_eq!(commit(&node, "another total", &[]), "SS");
-        node.0.now.store(CONTENDED_NS, Relaxed);
+        node.shards.now.store(CONTENDED_NS, Relaxed);
         assert_eq!(commit(&node, "total", &[]), "SS");
     }
 
     #[test]
-    fn the_primary_is_not_locked_again_until_a_silent_shard_has_responded() {
-        let node = coordinator();
+    fn silent_shard_disables_staging_until_it_responds() {
+        let node = new_node();
         assert_eq!(commit(&node, "a", &[Reply::Done, SILENCE, SILENCE]), "SSPPC");
         assert_eq!(commit(&node, "b", &[]), "SS");
 
         // Later calls know of it too, so they do not even try.
         let no_leader = Reply::Refused(Refusal::NotLeader { leader: None });
-        node.0.replies.lock().extend([Reply::Done, no_leader.clone()]);
+        node.shards.replies.lock().extend([Reply::Done, no_leader.clone()]);
         let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "k".into(), stamp: None }.into(), None);
-        assert_eq!(block_on(node.1.serve(op, UNAWAITED_NS), 0), Some(Err(no_leader)));
+        assert_eq!(block_on(node.coordinator.serve(op, UNAWAITED_NS), 0), Some(Err(no_leader)));
         assert_eq!(commit(&node, "c", &[]), "SSPC", "the first two steps are those of the failed call");
     }
 
     /// The explorer found this. The first `Stage` had failed on the primary's only condition, and its response was
     /// lost. After a merge, the session table answered the retry with "condition 0", which by then was another one.
     #[test]
-    fn an_exactly_once_commit_is_not_retried_under_a_stamp_that_the_primary_may_have_recorded() {
-        let (shards, coordinator) = coordinator();
+    fn exactly_once_commit_is_not_retried_under_a_stamp_that_the_primary_may_have_recorded() {
+        let Node { shards, coordinator } = new_node();
         let commit = |stamp| {
             shards.replies.lock().extend([SILENCE, LOCKED]);
             let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();

@@ -31,12 +31,12 @@ const EMPTIED_MAX: usize = 64;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[must_use = "keep the savepoint in order to roll back to it"]
-pub struct Savepoint(Arc<Mark>);
+pub struct Savepoint(Arc<SavepointMark>);
 
 /// The state of the write set when a savepoint was created. The first four fields are the lengths of those lists.
 #[derive(Debug)]
-struct Mark {
-    replaced: usize,
+struct SavepointMark {
+    undo_log: usize,
     deleted: usize,
     required: usize,
     appends: usize,
@@ -47,7 +47,7 @@ struct Mark {
 }
 
 /// A stored row: key, version and value.
-type Stored = (SmallBytes, u64, SmallBytes);
+type StoredRow = (SmallBytes, u64, SmallBytes);
 
 /// The buffered writes. Range deletes are applied first. Each key then has at most one change, which combines
 /// everything that was done to it after the last range delete that covered it.
@@ -68,9 +68,9 @@ pub(super) struct WriteSet {
     /// write.
     rejection: Option<TransactError>,
     /// Oldest first.
-    savepoints: Vec<Weak<Mark>>,
+    savepoints: Vec<Weak<SavepointMark>>,
     /// The undo log: the change that each write since the oldest savepoint has replaced.
-    replaced: Vec<(SmallBytes, Option<Change>)>,
+    undo_log: Vec<(SmallBytes, Option<Change>)>,
     /// The range and the keys of the last page that was read.
     last_page: Option<(KeyRange, Vec<SmallBytes>)>,
     /// Ranges that were read and whose stored rows are all hidden. They do not need to be read again, so a loop
@@ -193,8 +193,8 @@ impl WriteSet {
         self.bytes += change.size();
         self.additions += change.additions();
         self.has_mutations |= matches!(change, Change::Mutate(..));
-        let former = self.by_key.insert(key.clone(), change);
-        self.on_replaced(key, former);
+        let previous = self.by_key.insert(key.clone(), change);
+        self.on_replaced(key, previous);
         Ok(())
     }
 
@@ -206,8 +206,8 @@ impl WriteSet {
         }
         let replaced =
             self.by_key.extract_if(SmallBytes::from(&range.start)..SmallBytes::from(&range.end), |_, _| true);
-        for (key, former) in Vec::from_iter(replaced) {
-            self.on_replaced(key, Some(former));
+        for (key, previous) in Vec::from_iter(replaced) {
+            self.on_replaced(key, Some(previous));
         }
         if is_new {
             self.bytes += change.size();
@@ -216,24 +216,26 @@ impl WriteSet {
         Ok(())
     }
 
-    fn on_replaced(&mut self, key: SmallBytes, former: Option<Change>) {
-        self.bytes -= former.as_ref().map_or(0, Change::size);
-        self.additions -= former.as_ref().map_or(0, Change::additions);
+    fn on_replaced(&mut self, key: SmallBytes, previous: Option<Change>) {
+        self.bytes -= previous.as_ref().map_or(0, Change::size);
+        self.additions -= previous.as_ref().map_or(0, Change::additions);
         self.drop_dead_savepoints();
-        self.replaced.extend((!self.savepoints.is_empty()).then_some((key, former)));
+        if !self.savepoints.is_empty() {
+            self.undo_log.push((key, previous));
+        }
     }
 
     fn drop_dead_savepoints(&mut self) {
-        while self.savepoints.pop_if(|it| it.strong_count() == 0).is_some() {}
+        while self.savepoints.pop_if(|mark| mark.strong_count() == 0).is_some() {}
         if self.savepoints.is_empty() {
-            self.replaced.clear();
+            self.undo_log.clear();
         }
     }
 
     pub(super) fn savepoint(&mut self) -> Savepoint {
         self.drop_dead_savepoints();
-        let mark = Arc::new(Mark {
-            replaced: self.replaced.len(),
+        let mark = Arc::new(SavepointMark {
+            undo_log: self.undo_log.len(),
             deleted: self.deleted.len(),
             required: self.required.len(),
             appends: self.appends.len(),
@@ -249,10 +251,17 @@ impl WriteSet {
     pub(super) fn rollback_to(&mut self, Savepoint(mark): &Savepoint) -> Result<(), TransactError> {
         const UNKNOWN: &str =
             "the savepoint belongs to another attempt, or was discarded by a rollback to an earlier one";
-        let at = self.savepoints.iter().rposition(|it| it.as_ptr() == Arc::as_ptr(mark));
-        self.savepoints.truncate(at.ok_or_else(|| WriteError::Refused(UNKNOWN.into()))? + 1);
-        for (key, former) in self.replaced.drain(mark.replaced..).rev() {
-            match former {
+        let Some(at) = self.savepoints.iter().rposition(|known| known.as_ptr() == Arc::as_ptr(mark)) else {
+            return Err(WriteError::Refused(UNKNOWN.into()).into());
+        };
+        self.savepoints.truncate(at + 1);
+        debug_assert!(
+            mark.undo_log <= self.undo_log.len(),
+            "the undo log has only {} entries, too few for {mark:?}",
+            self.undo_log.len()
+        );
+        for (key, previous) in self.undo_log.drain(mark.undo_log..).rev() {
+            match previous {
                 Some(change) => self.by_key.insert(key, change),
                 None => self.by_key.remove(&key),
             };
@@ -270,7 +279,7 @@ impl WriteSet {
     }
 
     /// Remembers a page that was read and is a condition of the commit.
-    pub(super) fn on_page(&mut self, covered: &KeyRange, rows: &[Stored]) {
+    pub(super) fn on_page(&mut self, covered: &KeyRange, rows: &[StoredRow]) {
         let keys = || rows.iter().map(|(key, ..)| key.clone()).collect();
         self.last_page = (rows.len() <= len_limit(REMEMBERED_ROWS_MAX)).then(|| (covered.clone(), keys()));
     }
@@ -279,9 +288,11 @@ impl WriteSet {
     fn maybe_record_emptied(&mut self) {
         let page = self.last_page.take().filter(|(_, keys)| keys.iter().all(|key| self.hides(key)));
         let Some((range, _)) = page else { return };
-        let meet = |lower: &KeyRange, upper: &KeyRange| lower.end == upper.start && !lower.end.is_empty();
-        match self.emptied.iter_mut().find(|it| meet(it, &range) || meet(&range, it)) {
-            Some(before) if meet(before, &range) => before.end = range.end,
+        let are_adjacent =
+            |lower: &KeyRange, upper: &KeyRange| lower.end == upper.start && !lower.end.is_empty();
+        match self.emptied.iter_mut().find(|other| are_adjacent(other, &range) || are_adjacent(&range, other))
+        {
+            Some(before) if are_adjacent(before, &range) => before.end = range.end,
             Some(after) => after.start = range.start,
             None => self.emptied.push_front(range),
         }
@@ -311,7 +322,8 @@ impl WriteSet {
             Some(Change::Put(_, value)) => Ok(Some(value.clone())),
             Some(Change::Add(_, amount)) => sum(key, stored, *amount).map(Some),
             Some(Change::Mutate(_, mutations)) => Ok(Mutation::apply_all(mutations, stored)),
-            _ => Ok(stored.filter(|_| !self.hides(key))),
+            _ if stored.is_some() && self.hides(key) => Ok(None),
+            _ => Ok(stored),
         }
     }
 
@@ -327,31 +339,35 @@ impl WriteSet {
         is_checked: bool,
     ) -> (KeyRange, bool) {
         self.maybe_record_emptied();
-        let emptied = self.emptied.iter().filter(|_| is_checked);
-        let emptied = emptied.filter_map(|it| Span::from(it.clone()).clip(range));
-        let deleted = self.deleted.first_in(range, reverse).into_iter().chain(emptied);
+        let usable_count = if is_checked { self.emptied.len() } else { 0 };
+        let emptied = self
+            .emptied
+            .iter()
+            .take(usable_count)
+            .filter_map(|emptied| Span::from(emptied.clone()).clip(range));
+        let all_hidden = self.deleted.first_in(range, reverse).into_iter().chain(emptied);
         let nearest = if reverse {
-            deleted.max_by_key(|it| (it.end.is_empty(), it.end.clone()))
+            all_hidden.max_by_key(|hidden| (hidden.end.is_empty(), hidden.end.clone()))
         } else {
-            deleted.min_by_key(|it| it.start.clone())
+            all_hidden.min_by_key(|hidden| hidden.start.clone())
         };
-        match (nearest, range.clone()) {
-            (None, range) => (range, false),
-            (Some(it), range) if reverse && it.end != range.end => {
-                (KeyRange { start: it.end, ..range }, false)
-            }
-            (Some(it), range) if !reverse && it.start != range.start => {
-                (KeyRange { end: it.start, ..range }, false)
-            }
-            (Some(it), _) => (it, true),
+        let Some(hidden) = nearest else { return (range.clone(), false) };
+
+        // If the scan does not start in the hidden range, it reads only as far as that range.
+        if reverse && hidden.end != range.end {
+            return (KeyRange { start: hidden.end, end: range.end.clone() }, false);
         }
+        if !reverse && hidden.start != range.start {
+            return (KeyRange { start: range.start.clone(), end: hidden.start }, false);
+        }
+        (hidden, true)
     }
 
     /// Merges the buffered writes into the stored rows of a range, and returns the first `limit` rows.
     pub(super) fn overlay(
         &self,
         range: &KeyRange,
-        stored: Vec<Stored>,
+        stored: Vec<StoredRow>,
         &Reads { reverse, is_keys_only, .. }: &Reads,
         limit: usize,
     ) -> Result<Vec<Row>, TransactError> {
@@ -362,17 +378,18 @@ impl WriteSet {
         let mut rows = Vec::with_capacity(stored.len());
         let mut stored = stored.into_iter().peekable();
         while rows.len() < limit {
-            let comes_first =
-                |(key, ..): &Stored| own.peek().is_none_or(|own| if reverse { key > own } else { key < own });
+            let comes_first = |(key, ..): &StoredRow| {
+                own.peek().is_none_or(|own| if reverse { key > own } else { key < own })
+            };
             let (key, version, value) = match stored.next_if(comes_first) {
                 Some((key, ..)) if self.hides(&key) => continue,
                 Some(row) => row,
                 None => {
                     let Some(key) = own.next() else { break };
-                    let before = stored
-                        .next_if(|row| row.0 == *key)
-                        .map(|(.., value)| value)
-                        .filter(|_| !is_keys_only);
+                    let before = match stored.next_if(|(stored_key, ..)| stored_key == key) {
+                        Some((.., value)) if !is_keys_only => Some(value),
+                        _ => None,
+                    };
                     let Some(value) = self.value_of(key, before)? else { continue };
                     (key.clone(), 0, value)
                 }
@@ -399,7 +416,7 @@ impl WriteSet {
             return Some(TransactError::WrongVersion(Bytes::copy_from_slice(check.span().start())));
         }
         let (key, change) =
-            self.by_key.iter().filter(|(_, it)| it.reads_row()).nth(number - self.required.len())?;
+            self.by_key.iter().filter(|(_, change)| change.reads_row()).nth(number - self.required.len())?;
         Some(if let Change::Add(..) = change {
             TransactError::NotACounter(key.to_bytes())
         } else {
@@ -410,14 +427,15 @@ impl WriteSet {
     /// Returns the keys whose stored values have led to this failure, which is numbered as for
     /// [`WriteSet::failure_of`]. A required version needs none, because a row never gets a former version back.
     pub(super) fn causes_of(&self, number: usize, map: &ShardMap) -> Vec<SmallBytes> {
-        let computed = self.by_key.iter().filter(|(_, it)| it.reads_row());
+        let computed = self.by_key.iter().filter(|(_, change)| change.reads_row());
         match number.checked_sub(self.required.len()).and_then(|nth| computed.clone().nth(nth)) {
             None => Vec::new(),
             Some((key, Change::Add(..))) => vec![key.clone()],
             // The limit applies to all mutated values of the shard.
             Some((failed, _)) => {
                 let shard = map.locate(failed).expect("the map covers every key");
-                let mutated = computed.filter(|(_, it)| matches!(it, Change::Mutate(..))).map(|(key, _)| key);
+                let mutated =
+                    computed.filter(|(_, change)| matches!(change, Change::Mutate(..))).map(|(key, _)| key);
                 mutated.filter(|key| *key <= failed && shard.range.contains(key)).cloned().collect()
             }
         }

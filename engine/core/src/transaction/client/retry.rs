@@ -26,7 +26,7 @@ impl Caller {
             // error.
             match transaction.end(result.is_ok()).await {
                 Err(TransactError::Conflict) => drop(result),
-                ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
+                ended => return final_result(result, ended),
             }
             transaction =
                 transaction.next_attempt(&mut backoff, deadline).await.ok_or(TransactError::Conflict)?;
@@ -45,7 +45,7 @@ impl Caller {
             let result = body(transaction.clone());
             match transaction.end_blocking(result.is_ok()) {
                 Err(TransactError::Conflict) => drop(result),
-                ended => return result.and_then(|value| Ok(ended.map(|()| value)?)),
+                ended => return final_result(result, ended),
             }
             let next = block_on(transaction.next_attempt(&mut backoff, deadline), deadline);
             transaction = next.flatten().ok_or(TransactError::Conflict)?;
@@ -53,12 +53,22 @@ impl Caller {
     }
 }
 
+/// Combines the closure's result with that of ending its transaction. The closure's own error takes precedence.
+fn final_result<T, E: From<TransactError>>(
+    body: Result<T, E>,
+    ended: Result<(), TransactError>,
+) -> Result<T, E> {
+    let value = body?;
+    ended?;
+    Ok(value)
+}
+
 impl Transaction {
     /// Returns why this transaction has failed with [`TransactError::Conflict`], or `None` if it has not. A commit
     /// consumes its handle, so keep a clone to ask afterwards.
     pub fn conflict(&self) -> Option<Conflict> {
         let has_conflicted = self.shared.state.lock().has_conflicted();
-        self.shared.reader.state.lock().conflict.clone().filter(|_| has_conflicted)
+        if has_conflicted { self.shared.reader.state.lock().conflict.clone() } else { None }
     }
 
     /// Inside `Client::transact`, returns why the previous attempt failed, or `None` in the first attempt.
@@ -74,11 +84,8 @@ impl Transaction {
     #[must_use = "return the error from the closure"]
     pub fn retry(&self) -> TransactError {
         let failure = self.shared.state.lock().fail(TransactError::Conflict);
-        self.shared
-            .reader
-            .state
-            .lock()
-            .on_conflict(Conflict { reason: ConflictReason::Requested, keys: None });
+        let conflict = Conflict { reason: ConflictReason::Requested, keys: None };
+        self.shared.reader.state.lock().on_conflict(conflict);
         failure
     }
 
@@ -86,12 +93,13 @@ impl Transaction {
     async fn next_attempt(self, backoff: &mut Backoff, deadline: Nanos) -> Option<Self> {
         let conflict = self.conflict();
         let mut queue_position = self.shared.reader.take_queue_position();
-        let is_queued = if conflict.as_ref().is_some_and(|it| it.reason == ConflictReason::Requested) {
+        let is_requested = matches!(conflict, Some(Conflict { reason: ConflictReason::Requested, .. }));
+        let is_queued = if is_requested {
             std::mem::take(&mut queue_position).leave(self.port());
             false
         } else {
             let changes = self.shared.state.lock().writes.changes();
-            queue_position.on_lost(&changes, self.port())
+            queue_position.prepare_retry(&changes, self.port())
         };
         let next = self.shared.reader.caller.clone().begin_attempt(queue_position, conflict);
         // Leaders that support claims queue the next attempt themselves. Only older ones require a backoff.

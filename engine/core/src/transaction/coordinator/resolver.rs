@@ -15,15 +15,17 @@
 //! - `Resolve` is sent only once the outcome is settled. What the witnesses say about a staged transaction does not
 //!   settle it, because its coordinator may be aborting it at the same time. Only the first `Decide` does.
 
+mod planted;
+
 use super::silent_shards::SilentShards;
 use crate::op::{Outcome, Reply};
 use crate::placement::{ClusterFeature, KnownVersion};
 use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
-use floe_raft::{Bug, Nanos, if_planted};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Cleanup, Recovery, RecoveryKind, SmallBytes, Span, TransactionId, witness_of};
-use floe_shard::{LeaderRequest, Refusal, Route};
+use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,14 +34,24 @@ use std::sync::Arc;
 const FORGET_AFTER_NS: Nanos = 100 * MS;
 
 /// A transaction, and a span in which it has a prepared part.
-type Locked = (TransactionId, Span);
+type LockedPart = (TransactionId, Span);
 
 /// The result of `CheckStatus`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Status {
+enum TransactionStatus {
     Committed,
     Staged,
     Aborted,
+}
+
+/// The result of `Decide`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// The primary's part was still staged, so this request has settled the outcome.
+    Settled,
+    /// The primary has no staged part. An earlier `Decide` may have settled the outcome either way.
+    PartGone,
+    NoResponse,
 }
 
 /// Resolves decided transactions on behalf of one node.
@@ -51,7 +63,7 @@ pub struct Resolver {
     pub(super) silent_shards: SilentShards,
 }
 
-fn parts_of(id: TransactionId, spans: Vec<Span>) -> impl Iterator<Item = Locked> {
+fn parts_of(id: TransactionId, spans: Vec<Span>) -> impl Iterator<Item = LockedPart> {
     spans.into_iter().map(move |span| (id, span))
 }
 
@@ -73,30 +85,27 @@ impl Resolver {
     }
 
     /// Starts to abort a staged transaction whose outcome is unknown. That fails if its primary has already decided.
-    pub(super) fn try_abort(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, hulls: Vec<Span>) {
+    pub(super) fn try_abort(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, spans: Vec<Span>) {
         let this = Arc::clone(self);
         let deadline = self.port.now() + UNAWAITED_NS;
         spawn(async move {
-            if this.decide(id, &primary, false, deadline).await == Some(true) {
-                this.abort(id, hulls);
+            if this.decide(id, &primary, false, deadline).await == Decision::Settled {
+                this.abort(id, spans);
             }
         });
     }
 
     /// Starts to write the staged parts of a transaction that has committed, and then to remove their records.
-    pub(super) fn commit(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, hulls: Vec<Span>) {
+    pub(super) fn commit(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, spans: Vec<Span>) {
         let this = Arc::clone(self);
         let deadline = self.port.now() + UNAWAITED_NS;
         let records =
-            Vec::from_iter(hulls.iter().map(|hull| (self.route_of(&witness_of(hull, &primary)), id)));
-        if Bug::ReceiptForgottenEarly.is_planted() {
-            let this = Arc::clone(self);
-            let receipts = records[1..].to_vec();
-            spawn(async move { this.forget(receipts).await });
-        }
+            Vec::from_iter(spans.iter().map(|span| (self.route_of(&witness_of(span, &primary)), id)));
+        if_planted!(Bug::ReceiptForgottenEarly => self.forget_receipts_early(&records));
         spawn(async move {
             // Once all parts are resolved, no record of the transaction is needed, so the routes may be out of date.
-            if this.resolve(parts_of(id, hulls).collect(), true, deadline).await.is_empty() {
+            let unresolved = this.resolve(parts_of(id, spans).collect(), true, deadline).await;
+            if unresolved.is_empty() {
                 this.forget(records).await;
             }
         });
@@ -129,7 +138,10 @@ impl Resolver {
             let mut finished = Vec::new();
             for (mut route, id, key) in records {
                 if_planted!(Bug::ForgetFollowsKey => route = this.route_of(&key));
-                if !unresolved.contains(&id) || Bug::RecordForgottenEarly.is_planted() {
+                // The record must outlive all parts, because a part that finds no record is aborted.
+                let mut is_resolved = !unresolved.contains(&id);
+                if_planted!(Bug::RecordForgottenEarly if !is_resolved => is_resolved = true);
+                if is_resolved {
                     finished.push((route, id));
                 }
             }
@@ -146,12 +158,14 @@ impl Resolver {
         timeout_ns: Nanos,
     ) {
         let now = self.port.now();
-        let commits = match self.check_status(id, primary, now + timeout_ns).await {
-            Some(Status::Committed) => true,
-            Some(Status::Aborted) => false,
-            Some(Status::Staged) if Bug::StagedTakenForCommit.is_planted() => true,
+        let mut status = self.check_status(id, primary, now + timeout_ns).await;
+        if_planted!(Bug::StagedTakenForCommit if status == Some(TransactionStatus::Staged)
+            => status = Some(TransactionStatus::Committed));
+        let commits = match status {
+            Some(TransactionStatus::Committed) => true,
+            Some(TransactionStatus::Aborted) => false,
             // A staged primary becomes overdue too, and then decides.
-            Some(Status::Staged) | None => return,
+            Some(TransactionStatus::Staged) | None => return,
         };
         self.resolve(parts_of(id, spans).collect(), commits, now + 2 * timeout_ns).await;
     }
@@ -161,105 +175,133 @@ impl Resolver {
         self: Arc<Self>,
         id: TransactionId,
         primary: SmallBytes,
-        hulls: Vec<Span>,
+        spans: Vec<Span>,
         timeout_ns: Nanos,
     ) {
         let deadline = self.port.now() + timeout_ns;
-        let mut witnesses = Vec::from_iter(hulls.iter().map(|hull| witness_of(hull, &primary)));
+        let mut witnesses = Vec::from_iter(spans.iter().map(|span| witness_of(span, &primary)));
         witnesses.retain(|witness| *witness != primary);
-        if Bug::AsksEveryHalf.is_planted() {
-            let others = hulls.iter().filter(|hull| !hull.overlaps(&Span::Key(&primary))).cloned().collect();
-            witnesses.extend(
-                self.route(parts_of(id, others).collect()).iter().map(|it| SmallBytes::from(it.1.1.start())),
-            );
-        }
-        let asked = Vec::from_iter(witnesses.iter().cloned().map(|witness| {
-            let status = Arc::new(Promise::default());
-            let this = self.clone();
-            let result = status.clone();
-            spawn(async move { result.keep(this.check_status(id, witness, deadline).await) });
-            status
-        }));
-        let mut statuses = Vec::new();
-        for status in asked {
-            statuses.push(*status.wait().await);
-        }
+        if_planted!(Bug::AsksEveryHalf => self.add_witness_per_shard(&mut witnesses, id, &primary, &spans));
+        let mut statuses = self.check_witnesses(id, &witnesses, deadline).await;
 
         // One missing part is enough to abort, but a commit needs a response from every witness.
-        let commits = !statuses.contains(&Some(Status::Aborted));
+        let commits = !statuses.contains(&Some(TransactionStatus::Aborted));
         if_planted!(Bug::SilentWitnessCounted => statuses.retain(Option::is_some));
-        if commits && let Some(at) = statuses.iter().position(Option::is_none) {
+        if commits && let Some(silent) = statuses.iter().position(Option::is_none) {
             let shard_of = |key| self.route_of(key).shard;
-            self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[at]));
+            self.silent_shards.record(self.port.now(), shard_of(&primary), shard_of(&witnesses[silent]));
             return;
         }
-        if Bug::RecoveryResolvesAll.is_planted()
-            || self.decide(id, &primary, commits, deadline + timeout_ns).await == Some(true)
-        {
-            if commits { self.commit(id, primary, hulls) } else { self.abort(id, hulls) }
+
+        // The coordinator may be aborting the transaction right now, so only the winner in the primary's log may
+        // resolve the other parts.
+        if_planted!(Bug::RecoveryResolvesAll => return self.commit_or_abort(id, primary, spans, commits));
+        if self.decide(id, &primary, commits, deadline + timeout_ns).await == Decision::Settled {
+            self.commit_or_abort(id, primary, spans, commits);
         }
     }
 
-    /// Has the primary resolve its staged part. Returns whether the part was still there, in which case this has
-    /// settled the outcome, or `None` if the primary does not respond.
+    /// Requests the status from all witnesses in parallel, and returns the responses in their order.
+    async fn check_witnesses(
+        self: &Arc<Self>,
+        id: TransactionId,
+        witnesses: &[SmallBytes],
+        deadline: Nanos,
+    ) -> Vec<Option<TransactionStatus>> {
+        let mut in_flight = Vec::with_capacity(witnesses.len());
+        for witness in witnesses.iter().cloned() {
+            let status = Arc::new(Promise::default());
+            in_flight.push(status.clone());
+            let this = self.clone();
+            spawn(async move { status.fulfill(this.check_status(id, witness, deadline).await) });
+        }
+        let mut statuses = Vec::new();
+        for status in in_flight {
+            statuses.push(*status.wait().await);
+        }
+        statuses
+    }
+
+    fn commit_or_abort(
+        self: &Arc<Self>,
+        id: TransactionId,
+        primary: SmallBytes,
+        spans: Vec<Span>,
+        commits: bool,
+    ) {
+        if commits { self.commit(id, primary, spans) } else { self.abort(id, spans) }
+    }
+
+    /// Has the primary write or discard its staged part.
     pub(super) async fn decide(
         &self,
         id: TransactionId,
         primary: &SmallBytes,
         commits: bool,
         deadline: Nanos,
-    ) -> Option<bool> {
+    ) -> Decision {
         let decide = Cleanup::Decide { id, primary: primary.clone(), commits };
-        self.ask_at(primary, decide, deadline).await.ok().map(|reply| reply == Reply::Done)
+        match self.send_cleanup(primary, decide, deadline).await {
+            Ok(Reply::Done) => Decision::Settled,
+            Ok(_) => Decision::PartGone,
+            Err(_) => Decision::NoResponse,
+        }
     }
 
     /// Asks about a transaction at its primary key or another witness. Returns `None` if there is no response.
-    async fn check_status(&self, id: TransactionId, key: SmallBytes, deadline: Nanos) -> Option<Status> {
-        match self.ask_at(&key, Cleanup::CheckStatus { id, key: key.clone() }, deadline).await {
-            Ok(Reply::Done) => Some(Status::Committed),
-            Ok(Reply::ConditionFailed { .. }) => Some(Status::Staged),
-            Err(Reply::Refused(Refusal::Aborted)) => Some(Status::Aborted),
+    async fn check_status(
+        &self,
+        id: TransactionId,
+        key: SmallBytes,
+        deadline: Nanos,
+    ) -> Option<TransactionStatus> {
+        match self.send_cleanup(&key, Cleanup::CheckStatus { id, key: key.clone() }, deadline).await {
+            Ok(Reply::Done) => Some(TransactionStatus::Committed),
+            Ok(Reply::ConditionFailed { .. }) => Some(TransactionStatus::Staged),
+            Err(Reply::Refused(Refusal::Aborted)) => Some(TransactionStatus::Aborted),
             _ => None,
         }
     }
 
-    async fn ask_at(&self, key: &SmallBytes, cleanup: Cleanup, deadline: Nanos) -> Outcome {
+    async fn send_cleanup(&self, key: &SmallBytes, cleanup: Cleanup, deadline: Nanos) -> Outcome {
         let port = &*self.port;
         let position = Position::At(key.to_bytes());
         let request = LeaderRequest::Cleanup(cleanup);
-        let sent =
-            port.route(&position, deadline, |it| port.ask_leader(it.route(), request.clone(), deadline));
-        sent.await.map(|(_, reply)| reply)
+        let send = |shard: &Descriptor| port.ask_leader(shard.route(), request.clone(), deadline);
+        let (_, reply) = port.route(&position, deadline, send).await?;
+        Ok(reply)
     }
 
     /// Writes or discards the parts, retrying until the deadline. Returns the transactions that may still have a
     /// part.
     async fn resolve(
         &self,
-        mut parts: Vec<Locked>,
+        mut parts: Vec<LockedPart>,
         commits: bool,
         deadline: Nanos,
     ) -> BTreeSet<TransactionId> {
         let mut backoff = Backoff::default();
         let mut unresolved = BTreeSet::new();
         let may_combine = commits && self.cluster_version.has(ClusterFeature::ExtendedTransactions);
-        let together = if may_combine { Cleanup::PARTS_MAX } else { 1 };
+        let parts_per_request = if may_combine { Cleanup::PARTS_MAX } else { 1 };
         loop {
             // Route again in each iteration, because a shard may have split since the part was prepared.
             let routed = self.route(std::mem::take(&mut parts));
             let mut sent = Vec::new();
-            for group in routed.chunk_by(|one, other| one.0 == other.0).flat_map(|all| all.chunks(together)) {
-                let cleanup = match group {
-                    [(_, (id, _))] => Cleanup::Resolve { id: *id, commits },
-                    _ => Cleanup::CommitAll(group.iter().map(|(_, (id, _))| *id).collect()),
+            let by_shard = routed.chunk_by(|(one, _), (other, _)| one == other);
+            for group in by_shard.flat_map(|parts| parts.chunks(parts_per_request)) {
+                let (route, (first_id, _)) = group[0];
+                let cleanup = if group.len() == 1 {
+                    Cleanup::Resolve { id: first_id, commits }
+                } else {
+                    assert!(commits, "`CommitAll` would write {} parts that must be discarded", group.len());
+                    Cleanup::CommitAll(group.iter().map(|(_, (id, _))| *id).collect())
                 };
-                sent.push((
-                    self.port.ask_leader(group[0].0, LeaderRequest::Cleanup(cleanup), deadline),
-                    group,
-                ));
+                let reply = self.port.ask_leader(route, LeaderRequest::Cleanup(cleanup), deadline);
+                sent.push((reply, group));
             }
-            for (result, group) in sent {
-                match result.await.outcome() {
+            for (reply, group) in sent {
+                match reply.await.outcome() {
                     Ok(Reply::Done) => {}
                     Err(Reply::Refused(Refusal::Unavailable { .. })) => {
                         unresolved.extend(group.iter().map(|(_, (id, _))| id))
@@ -275,16 +317,20 @@ impl Resolver {
     }
 
     /// Routes the parts and sorts them by shard. A span that a split has divided goes to each shard that it covers.
-    fn route(&self, parts: Vec<Locked>) -> Vec<(Route, Locked)> {
+    fn route(&self, parts: Vec<LockedPart>) -> Vec<(Route, LockedPart)> {
         let map = self.port.routing_table().map();
         let mut routed = Vec::with_capacity(parts.len());
         for (id, span) in parts {
-            match map.locate(span.start()).filter(|shard| span.lies_in(&shard.range)) {
-                Some(shard) => routed.push((shard.route(), (id, span))),
-                None => routed.extend(
-                    map.covering(&span.to_range())
-                        .filter_map(|it| Some((it.route(), (id, span.clip(&it.range)?.into())))),
-                ),
+            if let Some(shard) = map.locate(span.start())
+                && span.lies_in(&shard.range)
+            {
+                routed.push((shard.route(), (id, span)));
+                continue;
+            }
+            for shard in map.covering(&span.to_range()) {
+                if let Some(piece) = span.clip(&shard.range) {
+                    routed.push((shard.route(), (id, piece.into())));
+                }
             }
         }
         routed.sort_unstable_by_key(|(route, _)| *route);
@@ -301,14 +347,15 @@ impl Resolver {
     async fn forget(&self, records: Vec<(Route, TransactionId)>) {
         {
             let mut finished = self.finished.lock();
-            let are_first = finished.is_empty() && !records.is_empty();
+            let starts_batch = finished.is_empty() && !records.is_empty();
             finished.extend(records);
-            if !are_first {
+            if !starts_batch {
                 return;
             }
         }
         self.port.sleep(FORGET_AFTER_NS).await;
         let finished = std::mem::take(&mut *self.finished.lock());
+        debug_assert!(!finished.is_empty(), "only the call that has started a batch of records may take it");
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         let deadline = self.port.now() + UNAWAITED_NS;
         for (route, id) in finished {

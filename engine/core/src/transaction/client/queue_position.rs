@@ -8,7 +8,7 @@
 
 use crate::op::Line;
 use crate::routing::port::{MS, Port, UNAWAITED_NS};
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Change, Part, SmallBytes, Span, Ticket};
 use floe_shard::{Descriptor, LeaderRequest, Route, ShardMap};
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ const RENEW_NS: Nanos = 250 * MS;
 pub(super) struct QueuePosition {
     ticket: Option<Ticket>,
     /// This attempt has had a response from a leader that supports claims.
-    pub(super) has_line: bool,
+    pub(super) leader_supports_claims: bool,
     /// The shards in which the call may have claims.
     claimed: BTreeSet<Route>,
     renew_at: Option<Nanos>,
@@ -32,7 +32,7 @@ pub(super) struct QueuePosition {
 }
 
 impl QueuePosition {
-    pub(super) fn is_in_line(&self) -> bool {
+    pub(super) fn has_ticket(&self) -> bool {
         self.ticket.is_some()
     }
 
@@ -43,12 +43,17 @@ impl QueuePosition {
 
     /// Returns the ticket to send with a read, if there is one, and records that the shard will then have claims.
     pub(super) fn ticket_for(&mut self, route: Route) -> Option<Ticket> {
-        self.ticket.inspect(|_| _ = self.claimed.insert(route))
+        let ticket = self.ticket?;
+        self.claimed.insert(route);
+        Some(ticket)
     }
 
     /// Returns the requests that renew the call's claims, if they are due.
     pub(super) fn renewals(&mut self, port: &dyn Port) -> Vec<(Route, LeaderRequest)> {
-        let Some(ticket) = self.ticket.filter(|_| self.has_line) else { return Vec::new() };
+        let Some(ticket) = self.ticket else { return Vec::new() };
+        if !self.leader_supports_claims {
+            return Vec::new();
+        }
         let now = port.now();
         if now < *self.renew_at.get_or_insert(now + RENEW_NS) {
             return Vec::new();
@@ -68,11 +73,9 @@ impl QueuePosition {
 
     /// Returns the ticket information that accompanies the commit. A batch with leader-validated ranges always uses
     /// its ticket, because the coordinator requires that.
-    pub(super) fn line(&mut self, batch: &Part, port: &dyn Port) -> Line {
-        Line {
-            is_joined: self.is_in_line() || batch.validated_ranges().next().is_some(),
-            ticket: self.join(port),
-        }
+    pub(super) fn queue_entry(&mut self, batch: &Part, port: &dyn Port) -> Line {
+        let is_joined = self.has_ticket() || batch.validated_ranges().next().is_some();
+        Line { is_joined, ticket: self.join(port) }
     }
 
     /// Updates the set of claimed shards. A successful commit releases the claims in its shards, and a failed one
@@ -82,27 +85,38 @@ impl QueuePosition {
             return;
         }
         let mut update = |shard: &Descriptor| {
-            match has_succeeded {
-                true => self.claimed.remove(&shard.route()),
-                false => shard.epoch.range > 0 && self.claimed.insert(shard.route()),
-            };
+            if has_succeeded {
+                self.claimed.remove(&shard.route());
+            } else if shard.epoch.range > 0 {
+                self.claimed.insert(shard.route());
+            }
         };
         for change in &batch.changes {
-            match change {
-                Change::DeleteRange(..) => {
-                    map.covering(&change.span().cloned().to_range()).for_each(&mut update)
+            if let Change::DeleteRange(..) = change {
+                for shard in map.covering(&change.span().cloned().to_range()) {
+                    update(shard);
                 }
+                continue;
+            }
+            let shard = match change {
                 // If the prefix has been split, only one of its shards takes part in the commit.
-                Change::Append(append) => map.locate(&append.routing_key()).into_iter().for_each(&mut update),
-                _ => map.locate(change.span().start()).into_iter().for_each(&mut update),
+                Change::Append(append) => map.locate(&append.routing_key()),
+                _ => map.locate(change.span().start()),
+            };
+            if let Some(shard) = shard {
+                update(shard);
             }
         }
-        batch.checks.iter().filter_map(|check| map.locate(check.span().start())).for_each(update);
+        for check in &batch.checks {
+            if let Some(shard) = map.locate(check.span().start()) {
+                update(shard);
+            }
+        }
     }
 
     /// Prepares for the next attempt after a conflict. Returns whether the leaders support claims.
-    pub(super) fn on_lost(&mut self, changes: &[Change], port: &dyn Port) -> bool {
-        self.ticket.take_if(|_| Bug::NewTicketEachAttempt.is_planted());
+    pub(super) fn prepare_retry(&mut self, changes: &[Change], port: &dyn Port) -> bool {
+        if_planted!(Bug::NewTicketEachAttempt if self.ticket.is_some() => self.ticket = None);
         self.join(port);
         for change in changes {
             match change.span().cloned() {
@@ -111,7 +125,7 @@ impl QueuePosition {
             };
         }
         self.is_uncounted_retry = true;
-        std::mem::take(&mut self.has_line)
+        std::mem::take(&mut self.leader_supports_claims)
     }
 
     /// Releases the claims without waiting for the responses.
@@ -131,7 +145,7 @@ mod tests {
     use floe_shard::{NodeId, pre_split};
 
     #[test]
-    fn a_failed_append_to_a_split_prefix_may_have_claims_in_its_last_shard() {
+    fn failed_append_to_a_split_prefix_records_claims_in_its_last_shard() {
         let mut shards = pre_split(&[NodeId(1)], 2, 1);
         shards[0].range.end = "queue/\0".into();
         shards[1].range.start = "queue/\0".into();
@@ -143,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_range_delete_may_have_claims_in_all_its_shards() {
+    fn failed_range_delete_records_claims_in_all_its_shards() {
         let shards = pre_split(&[NodeId(1)], 3, 1);
         let batch = Part { checks: Vec::new(), changes: vec![Change::DeleteRange("".into(), "".into())] };
         let mut position = QueuePosition::default();

@@ -5,12 +5,13 @@
 //! changed its leader.
 
 use super::Caller;
-use super::snapshot::{by_node, normalized, release_views};
 use crate::error::{ReadError, read_failure};
 use crate::key_text::escape;
 use crate::op::{HeldView, HolderRequest, Op, Reply};
 use crate::routing::port::Port;
+use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn};
+use crate::transaction::common::{by_node, normalized, release_views};
 use crate::views::PAGE_BYTES_MAX;
 use crate::views::held_views::HELD_NS_MAX;
 use floe_os::environment::len_limit;
@@ -45,7 +46,7 @@ impl Caller {
         // A task receives the response, so that the views are released even if this future has been dropped by then.
         let taken = Arc::new(Promise::default());
         let result = Arc::clone(&taken);
-        spawn(async move { result.keep(Mutex::new(Some(self.take_snapshot(ranges).await))) });
+        spawn(async move { result.fulfill(Mutex::new(Some(self.take_snapshot(ranges).await))) });
         taken.wait().await.lock().take().expect("only this future takes the result")
     }
 
@@ -64,17 +65,28 @@ impl Caller {
 
 /// Renews the snapshot until it is dropped. The task keeps neither the snapshot nor the client alive.
 async fn renew(views: Weak<Views>) {
-    while let Some(pause) = views.upgrade().and_then(|it| Some(it.lease.as_ref()?.1.sleep(RENEW_NS)))
-        && pause.await == Reply::Done
-        && let Some(Views { held, lease: Some((id, port)), .. }) = views.upgrade().as_deref()
-    {
-        for node in by_node(held).into_keys() {
-            port.send(Op::Holder(node, HolderRequest::Renew(*id)), port.now() + RENEW_NS);
+    while let Some(pause) = views.upgrade().and_then(|views| views.sleep_until_renewal()) {
+        if pause.await != Reply::Done {
+            return;
         }
+        let Some(views) = views.upgrade() else { return };
+        views.send_renewals();
     }
 }
 
 impl Views {
+    fn sleep_until_renewal(&self) -> Option<Wait> {
+        let (_, port) = self.lease.as_ref()?;
+        Some(port.sleep(RENEW_NS))
+    }
+
+    fn send_renewals(&self) {
+        let Some((id, port)) = &self.lease else { return };
+        for node in by_node(&self.held).into_keys() {
+            port.send(Op::Holder(node, HolderRequest::Renew(*id)), port.now() + RENEW_NS);
+        }
+    }
+
     pub fn of_checkpoint(checkpoint: HeldView) -> Arc<Self> {
         Arc::new(Self { ranges: vec![checkpoint.span.to_range()], held: vec![checkpoint], lease: None })
     }
@@ -88,11 +100,14 @@ impl Views {
                 "the keys \"{start}\"..\"{end}\" are outside the snapshot's ranges"
             )));
         }
-        let begun = self.held.partition_point(|view| match reverse {
-            true => range.end.is_empty() || view.span.start() < &range.end[..],
-            false => view.span.start() <= &range.start[..],
+        let preceding = self.held.partition_point(|view| {
+            if reverse {
+                range.end.is_empty() || view.span.start() < &range.end[..]
+            } else {
+                view.span.start() <= &range.start[..]
+            }
         });
-        let view = self.held[..begun].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        let view = self.held[..preceding].last().ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         // A view stays readable whatever happens to its shard, so the epoch and the members are placeholders.
         let descriptor = Descriptor {
             shard: ShardId(view.shard),
@@ -105,19 +120,19 @@ impl Views {
         Ok((descriptor, ViewId { node: NodeId(view.node), number: view.number }))
     }
 
-    /// Requests one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only
+    /// Requests one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only
     /// flag.
     pub(super) fn page(
         &self,
         port: &dyn Port,
         span: &Span,
-        how: &Reads,
+        options: &Reads,
         deadline: Nanos,
     ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<>, ReadError> {
-        let Reads { limit, reverse, is_keys_only, .. } = *how;
+        let Reads { limit, reverse, is_keys_only, .. } = *options;
         let (Descriptor { shard, range, .. }, view) = self.first_of(&span.to_range(), reverse)?;
-        let asked = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
-        let KeyRange { start, end } = asked.clone();
+        let requested = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
+        let KeyRange { start, end } = requested.clone();
         // An odd size requests resume markers, which let a page end early in a long run of deleted rows.
         let mut query =
             Query::Scan { start, end, limit, bytes_max: (PAGE_BYTES_MAX - 1) | 1, reverse, view: Some(view) };
@@ -129,7 +144,7 @@ impl Views {
         Ok(async move {
             match reply.await {
                 Reply::Rows { rows, rest } => {
-                    Ok(Page::new(asked.into(), reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
+                    Ok(Page::new(requested.into(), reverse, QueryResult::Rows(rows, rest != Rest::Nothing)))
                 }
                 other => Err(read_failure(other)),
             }
@@ -144,18 +159,20 @@ impl Views {
         deadline: Nanos,
     ) -> Result<Vec<Option<SmallBytes>>, ReadError> {
         let mut values = Vec::with_capacity(keys.len());
-        let mut at_once = len_limit(GETS_MAX);
+        let mut window = len_limit(GETS_MAX);
         while values.len() < keys.len() {
-            let ask =
+            let request_key =
                 |key: &SmallBytes| self.page(port, &Span::Key(key.clone()), &Reads::default(), deadline);
-            let pages = Vec::from_iter(keys[values.len()..].iter().take(at_once).map(ask));
+            let pages = Vec::from_iter(keys[values.len()..].iter().take(window).map(request_key));
             let mut is_busy = false;
             for page in pages {
                 match page?.await {
+                    // The values must stay in order, so all keys from the rejected one on are read again.
                     _ if is_busy => {}
                     // A node rejects reads while large responses pile up, and those may be this call's own.
-                    Err(ReadError::Busy(_)) if at_once > 1 => {
-                        (is_busy, at_once) = (true, at_once.div_ceil(4))
+                    Err(ReadError::Busy(_)) if window > 1 => {
+                        is_busy = true;
+                        window = window.div_ceil(4);
                     }
                     page => values.push(page?.rows.pop().map(|(.., value)| value)),
                 }

@@ -16,8 +16,8 @@ use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
-use crate::transaction::attempt::stamped;
-use floe_raft::{Bug, Nanos};
+use crate::transaction::common::stamped;
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
 use floe_shard::{BusyReason, CommandError, Descriptor, Refusal, Stamp};
 use std::collections::BTreeMap;
@@ -72,11 +72,11 @@ impl Caller {
         Ok(wait)
     }
 
-    /// Commits a checked batch. `line` is set if the batch comes from an interactive transaction.
+    /// Commits a checked batch. `queue_entry` is set if the batch comes from an interactive transaction.
     pub(super) async fn commit(
         &self,
         transact: &mut Arc<Transact>,
-        line: Option<Line>,
+        queue_entry: Option<Line>,
         deadline: Nanos,
     ) -> Outcome {
         if transact.batch.size() > LOCKED_PART_BYTES_MAX && !transact.batch.has_appends() {
@@ -84,8 +84,10 @@ impl Caller {
             Arc::make_mut(transact).primary = as_primary(primary);
         }
         match &self.once {
-            Some(session) => Box::pin(self.commit_once(session, transact, line, deadline)).await,
-            None => self.ask(&Op::Transact(transact.clone(), line), deadline).await,
+            Some(session) => {
+                Box::pin(self.commit_exactly_once(session, transact, queue_entry, deadline)).await
+            }
+            None => self.ask(&Op::Transact(transact.clone(), queue_entry), deadline).await,
         }
     }
 
@@ -93,8 +95,10 @@ impl Caller {
     /// locked parts, so that shard has to be the primary. The client makes this choice because its probes must go
     /// there.
     async fn key_of_largest_part(&self, batch: &Part, deadline: Nanos) -> Outcome<SmallBytes> {
-        let changes = batch.changes.iter().map(|it| (it.span(), it.size()));
-        let all = Vec::from_iter(changes.chain(batch.checks.iter().map(|it| (it.span(), it.size()))));
+        let changes = batch.changes.iter().map(|change| (change.span(), change.size()));
+        let checks = batch.checks.iter().map(|check| (check.span(), check.size()));
+        let all = Vec::from_iter(changes.chain(checks));
+        // The size of each shard's part, and its first key.
         let mut parts = BTreeMap::new();
         for (Span::Key(key) | Span::Range(key, _), bytes) in all {
             let route =
@@ -103,18 +107,20 @@ impl Caller {
             if route().range_epoch == 0 {
                 self.port.look_up(Position::At(key.to_bytes()), deadline).await.outcome()?;
             }
-            parts.entry(route()).or_insert((0, key)).0 += bytes;
+            let (part_bytes, _) = parts.entry(route()).or_insert((0, key));
+            *part_bytes += bytes;
         }
-        Ok(parts.into_values().max().expect("the batch has keys").1.clone())
+        let (_, key) = parts.into_values().max().expect("the batch has keys");
+        Ok(key.clone())
     }
 
     /// Commits exactly once. Each iteration uses a new stamp, and starts only if the previous one can no longer
     /// write.
-    async fn commit_once(
+    async fn commit_exactly_once(
         &self,
         session: &Arc<Handle>,
         transact: &mut Arc<Transact>,
-        mut line: Option<Line>,
+        mut queue_entry: Option<Line>,
         deadline: Nanos,
     ) -> Outcome {
         let mut backoff = Backoff::default();
@@ -126,14 +132,16 @@ impl Caller {
             Arc::make_mut(transact).stamp =
                 Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(attempt_timeout_ns));
-            match self.ask(&Op::Transact(transact.clone(), line), until).await {
-                // A batch without writes can safely run twice.
-                Err(Reply::Unknown(_)) if transact.batch.changes.is_empty() => {}
-                Err(Reply::Unknown(_)) if Bug::SentAgainWithoutProbe.is_planted() => {}
+            match self.ask(&Op::Transact(transact.clone(), queue_entry), until).await {
                 Err(doubt @ Reply::Unknown(_)) => {
-                    let result = self.probe(transact, write.stamp, deadline).await.ok_or(doubt)?;
-                    if result.is_written() {
-                        return Ok(result);
+                    // A batch without writes can safely run twice.
+                    let mut needs_probe = !transact.batch.changes.is_empty();
+                    if_planted!(Bug::SentAgainWithoutProbe if needs_probe => needs_probe = false);
+                    if needs_probe {
+                        let result = self.probe(transact, write.stamp, deadline).await.ok_or(doubt)?;
+                        if result.is_written() {
+                            return Ok(result);
+                        }
                     }
                 }
                 Err(Reply::Refused(Refusal::Forgotten { horizon: newer })) => horizon = newer,
@@ -141,8 +149,8 @@ impl Caller {
                 result => return result,
             }
             // The previous copy may have left claims, which must not block the next one.
-            if let Some(line) = line.as_mut() {
-                line.is_joined = true;
+            if let Some(queue_entry) = queue_entry.as_mut() {
+                queue_entry.is_joined = true;
             }
             attempt_timeout_ns = attempt_timeout_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;
@@ -165,13 +173,12 @@ impl Caller {
         loop {
             let until = deadline.min(self.port.now() + ATTEMPT_TIMEOUT_NS);
             let send = |shard: &Descriptor| {
-                let command = stamped(
-                    &probe.encode_plain(shard.epoch.range).expect("the key was validated"),
-                    Some(stamp),
-                );
+                let plain = probe.encode_plain(shard.epoch.range).expect("the key was validated");
+                let command = stamped(&plain, Some(stamp));
                 self.port.send(Op::Write { shard: shard.shard, command }, until)
             };
-            match self.port.route_with(&position, until, send, |it| it.outcome_of_step(has_appends)).await {
+            let outcome = |reply: Reply| reply.outcome_of_step(has_appends);
+            match self.port.route_with(&position, until, send, outcome).await {
                 Ok((_, reply)) => return Some(reply),
                 Err(Reply::Refused(
                     Refusal::Forgotten { .. } | Refusal::Denied { .. } | Refusal::BadCommand { .. },
@@ -196,8 +203,10 @@ fn as_primary(key: SmallBytes) -> SmallBytes {
 
 /// Converts the response to [`Caller::begin_commit`] into the public result.
 pub fn commit_outcome(answer: Reply) -> Result<CommitOutcome, WriteError> {
+    if answer.is_written() {
+        return Ok(CommitOutcome::Committed);
+    }
     match answer {
-        _ if answer.is_written() => Ok(CommitOutcome::Committed),
         Reply::ConditionFailed { condition } => Ok(CommitOutcome::ConditionFailed { condition }),
         other => Err(failure(other, WriteError::from_refusal, WriteError::OutcomeUnknown)),
     }

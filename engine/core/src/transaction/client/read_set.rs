@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A summary of the rows that were found in one span.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Summary {
+pub(super) struct ReadSummary {
     pub(super) rows: u32,
     pub(super) newest: Option<u64>,
     /// The value of a row without a version.
     pub(super) value: Option<SmallBytes>,
 }
 
-impl Summary {
+impl ReadSummary {
     pub(super) fn of(Page { rows, .. }: &Page) -> Self {
         let value = if let [(_, 0, value)] = &rows[..] { Some(value.clone()) } else { None };
         Self { rows: rows.len() as u32, newest: rows.iter().map(|(_, version, _)| *version).max(), value }
@@ -39,8 +39,8 @@ impl Summary {
 pub(super) struct ReadSet {
     /// One entry per key and per page. A single entry for a whole scan would be unsafe, because a high version in
     /// one page could hide a later change in another.
-    found: BTreeMap<Span, (Summary, LockId)>,
-    /// An index of `found` by lock. Most transactions never lose a lock, so it is built when it is first needed.
+    by_span: BTreeMap<Span, (ReadSummary, LockId)>,
+    /// An index of `by_span` by lock. Most transactions never lose a lock, so it is built when it is first needed.
     by_lock: Option<BTreeMap<LockId, BTreeSet<Span>>>,
     scanned_rows: usize,
     bytes: usize,
@@ -54,20 +54,22 @@ impl ReadSet {
     }
 
     pub(super) fn spans(&self) -> impl Iterator<Item = &Span> {
-        self.found.keys()
+        self.by_span.keys()
     }
 
     /// Like [`ReadSet::add`], but lets the page replace an earlier read of the same value without a version.
     pub(super) fn add_page(&mut self, page: &Page, lock: LockId) -> Result<(), Conflict> {
-        if self.has_values && self.found.get(&page.covered).is_some_and(|(it, _)| it.has_value_of(page)) {
+        if self.has_values
+            && self.by_span.get(&page.covered).is_some_and(|(earlier, _)| earlier.has_value_of(page))
+        {
             self.remove(&page.covered);
         }
-        self.add(&page.covered, Summary::of(page), lock)
+        self.add(&page.covered, ReadSummary::of(page), lock)
     }
 
     /// Records a read. Fails if the same span was read before with another result.
-    pub(super) fn add(&mut self, span: &Span, summary: Summary, lock: LockId) -> Result<(), Conflict> {
-        match self.found.entry(span.clone()) {
+    pub(super) fn add(&mut self, span: &Span, summary: ReadSummary, lock: LockId) -> Result<(), Conflict> {
+        match self.by_span.entry(span.clone()) {
             Entry::Occupied(earlier) if earlier.get().0 != summary => return Err(Conflict::changed(span)),
             Entry::Occupied(_) => {}
             Entry::Vacant(entry) => {
@@ -84,9 +86,10 @@ impl ReadSet {
     }
 
     pub(super) fn remove(&mut self, span: &Span) {
-        if let Some((summary, lock)) = self.found.remove(span) {
+        if let Some((summary, lock)) = self.by_span.remove(span) {
             if let Some(spans) = self.by_lock.as_mut().and_then(|by_lock| by_lock.get_mut(&lock)) {
-                spans.remove(span);
+                let was_indexed = spans.remove(span);
+                debug_assert!(was_indexed, "{span:?} is missing from the index of {lock:?}");
             }
             self.scanned_rows -= scanned_rows(span, &summary);
             self.bytes -= summary.size(span);
@@ -95,43 +98,46 @@ impl ReadSet {
 
     /// Returns the sorted locks on which the scanned ranges depend.
     pub(super) fn locks_of_ranges(&self) -> Vec<LockId> {
-        let ranges = self.found.iter().filter(|(span, _)| matches!(span, Span::Range(..)));
+        let ranges = self.by_span.iter().filter(|(span, _)| matches!(span, Span::Range(..)));
         Vec::from_iter(BTreeSet::from_iter(ranges.map(|(_, (_, lock))| *lock)))
     }
 
     /// Returns the reads that depend on one of these locks, in key order.
-    pub(super) fn under(&mut self, locks: &[LockId]) -> Vec<(Span, Summary)> {
+    pub(super) fn under_locks(&mut self, locks: &[LockId]) -> Vec<(Span, ReadSummary)> {
         let by_lock = self.by_lock.get_or_insert_with(|| {
             let mut by_lock = BTreeMap::<_, BTreeSet<_>>::new();
-            for (span, (_, lock)) in &self.found {
+            for (span, (_, lock)) in &self.by_span {
                 by_lock.entry(*lock).or_default().insert(span.clone());
             }
             by_lock
         });
         let mut spans = Vec::from_iter(locks.iter().filter_map(|lock| by_lock.get(lock)).flatten());
         spans.sort_unstable();
-        spans.into_iter().map(|span| (span.clone(), self.found[span].0.clone())).collect()
+        spans.into_iter().map(|span| (span.clone(), self.by_span[span].0.clone())).collect()
     }
 
     /// Returns the conditions of the commit. If the scans returned up to `rows_max` rows in total, every replica
     /// reads the ranges again. Beyond that, the leaders validate them with their optimistic locks.
     pub(super) fn checks(&self, rows_max: usize) -> Vec<Check> {
-        let are_vouched = self.scanned_rows > rows_max;
-        let check = |(span, (summary, (route, lock))): (Span, (Summary, LockId))| match (span, summary) {
-            (Span::Key(key), Summary { value: Some(value), .. }) => Check::Equals(key, value),
-            (Span::Key(key), Summary { newest: Some(version), .. }) => Check::Version(key, version),
+        let is_leader_validated = self.scanned_rows > rows_max;
+        let check = |span: Span, summary: ReadSummary, (route, lock): LockId| match (span, summary) {
+            (Span::Key(key), ReadSummary { value: Some(value), .. }) => Check::Equals(key, value),
+            (Span::Key(key), ReadSummary { newest: Some(version), .. }) => Check::Version(key, version),
             (Span::Key(key), _) => Check::Absent(key),
-            (Span::Range(start, end), _) if are_vouched => Check::Vouched(
+            (Span::Range(start, end), _) if is_leader_validated => Check::Vouched(
                 LeaderValidatedRange { range: (start, end), shard: route.shard.0, lock }.into(),
             ),
-            (Span::Range(start, end), Summary { rows, newest, .. }) => {
+            (Span::Range(start, end), ReadSummary { rows, newest, .. }) => {
                 Check::Rows((start, end), rows, newest.unwrap_or(0))
             }
         };
-        self.found.iter().map(|(span, read)| check((span.clone(), read.clone()))).collect()
+        self.by_span
+            .iter()
+            .map(|(span, (summary, lock))| check(span.clone(), summary.clone(), *lock))
+            .collect()
     }
 }
 
-fn scanned_rows(span: &Span, summary: &Summary) -> usize {
+fn scanned_rows(span: &Span, summary: &ReadSummary) -> usize {
     if let Span::Range(..) = span { summary.rows as usize } else { 0 }
 }

@@ -35,7 +35,7 @@
 //! Only durations cross the network, so clocks do not need to be synchronized. The leader shortens each age by the
 //! lease margins to allow for clock drift.
 
-use floe_raft::{Bug, Nanos, if_planted};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Span, Token};
 use floe_shard::{Route, ShardId};
 
@@ -51,24 +51,31 @@ pub(super) type LockId = (Route, Token);
 /// Stands for the lock of all reads that have none. It sorts before every real id.
 pub(super) const UNLOCKED: LockId = (Route { shard: ShardId::META, range_epoch: 0 }, Token::NONE);
 
-/// The validity of all reads under one optimistic lock. It needs validation unless `true_until > needed_until`.
-struct Lock {
+/// The validity of all reads under one optimistic lock. It needs validation unless `valid_until > needed_until`.
+struct LockValidity {
     /// Every read under this lock was valid at least until this time.
-    true_until: Nanos,
-    /// The latest start of another read's interval, which `true_until` has to exceed.
+    valid_until: Nanos,
+    /// The latest start of another read's interval, which `valid_until` has to exceed.
     needed_until: Nanos,
     /// When the most recent response under this lock arrived.
-    answered_at: Nanos,
+    responded_at: Nanos,
     renewed_at: Nanos,
-    /// The value that `true_until` takes if the current round succeeds.
-    validating: Option<Nanos>,
+    /// The value that `valid_until` takes if the current round succeeds.
+    pending_valid_until: Option<Nanos>,
     /// The first span that was read under this lock.
     first: Span,
 }
 
-impl Lock {
+impl LockValidity {
     fn new(first: Span) -> Self {
-        Self { true_until: 0, needed_until: 0, answered_at: 0, renewed_at: 0, validating: None, first }
+        Self {
+            valid_until: 0,
+            needed_until: 0,
+            responded_at: 0,
+            renewed_at: 0,
+            pending_valid_until: None,
+            first,
+        }
     }
 }
 
@@ -76,9 +83,9 @@ impl Lock {
 #[derive(Default)]
 pub(super) struct ReadValidator {
     /// Sorted by id, so the locks of one shard are adjacent and the newest comes last.
-    locks: Vec<(LockId, Lock)>,
+    locks: Vec<(LockId, LockValidity)>,
     /// The latest start of any read's interval.
-    true_from: Nanos,
+    valid_from: Nanos,
     /// The reads whose responses arrived up to this tick are known to be consistent with each other.
     settled_before: Nanos,
     last_tick: Nanos,
@@ -94,55 +101,63 @@ impl ReadValidator {
 
     /// Records the response to a read. Takes time linear in the number of locks.
     pub(super) fn add(&mut self, id: LockId, first: &Span, sent_at: Nanos, age_ns: Nanos, now: Nanos) {
-        let answered_at = self.tick(now);
+        let responded_at = self.tick(now);
+        debug_assert!(
+            sent_at < responded_at,
+            "a response at {responded_at} precedes its request at {sent_at}"
+        );
+        debug_assert_ne!(id, UNLOCKED, "a leader's response must name a real lock");
         // The leader read the rows at an unknown time between request and response, so use the pessimistic end for
         // each bound.
-        let from = if Bug::AgeFromSend.is_planted() { sent_at } else { answered_at }.saturating_sub(age_ns);
-        let until = if Bug::TrueUntilAnswer.is_planted() { answered_at } else { sent_at };
+        let mut from = responded_at.saturating_sub(age_ns);
+        if_planted!(Bug::AgeFromSend => from = sent_at.saturating_sub(age_ns));
+        let mut until = sent_at;
+        if_planted!(Bug::TrueUntilAnswer => until = responded_at);
 
         // Every other lock must now be valid beyond the start of this read, including an older one in the same shard.
-        for (_other_id, other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
-            if_planted!(Bug::OwnShardNotValidated if _other_id.0 == id.0 => continue);
+        for (other_id, other) in self.locks.iter_mut().filter(|(other, _)| *other != id) {
+            if_planted!(Bug::OwnShardNotValidated if other_id.0 == id.0 => continue);
             other.needed_until = other.needed_until.max(from);
         }
 
-        let at = self.locks.binary_search_by_key(&id, |it| it.0).unwrap_or_else(|at| {
-            self.locks.insert(at, (id, Lock::new(first.clone())));
+        let at = self.locks.binary_search_by_key(&id, |(id, _)| *id).unwrap_or_else(|at| {
+            self.locks.insert(at, (id, LockValidity::new(first.clone())));
             at
         });
 
         let own = &mut self.locks[at].1;
-        own.renewed_at = answered_at;
+        own.renewed_at = responded_at;
         // If this request was sent after the previous response under the lock, the unchanged token proves that the
         // earlier reads were still valid, so this read validates them for free. If the two requests overlapped, the
         // leader may have served them in either order, so keep the weaker bounds.
-        if own.answered_at < sent_at {
-            own.true_until = until;
-            own.needed_until = self.true_from;
+        if own.responded_at < sent_at {
+            own.valid_until = until;
+            own.needed_until = self.valid_from;
         } else {
-            own.true_until = own.true_until.min(until);
-            own.needed_until = self.true_from.max(from);
+            own.valid_until = own.valid_until.min(until);
+            own.needed_until = self.valid_from.max(from);
         }
 
         // A round that is in flight may have reached the leader before this read did, so it cannot extend the lock
         // beyond this read's own bound.
-        own.validating = own.validating.map(|began| began.min(until));
-        own.answered_at = answered_at;
-        self.true_from = self.true_from.max(from);
+        own.pending_valid_until = own.pending_valid_until.map(|began| began.min(until));
+        own.responded_at = responded_at;
+        self.valid_from = self.valid_from.max(from);
     }
 
     /// Records a read from a view that was loaded after `loaded_after`, and whose row has been unchanged since `from`.
     /// Returns false, and records nothing, if an earlier read is not known to have been valid for that long.
     pub(super) fn add_unlocked(&mut self, key: &Span, from: Nanos, loaded_after: Nanos) -> bool {
-        if self.locks.iter().any(|(_, lock)| lock.true_until <= from) {
+        if self.locks.iter().any(|(_, lock)| lock.valid_until <= from) {
             return false;
         }
         let until = self.tick(loaded_after);
         if self.locks.first().is_none_or(|(id, _)| *id != UNLOCKED) {
-            self.locks.insert(0, (UNLOCKED, Lock { true_until: until, ..Lock::new(key.clone()) }));
+            self.locks
+                .insert(0, (UNLOCKED, LockValidity { valid_until: until, ..LockValidity::new(key.clone()) }));
         }
-        self.true_from = self.true_from.max(from);
-        self.locks[0].1.needed_until = self.true_from;
+        self.valid_from = self.valid_from.max(from);
+        self.locks[0].1.needed_until = self.valid_from;
         for (_, other) in &mut self.locks[1..] {
             other.needed_until = other.needed_until.max(from);
         }
@@ -151,23 +166,28 @@ impl ReadValidator {
 
     /// Requires all reads so far to be still valid now, as if a row had just been read that was written this moment.
     pub(super) fn require_valid_at(&mut self, now: Nanos) {
-        self.true_from = self.tick(now);
+        self.valid_from = self.tick(now);
         for (_, lock) in &mut self.locks {
-            lock.needed_until = self.true_from;
+            lock.needed_until = self.valid_from;
         }
     }
 
     /// Returns a lock that is known to be gone. A leader keeps one lock per reader, so two different tokens from one
     /// shard mean that the older lock was dropped.
     pub(super) fn broken_lock(&self) -> Option<LockId> {
-        self.locks.windows(2).find(|pair| pair[0].0.0 == pair[1].0.0).map(|pair| pair[0].0)
+        self.locks.windows(2).find_map(|pair| {
+            let (older @ (route, _), _) = pair[0];
+            let ((next_route, _), _) = pair[1];
+            (route == next_route).then_some(older)
+        })
     }
 
     /// Whether the reads whose responses arrived before `tick` are consistent, and may be returned to the
     /// application.
     pub(super) fn is_settled(&mut self, tick: Nanos) -> bool {
+        debug_assert!(tick <= self.last_tick, "tick {tick} is later than the last one, {}", self.last_tick);
         if tick > self.settled_before
-            && self.locks.iter().all(|(_, lock)| lock.true_until > lock.needed_until)
+            && self.locks.iter().all(|(_, lock)| lock.valid_until > lock.needed_until)
         {
             self.settled_before = self.last_tick;
         }
@@ -178,16 +198,21 @@ impl ReadValidator {
     pub(super) fn begin_round(&mut self, now: Nanos) -> (Nanos, Vec<LockId>) {
         let began = self.tick(now);
         for (_, lock) in &mut self.locks {
-            lock.validating = (lock.true_until <= lock.needed_until).then_some(began);
+            lock.pending_valid_until = (lock.valid_until <= lock.needed_until).then_some(began);
         }
-        (began, self.locks.iter().filter(|(_, lock)| lock.validating.is_some()).map(|(id, _)| *id).collect())
+        let to_validate = self.locks.iter().filter(|(_, lock)| lock.pending_valid_until.is_some());
+        (began, to_validate.map(|(id, _)| *id).collect())
     }
 
     /// Ends a round that found all its locks intact, except for those in the sorted list `lost`.
     pub(super) fn end_round(&mut self, began: Nanos, lost: &[LockId]) {
+        debug_assert!(lost.is_sorted(), "a binary search would miss lost locks in {lost:?}");
         for (id, lock) in &mut self.locks {
-            let validated = lock.validating.take().filter(|_| lost.binary_search(id).is_err());
-            lock.true_until = lock.true_until.max(validated.unwrap_or(0));
+            if let Some(validated_until) = lock.pending_valid_until.take()
+                && lost.binary_search(id).is_err()
+            {
+                lock.valid_until = lock.valid_until.max(validated_until);
+            }
         }
         if !lost.is_empty() {
             return;
@@ -195,12 +220,14 @@ impl ReadValidator {
 
         // The round settles only the reads that were answered before it began. A later response may need a lock
         // that the round did not check, or need it for longer.
-        let covered = if Bug::RoundCoversLateReads.is_planted() { self.last_tick } else { began };
+        let mut covered = began;
+        if_planted!(Bug::RoundCoversLateReads => covered = self.last_tick);
         self.settled_before = self.settled_before.max(covered);
     }
 
     /// Forgets the locks in the sorted list `lost`. No read may depend on them any more.
     pub(super) fn forget_lost(&mut self, lost: &[LockId]) {
+        debug_assert!(lost.is_sorted(), "a binary search would miss lost locks in {lost:?}");
         self.locks.retain(|(id, _)| lost.binary_search(id).is_err());
     }
 
@@ -216,8 +243,8 @@ impl ReadValidator {
             return due;
         }
         self.next_renewal_check = now + RENEW_CHECK_NS;
-        for of_shard in self.locks.chunk_by_mut(|(one, _), (other, _)| one.0 == other.0) {
-            if let Some((id, lock)) = of_shard.last_mut()
+        for shard_locks in self.locks.chunk_by_mut(|(one, _), (other, _)| one.0 == other.0) {
+            if let Some((id, lock)) = shard_locks.last_mut()
                 && *id != UNLOCKED
                 && now >= lock.renewed_at + RENEW_AFTER_NS
             {
@@ -251,7 +278,7 @@ mod tests {
     /// If the reads overlap, a background job may still be reading the first page. In that case the lock does not yet
     /// show that it was broken, so a validation round is needed.
     #[test]
-    fn new_rows_under_one_lock_need_a_round_only_if_their_reads_have_overlapped() {
+    fn reads_under_one_lock_need_a_validation_round_only_if_they_overlap() {
         let lock = (Route { shard: ShardId(1), range_epoch: 1 }, Token::default());
         for (sent_at, is_settled) in [(15, false), (25, true)] {
             let mut validator = ReadValidator::default();

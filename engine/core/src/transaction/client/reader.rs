@@ -33,7 +33,7 @@ use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn, yield_now};
 use floe_os::environment::len_limit;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Page, Pages, READ_KEYS_MAX, Reads, SmallBytes, Span};
 use floe_shard::{Descriptor, LeaderReply, LeaderRequest, QueryResult, Refusal, Route, ShardMap};
 use parking_lot::Mutex;
@@ -46,12 +46,12 @@ const REQUESTS_MAX: usize = 64;
 const DECIDED_READ_BYTES_MAX: usize = 64 << 10;
 
 /// The result of a task that several reads wait for.
-type Shared<T> = Arc<Promise<Result<T, TransactError>>>;
+type SharedResult<T> = Arc<Promise<Result<T, TransactError>>>;
 pub(super) type Values = Vec<Option<SmallBytes>>;
 
 /// How a read takes part in the transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum ReadMode {
     /// The read is validated, and becomes a condition of the commit.
     Checked,
     /// Like `Checked`, but the read also takes a ticket and claims its rows for writing.
@@ -66,11 +66,11 @@ pub(super) struct Reader {
     pub(super) caller: Caller,
     /// A random id, under which the leaders keep this attempt's optimistic locks.
     id: u128,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<ReadState>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct ReadState {
     pub(super) reads: ReadSet,
     pub(super) read_validator: ReadValidator,
     pub(super) queue_position: QueuePosition,
@@ -79,14 +79,14 @@ pub(super) struct State {
     /// The first conflict that was found.
     pub(super) conflict: Option<Conflict>,
     /// The validation round in flight. There is at most one.
-    round: Option<Shared<()>>,
+    round: Option<SharedResult<()>>,
     /// A get has yielded to let other gets join its batch.
-    is_gathering: bool,
+    is_batching: bool,
     /// The keys of the batch that has not been sent yet, and its future result.
-    gathered: Option<(Vec<SmallBytes>, Shared<Values>)>,
+    unsent_batch: Option<(Vec<SmallBytes>, SharedResult<Values>)>,
 }
 
-impl State {
+impl ReadState {
     /// Records a conflict, unless there is an earlier one.
     pub(super) fn on_conflict(&mut self, conflict: Conflict) -> TransactError {
         self.conflict.get_or_insert(conflict);
@@ -99,26 +99,28 @@ impl State {
             return Some(Conflict::overtaken(Some(span)));
         }
         // The leader does not say which write has dropped a lock, so the key is known only if the lock had just one.
-        let reads = self.reads.under(&[self.read_validator.broken_lock()?]);
-        Some(Conflict::overtaken(if let [(span, _)] = &reads[..] { Some(span) } else { None }))
+        let broken_lock = self.read_validator.broken_lock()?;
+        let reads = self.reads.under_locks(&[broken_lock]);
+        let only_span = if let [(span, _)] = &reads[..] { Some(span) } else { None };
+        Some(Conflict::overtaken(only_span))
     }
 
     /// Adds a key to the pending batch. Returns the position of its value in the batch's result, and that result.
-    fn gather(&mut self, key: &SmallBytes) -> (usize, Shared<Values>) {
-        let (keys, shared) = self.gathered.get_or_insert_default();
+    fn add_to_batch(&mut self, key: &SmallBytes) -> (usize, SharedResult<Values>) {
+        let (keys, result) = self.unsent_batch.get_or_insert_default();
         keys.push(key.clone());
-        (keys.len() - 1, shared.clone())
+        (keys.len() - 1, result.clone())
     }
 }
 
 /// A span that has yet to be read, and the position of its page in the result.
-pub(super) type Wanted = (Span, usize);
+pub(super) type WantedSpan = (Span, usize);
 
 /// A `ReadMany` request in flight.
-struct Sent {
+struct SentRead {
     route: Route,
-    wanted: Vec<Wanted>,
-    at: Nanos,
+    wanted: Vec<WantedSpan>,
+    sent_at: Nanos,
     reply: Wait,
 }
 
@@ -127,7 +129,7 @@ impl Reader {
         Arc::new(Self {
             id: caller.port.random_id(),
             caller,
-            state: Mutex::new(State { queue_position, ..State::default() }),
+            state: Mutex::new(ReadState { queue_position, ..ReadState::default() }),
         })
     }
 
@@ -138,30 +140,31 @@ impl Reader {
         deadline: Nanos,
     ) -> Result<Option<SmallBytes>, TransactError> {
         if let Some(value) = self.get_from_view(&key) {
-            return self.settle(Mode::Checked, deadline).await.map(|()| value);
+            self.settle(ReadMode::Checked, deadline).await?;
+            return Ok(value);
         }
 
         // The first get joins a batch only if another get has created one. A lone get therefore needs no task.
-        let is_first = !std::mem::replace(&mut self.state.lock().is_gathering, true);
-        let mut joined = (!is_first).then(|| self.state.lock().gather(&key));
+        let is_first = !std::mem::replace(&mut self.state.lock().is_batching, true);
+        let mut joined = if is_first { None } else { Some(self.state.lock().add_to_batch(&key)) };
         yield_now().await;
 
         // Whichever get resumes first sends the batch, so it does not matter if the first one was dropped.
         let unsent = {
             let mut state = self.state.lock();
-            if is_first && state.gathered.is_some() {
-                joined = Some(state.gather(&key));
+            if is_first && state.unsent_batch.is_some() {
+                joined = Some(state.add_to_batch(&key));
             }
-            state.is_gathering = false;
-            state.gathered.take()
+            state.is_batching = false;
+            state.unsent_batch.take()
         };
-        if let Some((keys, shared)) = unsent {
+        if let Some((keys, result)) = unsent {
             let this = self.clone();
-            spawn(async move { shared.keep(this.get_many(&keys, Mode::Checked, deadline).await) });
+            spawn(async move { result.fulfill(this.get_many(&keys, ReadMode::Checked, deadline).await) });
         }
 
-        if let Some((at, shared)) = joined {
-            match shared.wait().await {
+        if let Some((at, result)) = joined {
+            match result.wait().await {
                 Ok(values) => return Ok(values[at].clone()),
                 Err(TransactError::Conflict) => return Err(TransactError::Conflict),
                 // The error may concern another key of the batch, so read this key alone.
@@ -169,7 +172,8 @@ impl Reader {
             }
         }
 
-        let mut page = self.page(Span::Key(key), &self.for_values(), Mode::Checked, deadline).await?;
+        let mut page =
+            self.page(Span::Key(key), &self.options_for_values(), ReadMode::Checked, deadline).await?;
         Ok(page.rows.pop().map(|(.., value)| value))
     }
 
@@ -177,24 +181,28 @@ impl Reader {
     pub(super) async fn get_many(
         self: &Arc<Self>,
         keys: &[SmallBytes],
-        mode: Mode,
+        mode: ReadMode,
         deadline: Nanos,
     ) -> Result<Values, TransactError> {
         let mut wanted = Vec::new();
         let mut values = vec![None; keys.len()];
         for (at, key) in keys.iter().enumerate() {
-            match (mode == Mode::Checked).then(|| self.get_from_view(key)).flatten() {
-                Some(value) => values[at] = value,
-                None => wanted.push((Span::Key(key.clone()), at)),
+            if mode == ReadMode::Checked
+                && let Some(value) = self.get_from_view(key)
+            {
+                values[at] = value;
+            } else {
+                wanted.push((Span::Key(key.clone()), at));
             }
         }
         let take = |at: usize, _, mut page: Page| values[at] = page.rows.pop().map(|(.., value)| value);
-        self.fetch(wanted, &self.for_values(), mode, deadline, take).await?;
-        self.settle(mode, deadline).await.map(|()| values)
+        self.fetch(wanted, &self.options_for_values(), mode, deadline, take).await?;
+        self.settle(mode, deadline).await?;
+        Ok(values)
     }
 
     /// Describes a read that needs no versions, so that it can be served from decided parts.
-    fn for_values(&self) -> Reads {
+    fn options_for_values(&self) -> Reads {
         let is_small = self.state.lock().reads.bytes() < len_limit(DECIDED_READ_BYTES_MAX);
         Reads { takes_decided: is_small, ..Reads::default() }
     }
@@ -205,7 +213,7 @@ impl Reader {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
         // A call with a ticket has to leave claims, and a round in flight may be replacing the reads without a lock.
-        if state.queue_position.is_in_line() || state.round.is_some() {
+        if state.queue_position.has_ticket() || state.round.is_some() {
             return None;
         }
         let loaded_after = port.now();
@@ -215,7 +223,7 @@ impl Reader {
             return None;
         }
         // The leader is in this process and supports claims, so a retry can queue instead of backing off.
-        state.queue_position.has_line = true;
+        state.queue_position.leader_supports_claims = true;
         if let Err(conflict) = state.reads.add_page(&page, UNLOCKED) {
             state.on_conflict(conflict);
         }
@@ -227,16 +235,16 @@ impl Reader {
         Some(page.rows.pop().map(|(.., value)| value))
     }
 
-    /// Reads one key, or the first page of a range. `how` supplies the limit, the direction and the keys-only flag.
+    /// Reads one key, or the first page of a range. `options` supplies the limit, the direction and the keys-only flag.
     pub(super) async fn page(
         self: &Arc<Self>,
         range: Span,
-        how: &Reads,
-        mode: Mode,
+        options: &Reads,
+        mode: ReadMode,
         deadline: Nanos,
     ) -> Result<Page, TransactError> {
         let mut found = None;
-        self.fetch(vec![(range, 0)], how, mode, deadline, |_, _, page| found = Some(page)).await?;
+        self.fetch(vec![(range, 0)], options, mode, deadline, |_, _, page| found = Some(page)).await?;
         self.settle(mode, deadline).await?;
         Ok(found.expect("each span gets a page"))
     }
@@ -245,9 +253,9 @@ impl Reader {
     /// must be all keys or all ranges. The application must not get the pages until [`Reader::settle`] has succeeded.
     pub(super) async fn fetch(
         &self,
-        mut wanted: Vec<Wanted>,
-        how: &Reads,
-        mode: Mode,
+        mut wanted: Vec<WantedSpan>,
+        options: &Reads,
+        mode: ReadMode,
         deadline: Nanos,
         mut take: impl FnMut(usize, Route, Page),
     ) -> Result<(), TransactError> {
@@ -259,48 +267,52 @@ impl Reader {
         while !wanted.is_empty() {
             // Sorting makes the keys of each shard adjacent, so that `send` can take them off the end.
             wanted.sort_unstable();
-            let send = || self.send(&mut wanted, keys_max, how, mode, deadline);
+            let send = || self.send(&mut wanted, keys_max, options, mode, deadline);
             let sent = Vec::from_iter(std::iter::from_fn(send).take(requests_max));
-            let count = sent.len();
-            let mut pauses = sent.is_empty();
+            let request_count = sent.len();
+            let mut needs_backoff = sent.is_empty();
             // Nothing could be sent if the routing table has no entry for the last span.
-            if let Some((in_gap, _)) = wanted.last().filter(|_| pauses) {
-                port.look_up(position(in_gap, how.reverse), deadline)
-                    .await
-                    .outcome()
-                    .map_err(read_failure)?;
+            if sent.is_empty()
+                && let Some((in_gap, _)) = wanted.last()
+            {
+                let lookup = port.look_up(position(in_gap, options.reverse), deadline);
+                lookup.await.outcome().map_err(read_failure)?;
             }
 
-            for Sent { route, wanted: mut asked, at, reply } in sent {
+            for SentRead { route, wanted: mut requested, sent_at, reply } in sent {
                 let pages = match reply.await.of_leader() {
                     // The leader is checking that this client is alive. The repeated request keeps its ticket.
                     Ok(LeaderReply::AskAgain) => Vec::new(),
                     Ok(reply) => {
                         // A node that responds in the format of release 0.3 reads only one key per request.
-                        keys_max = if let LeaderReply::Page(_) = reply { 1 } else { keys_max };
-                        self.accept(reply, route, &asked, at, how.reverse, mode)
+                        if let LeaderReply::Page(_) = reply {
+                            keys_max = 1;
+                        }
+                        self.accept(reply, route, &requested, sent_at, options.reverse, mode)
                             .ok_or_else(|| read_failure(Reply::MISFIT))?
                     }
+                    // A node rejects reads while large responses pile up, and those may be this read's own.
+                    Err(Reply::Refused(Refusal::Busy(_))) if request_count > 1 => {
+                        requests_max = request_count / 2;
+                        needs_backoff = true;
+                        Vec::new()
+                    }
                     Err(failure) => {
-                        match failure {
-                            // A node rejects reads while large responses pile up, and those may be this read's own.
-                            Reply::Refused(Refusal::Busy(_)) if count > 1 => requests_max = count / 2,
-                            _ => port
-                                .refresh_route(&position(&asked[0].0, how.reverse), failure, deadline)
-                                .map_err(read_failure)?,
-                        }
-                        pauses = true;
+                        let (first_span, _) = &requested[0];
+                        port.refresh_route(&position(first_span, options.reverse), failure, deadline)
+                            .map_err(read_failure)?;
+                        needs_backoff = true;
                         Vec::new()
                     }
                 };
                 // A response may cover only the first of the spans. The rest are requested again.
-                for ((_, at), page) in asked.drain(..pages.len()).zip(pages) {
+                for ((_, at), page) in requested.drain(..pages.len()).zip(pages) {
                     take(at, route, page);
                 }
-                wanted.append(&mut asked);
+                wanted.append(&mut requested);
             }
 
-            if pauses {
+            if needs_backoff {
                 backoff.wait(port, deadline).await.map_err(read_failure)?;
             }
         }
@@ -311,50 +323,53 @@ impl Reader {
     /// `None` if `wanted` is empty, or if the routing table does not know the shard of the last span.
     fn send(
         &self,
-        wanted: &mut Vec<Wanted>,
+        wanted: &mut Vec<WantedSpan>,
         keys_max: usize,
-        how: &Reads,
-        mode: Mode,
+        options: &Reads,
+        mode: ReadMode,
         deadline: Nanos,
-    ) -> Option<Sent> {
+    ) -> Option<SentRead> {
         let port = &*self.caller.port;
         let (last, _) = wanted.last()?;
         let map = port.routing_table().map();
-        let shard = shard_of(&map, last, how.reverse).filter(|it| it.epoch.range > 0)?;
-        // A count of 0 means a range that extends beyond the shard. It is sent alone, clipped to the shard.
-        let count =
+        let shard = shard_of(&map, last, options.reverse).filter(|shard| shard.epoch.range > 0)?;
+        let in_shard =
             wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
+        // A range that extends beyond the shard is sent alone, clipped to the shard.
+        let needs_clipping = in_shard == 0;
         let route = shard.route();
-        let left = wanted.len() - count.max(1);
-        let wanted = if left == 0 { std::mem::take(wanted) } else { wanted.split_off(left) };
+        let unsent = wanted.len() - in_shard.max(1);
+        let wanted = if unsent == 0 { std::mem::take(wanted) } else { wanted.split_off(unsent) };
 
-        let mut reads = how.clone();
+        let mut reads = options.clone();
         let mut state = self.state.lock();
-        if mode == Mode::ForUpdate {
+        if mode == ReadMode::ForUpdate {
             state.queue_position.join(port);
         }
-        if mode != Mode::Unchecked {
+        if mode != ReadMode::Unchecked {
             reads.reader = Some(self.id);
             reads.ticket = state.queue_position.ticket_for(route);
         }
         reads.begins_retry = std::mem::take(&mut state.queue_position.is_uncounted_retry);
         reads.spans = Vec::from_iter(wanted.iter().map(|(span, _)| {
-            let access =
-                if mode == Mode::ForUpdate { Access::Write } else { state.queue_position.access_to(span) };
-            let own = || span.clip(&shard.range).expect("the shard contains the range's first key").into();
-            (if count > 0 { span.clone() } else { own() }, access)
+            let access = if mode == ReadMode::ForUpdate {
+                Access::Write
+            } else {
+                state.queue_position.access_to(span)
+            };
+            if !needs_clipping {
+                return (span.clone(), access);
+            }
+            let clipped = span.clip(&shard.range).expect("the shard contains the range's first key");
+            (clipped.into(), access)
         }));
 
         // The time must be taken before the request leaves, because the result counts as valid until then.
-        let at = state.read_validator.tick(port.now());
+        let sent_at = state.read_validator.tick(port.now());
         drop(state);
         self.maybe_renew();
-        Some(Sent {
-            route,
-            wanted,
-            at,
-            reply: port.ask_leader(route, LeaderRequest::ReadMany(reads.into()), deadline),
-        })
+        let reply = port.ask_leader(route, LeaderRequest::ReadMany(reads.into()), deadline);
+        Some(SentRead { route, wanted, sent_at, reply })
     }
 
     /// Checks a response and records its pages. Returns `None` if they do not match the request.
@@ -362,38 +377,45 @@ impl Reader {
         &self,
         reply: LeaderReply,
         route: Route,
-        asked: &[Wanted],
+        requested: &[WantedSpan],
         sent_at: Nanos,
         reverse: bool,
-        mode: Mode,
+        mode: ReadMode,
     ) -> Option<Vec<Page>> {
         let port = &*self.caller.port;
         let mut state = self.state.lock();
         // Only a leader that supports claims responds with `Pages`.
-        state.queue_position.has_line = matches!(reply, LeaderReply::Pages(_));
-        let Pages { pages, age_ns, highest_ticket, claimed } = match reply {
+        state.queue_position.leader_supports_claims = matches!(reply, LeaderReply::Pages(_));
+        let Pages { pages, mut age_ns, highest_ticket, claimed } = match reply {
             LeaderReply::Pages(found) => found,
             LeaderReply::Page(page) => Pages::undated(vec![page]),
             _ => return None,
         };
 
-        let all_fit = pages.iter().zip(asked).all(|(page, (span, _))| begins(page, span, reverse));
-        let first = pages.first().filter(|_| all_fit && pages.len() <= asked.len())?;
+        let all_fit =
+            pages.iter().zip(requested).all(|(page, (span, _))| covers_start_of(page, span, reverse));
+        if !all_fit || pages.len() > requested.len() {
+            return None;
+        }
+        let first = pages.first()?;
 
-        port.hear_of_ticket(highest_ticket);
-        if mode == Mode::Unchecked {
+        port.observe_ticket(highest_ticket);
+        if mode == ReadMode::Unchecked {
             return Some(pages);
         }
 
         // All pages of one response were read from one state and under one lock.
         let lock = (route, first.lock);
-        let age_ns =
-            if mode == Mode::Reread && Bug::RereadKeepsStart.is_planted() { Nanos::MAX } else { age_ns };
+        if_planted!(Bug::RereadKeepsStart if mode == ReadMode::Reread => age_ns = Nanos::MAX);
         state.read_validator.add(lock, &first.covered, sent_at, age_ns, port.now());
         if let Some(page) = claimed.and_then(|at| pages.get(usize::from(at))) {
             state.claimed.get_or_insert_with(|| page.covered.clone());
         }
-        for page in pages.iter().filter(|_| mode != Mode::Reread) {
+        // `reread` compares its pages with the earlier ones first, and updates the read set itself.
+        if mode == ReadMode::Reread {
+            return Some(pages);
+        }
+        for page in &pages {
             if let Err(conflict) = state.reads.add_page(page, lock) {
                 state.on_conflict(conflict);
             }
@@ -409,21 +431,22 @@ impl Reader {
     ) -> Result<(), TransactError> {
         self.state.lock().read_validator.require_valid_at(self.caller.port.now());
         let wanted = keys.into_iter().map(Span::Key).zip(0..).collect();
-        let how = Reads { is_keys_only: true, ..Reads::default() };
-        self.fetch(wanted, &how, Mode::Checked, deadline, |_, _, _| {}).await?;
-        self.settle(Mode::Checked, deadline).await
+        let options = Reads { is_keys_only: true, ..Reads::default() };
+        self.fetch(wanted, &options, ReadMode::Checked, deadline, |_, _, _| {}).await?;
+        self.settle(ReadMode::Checked, deadline).await
     }
 
     /// Waits until all reads so far are known to be consistent. Unless locks are lost, that takes at most two rounds:
     /// one that was already in flight, and one that starts after it.
-    async fn settle(self: &Arc<Self>, mode: Mode, deadline: Nanos) -> Result<(), TransactError> {
-        if mode == Mode::Unchecked {
+    async fn settle(self: &Arc<Self>, mode: ReadMode, deadline: Nanos) -> Result<(), TransactError> {
+        debug_assert!(mode != ReadMode::Reread, "a repeated read would wait for the round that runs it");
+        if mode == ReadMode::Unchecked {
             return Ok(());
         }
         let mut tick = None;
         loop {
-            let (round, begun) = {
-                let State { read_validator, round, conflict, .. } = &mut *self.state.lock();
+            let (round, started) = {
+                let ReadState { read_validator, round, conflict, .. } = &mut *self.state.lock();
                 if conflict.is_some() {
                     return Err(TransactError::Conflict);
                 }
@@ -433,19 +456,25 @@ impl Reader {
                 if read_validator.is_settled(tick) {
                     return Ok(());
                 }
-                let begun = round.is_none().then(|| read_validator.begin_round(self.caller.port.now()));
-                (round.get_or_insert_default().clone(), begun)
+                // Join the round in flight if there is one, and otherwise start one.
+                let started = round.is_none().then(|| read_validator.begin_round(self.caller.port.now()));
+                (round.get_or_insert_default().clone(), started)
             };
-            if let Some((began, locks)) = begun {
-                let this = self.clone();
-                spawn(async move {
-                    let result = this.validate(began, locks, deadline).await;
-                    let round = this.state.lock().round.take().expect("only a round's own task ends it");
-                    round.keep(result);
-                });
+            if let Some((began, locks)) = started {
+                self.spawn_round(began, locks, deadline);
             }
             round.wait().await.clone()?;
         }
+    }
+
+    /// Runs a validation round in its own task, and passes the result to the reads that wait for it.
+    fn spawn_round(self: &Arc<Self>, began: Nanos, locks: Vec<LockId>, deadline: Nanos) {
+        let this = self.clone();
+        spawn(async move {
+            let result = this.validate(began, locks, deadline).await;
+            let round = this.state.lock().round.take().expect("only a round's own task ends it");
+            round.fulfill(result);
+        });
     }
 
     /// Runs one validation round, and repeats the reads whose locks are gone.
@@ -463,13 +492,14 @@ impl Reader {
     ) -> Result<Vec<LockId>, TransactError> {
         let port = &*self.caller.port;
         let reader = self.id;
-        let ask = |id @ (route, lock)| {
+        let send_validate = |id @ (route, lock)| {
             (id, port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
         };
         // No leader can confirm the reads from views, so they are repeated like those whose lock is gone.
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
-        lost.retain(|_| !Bug::UnlockedReadValidated.is_planted());
-        for (id, reply) in Vec::from_iter(locks.into_iter().map(ask)) {
+        if_planted!(Bug::UnlockedReadValidated if !lost.is_empty() => lost.clear());
+        let in_flight = Vec::from_iter(locks.into_iter().map(send_validate));
+        for (id, reply) in in_flight {
             match reply.await.of_leader() {
                 Ok(LeaderReply::Done) => {}
                 Ok(LeaderReply::Broken { .. }) => lost.push(id),
@@ -528,15 +558,15 @@ fn shard_of<'a>(map: &'a ShardMap, span: &Span, reverse: bool) -> Option<&'a Des
 
 /// Whether a page covers the beginning of the requested span, and contains only rows that it covers. Without this
 /// check, a faulty node could make a scan skip rows or never end.
-fn begins(Page { covered, rows, .. }: &Page, asked: &Span, reverse: bool) -> bool {
-    let fits = match (covered, asked) {
+fn covers_start_of(Page { covered, rows, .. }: &Page, requested: &Span, reverse: bool) -> bool {
+    let fits = match (covered, requested) {
         (Span::Range(start, end), Span::Range(first, last)) => {
             // A span overlaps itself only if it is not empty.
-            covered.overlaps(covered)
-                && covered.lies_in(&asked.to_range())
-                && if reverse { end == last } else { start == first }
+            let has_keys = covered.overlaps(covered);
+            let starts_at_edge = if reverse { end == last } else { start == first };
+            has_keys && starts_at_edge && covered.lies_in(&requested.to_range())
         }
-        _ => covered == asked,
+        _ => covered == requested,
     };
     fits && rows.iter().all(|(key, ..)| covered.overlaps(&Span::Key(key)))
 }

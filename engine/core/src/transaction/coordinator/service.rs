@@ -52,7 +52,7 @@ impl Service {
         self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && self.coordinator.is_upgraded()
     }
 
-    fn look_for_upgrade(&self) {
+    fn refresh_cluster_version(&self) {
         if self.coordinator.cluster_version() < ClusterVersion::NEWEST {
             self.coordinator.on_cluster_version(self.cluster_state.cluster_version());
         }
@@ -60,7 +60,7 @@ impl Service {
 
     /// Starts the recoveries that a core's leaders have requested.
     pub fn recover(&self, recoveries: Vec<Recovery>) {
-        self.look_for_upgrade();
+        self.refresh_cluster_version();
         self.coordinator.resolver.recover(recoveries);
     }
 
@@ -72,7 +72,7 @@ impl Service {
     }
 
     pub async fn serve(&self, op: Op, deadline: Nanos) -> Outcome {
-        self.look_for_upgrade();
+        self.refresh_cluster_version();
         if !self.is_enabled.load(Relaxed) {
             Box::pin(self.await_enabled(deadline)).await?;
         }
@@ -87,7 +87,7 @@ impl Service {
 
     /// Whether the cluster is already known to support mutations. If not, [`Service::check_mutations`] finds out.
     pub fn allows_mutations(&self) -> bool {
-        self.look_for_upgrade();
+        self.refresh_cluster_version();
         self.coordinator.cluster_version().has(ClusterFeature::Mutations)
     }
 
@@ -104,13 +104,16 @@ impl Service {
     pub async fn check_mutations(&self, deadline: Nanos) -> Outcome<()> {
         // This waits for a new cluster to get its version. Finishing the upgrade also enables transactions, so the
         // same error applies if they are disabled.
-        let is_enabled = self.is_enabled.load(Relaxed)
-            || match self.await_enabled(deadline).await {
-                Ok(()) => true,
-                Err(Reply::Refused(Refusal::Disabled { .. })) => false,
+        if !self.is_enabled.load(Relaxed) {
+            match self.await_enabled(deadline).await {
+                Ok(()) => {}
+                Err(Reply::Refused(Refusal::Disabled { .. })) => {
+                    return Err(disabled(NEEDS_VERSION_0_5.into()));
+                }
                 Err(failure) => return Err(failure),
-            };
-        if !is_enabled || !self.learn_of(ClusterFeature::Mutations, deadline).await {
+            }
+        }
+        if !self.cluster_has(ClusterFeature::Mutations, deadline).await {
             return Err(disabled(NEEDS_VERSION_0_5.into()));
         }
         Ok(())
@@ -118,8 +121,8 @@ impl Service {
 
     /// Returns whether the cluster has a feature. The node's copy of the registry may be behind, so the placement
     /// driver is asked before the answer is no.
-    async fn learn_of(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
-        self.look_for_upgrade();
+    async fn cluster_has(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
+        self.refresh_cluster_version();
         if !self.coordinator.cluster_version().has(feature) {
             let reply = self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta();
             if let Ok(MetaReply::Status(status)) = reply {
@@ -146,16 +149,16 @@ impl Service {
                     break;
                 }
                 Ok(_) => return Err(Reply::MISFIT),
-                Err(ControlError::Refused(why)) if state() == Some(Transactions::Off) => {
-                    return Err(disabled(why));
+                Err(ControlError::Refused(reason)) if state() == Some(Transactions::Off) => {
+                    return Err(disabled(reason));
                 }
-                Err(ControlError::Refused(why)) => disabled(why),
+                Err(ControlError::Refused(reason)) => disabled(reason),
                 unavailable @ Err(ControlError::Unavailable(_)) => return Err(unavailable.into()),
                 Err(_) => Reply::Refused(Refusal::DeadlinePassed),
             };
             backoff.wait(&*self.cores, deadline).await.map_err(|_| failure)?;
         }
-        self.look_for_upgrade();
+        self.refresh_cluster_version();
         self.is_enabled.store(true, Relaxed);
         Ok(())
     }
@@ -192,10 +195,10 @@ mod tests {
             ready(Reply::Done)
         }
         fn routing_table(&self) -> &RoutingTable {
-            unreachable!("no shard is asked")
+            unreachable!("the test sends no request to a shard")
         }
         fn look_up(&self, _: Position, _: Nanos) -> Wait {
-            unreachable!("no shard is asked")
+            unreachable!("the test sends no request to a shard")
         }
         fn send(&self, op: Op, _: Nanos) -> Wait {
             ready(match op {
@@ -209,7 +212,7 @@ mod tests {
 
     /// `sim --transactions --seed 4` found this.
     #[test]
-    fn a_new_cluster_has_all_features_even_if_its_placement_driver_dies_after_enabling_transactions() {
+    fn new_cluster_allows_mutations_even_if_placement_driver_dies_after_enabling_transactions() {
         let setup = ClusterStateSetup {
             cluster: 1,
             founding: Founding {

@@ -14,31 +14,31 @@
 //! therefore moves forward, and the next round confirms its other reads for the new point.
 
 use super::conflict::Conflict;
-use super::read_set::Summary;
+use super::read_set::ReadSummary;
 use super::read_validator::LockId;
-use super::reader::{Mode, Reader};
+use super::reader::{ReadMode, Reader};
 use crate::error::TransactError;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Page, Reads, Span};
 
 /// The progress of repeating one read.
-struct Repeated {
+struct RepeatedRead {
     span: Span,
-    expected: Summary,
+    expected: ReadSummary,
     /// The pages so far, and the summary of all of them.
-    pieces: Vec<(Span, Summary, LockId)>,
-    found: Summary,
+    pieces: Vec<(Span, ReadSummary, LockId)>,
+    found: ReadSummary,
     /// The part of the span that has yet to be read.
     rest: Option<Span>,
 }
 
-impl Repeated {
-    fn new((span, expected): (Span, Summary)) -> Self {
-        Self { rest: Some(span.clone()), span, expected, pieces: Vec::new(), found: Summary::default() }
+impl RepeatedRead {
+    fn new((span, expected): (Span, ReadSummary)) -> Self {
+        Self { rest: Some(span.clone()), span, expected, pieces: Vec::new(), found: ReadSummary::default() }
     }
 
     fn add(&mut self, page: &Page, lock: LockId) {
-        let summary = Summary::of(page);
+        let summary = ReadSummary::of(page);
         // A row that came from a decided part has got its version by now.
         if self.expected.has_value_of(page) {
             self.expected = summary.clone();
@@ -57,7 +57,8 @@ impl Repeated {
     /// Whether the pages so far prove a change.
     fn has_changed(&self) -> bool {
         let has_too_much = self.found.rows > self.expected.rows || self.found.newest > self.expected.newest;
-        has_too_much || self.rest.is_none() && self.found != self.expected
+        let is_complete = self.rest.is_none();
+        has_too_much || (is_complete && self.found != self.expected)
     }
 }
 
@@ -72,7 +73,7 @@ pub(super) async fn reread(
         // A response that was in flight during the round may add another read under a lost lock.
         let reads = {
             let mut state = reader.state.lock();
-            let reads = state.reads.under(&lost);
+            let reads = state.reads.under_locks(&lost);
             if reads.is_empty() {
                 state.read_validator.forget_lost(&lost);
                 return Ok(());
@@ -80,7 +81,7 @@ pub(super) async fn reread(
             reads
         };
         let (keys, ranges) =
-            reads.into_iter().map(Repeated::new).partition(|it| matches!(it.span, Span::Key(_)));
+            reads.into_iter().map(RepeatedRead::new).partition(|read| matches!(read.span, Span::Key(_)));
         repeat(reader, keys, &mut lost, deadline).await?;
         repeat(reader, ranges, &mut lost, deadline).await?;
     }
@@ -99,21 +100,21 @@ pub(super) async fn reread_scans(reader: &Reader, deadline: Nanos) -> bool {
 /// Repeats reads that are all of keys or all of ranges. Each iteration fetches the next page of every one.
 async fn repeat(
     reader: &Reader,
-    mut reads: Vec<Repeated>,
+    mut reads: Vec<RepeatedRead>,
     lost: &mut Vec<LockId>,
     deadline: Nanos,
 ) -> Result<(), TransactError> {
-    let how =
+    let options =
         Reads { is_keys_only: reads.iter().all(|read| read.expected.value.is_none()), ..Reads::default() };
     while !reads.is_empty() {
         let wanted = reads.iter().filter_map(|read| read.rest.clone()).zip(0..).collect();
         let take = |at: usize, route, page: Page| {
             let lock = (route, page.lock);
             // The lock still exists if the round has only failed to reach its leader.
-            lost.retain(|it| *it != lock);
+            lost.retain(|lost_lock| *lost_lock != lock);
             reads[at].add(&page, lock);
         };
-        reader.fetch(wanted, &how, Mode::Reread, deadline, take).await?;
+        reader.fetch(wanted, &options, ReadMode::Reread, deadline, take).await?;
 
         let mut state = reader.state.lock();
         if let Some(changed) = reads.iter().find(|read| read.has_changed()) {

@@ -30,10 +30,10 @@ use floe_shard::{LeaderReply, Refusal, UnknownReason};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-const UNANSWERED: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
+const NO_RESPONSE: WriteError = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
 
 /// How often a commit is sent again. One repetition is enough unless the shards change again in the meantime.
-const REPEATS_MAX: u32 = 3;
+const RESENDS_MAX: u32 = 3;
 
 impl Transaction {
     /// Atomically applies the buffered writes, provided that everything the transaction has read is still valid.
@@ -89,23 +89,32 @@ impl Transaction {
     fn take_writes(&self, commits: bool) -> ControlFlow<Result<(), TransactError>, (Part, SmallBytes)> {
         let mut state = self.shared.state.lock();
         // A repeated commit returns the first outcome, but must not report success for writes made after the end.
-        let known = state.outcome.clone().filter(|it| it.is_err() || !state.has_lost_write);
-        if let Some(outcome) = known {
-            return ControlFlow::Break(outcome);
+        if let Some(outcome) = &state.outcome
+            && (outcome.is_err() || !state.has_lost_write)
+        {
+            return ControlFlow::Break(outcome.clone());
         }
-        if let Err(failure) = state.check_goes_on() {
+        if let Err(failure) = state.check_can_continue() {
             // The caller is told that nothing was written, so a clone must not be able to roll back and commit.
             return ControlFlow::Break(Err(state.fail(failure)));
         }
 
-        state.outcome = commits.then_some(Ok(()));
+        debug_assert!(
+            state.outcome.is_none(),
+            "a transaction commits only once, but has {:?}",
+            state.outcome
+        );
         state.has_ended = true;
+        if !commits {
+            return ControlFlow::Break(Ok(()));
+        }
         // A read-only transaction needs no commit, because each read was validated before it was returned.
-        let Some(primary) = state.writes.primary().filter(|_| commits) else {
+        let Some(primary) = state.writes.primary() else {
+            state.outcome = Some(Ok(()));
             return ControlFlow::Break(Ok(()));
         };
         // If the future is dropped during the commit, clones continue to see this unknown outcome.
-        state.outcome = Some(Err(UNANSWERED.into()));
+        state.outcome = Some(Err(NO_RESPONSE.into()));
         let batch = Part { checks: state.writes.required().to_vec(), changes: state.writes.changes() };
         ControlFlow::Continue((batch, primary))
     }
@@ -115,33 +124,34 @@ impl Transaction {
         let reader = &*self.shared.reader;
         let deadline = self.deadline();
         // `transact` runs its closure again instead.
-        let mut repeats_left = if self.shared.is_managed { 0 } else { REPEATS_MAX };
+        let mut resends_left = if self.shared.is_managed { 0 } else { RESENDS_MAX };
         // The number of the last failure that was validated. It also stands for those before it, which ends the loop.
         let mut confirmed = None;
         loop {
-            let required = writes.checks.len();
-            let (mut transact, line) = self.prepare(writes, primary.clone())?;
-            let reply = Reply::from(reader.caller.commit(&mut transact, Some(line), deadline).await);
+            let required_count = writes.checks.len();
+            let (mut transact, queue_entry) = self.build_request(writes, primary.clone())?;
+            let reply = Reply::from(reader.caller.commit(&mut transact, Some(queue_entry), deadline).await);
             let batch = &transact.batch;
             let table = self.port().routing_table();
             reader.state.lock().queue_position.on_commit(batch, reply.is_written(), &table.map());
 
-            let (reads, required) = batch.checks.split_at(batch.checks.len() - required);
+            let (reads, required) = batch.checks.split_at(batch.checks.len() - required_count);
+            // The conditions that follow the reads are required versions, additions and mutations.
             let failure = match reply {
                 Reply::ConditionFailed { condition } => (condition as usize).checked_sub(reads.len()),
                 _ => None,
             };
-            let repeats = if let Some(number) = failure {
+            let must_resend = if let Some(number) = failure {
                 let needs_confirming = !reads.is_empty() && confirmed < failure;
                 confirmed = confirmed.max(failure);
                 needs_confirming && Box::pin(self.revalidate_for(number, deadline)).await?
-            } else if repeats_left > 0 && rejects_range(&reply, reads) {
-                repeats_left -= 1;
+            } else if resends_left > 0 && rejects_range(&reply, reads) {
+                resends_left -= 1;
                 Box::pin(reread_scans(reader, deadline)).await
             } else {
                 false
             };
-            if !repeats {
+            if !must_resend {
                 return self.outcome_of(reply, batch, reads);
             }
             writes = Part { checks: required.to_vec(), changes: batch.changes.clone() };
@@ -157,45 +167,50 @@ impl Transaction {
     }
 
     /// Adds the reads to the batch as conditions, and checks it against the limits.
-    fn prepare(&self, mut batch: Part, primary: SmallBytes) -> Result<(Arc<Transact>, Line), TransactError> {
-        let Reader { caller, state: reading, .. } = &*self.shared.reader;
-        let mut reading = reading.lock();
+    fn build_request(
+        &self,
+        mut batch: Part,
+        primary: SmallBytes,
+    ) -> Result<(Arc<Transact>, Line), TransactError> {
+        let Reader { caller, state: read_state, .. } = &*self.shared.reader;
+        let mut read_state = read_state.lock();
         // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing
         // and aborting its parts.
         if self.shared.is_managed
-            && !reading.queue_position.is_in_line()
-            && let Some(conflict) = reading.expected_conflict()
+            && !read_state.queue_position.has_ticket()
+            && let Some(conflict) = read_state.expected_conflict()
         {
-            return Err(reading.on_conflict(conflict));
+            return Err(read_state.on_conflict(conflict));
         }
         // The reads come first, so that a row that was both read and required causes a retry if it has changed.
-        let mut checks = reading.reads.checks(caller.rechecked_rows_max);
+        let mut checks = read_state.reads.checks(caller.rechecked_rows_max);
         checks.append(&mut batch.checks);
         batch.checks = checks;
-        let line = reading.queue_position.line(&batch, self.port());
-        Ok((checked(batch, Some(primary)).map_err(TransactError::of_limit)?, line))
+        let queue_entry = read_state.queue_position.queue_entry(&batch, self.port());
+        Ok((checked(batch, Some(primary)).map_err(TransactError::of_limit)?, queue_entry))
     }
 
     /// Converts the final response to the commit of `batch`, whose first conditions are `reads`.
     fn outcome_of(&self, reply: Reply, batch: &Part, reads: &[Check]) -> Result<(), TransactError> {
-        let Reader { caller, state: reading, .. } = &*self.shared.reader;
+        let Reader { caller, state: read_state, .. } = &*self.shared.reader;
         let writes = &self.shared.state.lock().writes;
-        let mut reading = reading.lock();
+        let mut read_state = read_state.lock();
         if let Some(version) = reply.version() {
             writes.on_committed(version);
         }
 
         match reply {
-            Reply::Leader(lost) if let LeaderReply::Broken { read } = *lost => {
-                let span = read.and_then(|at| batch.checks.get(at as usize)).map(|it| it.span().cloned());
-                Err(reading.on_conflict(Conflict::overtaken(span.as_ref())))
+            Reply::Leader(leader_reply) if let LeaderReply::Broken { read } = *leader_reply => {
+                let span =
+                    read.and_then(|at| batch.checks.get(at as usize)).map(|check| check.span().cloned());
+                Err(read_state.on_conflict(Conflict::overtaken(span.as_ref())))
             }
             Reply::ConditionFailed { condition } => Err(match reads.get(condition as usize) {
-                Some(read) => reading.on_conflict(Conflict::changed(&read.span().cloned())),
+                Some(read) => read_state.on_conflict(Conflict::changed(&read.span().cloned())),
                 // This is not a conflict, because a retry would fail in the same way.
                 None => writes
                     .failure_of(condition as usize - reads.len())
-                    .unwrap_or_else(|| reading.on_conflict(Conflict::overtaken(None))),
+                    .unwrap_or_else(|| read_state.on_conflict(Conflict::overtaken(None))),
             }),
             Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() && !batch.is_of_0_5() => {
                 let rows = caller.rechecked_rows_max;
@@ -206,13 +221,16 @@ impl Transaction {
             Reply::Refused(Refusal::BadCommand { reason }) if batch.size() > LOCKED_PART_BYTES_MAX => {
                 Err(TransactError::TooLarge(reason))
             }
-            reply => Ok(commit_outcome(reply)
-                .map(|_| reading.read_validator.forget_locks(|key| writes.hides(key)))?),
+            reply => {
+                let _committed = commit_outcome(reply)?;
+                read_state.read_validator.forget_locks(|key| writes.hides(key));
+                Ok(())
+            }
         }
     }
 
     pub(super) fn end_blocking(&self, commits: bool) -> Result<(), TransactError> {
-        block_on(self.end(commits), self.deadline()).unwrap_or(Err(UNANSWERED.into()))
+        block_on(self.end(commits), self.deadline()).unwrap_or(Err(NO_RESPONSE.into()))
     }
 }
 
@@ -220,7 +238,7 @@ impl Transaction {
 fn rejects_range(reply: &Reply, reads: &[Check]) -> bool {
     let at = match reply {
         Reply::ConditionFailed { condition } => Some(*condition),
-        Reply::Leader(lost) if let LeaderReply::Broken { read } = **lost => read,
+        Reply::Leader(leader_reply) if let LeaderReply::Broken { read } = **leader_reply => read,
         _ => None,
     };
     at.and_then(|at| reads.get(at as usize)).is_some_and(|read| matches!(read.span(), Span::Range(..)))

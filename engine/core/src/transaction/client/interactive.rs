@@ -3,16 +3,17 @@
 //! A transaction reads one consistent state through its `Reader`, and buffers its writes in a `WriteSet`. Its other
 //! methods are in `writes.rs`, `appends.rs`, `scan.rs`, `commit.rs` and `retry.rs`.
 
+use super::Caller;
 use super::conflict::Conflict;
 use super::queue_position::QueuePosition;
-use super::reader::{Mode, Reader};
+use super::reader::{ReadMode, Reader};
 use super::views::Views;
+use super::write_set::WriteSet;
 use crate::error::{ReadError, TransactError, WriteError};
 use crate::routing::port::Port;
 use crate::routing::task::block_on;
 use crate::scan_options::ScanOptions;
-use crate::transaction::Caller;
-use crate::transaction::write_set::WriteSet;
+
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Access, Page, Reads, SmallBytes, Span};
@@ -34,12 +35,12 @@ use std::sync::Arc;
 /// Clones refer to the same transaction. Dropping the last clone aborts it without blocking.
 #[derive(Clone)]
 pub struct Transaction {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedTransaction>,
     /// The read mode of this handle. Other handles of the same transaction may differ.
-    mode: Mode,
+    mode: ReadMode,
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedTransaction {
     pub(super) reader: Arc<Reader>,
     /// If set, the transaction reads this snapshot instead of asking the leaders, and cannot write.
     pub(super) snapshot: Option<Arc<Views>>,
@@ -47,11 +48,11 @@ pub(super) struct Shared {
     pub(super) is_managed: bool,
     /// Why the previous attempt of `Client::transact` failed.
     pub(super) previous_conflict: Option<Conflict>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<WriteState>,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct WriteState {
     pub(super) writes: WriteSet,
     /// The error that all further calls return. Unlike a rejected write, it cannot be rolled back.
     failure: Option<TransactError>,
@@ -62,7 +63,7 @@ pub(super) struct State {
     pub(super) has_lost_write: bool,
 }
 
-impl State {
+impl WriteState {
     pub(super) fn has_conflicted(&self) -> bool {
         self.failure == Some(TransactError::Conflict) || self.outcome == Some(Err(TransactError::Conflict))
     }
@@ -73,7 +74,7 @@ impl State {
     }
 
     /// Fails if the transaction has failed, has ended, or has a rejected write that was not rolled back.
-    pub(super) fn check_goes_on(&self) -> Result<(), TransactError> {
+    pub(super) fn check_can_continue(&self) -> Result<(), TransactError> {
         self.check_is_open()?;
         self.writes.rejection().cloned().map_or(Ok(()), Err)
     }
@@ -104,7 +105,10 @@ impl Caller {
 
     /// Begins a read-only transaction on a snapshot.
     pub fn begin_in(self, snapshot: Arc<Views>) -> Transaction {
-        Transaction::new(Shared { snapshot: Some(snapshot), ..self.shared(QueuePosition::default()) })
+        Transaction::new(SharedTransaction {
+            snapshot: Some(snapshot),
+            ..self.shared(QueuePosition::default())
+        })
     }
 
     /// Begins an attempt of `Client::transact`.
@@ -113,11 +117,11 @@ impl Caller {
         position: QueuePosition,
         previous_conflict: Option<Conflict>,
     ) -> Transaction {
-        Transaction::new(Shared { is_managed: true, previous_conflict, ..self.shared(position) })
+        Transaction::new(SharedTransaction { is_managed: true, previous_conflict, ..self.shared(position) })
     }
 
-    fn shared(self, queue_position: QueuePosition) -> Shared {
-        Shared {
+    fn shared(self, queue_position: QueuePosition) -> SharedTransaction {
+        SharedTransaction {
             reader: Reader::new(self, queue_position),
             snapshot: None,
             is_managed: false,
@@ -128,8 +132,8 @@ impl Caller {
 }
 
 impl Transaction {
-    fn new(shared: Shared) -> Self {
-        Self { shared: Arc::new(shared), mode: Mode::Checked }
+    fn new(shared: SharedTransaction) -> Self {
+        Self { shared: Arc::new(shared), mode: ReadMode::Checked }
     }
 
     /// Reads the value of a key. Gets that are awaited together share one request per shard.
@@ -139,7 +143,10 @@ impl Transaction {
     /// calls on this transaction then fail too. See [`TransactError`] for the other errors.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
         let key = checked_key(key.as_ref()).map_err(ReadError::from)?;
-        if self.mode != Mode::Checked || self.shared.snapshot.is_some() || self.state()?.writes.hides(&key) {
+        if self.mode != ReadMode::Checked
+            || self.shared.snapshot.is_some()
+            || self.state()?.writes.hides(&key)
+        {
             return Ok(Box::pin(self.get_many([key])).await?.remove(0));
         }
         let stored = self.fail_on_conflict(self.shared.reader.get(key.clone(), self.deadline()).await)?;
@@ -170,8 +177,10 @@ impl Transaction {
         };
 
         let writes = &self.state()?.writes;
-        let version =
-            stored.as_ref().filter(|_| !writes.has_written(&key)).map_or(0, |(_, version, _)| *version);
+        let version = match &stored {
+            Some((_, version, _)) if !writes.has_written(&key) => *version,
+            _ => 0,
+        };
         let value = writes.value_of(&key, stored.map(|(.., value)| value))?;
         Ok(value.map(|value| Versioned { version, value: value.to_bytes() }))
     }
@@ -204,31 +213,34 @@ impl Transaction {
         // read, so they do not become conditions of the commit.
         let keys = keys.map_err(ReadError::from)?;
         let mut values = Vec::new();
-        let mut unknown = Vec::new();
+        let mut to_read = Vec::new();
         {
             let writes = &self.state()?.writes;
             for key in keys {
-                match writes.hides(&key) {
-                    true => values.push(writes.value_of(&key, None)?),
-                    false => (unknown.push((values.len(), key)), values.push(None)).0,
+                if writes.hides(&key) {
+                    values.push(writes.value_of(&key, None)?);
+                } else {
+                    to_read.push((values.len(), key));
+                    values.push(None);
                 }
             }
         }
 
-        let (places, keys): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
-        let stored = match &self.shared.snapshot {
-            _ if keys.is_empty() => Vec::new(),
-            Some(views) => views.get_many(self.port(), &keys, self.deadline()).await?,
-            None => {
-                self.fail_on_conflict(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?
-            }
+        let (positions, keys): (Vec<_>, Vec<_>) = to_read.into_iter().unzip();
+        let stored = if keys.is_empty() {
+            Vec::new()
+        } else if let Some(views) = &self.shared.snapshot {
+            views.get_many(self.port(), &keys, self.deadline()).await?
+        } else {
+            self.fail_on_conflict(self.shared.reader.get_many(&keys, self.mode, self.deadline()).await)?
         };
+        debug_assert_eq!(stored.len(), keys.len(), "each key must get a result");
 
         let writes = &self.state()?.writes;
-        for ((at, key), stored) in places.into_iter().zip(keys).zip(stored) {
+        for ((at, key), stored) in positions.into_iter().zip(keys).zip(stored) {
             values[at] = writes.value_of(&key, stored)?;
         }
-        Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())
+        Ok(values.into_iter().map(|value| value.map(|bytes| bytes.to_bytes())).collect())
     }
 
     /// Blocking version of [`Transaction::get_many`].
@@ -251,7 +263,7 @@ impl Transaction {
     /// # Errors
     /// The same as for [`Transaction::get`].
     pub async fn get_for_update(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, TransactError> {
-        Self { mode: Mode::ForUpdate, ..self.clone() }.get(key).await
+        Self { mode: ReadMode::ForUpdate, ..self.clone() }.get(key).await
     }
 
     /// Blocking version of [`Transaction::get_for_update`].
@@ -268,7 +280,7 @@ impl Transaction {
     /// its other reads. They do not become conditions of the commit, so they never cause a conflict.
     #[must_use]
     pub fn unchecked(&self) -> Self {
-        Self { mode: Mode::Unchecked, ..self.clone() }
+        Self { mode: ReadMode::Unchecked, ..self.clone() }
     }
 
     /// Reads a range into memory, in either direction.
@@ -297,9 +309,9 @@ impl Transaction {
     }
 
     /// Locks the state, or returns the reason why the transaction cannot continue.
-    pub(super) fn state(&self) -> Result<MutexGuard<'_, State>, TransactError> {
+    pub(super) fn state(&self) -> Result<MutexGuard<'_, WriteState>, TransactError> {
         let state = self.shared.state.lock();
-        state.check_goes_on().map(|()| state)
+        state.check_can_continue().map(|()| state)
     }
 
     pub(super) fn port(&self) -> &dyn Port {
@@ -326,7 +338,7 @@ impl Transaction {
         }
     }
 
-    pub(super) fn check_goes_on(&self) -> Result<(), TransactError> {
+    pub(super) fn check_can_continue(&self) -> Result<(), TransactError> {
         self.state().map(drop)
     }
 
@@ -334,8 +346,8 @@ impl Transaction {
     /// pages are read for update.
     pub(super) fn for_scan_of(&self, range: &Span) -> Self {
         let access = self.shared.reader.state.lock().queue_position.access_to(range);
-        let is_for_update = self.mode == Mode::Checked && access == Access::Write;
-        Self { mode: if is_for_update { Mode::ForUpdate } else { self.mode }, ..self.clone() }
+        let is_for_update = self.mode == ReadMode::Checked && access == Access::Write;
+        Self { mode: if is_for_update { ReadMode::ForUpdate } else { self.mode }, ..self.clone() }
     }
 
     /// Reads the next page of a scan. Returns the leading part of `range` that the page covers, and up to `limit`
@@ -343,38 +355,48 @@ impl Transaction {
     pub(super) async fn page(
         &self,
         range: &KeyRange,
-        how: &Reads,
+        read_options: &Reads,
         limit: usize,
         deadline: Nanos,
     ) -> Result<(KeyRange, Vec<Row>), TransactError> {
         // If the range starts with keys that the transaction has deleted, no request is needed for them.
         let piece = {
             let writes = &mut self.state()?.writes;
-            match writes.first_piece(range, how.reverse, self.mode != Mode::Unchecked) {
-                (piece, true) => return Ok((piece.clone(), writes.overlay(&piece, Vec::new(), how, limit)?)),
-                (piece, false) => Span::from(piece),
+            let (piece, is_hidden) =
+                writes.first_piece(range, read_options.reverse, self.mode != ReadMode::Unchecked);
+            if is_hidden {
+                let rows = writes.overlay(&piece, Vec::new(), read_options, limit)?;
+                return Ok((piece, rows));
             }
+            Span::from(piece)
         };
 
         // Whether a mutated row still exists may depend on its stored value.
-        let how =
-            &Reads { is_keys_only: how.is_keys_only && !self.state()?.writes.has_mutations(), ..how.clone() };
-        let page = self.stored_page(piece, how, deadline).await?;
+        let is_keys_only = read_options.is_keys_only && !self.state()?.writes.has_mutations();
+        let read_options = &Reads { is_keys_only, ..read_options.clone() };
+        let page = self.stored_page(piece, read_options, deadline).await?;
 
         let writes = &mut self.state()?.writes;
         let covered = page.covered.to_range();
-        if self.mode != Mode::Unchecked {
+        if self.mode != ReadMode::Unchecked {
             writes.on_page(&covered, &page.rows);
         }
-        let rows = writes.overlay(&covered, page.rows, how, limit)?;
+        let rows = writes.overlay(&covered, page.rows, read_options, limit)?;
         Ok((covered, rows))
     }
 
     /// Reads one key or the first page of a range, without the transaction's own writes.
-    async fn stored_page(&self, span: Span, how: &Reads, deadline: Nanos) -> Result<Page, TransactError> {
+    async fn stored_page(
+        &self,
+        span: Span,
+        read_options: &Reads,
+        deadline: Nanos,
+    ) -> Result<Page, TransactError> {
         match &self.shared.snapshot {
-            Some(views) => Ok(views.page(self.port(), &span, how, deadline)?.await?),
-            None => self.fail_on_conflict(self.shared.reader.page(span, how, self.mode, deadline).await),
+            Some(views) => Ok(views.page(self.port(), &span, read_options, deadline)?.await?),
+            None => {
+                self.fail_on_conflict(self.shared.reader.page(span, read_options, self.mode, deadline).await)
+            }
         }
     }
 }

@@ -35,11 +35,11 @@ impl DeletedRanges {
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.around(key).is_some()
+        self.range_containing(key).is_some()
     }
 
     pub(super) fn covers(&self, range: &KeyRange) -> bool {
-        self.around(&range.start).is_some_and(|(_, end)| range.end <= *end)
+        self.range_containing(&range.start).is_some_and(|(_, end)| range.end <= *end)
     }
 
     /// Returns the first deleted keys that a scan of `range` meets, as far as they are contiguous.
@@ -49,13 +49,14 @@ impl DeletedRanges {
             self.union.range::<[u8], _>((Unbounded, below)).next_back()?
         } else {
             let next = || self.union.range::<[u8], _>((Included(&range.start[..]), Unbounded)).next();
-            self.around(&range.start).or_else(next)?
+            self.range_containing(&range.start).or_else(next)?
         };
         Span::Range(start.into(), end.into()).clip(range)
     }
 
     pub(super) fn push(&mut self, range: KeyRange) {
-        let touched = self.last_from(&range.start).filter(|(_, end)| **end >= range.start);
+        debug_assert!(range.start < range.end, "a deleted range must be bounded and not empty: {range:?}");
+        let touched = self.last_starting_at_or_below(&range.start).filter(|(_, end)| **end >= range.start);
         let merged_start = touched.map_or(&range.start, |(start, _)| start).clone();
         let absorbed =
             Vec::from_iter(self.union.extract_if(merged_start.clone()..=range.end.clone(), |_, _| true));
@@ -67,18 +68,19 @@ impl DeletedRanges {
     /// Undoes all deletes after the first `len`.
     pub(super) fn truncate(&mut self, len: usize) {
         for Delete { merged_start, absorbed, .. } in self.deletes.drain(len..).rev() {
-            self.union.remove(&merged_start);
+            let removed = self.union.remove(&merged_start);
+            debug_assert!(removed.is_some(), "the union has no range at {merged_start:?} to undo");
             self.union.extend(absorbed);
         }
     }
 
     /// Returns the range of the union that contains the key.
-    fn around(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
-        self.last_from(key).filter(|(_, end)| key < &end[..])
+    fn range_containing(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+        self.last_starting_at_or_below(key).filter(|(_, end)| key < &end[..])
     }
 
     /// Returns the last range of the union that starts at or below the key.
-    fn last_from(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+    fn last_starting_at_or_below(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
         self.union.range::<[u8], _>((Unbounded, Included(key))).next_back()
     }
 }
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_agrees_with_the_list_after_random_deletes_and_rollbacks() {
+    fn union_index_matches_the_list_after_random_deletes_and_rollbacks() {
         let mut state = 0;
         let mut below = |bound: u8| {
             state += 1;

@@ -14,18 +14,17 @@
 //! because a view is correct whatever is claimed, and a pause that queued in one shard would hold up the writers of
 //! all the others.
 
-use super::sharing::Sharing;
-use crate::op::{HeldView, HolderRequest, Op, Outcome, Reply};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
+use super::snapshot_batcher::SnapshotBatcher;
+use crate::op::{HeldView, Outcome, Reply};
+use crate::routing::port::{Backoff, MS, Port};
+use crate::transaction::common::{normalized, release_views};
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
 use floe_shard::transaction::Span;
-use floe_shard::{BusyReason, KEY_BYTES_MAX, KeyRange, LeaderReply, LeaderRequest, NodeId, Refusal, Route};
-use std::collections::{BTreeMap, VecDeque};
+use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Route};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The maximum number of ranges in one snapshot.
-const RANGES_MAX: usize = 256;
 /// The list of a snapshot's views must fit in one frame.
 const VIEWS_BYTES_MAX: usize = 16 << 20;
 /// The time limit of a pause starts at `PAUSE_NS`, plus `PAUSE_PER_SHARD_NS` for each shard. It doubles after each
@@ -38,50 +37,20 @@ const PAUSE_PER_CHECKPOINT_NS: Nanos = 200_000;
 /// On a slow network, a pause may last this many times as long as the pings took.
 const PINGS_PER_PAUSE: u64 = 3;
 /// After a failed attempt, the writers get this many times as long as it paused them.
-const WRITERS_SHARE: u64 = 10;
+const WRITE_TIME_PER_PAUSE: u64 = 10;
 /// The maximum number of requests in flight. It leaves room for other callers under the default `requests_max`.
 const WINDOW_MAX: usize = 8192;
 
-/// Why the ranges of a snapshot are invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RangesError {
-    #[error("a key of {0} bytes; at most {KEY_BYTES_MAX}")]
-    KeyTooLong(usize),
-    #[error("a snapshot of {0} ranges; at most {RANGES_MAX}")]
-    TooMany(usize),
-}
-
-/// Sorts the ranges, drops empty ones, and merges those that overlap or touch.
-///
-/// # Errors
-/// There are too many ranges, or a bound is too long.
-pub fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, RangesError> {
-    ranges.retain(|range| range.end.is_empty() || range.start < range.end);
-    ranges.sort_by(|one, other| one.start.cmp(&other.start));
-    ranges.dedup_by(|next, last| {
-        let touches = last.end.is_empty() || next.start <= last.end;
-        if touches && !last.covers(next) {
-            last.end = next.end.clone();
-        }
-        touches
-    });
-    match ranges.iter().map(|range| range.start.len().max(range.end.len())).max() {
-        Some(len) if len > KEY_BYTES_MAX + 1 => Err(RangesError::KeyTooLong(len)),
-        _ if ranges.len() > RANGES_MAX => Err(RangesError::TooMany(ranges.len())),
-        _ => Ok(ranges),
-    }
-}
-
 /// The shards of a snapshot, each with the spans that it contributes.
-pub(super) type Shards = Vec<(Route, Vec<Span>)>;
+pub(super) type SnapshotShards = Vec<(Route, Vec<Span>)>;
 
 /// Takes a snapshot, retrying until the deadline.
 ///
-/// With `sharing`, the first attempt is made together with other callers. Retries are made alone, so that a locked
+/// With `batcher`, the first attempt is made together with other callers. Retries are made alone, so that a locked
 /// key in one caller's range does not hold up the others.
 pub(super) async fn take(
     port: &dyn Port,
-    mut sharing: Option<&Arc<Sharing>>,
+    mut batcher: Option<&Arc<SnapshotBatcher>>,
     spans: Vec<Span>,
     backup: Option<u128>,
     deadline: Nanos,
@@ -89,15 +58,15 @@ pub(super) async fn take(
     let ranges = normalized(spans.iter().map(Span::to_range).collect())
         .map_err(|error| Reply::bad(error.to_string()))?;
     let mut backoff = Backoff::default();
-    let mut stretch = 1_u64;
-    let mut leaders = Leaders { port, window: len_limit(WINDOW_MAX) };
+    let mut limit_factor = 1_u64;
+    let mut sender = WindowedSender { port, window: len_limit(WINDOW_MAX) };
     loop {
         let shards = shards_of(port, &ranges)?;
         let pinged_at = port.now();
-        if ping(&mut leaders, &shards, deadline).await? {
-            let travel_ns = (PINGS_PER_PAUSE * (port.now() - pinged_at)).min(PAUSE_NS_MAX / 2);
-            if let Some(sharing) = sharing.take() {
-                match sharing.take(shards, travel_ns).await {
+        if ping(&mut sender, &shards, deadline).await? {
+            let network_ns = (PINGS_PER_PAUSE * (port.now() - pinged_at)).min(PAUSE_NS_MAX / 2);
+            if let Some(batcher) = batcher.take() {
+                match batcher.take(shards, network_ns).await {
                     snapshot @ Reply::Snapshot(_) => return Ok(snapshot),
                     _ => continue,
                 }
@@ -106,25 +75,28 @@ pub(super) async fn take(
             let began = port.now();
             let id = backup.unwrap_or_else(|| port.random_id());
             let per_shard_ns = if backup.is_some() { PAUSE_PER_CHECKPOINT_NS } else { PAUSE_PER_SHARD_NS };
-            let first_ns = PAUSE_NS.max(travel_ns) + per_shard_ns * shards.len() as u64;
-            let limit_ns = first_ns.saturating_mul(stretch).min(PAUSE_NS_MAX.max(2 * first_ns));
-            match attempt(&mut leaders, shards, id, backup.is_some(), limit_ns).await {
+            let first_ns = PAUSE_NS.max(network_ns) + per_shard_ns * shards.len() as u64;
+            let limit_ns = first_ns.saturating_mul(limit_factor).min(PAUSE_NS_MAX.max(2 * first_ns));
+            match attempt(&mut sender, shards, id, backup.is_some(), limit_ns).await {
                 Err(failure) if failure.is_of_routing() => {}
                 Err(Reply::Refused(Refusal::Locked { .. } | Refusal::DeadlinePassed)) => {
-                    stretch = stretch.saturating_mul(2)
+                    limit_factor = limit_factor.saturating_mul(2)
                 }
                 views => return Ok(Reply::Snapshot((id, views?).into())),
             }
-            port.sleep((WRITERS_SHARE * (port.now() - began)).min(deadline.saturating_sub(port.now()))).await;
+            port.sleep(
+                (WRITE_TIME_PER_PAUSE * (port.now() - began)).min(deadline.saturating_sub(port.now())),
+            )
+            .await;
         }
         backoff.wait(port, deadline).await?;
     }
 }
 
 /// Returns the shards that overlap the ranges, in key order, each with its part of them.
-fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
+fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<SnapshotShards> {
     let map = port.routing_table().map();
-    let mut shards = Shards::new();
+    let mut shards = SnapshotShards::new();
     let mut bytes = 0;
     for range in ranges {
         for shard in map.covering(range) {
@@ -145,38 +117,42 @@ fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<Shards> {
 }
 
 /// Sends requests to many leaders, in windows, because there may be more shards than a core accepts requests.
-struct Leaders<'a> {
+struct WindowedSender<'a> {
     port: &'a dyn Port,
     /// The number of requests that are sent together. It shrinks when a core is busy.
     window: usize,
 }
 
-impl Leaders<'_> {
+impl WindowedSender<'_> {
     /// Passes each result to `take`, in any order, and stops if that fails. A request that is rejected as busy is
     /// retried as long as other requests get through.
-    async fn ask(
+    async fn send_all(
         &mut self,
         mut requests: VecDeque<(Route, LeaderRequest)>,
         deadline: Nanos,
         mut take: impl FnMut(Route, Outcome) -> Outcome<()>,
     ) -> Outcome<()> {
         let busy = Err(Reply::busy(BusyReason::Requests));
-        while let count @ 1.. = self.window.min(requests.len()) {
+        while !requests.is_empty() {
+            let count = self.window.min(requests.len());
+            debug_assert!(count > 0, "the window is closed with {} requests left", requests.len());
             let sent = Vec::from_iter(requests.drain(..count).map(|(route, request)| {
                 (route, self.port.ask_leader(route, request.clone(), deadline), request)
             }));
-            let mut refused = Vec::new();
+            let mut rejected = Vec::new();
             for (route, result, request) in sent {
                 match result.await.outcome() {
-                    result if result == busy => refused.push((route, request)),
+                    result if result == busy => rejected.push((route, request)),
                     result => take(route, result)?,
                 }
             }
-            if refused.len() == count {
-                refused.into_iter().try_for_each(|(route, _)| take(route, busy.clone()))?;
-            } else if !refused.is_empty() {
-                self.window = (count - refused.len()).div_ceil(2);
-                requests.extend(refused);
+            if rejected.len() == count {
+                for (route, _) in rejected {
+                    take(route, busy.clone())?;
+                }
+            } else if !rejected.is_empty() {
+                self.window = (count - rejected.len()).div_ceil(2);
+                requests.extend(rejected);
             }
         }
         Ok(())
@@ -184,50 +160,58 @@ impl Leaders<'_> {
 }
 
 /// Waits until every shard has a leader. Returns `false` if the routing table turns out to be outdated.
-async fn ping(leaders: &mut Leaders<'_>, shards: &[(Route, Vec<Span>)], deadline: Nanos) -> Outcome<bool> {
+async fn ping(
+    sender: &mut WindowedSender<'_>,
+    shards: &[(Route, Vec<Span>)],
+    deadline: Nanos,
+) -> Outcome<bool> {
     let pings = shards.iter().map(|(route, _)| (*route, LeaderRequest::Ping)).collect();
-    let mut is_right = true;
+    let mut is_routing_current = true;
     let take = |_, result: Outcome| {
         match result {
-            Err(Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })) => is_right = false,
+            Err(Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })) => {
+                is_routing_current = false
+            }
             result => drop(result?),
         }
         Ok(())
     };
-    leaders.ask(pings, deadline, take).await.map(|()| is_right)
+    sender.send_all(pings, deadline, take).await.map(|()| is_routing_current)
 }
 
 /// Makes one attempt with the initial time limit.
 pub(super) async fn first_attempt(
     port: &dyn Port,
-    shards: Shards,
+    shards: SnapshotShards,
     snapshot: u128,
-    travel_ns: Nanos,
+    network_ns: Nanos,
 ) -> Outcome<Vec<HeldView>> {
-    let limit_ns = PAUSE_NS.max(travel_ns) + PAUSE_PER_SHARD_NS * shards.len() as u64;
-    attempt(&mut Leaders { port, window: len_limit(WINDOW_MAX) }, shards, snapshot, false, limit_ns).await
+    let limit_ns = PAUSE_NS.max(network_ns) + PAUSE_PER_SHARD_NS * shards.len() as u64;
+    attempt(&mut WindowedSender { port, window: len_limit(WINDOW_MAX) }, shards, snapshot, false, limit_ns)
+        .await
 }
 
 /// Pauses all shards, resumes them, and returns their views if no pause broke.
 async fn attempt(
-    leaders: &mut Leaders<'_>,
-    shards: Shards,
+    sender: &mut WindowedSender<'_>,
+    shards: SnapshotShards,
     snapshot: u128,
     is_for_backup: bool,
     limit_ns: Nanos,
 ) -> Outcome<Vec<HeldView>> {
-    let port = leaders.port;
+    let port = sender.port;
+    let shard_count = shards.len();
     let mut paused = Vec::new();
     let mut failure = None;
     let pause = |(route, spans)| (route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup });
     let take = |route, result: Outcome| {
         match result.and_then(Reply::of_leader) {
             Ok(LeaderReply::Paused(pause)) => paused.push((route, pause)),
-            result => failure = result.err().or(Some(Reply::MISFIT)),
+            result => failure = Some(result.err().unwrap_or(Reply::MISFIT)),
         }
         Ok(())
     };
-    leaders.ask(shards.into_iter().map(pause).collect(), port.now() + limit_ns, take).await?;
+    sender.send_all(shards.into_iter().map(pause).collect(), port.now() + limit_ns, take).await?;
 
     // Resume every paused shard even after a failure, so that its writers do not wait for the time limit. These
     // requests need no window, because a core never rejects them as busy.
@@ -238,34 +222,19 @@ async fn attempt(
     for result in Vec::from_iter(paused.into_iter().map(resume)) {
         match result.await.outcome() {
             Ok(Reply::View(view)) => views.push(*view),
+            // The pause has broken, or its shard did not confirm that it was unbroken.
             result => {
-                failure = failure.or(result.err()).or(Some(Reply::Refused(Refusal::Locked { leader: None })))
+                let broken_pause = Reply::Refused(Refusal::Locked { leader: None });
+                failure.get_or_insert(result.err().unwrap_or(broken_pause));
             }
         }
     }
 
     views.sort_by(|one, other| one.span.start().cmp(other.span.start()));
-    let Some(failure) = failure else { return Ok(views) };
+    let Some(failure) = failure else {
+        debug_assert_eq!(views.len(), shard_count, "snapshot {snapshot:x} must have a view of every shard");
+        return Ok(views);
+    };
     release_views(port, snapshot, &views, is_for_backup);
     Err(failure)
-}
-
-/// Tells the nodes to release views, without waiting. If a request is lost, the views expire.
-pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
-    for (node, numbers) in by_node(views) {
-        let request = match are_checkpoints {
-            true => HolderRequest::DropCheckpoints(snapshot, Some(numbers)),
-            false => HolderRequest::Release(snapshot),
-        };
-        port.send(Op::Holder(node, request), port.now() + UNAWAITED_NS);
-    }
-}
-
-/// Groups the view numbers by the node that holds them.
-pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
-    let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    for view in views.iter() {
-        by_node.entry(NodeId(view.node)).or_default().push(view.number);
-    }
-    by_node
 }

@@ -171,7 +171,7 @@ impl Transaction {
         let mut state = self.shared.state.lock();
         state.check_is_open()?;
         state.writes.rollback_to(savepoint).map_err(|unknown| state.fail(unknown))?;
-        state.check_goes_on()
+        state.check_can_continue()
     }
 
     /// The size that counts against `TRANSACTION_BYTES_MAX`: the buffered writes, plus the keys and range bounds
@@ -204,8 +204,8 @@ impl Transaction {
     fn largest_locked_part_bytes(&self, append_key: Option<SmallBytes>) -> usize {
         let map = self.port().routing_table().map();
         let mut parts = BTreeMap::new();
-        let mut add =
-            |key: &[u8], bytes| *parts.entry(map.locate(key).map(|it| it.shard)).or_insert(0) += bytes;
+        let shard_of = |key: &[u8]| map.locate(key).map(|descriptor| descriptor.shard);
+        let mut add = |key: &[u8], bytes| *parts.entry(shard_of(key)).or_insert(0) += bytes;
         let writes = &self.shared.state.lock().writes;
         for change in writes.changes().iter().filter(|change| !matches!(change, Change::Append(_))) {
             add(change.span().start(), change.size());
@@ -217,7 +217,7 @@ impl Transaction {
             add(span.start(), span.size());
         }
         let primary = match append_key {
-            Some(key) => map.locate(&key).map(|it| it.shard),
+            Some(key) => shard_of(&key),
             None => parts.iter().max_by_key(|(_, bytes)| **bytes).and_then(|(shard, _)| *shard),
         };
         parts.remove(&primary);
@@ -230,7 +230,7 @@ impl Transaction {
 
     pub(super) fn buffer(&self, write: impl FnOnce(&mut WriteSet)) {
         let mut state = self.shared.state.lock();
-        if state.check_goes_on().is_err() {
+        if state.check_can_continue().is_err() {
             state.on_write_dropped();
         } else if self.shared.snapshot.is_some() {
             state.writes.reject(WriteError::Refused(READ_ONLY.into()).into());

@@ -22,7 +22,7 @@ const PAGE_ROWS_MAX: usize = 10_001;
 /// following page is four times as large.
 const FIRST_PAGE_ROWS: usize = 256;
 
-type Page = Option<Result<Vec<Row>, TransactError>>;
+type PageResult = Option<Result<Vec<Row>, TransactError>>;
 
 impl Transaction {
     /// Like [`Transaction::scan`], but returns the rows in pages of up to 1 MiB of stored rows.
@@ -31,9 +31,9 @@ impl Transaction {
         TransactionPages {
             transaction: self.for_scan_of(&range),
             rest: range.clip(&KeyRange::all()),
-            left: if limit == 0 { usize::MAX } else { limit },
+            rows_left: if limit == 0 { usize::MAX } else { limit },
             page_rows: len_limit(PAGE_ROWS_MAX),
-            how: Reads { reverse, ..Reads::default() },
+            read_options: Reads { reverse, ..Reads::default() },
         }
     }
 
@@ -94,9 +94,9 @@ pub struct TransactionPages {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     /// The number of rows that the limit still allows.
-    left: usize,
+    rows_left: usize,
     page_rows: usize,
-    how: Reads,
+    read_options: Reads,
 }
 
 impl TransactionPages {
@@ -112,21 +112,33 @@ impl TransactionPages {
     }
 
     pub(super) async fn next_by(&mut self, deadline: Nanos) -> Result<Option<Vec<Row>>, TransactError> {
-        let Some(range) = self.rest.clone().filter(|_| self.left > 0) else {
-            return self.transaction.check_goes_on().map(|()| None);
+        let range = match &self.rest {
+            Some(rest) if self.rows_left > 0 => rest.clone(),
+            _ => {
+                self.transaction.check_can_continue()?;
+                return Ok(None);
+            }
         };
         // A bound may be one byte longer than a key, because a page can end directly after a key of maximum length.
         let longest = range.start.len().max(range.end.len()).saturating_sub(1);
         if longest > KEY_BYTES_MAX {
             return Err(ReadError::from(CommandError::KeyTooLong(longest)).into());
         }
-        self.how.limit = self.left.min(self.page_rows) as u32;
-        let (covered, rows) = self.transaction.page(&range, &self.how, self.left, deadline).await?;
-        self.rest = match self.how.reverse {
-            true => (covered.start != range.start).then_some(KeyRange { end: covered.start, ..range }),
-            false => (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range }),
+        self.read_options.limit = self.rows_left.min(self.page_rows) as u32;
+        let (covered, rows) =
+            self.transaction.page(&range, &self.read_options, self.rows_left, deadline).await?;
+        self.rest = if self.read_options.reverse {
+            (covered.start != range.start).then_some(KeyRange { end: covered.start, ..range })
+        } else {
+            (covered.end != range.end).then_some(KeyRange { start: covered.end, ..range })
         };
-        self.left -= rows.len();
+        debug_assert!(
+            rows.len() <= self.rows_left,
+            "{} rows exceed the limit of {}",
+            rows.len(),
+            self.rows_left
+        );
+        self.rows_left -= rows.len();
         self.page_rows = len_limit(PAGE_ROWS_MAX).min(4 * self.page_rows);
         Ok(Some(rows))
     }
@@ -149,7 +161,7 @@ pub struct TransactionScan<T = Row> {
 impl TransactionScan {
     /// Yields only the keys. The values are not sent over the network, but a change to one still causes a conflict.
     pub fn keys_only(mut self) -> TransactionScan<Bytes> {
-        self.pages.how.is_keys_only = true;
+        self.pages.read_options.is_keys_only = true;
         TransactionScan { pages: self.pages, item: |row| row.key }
     }
 }
@@ -157,13 +169,13 @@ impl TransactionScan {
 impl<T> TransactionScan<T> {
     /// Yields at most `limit` items. A limit of 0 yields none.
     pub fn limit(mut self, limit: usize) -> Self {
-        self.pages.left = limit;
+        self.pages.rows_left = limit;
         self
     }
 
     /// Yields the same range in descending order.
     pub fn reverse(mut self) -> Self {
-        self.pages.how.reverse = true;
+        self.pages.read_options.reverse = true;
         self
     }
 
@@ -200,7 +212,10 @@ impl<T> Iterator for TransactionRows<T> {
         while self.page.len() == 0 {
             let mut pages = self.pages.take()?;
             match pages.next_blocking()? {
-                Ok(rows) => (self.pages, self.page) = (Some(pages), rows.into_iter()),
+                Ok(rows) => {
+                    self.pages = Some(pages);
+                    self.page = rows.into_iter();
+                }
                 Err(error) => return Some(Err(error)),
             }
         }
@@ -217,7 +232,7 @@ pub struct TransactionStream<T = Row> {
 }
 
 /// A page request in flight. It owns the `TransactionPages` until it completes.
-type Fetch = Pin<Box<dyn Future<Output = (Page, TransactionPages)> + Send>>;
+type Fetch = Pin<Box<dyn Future<Output = (PageResult, TransactionPages)> + Send>>;
 
 impl<T> TransactionStream<T> {
     /// Returns the next item, or `None` after the last one. This is cancel safe: dropping the future loses no item.

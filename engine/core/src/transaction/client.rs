@@ -1,0 +1,38 @@
+//! The side of transactions and snapshots that runs in the application's process. Start with [`Transaction`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `interactive`, `scan`, `writes`, `write_set`, `deleted_ranges` | the `Transaction` API and its write buffer |
+//! | `commit` | turns the reads and writes into a batch, and its response into the outcome |
+//! | `retry`, `conflict` | the retry loop, and the reasons for conflicts |
+//! | `reader`, `read_set`, `read_validator` | sends reads, records them, and validates that they are consistent |
+//! | `appends` | versionstamped keys |
+//! | `reread` | repeats the reads whose locks were lost, for example in a split |
+//! | `queue_position` | the call's ticket and claims, which order it on contended keys |
+//! | `caller`, `views` | sends a commit; holds and renews a snapshot |
+
+mod appends;
+mod caller;
+mod commit;
+mod conflict;
+mod deleted_ranges;
+mod interactive;
+mod queue_position;
+mod read_set;
+mod read_validator;
+mod reader;
+mod reread;
+mod retry;
+mod scan;
+mod views;
+mod write_set;
+mod writes;
+
+pub use appends::AppendedKey;
+pub use caller::{Caller, RECHECKED_ROWS_MAX, commit_outcome};
+pub use conflict::{Conflict, ConflictReason};
+pub use interactive::{Transaction, checked_key};
+pub use scan::{TransactionPages, TransactionRows, TransactionScan, TransactionStream};
+pub use views::Views;
+pub use write_set::Savepoint;
+pub use writes::{LimitUsage, TransactionUsage};

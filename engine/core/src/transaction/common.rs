@@ -1,0 +1,70 @@
+//! Helpers that both clients and coordinators use: for the ranges and views of a snapshot, and for stamping a command.
+
+use crate::op::{HeldView, HolderRequest, Op};
+use crate::routing::port::{Port, UNAWAITED_NS};
+use bytes::Bytes;
+use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Stamp};
+use std::collections::BTreeMap;
+
+/// The maximum number of ranges in one snapshot.
+const RANGES_MAX: usize = 256;
+
+/// Why the ranges of a snapshot are invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RangesError {
+    #[error("a key of {0} bytes; at most {KEY_BYTES_MAX}")]
+    KeyTooLong(usize),
+    #[error("a snapshot of {0} ranges; at most {RANGES_MAX}")]
+    TooMany(usize),
+}
+
+/// Sorts the ranges, drops empty ones, and merges those that overlap or touch.
+///
+/// # Errors
+/// There are too many ranges, or a bound is too long.
+pub(super) fn normalized(mut ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, RangesError> {
+    ranges.retain(|range| range.end.is_empty() || range.start < range.end);
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    ranges.dedup_by(|next, last| {
+        let touches = last.end.is_empty() || next.start <= last.end;
+        if touches && !last.covers(next) {
+            last.end = next.end.clone();
+        }
+        touches
+    });
+    let longest = ranges.iter().map(|range| range.start.len().max(range.end.len())).max().unwrap_or(0);
+    if longest > KEY_BYTES_MAX + 1 {
+        return Err(RangesError::KeyTooLong(longest));
+    }
+    if ranges.len() > RANGES_MAX {
+        return Err(RangesError::TooMany(ranges.len()));
+    }
+    Ok(ranges)
+}
+
+/// Tells the nodes to release views, without waiting. If a request is lost, the views expire.
+pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView], are_checkpoints: bool) {
+    for (node, numbers) in by_node(views) {
+        let request = if are_checkpoints {
+            HolderRequest::DropCheckpoints(snapshot, Some(numbers))
+        } else {
+            HolderRequest::Release(snapshot)
+        };
+        port.send(Op::Holder(node, request), port.now() + UNAWAITED_NS);
+    }
+}
+
+/// Groups the view numbers by the node that holds them.
+pub(super) fn by_node(views: &[HeldView]) -> BTreeMap<NodeId, Vec<u64>> {
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    for view in views {
+        by_node.entry(NodeId(view.node)).or_default().push(view.number);
+    }
+    by_node
+}
+
+/// Adds an exactly-once stamp to a plain command.
+pub(super) fn stamped(command: &[u8], stamp: Option<Stamp>) -> Bytes {
+    let (head, payload) = CommandHead::split(command).expect("the command was just encoded");
+    CommandHead { stamp, ..head }.join(payload)
+}
