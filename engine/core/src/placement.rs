@@ -1,5 +1,5 @@
 //! Cluster management: which nodes the cluster has, and where its replicas and leaders should be. Nothing here does
-//! I/O or reads a clock. `worker/agent.rs` and `worker/placement.rs` drive it.
+//! I/O or reads a clock. `worker/cluster/` drives it.
 //!
 //! The *placement driver* has a role similar to TiKV's PD, but it is not a separate service. It runs on whichever
 //! node leads shard 0, the *meta shard*, and keeps its durable state in that shard's rows.

@@ -2,19 +2,23 @@
 //!
 //! A *turn* ([`Worker::step`]) is one iteration of the core's event loop. It takes all pending inputs, steps each
 //! affected replica once, and then produces one WAL frame for all replicas (group commit) and one network frame per
-//! peer. Batches therefore grow with the load, without a batching timer.
+//! peer. Batches therefore grow with the load. A turn never waits for more input, but two timers make the batches
+//! larger: the driver may briefly leave new writes in the mailbox (see `admission`), and a small WAL frame may wait
+//! for the previous one (`CoreTuning::frame_gap_ns`).
 //!
-//! `Worker` takes the core through its phases: it reads the boot record (`boot`), recovers the WAL (`start`,
-//! `restore`), and then runs turns in `Core`. The components of `Core` keep their state private and share only a
-//! `Context`:
+//! `Worker` takes the core through its phases: it reads the boot record, recovers the WAL, and then runs turns in
+//! `Core`. The components of `Core` keep their state private and share only a `Context`:
 //!
-//! | component | responsibility |
+//! | module | responsibility |
 //! |---|---|
-//! | `Router` | tracks the requests in flight, and forwards them to leaders |
-//! | `Agent` | reports to the placement driver, and executes its orders |
-//! | `Founders` | bootstraps the cluster's initial shards |
-//! | `Backpressure` | keeps memory, disk space and the WAL within their limits |
-//! | `Stopping` | shuts the core down |
+//! | `startup` | recovers the replicas, and bootstraps the cluster's initial shards |
+//! | `admission` | decides when a write may enter, and keeps memory, disk space and the WAL within their limits |
+//! | `routing` | tracks the requests in flight, and forwards them to leaders |
+//! | `peers` | tracks connections, and receives and sends frames |
+//! | `replicas` | connects the replicas to the WAL, to their files and to each other |
+//! | `cluster` | reports to the placement driver, executes its orders, and hosts it |
+//! | `monitoring`, `shard_log` | watches the disk and the load, publishes metrics, and logs what replicas do |
+//! | `stopping` | shuts the core down |
 //!
 //! # Invariants
 //!
@@ -28,39 +32,22 @@
 //!   flight.
 //! - After a failed disk write, the core acknowledges nothing and sends nothing.
 
-mod agent;
-mod backpressure;
-pub mod boot;
-mod checks;
-mod connections;
+mod admission;
+mod cluster;
 mod context;
 pub mod core;
-mod disk_watch;
-mod expiry;
-mod file_watch;
-mod founding;
-mod gauges;
-mod inbox;
-mod load;
-mod members_found;
-pub mod node_budgets;
-mod outbox;
-mod ownership;
-mod placement;
-mod promise;
-mod repairs;
-pub mod requests;
-mod restore;
+mod monitoring;
+mod peers;
+mod replicas;
 pub mod routing;
-pub mod settle;
 mod shard_log;
-mod sink;
-pub mod snapshots;
-mod splits;
-pub mod start;
+mod startup;
 mod stopping;
-mod transactions;
-mod write_throttle;
+
+pub use admission::node_budgets;
+pub use replicas::snapshots;
+pub use routing::requests;
+pub use startup::{boot, settle, start};
 
 use crate::boot_record::{BootRecord, Founding};
 use crate::metrics::{CoreMetrics, add};
@@ -156,7 +143,7 @@ enum Phase {
 
 impl Phase {
     /// The reason given for rejecting requests while the core is not running.
-    fn excuse(&self) -> String {
+    fn rejection_reason(&self) -> String {
         if let Self::Ended(reason) = self { reason.clone() } else { "the node is starting".into() }
     }
 }
@@ -207,7 +194,7 @@ impl Worker {
         let mut follows_request = false;
         while let Some(input) = inputs.next() {
             let is_request = input.shard().is_some();
-            if let Some(multi) = self.multi().filter(|_| is_request) {
+            if is_request && let Some(multi) = self.multi() {
                 multi.prefetch(!follows_request, |ahead| inputs.as_slice().get(ahead)?.shard());
             }
             // The command was written by another thread and is about to be copied three times, so prefetch it.
@@ -216,7 +203,7 @@ impl Worker {
             }
 
             follows_request = is_request;
-            if let Err(failure) = self.take(now, input, effects) {
+            if let Err(failure) = self.handle_input(now, input, effects) {
                 self.fail(now, failure, effects);
             }
         }
@@ -285,12 +272,13 @@ impl Worker {
     }
 
     /// Handles one input according to the current phase.
-    fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
+    fn handle_input(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
         match (&mut self.phase, input) {
             (Phase::Running(running), input) => running.take(now, input, effects)?,
             (_, Input::PeerUp { peer, cores, version }) => {
                 // A connection with a different core count is left over from that node's previous process.
-                self.early_peers.retain(|other, stated| other.node != peer.node || stated.0 == cores);
+                self.early_peers
+                    .retain(|other, (other_cores, _)| other.node != peer.node || *other_cores == cores);
                 self.early_peers.insert(peer, (cores, version));
             }
             (_, Input::PeerDown { peer }) => {
@@ -300,7 +288,9 @@ impl Worker {
                 self.early_tuning = Some(tuning);
             }
             (phase, Input::Request { id, .. }) => {
-                effects.answers.push((id, Reply::Refused(Refusal::Unavailable { reason: phase.excuse() })));
+                effects
+                    .answers
+                    .push((id, Reply::Refused(Refusal::Unavailable { reason: phase.rejection_reason() })));
             }
             (Phase::Booting(Some(boot)), Input::Disk { op, result }) if op.owner == OpOwner::Boot => {
                 if let Some(record) = boot.on_disk(result, &mut effects.disk)? {
@@ -311,16 +301,16 @@ impl Worker {
                     for core in 1..self.config.cores {
                         effects.to_cores.push((core, CoreMessage::Boot(record.clone())));
                     }
-                    self.start(record, effects);
+                    self.enter_starting(record, effects);
                 }
             }
             (Phase::Booting(None), Input::Core { message: CoreMessage::Boot(record), .. }) => {
-                self.start(record, effects);
+                self.enter_starting(record, effects);
             }
             (Phase::Starting(start, record), Input::Disk { op, result }) => {
                 let record = record.clone();
                 if let Some(found) = start.on_disk(op, result, &mut effects.disk)? {
-                    self.run(now, &record, found, effects)?;
+                    self.enter_running(now, &record, found, effects)?;
                 }
             }
             (Phase::Booting(_) | Phase::Starting(..), Input::Core { message, .. }) => {
@@ -337,13 +327,13 @@ impl Worker {
         Ok(())
     }
 
-    fn start(&mut self, record: Arc<BootRecord>, effects: &mut Effects) {
+    fn enter_starting(&mut self, record: Arc<BootRecord>, effects: &mut Effects) {
         let start = Start::new(self.config.me.core, self.config.cores, &record, &mut effects.disk);
         self.phase = Phase::Starting(Box::new(start), record);
     }
 
     /// Enters the running phase, and replays the inputs that were deferred during startup.
-    fn run(
+    fn enter_running(
         &mut self,
         now: Nanos,
         record: &Arc<BootRecord>,

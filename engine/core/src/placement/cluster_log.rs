@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Every live node reports to a new placement driver within this many report intervals.
-const HEARD_WITHIN: Nanos = 3;
+const REPORT_INTERVALS_MAX: Nanos = 3;
 
 #[derive(Default)]
 pub(crate) struct ClusterLog {
@@ -62,7 +62,7 @@ impl ClusterLog {
             self.placement_since = now;
         }
         // A new placement driver reports every node as silent until it has heard from it, even one that was dead.
-        let is_driver_new = now < self.placement_since + HEARD_WITHIN * interval_ns;
+        let is_driver_new = now < self.placement_since + REPORT_INTERVALS_MAX * interval_ns;
         for member in &status.nodes {
             // It is no news that a node left long ago, or that one has just joined and has not reported yet.
             let known = self.states.entry(member.node).or_insert(match member.state {
@@ -81,21 +81,20 @@ impl ClusterLog {
 }
 
 fn log_moves(node: u64, before: &Registry, after: &Registry) {
-    let find = |registry: &Registry, record: &MoveRecord| {
-        let found = registry.move_of(record.shard);
-        found
-            .filter(|other| (other.from, other.to) == (record.from, record.to))
-            .map(|other| other.is_given_up)
+    // Whether the move is being cancelled, or `None` if the registry does not have it.
+    let is_cancelled_in = |registry: &Registry, record: &MoveRecord| {
+        let other = registry.move_of(record.shard)?;
+        (other.from == record.from && other.to == record.to).then_some(other.is_given_up)
     };
     for record in &before.moves {
         let MoveRecord { shard, from: from_node, to: to_node, is_given_up: cancelled, .. } = *record;
-        if find(after, record).is_none() {
+        if is_cancelled_in(after, record).is_none() {
             throttled!(INFO, "move ended", node, shard, from_node, to_node, cancelled);
         }
     }
     for record in &after.moves {
         let MoveRecord { shard, from: from_node, to: to_node, ref reason, .. } = *record;
-        match find(before, record) {
+        match is_cancelled_in(before, record) {
             None => throttled!(INFO, "move started", node, shard, from_node, to_node, reason),
             Some(false) if record.is_given_up => {
                 throttled!(INFO, "cancelling move", node, shard, from_node, to_node, reason)

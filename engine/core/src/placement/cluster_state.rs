@@ -14,7 +14,7 @@ use super::status::ClusterStatus;
 use super::version::{self, ClusterFeature, ClusterVersion, Releases, VersionError};
 use crate::boot_record::{BootRecord, Founding, Stage};
 use bytes::Bytes;
-use floe_raft::{Bug, Nanos, ReplicaId};
+use floe_raft::{Nanos, ReplicaId, if_planted};
 use floe_shard::{Descriptor, NodeId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +71,7 @@ pub struct LockedState {
     /// core.
     pub founders: Option<Descriptor>,
     /// The shard reports that the cores have posted and that have not been sent yet.
-    pub untold: BTreeMap<ShardId, ShardReport>,
+    pub unreported: BTreeMap<ShardId, ShardReport>,
     /// For each core, when it last scanned its replicas and how many it had.
     pub cores: BTreeMap<u16, (Nanos, u64)>,
     /// For the cores: the recommended leaders of shards that this node leads.
@@ -89,17 +89,17 @@ pub struct LockedState {
     /// No release before 0.4 has run on the node's directory.
     knew_versions: bool,
     /// The node's shards may have been created by a release without splits.
-    may_be_taken_over: bool,
+    may_be_from_older_release: bool,
     /// Shards that should have a voter on this node, but whose replica does not exist.
     pub missed: BTreeMap<ShardId, Missed>,
     /// Node infos that were received directly from the nodes they describe. Each applies until the registry knows
     /// of the same boot epoch.
-    pub(super) shown: BTreeMap<u64, NodeInfo>,
+    pub(super) gossiped: BTreeMap<u64, NodeInfo>,
     /// Addresses of nodes as reported by third parties. Each is only a hint, and the node is asked there for its
     /// own info.
-    pub hearsay: BTreeSet<(NodeId, String)>,
+    pub address_hints: BTreeSet<(NodeId, String)>,
     /// The boot epoch that each peer had when it last connected.
-    starts: BTreeMap<u64, u64>,
+    boot_epochs: BTreeMap<u64, u64>,
     /// This node is running on an outdated copy of its directory, so it does not advertise its node info.
     pub is_older_copy: bool,
     /// The plan of the last recovery, and the survey that the cores are asked to contribute to.
@@ -150,7 +150,7 @@ impl ClusterState {
 
     /// Fills in what is known only once the boot record has been read.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
-        self.locked().may_be_taken_over =
+        self.locked().may_be_from_older_release =
             record.settled && !record.knew_splits || record.stage == Stage::Joined;
         self.locked().knew_versions = record.knew_versions;
         let node_info = &mut self.locked().node_info;
@@ -172,7 +172,7 @@ impl ClusterState {
     /// Whether every node that may get a replica can apply [`Expiry`](floe_shard::Expiry) entries.
     pub(crate) fn all_know_expiry(&self) -> bool {
         self.cluster_version().has(ClusterFeature::SessionExpiry)
-            || self.releases().maybe_before(ClusterFeature::SessionExpiry.since()).is_none()
+            || self.releases().possibly_older_than(ClusterFeature::SessionExpiry.since()).is_none()
     }
 
     /// Fails if the shards' state machine does not support transactions.
@@ -185,7 +185,9 @@ impl ClusterState {
         let locked = self.locked();
         let connected =
             Releases(locked.connected.iter().map(|&node| (node, locked.release_of(node))).collect());
-        let Some(node) = connected.surely_before(ClusterFeature::Transactions.since()) else { return Ok(()) };
+        let Some(node) = connected.known_older_than(ClusterFeature::Transactions.since()) else {
+            return Ok(());
+        };
         Err(VersionError::PeerWithoutTransactions(node))
     }
 
@@ -206,7 +208,11 @@ impl ClusterState {
             // handshake.
             let is_out = *standing == MemberState::Gone
                 || *standing == MemberState::Evicted && !locked.connected.contains(&node);
-            _ = if is_out { nodes.remove(&node) } else { nodes.insert(node) };
+            if is_out {
+                nodes.remove(&node);
+            } else {
+                nodes.insert(node);
+            }
         }
         nodes.remove(&NodeId(locked.node_info.node));
         Releases(nodes.into_iter().map(|node| (node, locked.release_of(node))).collect())
@@ -216,8 +222,8 @@ impl ClusterState {
     /// epoch is dropped, because that may have come from a copy of its directory.
     pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
         let mut locked = self.locked();
-        locked.starts.insert(node.0, boot_epoch);
-        locked.shown.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
+        locked.boot_epochs.insert(node.0, boot_epoch);
+        locked.gossiped.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
     }
 
     /// Records that a peer was rejected only because the local copy of the registry lists another directory id for it.
@@ -244,13 +250,14 @@ impl ClusterState {
     pub(crate) fn stragglers(&self) -> Vec<(NodeId, bool)> {
         let members = self.members();
         let locked = self.locked();
-        let in_registry = |is_so: &dyn Fn(&Registry) -> bool| locked.registry.as_deref().is_some_and(is_so);
+        let registry = locked.registry.as_deref();
         let is_out = |node: &NodeId| {
-            in_registry(&|it| it.node(node.0).is_some_and(|record| record.standing == MemberState::Evicted))
+            let record = registry.and_then(|registry| registry.node(node.0));
+            record.is_some_and(|record| record.standing == MemberState::Evicted)
         };
         let is_current = |node: &NodeId| {
             locked.release_of(*node).has(ClusterFeature::Splits)
-                || in_registry(&|it| it.can_split.contains_key(&node.0))
+                || registry.is_some_and(|registry| registry.can_split.contains_key(&node.0))
         };
         let others = members.into_keys().filter(|node| node.0 != locked.node_info.node && !is_out(node));
         others
@@ -276,7 +283,8 @@ impl ClusterState {
         let NodeInfo { node, address, .. } = self.locked().node_info.clone();
         if let Some(why) = self.why_lost() {
             return Some(why);
-        } else if self.is_gone(NodeId(node)) {
+        }
+        if self.is_gone(NodeId(node)) {
             return Some(format!("node {node} was drained and is no longer a member: stop it permanently"));
         }
         let has_peer = self.locked().connected.iter().any(|other| other.0 != node);
@@ -304,9 +312,9 @@ impl ClusterState {
             return is_new
                 .then(|| format!("node {me} has joined, but has not heard from the meta shard yet"));
         };
-        let mut earlier = status.nodes.iter().filter(|it| it.node < me && it.replicas > 0);
-        let node = earlier.find(|it| !locked.starts.contains_key(&it.node))?.node;
-        (is_new || status.node(me).is_none_or(|it| it.replicas == 0)).then(|| {
+        let mut earlier = status.nodes.iter().filter(|other| other.node < me && other.replicas > 0);
+        let node = earlier.find(|other| !locked.boot_epochs.contains_key(&other.node))?.node;
+        (is_new || status.node(me).is_none_or(|own| own.replicas == 0)).then(|| {
             format!(
                 "node {me} is new and has never connected to node {node}, which shards still list as a member. If \
                  that node has lost its directory, run `floe drain {node}`"
@@ -328,8 +336,8 @@ impl ClusterState {
     pub(crate) fn pause_ns(&self) -> Nanos {
         let locked = self.locked();
         let is_settled = locked.status.as_ref().is_none_or(|(_, status)| status.is_settled);
-        let is_calm = is_settled && locked.registry.as_ref().is_some_and(|registry| !registry.is_busy());
-        self.setup.interval_ns / if is_calm { 1 } else { 10 }
+        let is_idle = is_settled && locked.registry.as_ref().is_some_and(|registry| !registry.is_busy());
+        self.setup.interval_ns / if is_idle { 1 } else { 10 }
     }
 
     /// Adopts a committed registry if it belongs to this node's cluster and is newer than the current copy.
@@ -337,17 +345,17 @@ impl ClusterState {
         let mut locked = self.locked();
         let is_wanted = match &locked.registry {
             Some(known) => {
-                (offered.origin == known.origin || Bug::ForeignRegistryTaken.is_planted())
-                    && offered.version > known.version
-                    && locked.recovery.admits(known, &offered)
+                let mut is_same_cluster = offered.origin == known.origin;
+                if_planted!(Bug::ForeignRegistryTaken if !is_same_cluster => is_same_cluster = true);
+                is_same_cluster && offered.version > known.version && locked.recovery.admits(known, &offered)
             }
             // Without a copy there is no origin to compare. Accept a registry that lists this directory, or that
             // lists this node's number as one of several founders without binding it to another directory.
             None => {
-                let has_room = |record: &NodeRecord| !record.has_other_store(locked.node_info.store);
+                let is_unbound = |record: &NodeRecord| !record.has_other_store(locked.node_info.store);
                 let is_member = offered.owner_of(locked.node_info.store).is_some()
                     || self.setup.listed.len() > 1
-                        && offered.node(locked.node_info.node).is_some_and(has_room);
+                        && offered.node(locked.node_info.node).is_some_and(is_unbound);
                 is_member
                     && offered.cluster == self.setup.cluster
                     && offered.founding().as_ref() == Some(&self.setup.founding)
@@ -365,8 +373,12 @@ impl ClusterState {
     /// shard. Its own node info comes last.
     pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
         let locked = self.locked();
-        let node_infos = locked.shown.values().chain([&locked.node_info]).filter(|_| !locked.is_older_copy);
-        (node_infos.cloned().collect(), locked.registry.as_deref().cloned())
+        let node_infos = if locked.is_older_copy {
+            Vec::new()
+        } else {
+            locked.gossiped.values().chain([&locked.node_info]).cloned().collect()
+        };
+        (node_infos, locked.registry.as_deref().cloned())
     }
 
     /// Merges another node's gossip.
@@ -380,17 +392,20 @@ impl ClusterState {
         }
         let Some(registry) = self.registry() else { return };
         let is_member = |node_info: &NodeInfo| {
-            registry.node(node_info.node).is_some_and(|it| it.node_info.store == node_info.store)
+            registry.node(node_info.node).is_some_and(|record| record.node_info.store == node_info.store)
         };
         let Some(node_info) = node_infos.pop().filter(is_member) else { return };
         let mut locked = self.locked();
         locked
-            .hearsay
-            .extend(node_infos.into_iter().filter(is_member).map(|it| (NodeId(it.node), it.address)));
-        let has_rival = locked.connected.contains(&NodeId(node_info.node))
-            && locked.starts.get(&node_info.node).is_some_and(|connected| *connected != node_info.boot_epoch);
-        if !has_rival {
-            locked.shown.insert(node_info.node, node_info);
+            .address_hints
+            .extend(node_infos.into_iter().filter(is_member).map(|info| (NodeId(info.node), info.address)));
+        let is_other_process_connected = locked.connected.contains(&NodeId(node_info.node))
+            && locked
+                .boot_epochs
+                .get(&node_info.node)
+                .is_some_and(|connected| *connected != node_info.boot_epoch);
+        if !is_other_process_connected {
+            locked.gossiped.insert(node_info.node, node_info);
         }
     }
 
@@ -399,25 +414,28 @@ impl ClusterState {
     pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
         let setup = &self.setup;
         let connected = self.locked().connected.clone();
-        let hearsay = std::mem::take(&mut self.locked().hearsay);
+        let address_hints = std::mem::take(&mut self.locked().address_hints);
         let mismatched = std::mem::take(&mut self.locked().mismatched);
         // After this node's address has changed, a peer may be using the new one for only some of its connections.
         // So gossip with connected peers too, until the registry has the new address.
         let NodeInfo { node: me, address, .. } = self.locked().node_info.clone();
-        let has_moved = self.record_of(NodeId(me)).is_some_and(|it| it.node_info.address != address);
+        let has_moved = self.record_of(NodeId(me)).is_some_and(|record| record.node_info.address != address);
         // Nodes in the `members` setting already know each other's addresses, so they only gossip for the registry.
-        let is_apart = |node| {
+        let needs_gossip = |node| {
             (has_moved || !connected.contains(&node))
                 && (!setup.listed.contains_key(&node) || mismatched.contains(&node))
                 && node.0 != setup.node_info.node
         };
 
         let members = self.members();
-        let apart = members.clone().into_iter().chain(hearsay).filter(|(node, _)| is_apart(*node));
-        let mut addresses: BTreeSet<_> = apart.map(|(_, address)| address).collect();
+        let targets =
+            members.clone().into_iter().chain(address_hints).filter(|(node, _)| needs_gossip(*node));
+        let mut addresses: BTreeSet<_> = targets.map(|(_, address)| address).collect();
         if !addresses.is_empty() || seeds.is_some() && self.registry().is_none() {
             // The missing nodes may have moved, so also ask the seeds and one other member.
-            addresses.extend(seeds.into_iter().flat_map(|seeds| seeds()));
+            if let Some(resolve_seeds) = seeds {
+                addresses.extend(resolve_seeds());
+            }
             addresses.extend(members.values().nth(round % members.len().max(1)).cloned());
         }
         addresses
@@ -431,10 +449,9 @@ impl ClusterState {
         members.entry(NodeId(locked.node_info.node)).or_insert_with(|| locked.node_info.address.clone());
         for NodeRecord { node_info, standing } in locked.registry.iter().flat_map(|registry| &registry.nodes)
         {
-            let newest = locked
-                .shown
-                .get(&node_info.node)
-                .filter(|shown| shown.store == node_info.store && shown.boot_epoch > node_info.boot_epoch);
+            let newest = locked.gossiped.get(&node_info.node).filter(|gossiped| {
+                gossiped.store == node_info.store && gossiped.boot_epoch > node_info.boot_epoch
+            });
             members
                 .entry(NodeId(node_info.node))
                 .or_insert_with(|| newest.unwrap_or(node_info).address.clone());
@@ -483,16 +500,17 @@ impl ClusterState {
 
         // A cluster that an earlier release may have created keeps its behavior: no automatic splits or merges, and
         // no transactions until an operator enables them.
-        let is_taken_over = self.locked().may_be_taken_over;
-        let policy = if is_taken_over { policy.taken_over() } else { policy };
-        let is_new =
-            !is_taken_over && self.locked().knew_versions && self.setup.release == ClusterVersion::NEWEST;
+        let is_from_older_release = self.locked().may_be_from_older_release;
+        let policy = if is_from_older_release { policy.without_splits_and_merges() } else { policy };
+        let is_new = !is_from_older_release
+            && self.locked().knew_versions
+            && self.setup.release == ClusterVersion::NEWEST;
         let mut with_splits = self.locked().releases.clone();
         with_splits.retain(|_, release| release.has(ClusterFeature::Splits));
 
         let mut registry = Registry {
             is_new,
-            transactions: if is_taken_over { Transactions::Off } else { Transactions::Wanted },
+            transactions: if is_from_older_release { Transactions::Off } else { Transactions::Wanted },
             origin: own.store,
             cluster,
             founding: (

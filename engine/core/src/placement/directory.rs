@@ -89,20 +89,21 @@ impl Listing {
     pub fn blocker(&self, record: &MoveRecord, is_up: impl Fn(u64) -> bool) -> Option<u64> {
         let staying = self.voters().filter(|&node| Some(node) != record.from);
         let (up, silent): (Vec<_>, Vec<_>) = staying.partition(|&node| is_up(node));
-        silent.first().copied().filter(|_| record.to.is_none() && up.len() <= silent.len())
+        let is_removal = record.to.is_none();
+        if is_removal && up.len() <= silent.len() { silent.first().copied() } else { None }
     }
 }
 
 /// The shards on one node. The counts and sizes exclude the meta shard.
 #[derive(Default)]
-pub(super) struct Holding {
+pub(super) struct NodeHoldings {
     /// The shards with a replica on the node, the meta shard included.
     pub shards: BTreeSet<u64>,
     pub bytes: u64,
     pub leads: u64,
 }
 
-impl Holding {
+impl NodeHoldings {
     pub fn replicas(&self) -> u64 {
         (self.shards.len() - usize::from(self.shards.contains(&0))) as u64
     }
@@ -110,24 +111,29 @@ impl Holding {
 
 /// Totals over all listings.
 #[derive(Default)]
-struct Sums {
-    holdings: BTreeMap<u64, Holding>,
+struct Totals {
+    holdings: BTreeMap<u64, NodeHoldings>,
     /// The number of shards that each node leads, according to the latest reports.
     led: BTreeMap<u64, u64>,
     /// The size of all shards but the meta shard.
     bytes: u64,
     measured: u64,
     /// Shards whose leaders want them to split.
-    wishes: BTreeSet<u64>,
+    wanting_split: BTreeSet<u64>,
 }
 
-impl Sums {
+impl Totals {
     /// Adds a listing to the totals, or subtracts it.
-    fn count(&mut self, listing: &Listing, is_in: bool) {
-        let add =
-            |sum: &mut u64, part| *sum = if is_in { sum.wrapping_add(part) } else { sum.wrapping_sub(part) };
+    fn update(&mut self, listing: &Listing, is_added: bool) {
+        let add = |sum: &mut u64, part| {
+            *sum = if is_added { sum.wrapping_add(part) } else { sum.wrapping_sub(part) }
+        };
         let update = |set: &mut BTreeSet<u64>| {
-            _ = if is_in { set.insert(listing.shard()) } else { set.remove(&listing.shard()) };
+            if is_added {
+                set.insert(listing.shard());
+            } else {
+                set.remove(&listing.shard());
+            }
         };
         let bytes = if listing.is_meta() { 0 } else { listing.bytes };
         for node in listing.nodes() {
@@ -142,7 +148,7 @@ impl Sums {
         add(&mut self.bytes, bytes);
         add(&mut self.measured, listing.is_measured().into());
         if listing.split_at.is_some() && !listing.is_meta() {
-            update(&mut self.wishes);
+            update(&mut self.wanting_split);
         }
     }
 }
@@ -152,7 +158,7 @@ pub(super) struct Directory {
     shards: BTreeMap<u64, Listing>,
     /// Shards whose persisted rows are out of date.
     unstored: BTreeSet<u64>,
-    sums: Sums,
+    totals: Totals,
     /// All shards except the meta shard, by start key.
     starts: BTreeMap<Bytes, u64>,
     /// The number of shards that end at each key. It can exceed one while a shard that has split has not reported
@@ -178,23 +184,29 @@ impl Directory {
                 directory.dropped.insert(row_key(&descriptor));
             } else if directory.get(descriptor.shard.0).is_none() {
                 directory.index(&descriptor);
-                directory.put(Listing::new(descriptor));
+                directory.put_listing(Listing::new(descriptor));
             }
         }
         directory
     }
 
-    fn take(&mut self, shard: u64) -> Option<Listing> {
-        self.shards.remove(&shard).inspect(|listing| self.sums.count(listing, false))
+    fn take_listing(&mut self, shard: u64) -> Option<Listing> {
+        let listing = self.shards.remove(&shard)?;
+        self.totals.update(&listing, false);
+        Some(listing)
     }
 
-    fn put(&mut self, listing: Listing) {
-        self.sums.count(&listing, true);
-        self.shards.insert(listing.shard(), listing);
+    fn put_listing(&mut self, listing: Listing) {
+        self.totals.update(&listing, true);
+        let shard = listing.shard();
+        let replaced = self.shards.insert(shard, listing);
+        debug_assert!(replaced.is_none(), "shard {shard} is counted twice in the totals");
     }
 
     fn superseder(&self, descriptor: &Descriptor) -> Option<&Descriptor> {
-        self.owner_of(&descriptor.range.start).map(|it| &it.descriptor).filter(|it| it.supersedes(descriptor))
+        self.owner_of(&descriptor.range.start)
+            .map(|owner| &owner.descriptor)
+            .filter(|owner| owner.supersedes(descriptor))
     }
 
     /// Indexes the range of a shard that is new or has been taken out of `shards`, and drops the shards that it
@@ -207,15 +219,17 @@ impl Directory {
         }
 
         let within = self.starts.range(range.start.clone()..).take_while(|(start, _)| range.contains(start));
-        let over = within
-            .filter_map(|(_, it)| self.shards.get(it))
-            .filter(|it| descriptor.supersedes(&it.descriptor));
-        for over in Vec::from_iter(over.map(|it| it.descriptor.clone())) {
-            self.take(over.shard.0);
-            self.unindex(&over);
-            self.unstored.remove(&over.shard.0);
-            self.dropped.insert(row_key(&over));
-            self.kept.lost.extend(self.kept.has(&over.range.start).then_some(over.range.start));
+        let superseded = within
+            .filter_map(|(_, id)| self.shards.get(id))
+            .filter(|listing| descriptor.supersedes(&listing.descriptor));
+        for superseded in Vec::from_iter(superseded.map(|listing| listing.descriptor.clone())) {
+            self.take_listing(superseded.shard.0);
+            self.unindex(&superseded);
+            self.unstored.remove(&superseded.shard.0);
+            self.dropped.insert(row_key(&superseded));
+            if self.kept.has(&superseded.range.start) {
+                self.kept.lost.insert(superseded.range.start);
+            }
         }
 
         self.dropped.remove(&row_key(descriptor));
@@ -228,7 +242,9 @@ impl Directory {
         if *shard != ShardId::META {
             self.starts.remove(&range.start);
             let others = self.ends.remove(&range.end).map_or(0, |count| count - 1);
-            self.ends.extend((others > 0).then(|| (range.end.clone(), others)));
+            if others > 0 {
+                self.ends.insert(range.end.clone(), others);
+            }
             self.update_gaps(range);
         }
     }
@@ -236,13 +252,17 @@ impl Directory {
     fn update_gaps(&mut self, range: &KeyRange) {
         for key in [&range.start, &range.end] {
             let is_gap = (key.is_empty() || self.ends.contains_key(key)) && !self.is_boundary(key);
-            _ = if is_gap { self.gaps.insert(key.clone()) } else { self.gaps.remove(key) };
+            if is_gap {
+                self.gaps.insert(key.clone());
+            } else {
+                self.gaps.remove(key);
+            }
         }
     }
 
     /// Whether a shard that was once known has been superseded. Its absence alone does not prove that, because a
     /// new placement driver may not have heard of every shard yet.
-    pub fn is_over(&self, shard: u64) -> bool {
+    pub fn is_superseded(&self, shard: u64) -> bool {
         self.get(shard).is_none() && self.is_measured() && self.is_stored()
     }
 
@@ -251,26 +271,28 @@ impl Directory {
     ///
     /// # Errors
     /// The reported descriptor cannot be decoded.
-    pub fn hear(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
-        let told = Descriptor::decode(&report.descriptor)?;
-        let shard = told.shard.0;
-        let epoch = told.epoch;
-        if let Some(owner) = self.superseder(&told) {
+    pub fn on_report(&mut self, node: u64, report: &ShardReport) -> Result<Option<Vec<u8>>, BadDescriptor> {
+        let reported = Descriptor::decode(&report.descriptor)?;
+        let shard = reported.shard.0;
+        let epoch = reported.epoch;
+        if let Some(owner) = self.superseder(&reported) {
             return Ok(Some(owner.encode().to_vec()));
         }
 
-        // Take the listing out of the totals while it is being changed. `put` adds it again.
-        let known = self.take(shard);
-        let is_news = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
-        for known in known.iter().filter(|_| is_news) {
+        // Take the listing out of the totals while it is being changed. `put_listing` adds it again.
+        let known = self.take_listing(shard);
+        let is_newer = known.as_ref().is_none_or(|known| known.descriptor.epoch < epoch);
+        if is_newer && let Some(known) = &known {
             self.unindex(&known.descriptor);
         }
-        let mut listing = known.unwrap_or_else(|| Listing::new(told.clone()));
-        if is_news {
-            self.index(&told);
-            listing.descriptor = told;
+        let mut listing = known.unwrap_or_else(|| Listing::new(reported.clone()));
+        if is_newer {
+            self.index(&reported);
+            listing.descriptor = reported;
             listing.split_at = None;
-            self.unstored.extend((!listing.is_meta()).then_some(shard));
+            if !listing.is_meta() {
+                self.unstored.insert(shard);
+            }
         }
 
         match report.term {
@@ -287,11 +309,12 @@ impl Directory {
             }
             // A leader of an earlier term has been deposed, so its report is ignored.
             Some(_) => {}
-            None => listing.leader = listing.leader.filter(|&leader| leader != node),
+            None if listing.leader == Some(node) => listing.leader = None,
+            None => {}
         }
 
         let newer = (listing.descriptor.epoch > epoch).then(|| listing.descriptor.encode().to_vec());
-        self.put(listing);
+        self.put_listing(listing);
         Ok(newer)
     }
 
@@ -313,11 +336,15 @@ impl Directory {
         }
 
         let dropped = Vec::from_iter(self.dropped.iter().take(len_limit(DELETES_MAX)).cloned());
-        dropped.iter().for_each(|key| _ = batch.delete(key.clone()));
+        for key in &dropped {
+            batch.delete(key.clone());
+        }
         if !batch.is_empty() && write(&batch) {
             self.unstored = self.unstored.split_off(&last);
             self.unstored.remove(&last);
-            dropped.iter().for_each(|key| _ = self.dropped.remove(key));
+            for key in &dropped {
+                self.dropped.remove(key);
+            }
         }
         self.kept.store(write);
     }
@@ -336,7 +363,8 @@ impl Directory {
     /// Returns a shard only if its row has been appended to the Raft log. Any decision based on it is appended
     /// later, so the next placement driver cannot find the decision without the fact that it rests on.
     pub fn stored(&self, shard: u64) -> Option<&Listing> {
-        self.get(shard).filter(|_| !self.unstored.contains(&shard))
+        let listing = self.get(shard)?;
+        if self.unstored.contains(&shard) { None } else { Some(listing) }
     }
 
     /// The ids of all shards from `first` on, in ascending order. The meta shard has the lowest id.
@@ -350,7 +378,7 @@ impl Directory {
     }
 
     /// The number of shards, excluding the meta shard.
-    pub fn count_of_users(&self) -> u64 {
+    pub fn user_shard_count(&self) -> u64 {
         self.count() - u64::from(self.shards.contains_key(&0))
     }
 
@@ -360,33 +388,33 @@ impl Directory {
 
     /// The size of all shards but the meta shard.
     pub fn bytes(&self) -> u64 {
-        self.sums.bytes
+        self.totals.bytes
     }
 
-    pub fn holding(&self, node: u64) -> &Holding {
-        static NOTHING: Holding = Holding { shards: BTreeSet::new(), bytes: 0, leads: 0 };
-        self.sums.holdings.get(&node).unwrap_or(&NOTHING)
+    pub fn holding(&self, node: u64) -> &NodeHoldings {
+        static EMPTY: NodeHoldings = NodeHoldings { shards: BTreeSet::new(), bytes: 0, leads: 0 };
+        self.totals.holdings.get(&node).unwrap_or(&EMPTY)
     }
 
     /// The nodes that have replicas.
     pub fn hosts(&self) -> impl Iterator<Item = u64> {
-        self.sums.holdings.iter().filter(|(_, holding)| !holding.shards.is_empty()).map(|(&node, _)| node)
+        self.totals.holdings.iter().filter(|(_, holding)| !holding.shards.is_empty()).map(|(&node, _)| node)
     }
 
     /// Whether every shard is led by a node for which `counts` is true.
     pub fn are_all_led(&self, counts: impl Fn(u64) -> bool) -> bool {
-        let led = self.sums.led.iter().filter(|(node, _)| counts(**node));
+        let led = self.totals.led.iter().filter(|(node, _)| counts(**node));
         self.is_complete() && led.map(|(_, shards)| shards).sum::<u64>() == self.count()
     }
 
     /// Whether the leaders have reported the sizes of all shards.
     pub fn is_measured(&self) -> bool {
-        self.is_complete() && self.sums.measured == self.count()
+        self.is_complete() && self.totals.measured == self.count()
     }
 
     /// The shards whose leaders want them to split.
-    pub fn wishes(&self) -> impl Iterator<Item = &Listing> {
-        self.sums.wishes.iter().filter_map(|&shard| self.get(shard))
+    pub fn wanting_split(&self) -> impl Iterator<Item = &Listing> {
+        self.totals.wanting_split.iter().filter_map(|&shard| self.get(shard))
     }
 
     /// Whether a known shard begins at this key.

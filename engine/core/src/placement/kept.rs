@@ -21,7 +21,7 @@ const ROWS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(super) struct KeptBoundaries {
-    all: BTreeSet<u64>,
+    checksums: BTreeSet<u64>,
     unstored: BTreeSet<u64>,
     /// Kept boundaries that were removed by a merge that was already in progress. They have to be created again.
     pub lost: BTreeSet<Bytes>,
@@ -29,17 +29,19 @@ pub(super) struct KeptBoundaries {
 
 impl KeptBoundaries {
     pub fn load(&mut self, row_key: &[u8]) {
-        self.all.extend(row_key.last_chunk().copied().map(u64::from_be_bytes));
+        self.checksums.extend(row_key.last_chunk().copied().map(u64::from_be_bytes));
     }
 
     pub fn has(&self, key: &[u8]) -> bool {
-        self.all.contains(&crc64(key))
+        self.checksums.contains(&crc64(key))
     }
 
     pub fn set(&mut self, key: &[u8], is_kept: bool) {
-        let sum = crc64(key);
-        if if is_kept { self.all.insert(sum) } else { self.all.remove(&sum) } {
-            self.unstored.insert(sum);
+        let checksum = crc64(key);
+        let has_changed =
+            if is_kept { self.checksums.insert(checksum) } else { self.checksums.remove(&checksum) };
+        if has_changed {
+            self.unstored.insert(checksum);
         }
     }
 
@@ -51,12 +53,18 @@ impl KeptBoundaries {
     /// Passes the outdated rows to `write`, which returns whether it has appended them to the Raft log.
     pub fn store(&mut self, write: impl FnOnce(&WriteBatch) -> bool) {
         let mut batch = WriteBatch::new();
-        for sum in self.unstored.iter().take(len_limit(ROWS_MAX)) {
-            let key = [KEPT_PREFIX, &sum.to_be_bytes()].concat();
-            _ = if self.all.contains(sum) { batch.put(key, "") } else { batch.delete(key) };
+        for checksum in self.unstored.iter().take(len_limit(ROWS_MAX)) {
+            let key = [KEPT_PREFIX, &checksum.to_be_bytes()].concat();
+            if self.checksums.contains(checksum) {
+                batch.put(key, "");
+            } else {
+                batch.delete(key);
+            }
         }
         if !batch.is_empty() && write(&batch) {
-            self.unstored.extract_if(.., |_| true).take(len_limit(ROWS_MAX)).for_each(drop);
+            for _ in 0..self.unstored.len().min(len_limit(ROWS_MAX)) {
+                self.unstored.pop_first();
+            }
         }
     }
 }

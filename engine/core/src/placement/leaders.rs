@@ -11,7 +11,7 @@
 //!
 //! Three rules prevent oscillation. A transfer for load never reverses the imbalance between the two nodes. A
 //! transfer counts as complete while it is still in progress, so that it is not corrected for twice. And a shard is
-//! not transferred again for `REST` intervals.
+//! not transferred again for `COOLDOWN` intervals.
 //!
 //! # Example
 //!
@@ -19,7 +19,7 @@
 //! node 2 serves 2,000.
 //!
 //! - Shard 7 on node 1 gets 3,000 requests per second. With it, node 2 would serve 5,000, which is less than three
-//!   quarters of node 1's 10,000. Once that has been true for `LASTING` intervals, the shard is transferred. The
+//!   quarters of node 1's 10,000. Once that has been true for `SUSTAINED` intervals, the shard is transferred. The
 //!   balancer immediately assumes rates of 7,000 and 5,000, and ignores the two nodes' reported rates until their
 //!   measurements reflect the transfer.
 //! - If the shard got 9,000 requests per second, it would stay. Node 2 would then serve 11,000, so the transfer
@@ -38,24 +38,24 @@ use std::collections::{BTreeMap, BTreeSet};
 type Intervals = u64;
 
 /// A node receives leaderships only after it has been reporting, and healthy, for this long.
-const CALM: Intervals = 4;
+const WARM_UP: Intervals = 4;
 /// A node receives no leaderships once its last report is older than this.
 const SILENT_AFTER: Intervals = 3;
 /// A node must be slow or overloaded for this long before anything moves. A slow node must be fast for this long
 /// before it counts as fast again.
-const LASTING: Intervals = 10;
+const SUSTAINED: Intervals = 10;
 /// A transfer has failed if no report confirms it within this time.
 const DONE_WITHIN: Intervals = 4;
 /// The cooldown after a transfer, during which the shard is not transferred again.
-const REST: Intervals = 10;
+const COOLDOWN: Intervals = 10;
 /// After this long, the nodes' measurements no longer include the time before a transfer.
 const MEASURED_WITHIN: Intervals = 22;
-/// A shard is hot if it gets at least `HOT_RATE` requests per second, and at least `1 / HOT_PART` of its node's
+/// A shard is hot if it gets at least `HOT_RATE` requests per second, and at least `1 / HOT_RATE_DIVISOR` of its node's
 /// average rate per core.
 const HOT_RATE: u64 = 100;
-const HOT_PART: u64 = 8;
+const HOT_RATE_DIVISOR: u64 = 8;
 /// The maximum number of transfers in one reply.
-const NAMED_MAX: usize = 512;
+const TRANSFERS_MAX: usize = 512;
 
 /// A node's load over the last few seconds. The archived layout is part of protocol 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -73,12 +73,12 @@ pub struct Load {
 
 /// The balancer's model of one node.
 #[derive(Default)]
-struct Node {
+struct NodeModel {
     load: Load,
-    heard_at: Intervals,
+    reported_at: Intervals,
     /// The node receives no leaderships before this time.
-    takes_from: Intervals,
-    /// The number of consecutive rounds in which all transfers to this node failed.
+    eligible_from: Intervals,
+    /// The number of consecutive intervals in which all transfers to this node failed.
     failures: u32,
     is_slow: bool,
     /// When the node's reported latencies last agreed with `is_slow`.
@@ -89,17 +89,17 @@ struct Node {
     hot: BTreeMap<u64, u64>,
     measured_from: Intervals,
     /// When the node last had no hot shard that should move elsewhere.
-    relaxed_at: Intervals,
+    not_overloaded_at: Intervals,
     /// The number of shards that it will lead once the transfers in progress are complete.
     leads: u64,
     /// The shard at which the next scan of its shards starts.
-    next: u64,
+    next_shard: u64,
 }
 
-impl Node {
+impl NodeModel {
     /// Whether the node may receive leaderships now.
-    fn takes(&self, now: Intervals) -> bool {
-        (self.takes_from..=self.heard_at + SILENT_AFTER).contains(&now)
+    fn is_eligible(&self, now: Intervals) -> bool {
+        (self.eligible_from..=self.reported_at + SILENT_AFTER).contains(&now)
     }
 
     /// Divides by the number of cores, in fixed point with 16 fractional bits.
@@ -115,7 +115,7 @@ impl Node {
 
 /// Why a shard should get another leader.
 #[derive(Clone, Copy, PartialEq)]
-enum Reason {
+enum TransferReason {
     /// The target has the preferred label, or the current leader is slow.
     Rank,
     /// The shard is hot, and the target has far fewer requests.
@@ -124,18 +124,25 @@ enum Reason {
     Count,
 }
 
+/// A leadership transfer that has been recommended, but that no report has confirmed yet.
+struct Transfer {
+    from: u64,
+    to: u64,
+    since: Intervals,
+}
+
 #[derive(Default)]
 pub(super) struct Leaders {
-    nodes: BTreeMap<u64, Node>,
-    /// The transfers in progress, by shard: source node, target node and start time.
-    under_way: BTreeMap<u64, (u64, u64, Intervals)>,
-    resting_until: BTreeMap<u64, Intervals>,
+    nodes: BTreeMap<u64, NodeModel>,
+    /// The transfers in progress, by shard.
+    transfers_in_progress: BTreeMap<u64, Transfer>,
+    cooldown_until: BTreeMap<u64, Intervals>,
     reviewed_at: Intervals,
 }
 
 impl Leaders {
     pub fn cores_of(&self, node: u64) -> Option<u16> {
-        self.nodes.get(&node).map(|it| it.load.cores.max(1))
+        self.nodes.get(&node).map(|model| model.load.cores.max(1))
     }
 
     /// Processes a node's load report, and returns the transfers that the node should make as pairs of shard and
@@ -148,130 +155,144 @@ impl Leaders {
         directory: &Directory,
     ) -> Vec<(u64, u64)> {
         let Some(record) = registry.node(load.node) else { return Vec::new() };
-        self.hear(now, load, record.standing == MemberState::Active);
+        self.on_load_report(now, load, record.standing == MemberState::Active);
 
         // The work that covers all nodes is done once per interval, for whichever report comes first.
         if std::mem::replace(&mut self.reviewed_at, now) < now {
-            self.judge_times(now);
-            self.count(now, directory);
+            self.update_slow_nodes(now);
+            self.review_transfers(now, directory);
         }
 
-        let mut named = Vec::new();
+        let mut transfers = Vec::new();
         let mut is_overloaded = false;
         let ordered = registry.ordered();
-        let shards = self.shards_to_look_at(now, load.node, registry, directory);
-        let may_cool = now >= self.nodes[&load.node].relaxed_at + LASTING;
+        let shards = self.shards_to_evaluate(now, load.node, registry, directory);
+        let is_overload_sustained = now >= self.nodes[&load.node].not_overloaded_at + SUSTAINED;
 
         // Skip shards that are being moved or split.
         for shard in
-            shards.into_iter().filter(|shard| !ordered.contains(shard)).filter_map(|it| directory.get(it))
+            shards.into_iter().filter(|shard| !ordered.contains(shard)).filter_map(|id| directory.get(id))
         {
             if shard.leader != Some(load.node)
                 || shard.is_meta()
-                || self.resting_until.contains_key(&shard.shard())
+                || self.cooldown_until.contains_key(&shard.shard())
             {
                 continue;
             }
 
             let Some((to, reason)) = self.better_leader(now, shard, load.node, registry) else { continue };
-            is_overloaded |= reason == Reason::Heat;
+            is_overloaded |= reason == TransferReason::Heat;
             // Do not react to a short burst: a transfer for heat requires that the overload has lasted.
-            if (reason != Reason::Heat || may_cool) && named.len() < len_limit(NAMED_MAX) {
-                self.book(now, shard.shard(), load.node, to);
-                named.push((shard.shard(), to));
+            if (reason != TransferReason::Heat || is_overload_sustained)
+                && transfers.len() < len_limit(TRANSFERS_MAX)
+            {
+                self.record_transfer(now, shard.shard(), load.node, to);
+                transfers.push((shard.shard(), to));
             }
         }
 
         if !is_overloaded {
-            self.node(load.node).relaxed_at = now;
+            self.model_of(load.node).not_overloaded_at = now;
         }
-        named
+        transfers
     }
 
-    fn node(&mut self, node: u64) -> &mut Node {
+    fn model_of(&mut self, node: u64) -> &mut NodeModel {
         self.nodes.entry(node).or_default()
     }
 
     /// Updates the model of a node from its report.
-    fn hear(&mut self, now: Intervals, load: &Load, is_active: bool) {
-        let node = self.node(load.node);
+    fn on_load_report(&mut self, now: Intervals, load: &Load, is_active: bool) {
+        let node = self.model_of(load.node);
         // A node that is new or has restarted begins with a fresh model and a waiting period.
         if node.load.boot_epoch != load.boot_epoch {
-            *node = Node { takes_from: now + CALM, agreed_at: now, relaxed_at: now, ..Node::default() };
+            *node = NodeModel {
+                eligible_from: now + WARM_UP,
+                agreed_at: now,
+                not_overloaded_at: now,
+                ..NodeModel::default()
+            };
         } else if !load.is_fit || !is_active {
-            node.takes_from = node.takes_from.max(now + CALM);
+            node.eligible_from = node.eligible_from.max(now + WARM_UP);
         }
 
         node.load = load.clone();
-        node.heard_at = now;
+        node.reported_at = now;
         // Shortly after a transfer, the report still includes requests for shards that have moved. Keep the
-        // estimate from `book` until then.
+        // estimate from `record_transfer` until then.
         if now >= node.measured_from {
             node.rate = load.requests_per_second.into();
-            let least = HOT_RATE.max(node.rate / u64::from(load.cores.max(1)) / HOT_PART);
+            let hot_rate_min = HOT_RATE.max(node.rate / u64::from(load.cores.max(1)) / HOT_RATE_DIVISOR);
             node.hot = load
                 .busiest
                 .iter()
                 .map(|&(shard, rate)| (shard, rate.into()))
-                .filter(|it| it.1 >= least)
+                .filter(|(_, rate)| *rate >= hot_rate_min)
                 .collect();
         }
     }
 
     /// Decides which nodes are slow. At most a third of the nodes can be.
-    fn judge_times(&mut self, now: Intervals) {
-        self.nodes.retain(|_, node| now <= node.heard_at + LASTING);
+    fn update_slow_nodes(&mut self, now: Intervals) {
+        self.nodes.retain(|_, node| now <= node.reported_at + SUSTAINED);
         let times = self.nodes.iter().map(|(&number, node)| (number, node.load.times)).collect();
-        let mut room = self.nodes.len() / 3;
-        let slow = BTreeSet::from_iter(slow_nodes(&times).iter().take(room).map(|it| it.node));
+        let mut slow_nodes_left = self.nodes.len() / 3;
+        let slow = BTreeSet::from_iter(slow_nodes(&times).iter().take(slow_nodes_left).map(|slow| slow.node));
 
         for (number, node) in &mut self.nodes {
-            // The verdict flips only after the latencies have contradicted it for `LASTING` intervals.
-            if node.is_slow == slow.contains(number) || now >= node.agreed_at + LASTING {
+            // The verdict flips only after the latencies have contradicted it for `SUSTAINED` intervals.
+            if node.is_slow == slow.contains(number) || now >= node.agreed_at + SUSTAINED {
                 node.is_slow = slow.contains(number);
                 node.agreed_at = now;
             }
             // That delay can leave earlier verdicts in place, so enforce the limit of one third again.
-            node.is_slow &= room > 0;
-            room -= usize::from(node.is_slow);
+            if slow_nodes_left == 0 {
+                node.is_slow = false;
+            } else if node.is_slow {
+                slow_nodes_left -= 1;
+            }
         }
     }
 
     /// Removes the transfers that have completed or failed, and recounts the shards that each node leads.
-    fn count(&mut self, now: Intervals, directory: &Directory) {
-        self.resting_until.retain(|_, until| now < *until);
+    fn review_transfers(&mut self, now: Intervals, directory: &Directory) {
+        self.cooldown_until.retain(|_, until| now < *until);
         for (&number, node) in &mut self.nodes {
             node.leads = directory.holding(number).leads;
         }
 
-        let mut has_taken = BTreeMap::new();
-        self.under_way.retain(|&shard, &mut (from, to, since)| {
-            let leader = directory.get(shard).and_then(|it| it.leader);
+        let mut has_succeeded = BTreeMap::new();
+        self.transfers_in_progress.retain(|&shard, &mut Transfer { from, to, since }| {
+            let leader = directory.get(shard).and_then(|listing| listing.leader);
             if leader == Some(to) || now >= since + DONE_WITHIN {
-                *has_taken.entry(to).or_default() |= leader == Some(to);
+                *has_succeeded.entry(to).or_default() |= leader == Some(to);
                 return false;
             }
 
             // The directory does not show this transfer yet, so count it as if it were complete.
-            self.nodes.entry(to).and_modify(|to| to.leads += 1);
-            self.nodes
-                .entry(from)
-                .and_modify(|it| it.leads = it.leads.saturating_sub((leader == Some(from)).into()));
+            if let Some(target) = self.nodes.get_mut(&to) {
+                target.leads += 1;
+            }
+            if leader == Some(from)
+                && let Some(source) = self.nodes.get_mut(&from)
+            {
+                source.leads = source.leads.saturating_sub(1);
+            }
             true
         });
 
-        for (to, has_taken) in has_taken {
+        for (to, has_succeeded) in has_succeeded {
             let Some(node) = self.nodes.get_mut(&to) else { continue };
             // Each failed attempt may stall the shard's writers, so back off exponentially from a node that keeps
             // failing.
-            node.failures = if has_taken { 0 } else { 5.min(node.failures + 1) };
-            node.takes_from = node.takes_from.max(now + (1 << node.failures) - 1);
+            node.failures = if has_succeeded { 0 } else { 5.min(node.failures + 1) };
+            node.eligible_from = node.eligible_from.max(now + (1 << node.failures) - 1);
         }
     }
 
     /// Returns the shards to evaluate: the node's hot shards, plus the next slice of all its shards if any of those
     /// might need another leader.
-    fn shards_to_look_at(
+    fn shards_to_evaluate(
         &mut self,
         now: Intervals,
         number: u64,
@@ -285,13 +306,13 @@ impl Leaders {
             || self
                 .nodes
                 .values()
-                .any(|other| other.takes(now) && !other.is_slow && other.leads_fewer_than(node));
+                .any(|other| other.is_eligible(now) && !other.is_slow && other.leads_fewer_than(node));
 
         // Continue where the previous slice ended, and wrap around.
-        let slice =
-            held.range(node.next..).chain(held.range(..node.next)).take(if has_reason { SLICE } else { 0 });
+        let slice_len = if has_reason { SLICE } else { 0 };
+        let slice = held.range(node.next_shard..).chain(held.range(..node.next_shard)).take(slice_len);
         let shards = Vec::from_iter(node.hot.keys().chain(slice).copied());
-        self.node(number).next = shards.last().map_or(0, |last| last.saturating_add(1));
+        self.model_of(number).next_shard = shards.last().map_or(0, |last| last.saturating_add(1));
         shards
     }
 
@@ -302,49 +323,59 @@ impl Leaders {
         shard: &Listing,
         leader: u64,
         registry: &Registry,
-    ) -> Option<(u64, Reason)> {
+    ) -> Option<(u64, TransferReason)> {
         let label = registry.pin_of(&shard.descriptor.range).and_then(|pin| pin.leader.as_ref());
         // A lower rank is better, and the label outweighs slowness.
-        let rank = |node: &Node| {
-            let lacks =
-                |label| registry.node(node.load.node).is_none_or(|it| !it.node_info.labels.contains(label));
+        let rank = |node: &NodeModel| {
+            let lacks = |label| {
+                registry.node(node.load.node).is_none_or(|record| !record.node_info.labels.contains(label))
+            };
             (label.is_some_and(lacks), node.is_slow)
         };
 
         let from = &self.nodes[&leader];
         let rate = from.hot.get(&shard.shard());
         // The requests per core that a node would have with this shard, or `None` if the shard is not hot.
-        let heat = |to: &Node| rate.map(|rate| to.per_core(to.rate + rate));
+        let heat = |to: &NodeModel| rate.map(|rate| to.per_core(to.rate + rate));
 
         let others = shard.voters().filter(|&node| node != leader).filter_map(|node| self.nodes.get(&node));
         let to = others
-            .filter(|to| to.takes(now))
+            .filter(|to| to.is_eligible(now))
             .min_by_key(|to| (rank(to), heat(to), to.per_core(to.leads + 1)))?;
 
-        let reason = match (heat(to), from.per_core(from.rate)) {
-            // A difference in rank decides by itself, whatever the load.
-            _ if rank(to) != rank(from) => (rank(to) < rank(from)).then_some(Reason::Rank),
-            // Never move a hot shard to a node that would become at least as busy as the source is now.
-            (Some(there), here) if there >= here => None,
-            _ if to.leads_fewer_than(from) => Some(Reason::Count),
-            // A transfer for heat alone must leave the target at least 25 % below the source's current load.
-            (there, here) => there.filter(|there| *there <= here / 4 * 3).map(|_| Reason::Heat),
-        };
-        Some((to.load.node, reason?))
+        let target = to.load.node;
+        // A difference in rank decides by itself, whatever the load.
+        if rank(to) != rank(from) {
+            return (rank(to) < rank(from)).then_some((target, TransferReason::Rank));
+        }
+        let source_rate = from.per_core(from.rate);
+        let target_rate = heat(to);
+        // Never move a hot shard to a node that would become at least as busy as the source is now.
+        if target_rate.is_some_and(|rate| rate >= source_rate) {
+            return None;
+        }
+        if to.leads_fewer_than(from) {
+            return Some((target, TransferReason::Count));
+        }
+        // A transfer for heat alone must leave the target at least 25 % below the source's current load.
+        let relieves_source = target_rate.is_some_and(|rate| rate <= source_rate / 4 * 3);
+        relieves_source.then_some((target, TransferReason::Heat))
     }
 
     /// Records a transfer and applies it to the model, so that later decisions already take it into account.
-    fn book(&mut self, now: Intervals, shard: u64, from: u64, to: u64) {
-        self.under_way.insert(shard, (from, to, now));
-        self.resting_until.insert(shard, now + REST);
-        self.node(to).leads += 1;
-        let from = self.node(from);
+    fn record_transfer(&mut self, now: Intervals, shard: u64, from: u64, to: u64) {
+        debug_assert_ne!(from, to, "shard {shard} would be transferred to its own leader");
+        let earlier = self.transfers_in_progress.insert(shard, Transfer { from, to, since: now });
+        debug_assert!(earlier.is_none(), "shard {shard} is already being transferred");
+        self.cooldown_until.insert(shard, now + COOLDOWN);
+        self.model_of(to).leads += 1;
+        let from = self.model_of(from);
         from.leads = from.leads.saturating_sub(1);
         // A hot shard takes its request rate with it.
         if let Some(rate) = from.hot.remove(&shard) {
             from.rate = from.rate.saturating_sub(rate);
             from.measured_from = now + MEASURED_WITHIN;
-            let to = self.node(to);
+            let to = self.model_of(to);
             to.rate += rate;
             to.measured_from = now + MEASURED_WITHIN;
             to.hot.insert(shard, rate);

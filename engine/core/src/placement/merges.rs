@@ -29,9 +29,9 @@ use crate::key_text::escape;
 const RUNNING_MAX: usize = 16;
 /// An order expires after this long, and can then be issued again.
 const TIMEOUT_NS: Nanos = 10_000_000_000;
-/// Two shards merge automatically only if together they have at most `1 / SMALL_PART` of the split size. If
+/// Two shards merge automatically only if together they have at most `1 / SMALL_DIVISOR` of the split size. If
 /// splitting by size is disabled, the default split size is used.
-const SMALL_PART: u64 = 4;
+const SMALL_DIVISOR: u64 = 4;
 const DEFAULT_SPLIT_BYTES: u64 = 512 << 20;
 
 /// An order to merge two adjacent shards, starting with freezing the right one.
@@ -88,7 +88,7 @@ pub(crate) enum MergeError {
 }
 
 /// What the planning of merges needs to know in addition to the registry.
-pub(super) struct Setting<'a> {
+pub(super) struct MergeContext<'a> {
     pub now: Nanos,
     /// Why the cluster cannot merge shards, if it cannot.
     pub obstacle: Option<&'a MergeError>,
@@ -98,22 +98,27 @@ pub(super) struct Setting<'a> {
     pub is_led: &'a dyn Fn(&Listing) -> bool,
 }
 
+struct RunningMerge {
+    order: Arc<MergeOrder>,
+    /// Whether the boundary was a kept one, which an operator had requested.
+    was_kept: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Merges {
-    /// The orders in progress, by right shard. The flag says whether the boundary was a kept one, which an operator
-    /// had requested.
-    running: BTreeMap<u64, (Arc<MergeOrder>, bool)>,
+    /// The orders in progress, by right shard.
+    running: BTreeMap<u64, RunningMerge>,
     /// Orders that the core has not dispatched yet.
-    pub new: Vec<Arc<MergeOrder>>,
+    pub undispatched: Vec<Arc<MergeOrder>>,
     /// For each candidate, since when it and its left neighbor have been small and idle at every check.
     idle_since: BTreeMap<u64, Nanos>,
     /// The shard id at which the next scan starts.
-    next: u64,
+    next_shard: u64,
 }
 
 impl Merges {
     pub fn is_idle(&self) -> bool {
-        self.running.values().all(|(order, _)| order.rejection().is_some())
+        self.running.values().all(|RunningMerge { order, .. }| order.rejection().is_some())
     }
 
     /// Serves an operator's request to remove the boundary at `key`. It is called repeatedly until the boundary is
@@ -121,13 +126,13 @@ impl Merges {
     ///
     /// The merge starts only if the shard `seen` still begins at `key`. Otherwise the reply names the shard that
     /// does, so that a delayed request cannot remove a boundary that was created later.
-    pub fn by_hand(
+    pub fn merge_on_request(
         &mut self,
         seen: Option<u64>,
         key: &[u8],
         draft: &mut Registry,
         directory: &mut Directory,
-        setting: &Setting,
+        context: &MergeContext,
     ) -> Result<MetaReply, MergeError> {
         if key.is_empty() {
             return Err(MergeError::EmptyKey);
@@ -136,7 +141,7 @@ impl Merges {
             return Err(MergeError::Pinned { key: key.to_vec(), pin: pin.clone().into() });
         }
 
-        self.end_orders(setting.now, directory);
+        self.end_orders(context.now, directory);
         let Some(right) = directory.owner_of(key) else { return Ok(MetaReply::NotYet) };
         if right.descriptor.range.start != key {
             // Callers learn of a split before the directory does, so the boundary may already exist. A cancelled
@@ -150,9 +155,13 @@ impl Merges {
                 return Ok(MetaReply::NotYet);
             }
             return Ok(MetaReply::Ranges(0, vec![right.descriptor.encode().to_vec()]));
-        } else if seen != Some(right.shard()) {
+        }
+        if seen != Some(right.shard()) {
             return Ok(MetaReply::Shard(right.shard()));
-        } else if let Some(why) = self.running.get(&right.shard()).and_then(|(order, _)| order.rejection()) {
+        }
+        if let Some(why) =
+            self.running.get(&right.shard()).and_then(|RunningMerge { order, .. }| order.rejection())
+        {
             let error = MergeError::Rejected(why.into());
             self.running.remove(&right.shard());
             return Err(error);
@@ -160,35 +169,39 @@ impl Merges {
 
         let Some(left) = directory.ending_at(key) else { return Ok(MetaReply::NotYet) };
         // Reject a merge that the next split by size would undo.
-        let limit = setting.limit(draft.policy.split_bytes);
-        if limit > 0 && left.bytes + right.bytes >= limit {
+        let split_size = context.split_size(draft.policy.split_bytes);
+        if split_size > 0 && left.bytes + right.bytes >= split_size {
             let (side, larger) = if left.bytes >= right.bytes { ("left", left) } else { ("right", right) };
             return Err(MergeError::TooLarge { side, shard: larger.shard(), bytes: larger.bytes });
         }
 
-        if draft.allow_merges(setting.obstacle)? && self.may_begin([left, right], draft, setting) {
-            self.begin([left, right], directory.kept.has(key), setting.now);
+        if draft.allow_merges(context.obstacle)? && self.may_begin([left, right], draft, context) {
+            self.begin([left, right], directory.kept.has(key), context.now);
             directory.kept.set(key, false);
         }
         Ok(MetaReply::NotYet)
     }
 
     /// Removes finished orders, and searches the next slice of the shards for automatic merges.
-    pub fn plan(&mut self, draft: &mut Registry, directory: &mut Directory, setting: &Setting) {
-        self.end_orders(setting.now, directory);
-        let wait_ns @ 1.. = Nanos::from(draft.policy.merge_after_seconds) * 1_000_000_000 else {
-            return self.idle_since.clear();
-        };
+    pub fn plan(&mut self, draft: &mut Registry, directory: &mut Directory, context: &MergeContext) {
+        self.end_orders(context.now, directory);
+        let wait_ns = Nanos::from(draft.policy.merge_after_seconds) * 1_000_000_000;
+        if wait_ns == 0 {
+            self.idle_since.clear();
+            return;
+        }
 
         // The initial shards have the lowest ids. Skipping them as right shards preserves the initial boundaries.
-        let slice =
-            Vec::from_iter(directory.ids_from(self.next.max(u64::from(draft.founding.1) + 1)).take(SLICE));
+        let (_, initial_shards, _) = draft.founding;
+        let first = self.next_shard.max(u64::from(initial_shards) + 1);
+        let slice = Vec::from_iter(directory.ids_from(first).take(SLICE));
         let end = slice.get(SLICE - 1).map_or(u64::MAX, |last| last + 1);
         // Take the slice's timers out, and put back below only those of pairs that still qualify.
-        let before = BTreeMap::from_iter(self.idle_since.extract_if(self.next..end, |_, _| true));
-        self.next = end % u64::MAX;
+        let before = BTreeMap::from_iter(self.idle_since.extract_if(self.next_shard..end, |_, _| true));
+        self.next_shard = if end == u64::MAX { 0 } else { end };
 
-        let split_bytes = Some(draft.policy.split_bytes).filter(|&it| it > 0).unwrap_or(DEFAULT_SPLIT_BYTES);
+        let split_bytes =
+            if draft.policy.split_bytes > 0 { draft.policy.split_bytes } else { DEFAULT_SPLIT_BYTES };
         for right in slice.into_iter().filter_map(|shard| directory.get(shard)) {
             let key = &right.descriptor.range.start;
             if right.is_busy
@@ -199,42 +212,52 @@ impl Merges {
                 continue;
             }
             let is_small = |left: &&Listing| {
-                !left.is_busy && left.bytes + right.bytes <= setting.limit(split_bytes) / SMALL_PART
+                !left.is_busy && left.bytes + right.bytes <= context.split_size(split_bytes) / SMALL_DIVISOR
             };
             let Some(left) = directory.ending_at(key).filter(is_small) else { continue };
-            let since = before.get(&right.shard()).copied().unwrap_or(setting.now);
+            let since = before.get(&right.shard()).copied().unwrap_or(context.now);
             self.idle_since.insert(right.shard(), since);
-            if setting.now >= since + wait_ns
+            if context.now >= since + wait_ns
                 && self.running.len() < RUNNING_MAX
-                && self.may_begin([left, right], draft, setting)
+                && self.may_begin([left, right], draft, context)
             {
                 // The first merge has to wait until the registry that allows merges is committed.
-                if draft.allow_merges(setting.obstacle) != Ok(true) {
+                if draft.allow_merges(context.obstacle) != Ok(true) {
                     return self.idle_since.extend(before);
                 }
-                self.begin([left, right], false, setting.now);
+                self.begin([left, right], false, context.now);
             }
         }
     }
 
-    fn may_begin(&self, pair: [&Listing; 2], registry: &Registry, setting: &Setting) -> bool {
-        let has = |shard| {
-            self.running.values().any(|(order, _)| [order.left.shard.0, order.right.shard.0].contains(&shard))
+    fn may_begin(&self, pair: [&Listing; 2], registry: &Registry, context: &MergeContext) -> bool {
+        let is_merging = |shard| {
+            self.running
+                .values()
+                .any(|RunningMerge { order, .. }| [order.left.shard.0, order.right.shard.0].contains(&shard))
         };
-        pair.iter().all(|it| (setting.is_led)(it) && !registry.has_order(it.shard()) && !has(it.shard()))
+        pair.iter().all(|listing| {
+            (context.is_led)(listing) && !registry.has_order(listing.shard()) && !is_merging(listing.shard())
+        })
     }
 
     fn begin(&mut self, pair: [&Listing; 2], was_kept: bool, now: Nanos) {
-        let [left, right] = pair.map(|it| it.descriptor.clone());
+        let [left, right] = pair.map(|listing| listing.descriptor.clone());
+        debug_assert!(
+            left.range.end == right.range.start,
+            "shards {} and {} are not adjacent",
+            left.shard,
+            right.shard
+        );
         let order = MergeOrder::new(left, right, now);
-        self.running.insert(order.right.shard.0, (order.clone(), was_kept));
-        self.new.push(order);
+        self.running.insert(order.right.shard.0, RunningMerge { order: order.clone(), was_kept });
+        self.undispatched.push(order);
     }
 
     /// Removes the orders that are finished or expired. A rejected order stays until its deadline, so that a
     /// waiting operator can be given the reason.
     fn end_orders(&mut self, now: Nanos, directory: &mut Directory) {
-        self.running.retain(|&shard, (order, was_kept)| {
+        self.running.retain(|&shard, RunningMerge { order, was_kept }| {
             if order.rejection().is_some() {
                 self.idle_since.remove(&shard);
                 if *was_kept {
@@ -248,9 +271,9 @@ impl Merges {
     }
 }
 
-impl Setting<'_> {
+impl MergeContext<'_> {
     /// The size at which a shard of this state machine splits.
-    fn limit(&self, split_bytes: u64) -> u64 {
+    fn split_size(&self, split_bytes: u64) -> u64 {
         split_bytes / if self.has_files { 1 } else { floe_shard::IN_MEMORY_PART }
     }
 }

@@ -1,5 +1,6 @@
 //! `PlacementDriver` is the state of the meta shard's leader during one term. It processes the nodes' reports,
-//! serves operators' requests, and decides what should change. `worker/placement.rs` calls it and does its writes.
+//! serves operators' requests, and decides what should change. `worker/cluster/driver_host.rs` calls it and does its
+//! writes.
 //!
 //! Each request is evaluated against a *draft*, which is a copy of the committed registry. If the draft has changed
 //! afterwards, the core proposes it. A proposal can be lost, so a change counts as done only once it appears in the
@@ -12,11 +13,11 @@
 use super::directory::{Directory, Listing};
 use super::error::{MetaShardError, MoveError, NodeError, PlacementError};
 use super::leaders::Leaders;
-use super::merges::{MergeError, MergeOrder, Merges, Setting};
+use super::merges::{MergeContext, MergeError, MergeOrder, Merges};
 use super::meta_request::{Change, MetaReply, MetaRequest, NodeInfo, Report};
-use super::planner::{Health, MOVE_RECORDS_MAX, Planner, REST_NS};
+use super::planner::{MOVE_BACK_COOLDOWN_NS, MOVE_RECORDS_MAX, NodeHealth, Planner};
 use super::registry::{Balance, MemberState, MoveRecord, NodeRecord, Policy, Registry};
-use super::stalls::{Stalls, Waiting};
+use super::stalls::{Stalls, WaitingOrder};
 use super::status::{ClusterStatus, NodeState, Order};
 use super::sweep::Sweep;
 use super::version::{ClusterFeature, Releases};
@@ -28,7 +29,7 @@ use std::sync::Arc;
 /// The number of report intervals without a report after which a node is silent.
 const SILENT_AFTER: Nanos = 3;
 /// The number of intervals for which a voter of the meta shard may report having no replica before it is removed.
-const LACKING_AFTER: Nanos = 5;
+const META_REPLICA_MISSING_AFTER: Nanos = 5;
 /// The number of intervals for which a new placement driver waits for the sizes of all shards before it balances
 /// with incomplete data.
 const SIZES_WITHIN: Nanos = 10;
@@ -39,8 +40,8 @@ const NODE_INFO_BYTES_MAX: usize = 700;
 
 /// What the placement driver remembers about a node. It is not persisted.
 #[derive(Clone, Copy, Default)]
-struct Notes {
-    heard_at: Option<Nanos>,
+struct NodeStats {
+    reported_at: Option<Nanos>,
     boot_epoch: u64,
     room: u64,
     replicas: u64,
@@ -58,11 +59,11 @@ pub(crate) struct PlacementDriver {
     interval_ns: Nanos,
     began_at: Nanos,
     /// Start of the dead-node timers. Reset while over a third of the nodes are silent.
-    listens_since: Nanos,
-    notes: BTreeMap<u64, Notes>,
+    dead_timers_from: Nanos,
+    node_stats: BTreeMap<u64, NodeStats>,
     directory: Directory,
     /// When a shard left a node, keyed by shard and node.
-    left: BTreeMap<(u64, u64), Nanos>,
+    left_at: BTreeMap<(u64, u64), Nanos>,
     /// The shard, epoch and target of each move that has already been charged against the rate limits.
     charged: BTreeSet<(u64, u64, Option<u64>)>,
     stalls: Stalls,
@@ -75,10 +76,10 @@ pub(crate) struct PlacementDriver {
     pub(crate) releases: Releases,
     /// The setting `finish_upgrade_alone`.
     pub(crate) finishes_alone: bool,
-    /// Why a write to the meta shard has failed since the last survey.
+    /// Why a write to the meta shard has failed since the last planning pass.
     write_error: Option<MetaShardError>,
     /// The time and result of the last planning pass.
-    surveyed: Option<(Nanos, ClusterStatus)>,
+    last_pass: Option<(Nanos, ClusterStatus)>,
 }
 
 impl PlacementDriver {
@@ -97,7 +98,7 @@ impl PlacementDriver {
             term,
             interval_ns,
             began_at: now,
-            listens_since: now,
+            dead_timers_from: now,
             directory,
             has_files: true,
             ..Self::default()
@@ -115,7 +116,7 @@ impl PlacementDriver {
     ) -> Result<MetaReply, PlacementError> {
         draft.keep_cuts(&mut self.directory);
         Ok(match meta_request {
-            MetaRequest::Report(report) => self.hear(now, report, draft)?,
+            MetaRequest::Report(report) => self.on_report(now, report, draft)?,
             MetaRequest::Load(load) => {
                 MetaReply::Leaders(self.leaders.advise(now / self.interval_ns, load, draft, &self.directory))
             }
@@ -123,7 +124,8 @@ impl PlacementDriver {
                 return Err(PlacementError::UnversionedCancel);
             }
             MetaRequest::Change(change) => {
-                self.change(now, change, draft).map(|()| MetaReply::Changed(draft.clone()))?
+                self.apply_change(now, change, draft)?;
+                MetaReply::Changed(draft.clone())
             }
             MetaRequest::ChangeAt(version, change) => self.change_at(now, *version, change, draft)?,
             MetaRequest::Status => MetaReply::Status(self.status(now, draft)),
@@ -147,9 +149,9 @@ impl PlacementDriver {
                 reply
             }
             MetaRequest::SplitAt(version, keys) => self.split_at(now, *version, keys, draft)?,
-            MetaRequest::Merge(seen, key) => {
-                self.with_merges(now, draft, |merges, draft, directory, setting| {
-                    merges.by_hand(*seen, key, draft, directory, setting)
+            MetaRequest::Merge(seen_version, key) => {
+                self.with_merges(now, draft, |merges, draft, directory, context| {
+                    merges.merge_on_request(*seen_version, key, draft, directory, context)
                 })?
             }
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
@@ -170,7 +172,7 @@ impl PlacementDriver {
     pub fn is_informed(&self, now: Nanos, registry: &Registry) -> bool {
         let has_all = || {
             registry.members().all(|record| {
-                self.is_heard(now, record.node_info.node)
+                self.is_reporting(now, record.node_info.node)
                     && registry.can_split.contains_key(&record.node_info.node)
             }) && self.directory.are_all_led(|_| true)
         };
@@ -180,7 +182,13 @@ impl PlacementDriver {
     /// Passes the directory's changed rows to `write`, which returns an error if it could not append them to the
     /// Raft log.
     pub fn store_directory(&mut self, mut write: impl FnMut(&WriteBatch) -> Result<(), MetaShardError>) {
-        self.directory.store(|rows| write(rows).map_err(|why| self.write_error = Some(why)).is_ok());
+        self.directory.store(|rows| match write(rows) {
+            Ok(()) => true,
+            Err(why) => {
+                self.write_error = Some(why);
+                false
+            }
+        });
     }
 
     /// Loads a kept boundary from the key of its stored row.
@@ -194,28 +202,29 @@ impl PlacementDriver {
 
     /// Takes the merge orders that have not been dispatched yet.
     pub fn take_merges(&mut self) -> Vec<Arc<MergeOrder>> {
-        std::mem::take(&mut self.merges.new)
+        std::mem::take(&mut self.merges.undispatched)
     }
 
     fn with_merges<T>(
         &mut self,
         now: Nanos,
         draft: &mut Registry,
-        call: impl FnOnce(&mut Merges, &mut Registry, &mut Directory, &Setting) -> T,
+        call: impl FnOnce(&mut Merges, &mut Registry, &mut Directory, &MergeContext) -> T,
     ) -> T {
-        let heard = BTreeSet::from_iter(self.notes.keys().copied().filter(|&node| self.is_heard(now, node)));
+        let reporting =
+            BTreeSet::from_iter(self.node_stats.keys().copied().filter(|&node| self.is_reporting(now, node)));
         let outdated =
             draft.check_releases(ClusterFeature::Merges.since(), &self.releases, "merges need").err();
         let obstacle = outdated.map(MergeError::Version).or_else(|| {
-            let node = heard.iter().find(|&&node| self.notes(node).lacks_merge)?;
+            let node = reporting.iter().find(|&&node| self.stats_of(node).lacks_merge)?;
             Some(MergeError::MachineCannotMerge(*node))
         });
-        let is_led = &|shard: &Listing| shard.leader.is_some_and(|node| heard.contains(&node));
+        let is_led = &|shard: &Listing| shard.leader.is_some_and(|node| reporting.contains(&node));
         call(
             &mut self.merges,
             draft,
             &mut self.directory,
-            &Setting { now, obstacle: obstacle.as_ref(), has_files: self.has_files, is_led },
+            &MergeContext { now, obstacle: obstacle.as_ref(), has_files: self.has_files, is_led },
         )
     }
 
@@ -235,67 +244,71 @@ impl PlacementDriver {
         self.directory.get(shard).ok_or(PlacementError::UnknownShard(shard))
     }
 
-    fn notes(&self, node: u64) -> Notes {
-        self.notes.get(&node).copied().unwrap_or_default()
+    fn stats_of(&self, node: u64) -> NodeStats {
+        self.node_stats.get(&node).copied().unwrap_or_default()
     }
 
-    fn is_heard(&self, now: Nanos, node: u64) -> bool {
-        self.notes(node).heard_at.is_some_and(|at| now < at + SILENT_AFTER * self.interval_ns)
+    fn is_reporting(&self, now: Nanos, node: u64) -> bool {
+        self.stats_of(node).reported_at.is_some_and(|at| now < at + SILENT_AFTER * self.interval_ns)
     }
 
-    fn health(&self, now: Nanos, registry: &Registry, node: u64) -> Health {
-        let notes = self.notes(node);
-        let silence = now.saturating_sub(notes.heard_at.unwrap_or(0).max(self.listens_since));
-        let state = match () {
-            () if self.is_heard(now, node) => NodeState::Up,
-            () if silence >= registry.policy.dead_after_ns().max(SILENT_AFTER * self.interval_ns) => {
-                NodeState::Dead
-            }
-            () => NodeState::Silent,
+    fn health(&self, now: Nanos, registry: &Registry, node: u64) -> NodeHealth {
+        let stats = self.stats_of(node);
+        let silence = now.saturating_sub(stats.reported_at.unwrap_or(0).max(self.dead_timers_from));
+        let dead_after_ns = registry.policy.dead_after_ns().max(SILENT_AFTER * self.interval_ns);
+        let state = if self.is_reporting(now, node) {
+            NodeState::Up
+        } else if silence >= dead_after_ns {
+            NodeState::Dead
+        } else {
+            NodeState::Silent
         };
-        let lacks = |since| notes.heard_at >= Some(since + LACKING_AFTER * self.interval_ns);
-        Health {
+        let lacks = |since| stats.reported_at >= Some(since + META_REPLICA_MISSING_AFTER * self.interval_ns);
+        NodeHealth {
             state,
-            room: notes.room,
-            lacks_meta_replica: notes.lacks_meta_since.is_some_and(lacks),
-            may_send: notes.sends_until <= now,
-            may_receive: notes.receives_until <= now,
+            room: stats.room,
+            lacks_meta_replica: stats.lacks_meta_since.is_some_and(lacks),
+            may_send: stats.sends_until <= now,
+            may_receive: stats.receives_until <= now,
         }
     }
 
     fn planner<'a>(&'a self, now: Nanos, registry: &'a Registry) -> Planner<'a> {
         let has_waited = now >= self.began_at + SIZES_WITHIN * self.interval_ns;
         let health = |node| self.health(now, registry, node);
-        let is_stuck = |shard| self.stalls.has(now, self.interval_ns, Order::Move(shard));
-        Planner::new(registry, &self.directory, &self.left, has_waited, health, is_stuck)
+        let is_stuck = |shard| self.stalls.is_stuck(now, self.interval_ns, Order::Move(shard));
+        Planner::new(registry, &self.directory, &self.left_at, has_waited, health, is_stuck)
     }
 
     fn plan_splits(&self, now: Nanos, draft: &mut Registry) {
-        let is_led = |shard: &Listing| shard.leader.is_some_and(|node| self.is_heard(now, node));
-        let is_stuck = |shard| self.stalls.has(now, self.interval_ns, Order::Split(shard));
+        let is_led = |shard: &Listing| shard.leader.is_some_and(|node| self.is_reporting(now, node));
+        let is_stuck = |shard| self.stalls.is_stuck(now, self.interval_ns, Order::Split(shard));
         draft.plan_splits(&self.directory, is_led, is_stuck, |node| self.leaders.cores_of(node));
     }
 
     /// Runs one pass of the planner. Returns the cluster's status and the moves that may start now.
-    fn survey(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
+    fn run_planner(&mut self, now: Nanos, registry: &Registry) -> (ClusterStatus, Vec<MoveRecord>) {
         let mut sweep = std::mem::take(&mut self.sweep);
-        let mut surveyed = self.planner(now, registry).survey(self.me, &mut sweep);
-        surveyed.0.is_settled &= self.merges.is_idle();
+        let (mut status, moves) = self.planner(now, registry).survey(self.me, &mut sweep);
+        status.is_settled &= self.merges.is_idle();
         self.sweep = sweep;
-        surveyed
+        (status, moves)
     }
 
     /// Returns the cluster's status. A restarted node is up from its first report, but its new address appears only
     /// when that is committed, so the cluster does not count as settled until then.
     fn status(&mut self, now: Nanos, committed: &Registry) -> ClusterStatus {
-        let mut status = self.survey(now, committed).0;
-        let mut heard = committed.members().map(|it| &it.node_info).filter(|it| self.is_heard(now, it.node));
-        status.is_settled &= heard.all(|it| it.boot_epoch >= self.notes(it.node).boot_epoch);
+        let (mut status, _) = self.run_planner(now, committed);
+        let mut reporting = committed
+            .members()
+            .map(|record| &record.node_info)
+            .filter(|info| self.is_reporting(now, info.node));
+        status.is_settled &= reporting.all(|info| info.boot_epoch >= self.stats_of(info.node).boot_epoch);
         status
     }
 
     fn record_stalls(&mut self, now: Nanos, registry: &Registry) {
-        let write = self.write_error.take().map(|why| Waiting {
+        let write = self.write_error.take().map(|why| WaitingOrder {
             order: Order::MetaWrite,
             progress: [registry.version, 0],
             text: format!("writes to the meta shard are failing; {why}"),
@@ -305,7 +318,7 @@ impl PlacementDriver {
     }
 
     /// Processes a node's report.
-    fn hear(
+    fn on_report(
         &mut self,
         now: Nanos,
         report: &Report,
@@ -318,29 +331,32 @@ impl PlacementDriver {
         if record.has_other_store(store) || record.has_later_start(store, boot_epoch) {
             return Err(NodeError::WrongDirectory(node).into());
         }
-        record.node_info = checked(&report.node_info)?;
+        record.node_info = check_node_info(&report.node_info)?;
         draft.can_split.insert(node, report.can_split);
         draft.maybe_raise(&self.releases, self.finishes_alone);
 
         let mut newer = Vec::new();
         for shard in &report.shards {
-            let heard = self.directory.hear(node, shard);
-            newer.extend(heard.map_err(PlacementError::InvalidReport)?);
+            let newer_descriptor = self.directory.on_report(node, shard);
+            newer.extend(newer_descriptor.map_err(PlacementError::InvalidReport)?);
         }
 
-        let votes = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
-        let notes = self.notes.entry(node).or_default();
-        notes.heard_at = Some(now);
-        notes.room = report.room;
-        notes.replicas = report.replicas;
-        notes.lacks_merge = !report.can_merge;
-        notes.boot_epoch = boot_epoch;
-        notes.lacks_meta_since =
-            notes.lacks_meta_since.or(Some(now)).filter(|_| votes && !report.has_meta_replica);
+        let is_voter = self.directory.get(0).is_some_and(|meta| meta.voters().any(|voter| voter == node));
+        let stats = self.node_stats.entry(node).or_default();
+        stats.reported_at = Some(now);
+        stats.room = report.room;
+        stats.replicas = report.replicas;
+        stats.lacks_merge = !report.can_merge;
+        stats.boot_epoch = boot_epoch;
+        if is_voter && !report.has_meta_replica {
+            stats.lacks_meta_since.get_or_insert(now);
+        } else {
+            stats.lacks_meta_since = None;
+        }
 
         // Planning is driven by reports, but is rate limited so that its cost does not grow with their number.
         let pause = self.interval_ns / if draft.is_busy() || !self.merges.is_idle() { 20 } else { 2 };
-        let status = match &self.surveyed {
+        let status = match &self.last_pass {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.tick_placement(now, draft),
         };
@@ -351,11 +367,13 @@ impl PlacementDriver {
     /// starts new splits, merges and moves.
     fn tick_placement(&mut self, now: Nanos, draft: &mut Registry) -> ClusterStatus {
         let hosts: BTreeSet<u64> = self.directory.hosts().collect();
-        let heard = draft.members().filter(|record| self.is_heard(now, record.node_info.node)).count();
+        let reporting =
+            draft.members().filter(|record| self.is_reporting(now, record.node_info.node)).count();
         // If many nodes are silent at once, a network problem is more likely than that they all died. Restart the
         // timers, so that none is declared dead.
-        if heard < 2 * hosts.iter().filter(|&&node| !self.is_heard(now, node)).count() {
-            self.listens_since = now;
+        let silent = hosts.iter().filter(|&&node| !self.is_reporting(now, node)).count();
+        if reporting < 2 * silent {
+            self.dead_timers_from = now;
         }
 
         self.charge_moves(now, draft);
@@ -365,27 +383,33 @@ impl PlacementDriver {
 
         // A node is declared empty only after the rows that show this are in the log, so that the next placement
         // driver finds them too.
-        let knows_hosts = self.directory.is_complete() && self.directory.is_stored();
-        for record in draft.nodes.iter_mut().filter(|_| knows_hosts) {
-            let node = record.node_info.node;
-            let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
-            let has_tidied = !self.is_heard(now, node) || self.notes(node).replicas == 0;
-            record.standing = match record.standing {
-                MemberState::Draining if is_empty && has_tidied => MemberState::Gone,
-                MemberState::Evicting if is_empty => MemberState::Evicted,
-                // The node was given a replica manually, so its directory id must be enforced again.
-                MemberState::Evicted if !is_empty && self.notes(node).replicas > 0 => MemberState::Active,
-                other => other,
-            };
+        if self.directory.is_complete() && self.directory.is_stored() {
+            self.update_member_states(now, &hosts, draft);
         }
 
         self.record_stalls(now, draft);
-        let (status, moves) = self.survey(now, draft);
+        let (status, moves) = self.run_planner(now, draft);
         if self.is_informed(now, draft) {
             draft.moves.extend(moves);
         }
-        self.surveyed = Some((now, status.clone()));
+        self.last_pass = Some((now, status.clone()));
         status
+    }
+
+    /// Completes the drains and evictions of the nodes that have become empty. `hosts` are those that have replicas.
+    fn update_member_states(&self, now: Nanos, hosts: &BTreeSet<u64>, draft: &mut Registry) {
+        for record in &mut draft.nodes {
+            let node = record.node_info.node;
+            let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
+            let has_deleted_replicas = !self.is_reporting(now, node) || self.stats_of(node).replicas == 0;
+            record.standing = match record.standing {
+                MemberState::Draining if is_empty && has_deleted_replicas => MemberState::Gone,
+                MemberState::Evicting if is_empty => MemberState::Evicted,
+                // The node was given a replica manually, so its directory id must be enforced again.
+                MemberState::Evicted if !is_empty && self.stats_of(node).replicas > 0 => MemberState::Active,
+                other => other,
+            };
+        }
     }
 
     /// Charges the size of each new move against the rate limits of its source and its target.
@@ -396,11 +420,11 @@ impl PlacementDriver {
             if !before.contains(&(record.shard, record.epoch, record.to))
                 && let (Some(shard), Some(to)) = (self.directory.get(record.shard), record.to)
             {
-                let lasts = shard.bytes * 1000 / registry.policy.move_bytes_per_second * 1_000_000;
-                let until = &mut self.notes.entry(to).or_default().receives_until;
-                *until = now.max(*until) + lasts;
-                let until = &mut self.notes.entry(shard.leader.unwrap_or(0)).or_default().sends_until;
-                *until = now.max(*until) + lasts;
+                let duration_ns = shard.bytes * 1000 / registry.policy.move_bytes_per_second * 1_000_000;
+                let until = &mut self.node_stats.entry(to).or_default().receives_until;
+                *until = now.max(*until) + duration_ns;
+                let until = &mut self.node_stats.entry(shard.leader.unwrap_or(0)).or_default().sends_until;
+                *until = now.max(*until) + duration_ns;
             }
         }
     }
@@ -408,7 +432,7 @@ impl PlacementDriver {
     /// Removes the moves that are finished or can be withdrawn, and abandons those whose target has become
     /// unusable.
     fn end_moves(&mut self, now: Nanos, draft: &mut Registry) {
-        self.left.retain(|_, at| now < *at + REST_NS);
+        self.left_at.retain(|_, at| now < *at + MOVE_BACK_COOLDOWN_NS);
         let is_informed = self.is_informed(now, draft);
         for mut record in std::mem::take(&mut draft.moves) {
             let stored = self.directory.stored(record.shard).map(|shard| &shard.descriptor);
@@ -416,13 +440,16 @@ impl PlacementDriver {
                 record.maybe_follow_learner(descriptor);
             }
             if stored.is_some_and(|descriptor| record.order().is_over(descriptor))
-                || self.directory.is_over(record.shard)
+                || self.directory.is_superseded(record.shard)
             {
                 // Start the cooldown only for a live node. One that returns from the dead should get its share
                 // back.
-                let left = if record.is_given_up { record.to } else { record.from };
-                let left = left.filter(|&node| self.is_heard(now, node));
-                self.left.extend(left.map(|node| ((record.shard, node), now)));
+                let vacated = if record.is_given_up { record.to } else { record.from };
+                if let Some(node) = vacated
+                    && self.is_reporting(now, node)
+                {
+                    self.left_at.insert((record.shard, node), now);
+                }
                 continue;
             }
 
@@ -431,7 +458,7 @@ impl PlacementDriver {
             // for the same epoch.
             let is_blocked = |shard: &Listing| {
                 shard.descriptor.epoch.membership == record.epoch
-                    && shard.blocker(&record, |node| self.is_heard(now, node)).is_some()
+                    && shard.blocker(&record, |node| self.is_reporting(now, node)).is_some()
             };
             // Earlier releases did not limit the number of removals in the registry.
             let is_surplus = record.to.is_none() && draft.moves.len() >= MOVE_RECORDS_MAX;
@@ -439,8 +466,10 @@ impl PlacementDriver {
                 continue;
             }
 
-            if let Some(to) = record.to.filter(|_| !record.is_given_up) {
-                let Health { state, room, .. } = self.health(now, draft, to);
+            if !record.is_given_up
+                && let Some(to) = record.to
+            {
+                let NodeHealth { state, room, .. } = self.health(now, draft, to);
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
                 let is_leaving = draft.node(to).is_none_or(|target| target.standing != MemberState::Active);
                 if state == NodeState::Dead || is_full || is_leaving {
@@ -457,13 +486,13 @@ impl PlacementDriver {
     fn change_at(
         &mut self,
         now: Nanos,
-        seen: Option<u64>,
+        seen_version: Option<u64>,
         change: &Change,
         draft: &mut Registry,
     ) -> Result<MetaReply, PlacementError> {
         let mut changed = draft.clone();
-        self.change(now, change, &mut changed)?;
-        Ok(if accept(seen, changed, draft) {
+        self.apply_change(now, change, &mut changed)?;
+        Ok(if accept_if_current(seen_version, changed, draft) {
             MetaReply::Changed(draft.clone())
         } else {
             MetaReply::Version(draft.version)
@@ -474,14 +503,14 @@ impl PlacementDriver {
     fn split_at(
         &mut self,
         now: Nanos,
-        seen: Option<u64>,
+        seen_version: Option<u64>,
         keys: &[Vec<u8>],
         draft: &mut Registry,
     ) -> Result<MetaReply, PlacementError> {
         self.plan_splits(now, draft);
         let mut changed = draft.clone();
         let reply = changed.cut(keys, &self.directory)?;
-        if reply == MetaReply::NotYet && !accept(seen, changed, draft) {
+        if reply == MetaReply::NotYet && !accept_if_current(seen_version, changed, draft) {
             return Ok(MetaReply::Version(draft.version));
         }
         for key in keys.iter() {
@@ -493,19 +522,29 @@ impl PlacementDriver {
 
     /// Applies a change to the draft. Requests are evaluated repeatedly, so a change that is already in effect
     /// succeeds.
-    fn change(&mut self, now: Nanos, change: &Change, draft: &mut Registry) -> Result<(), PlacementError> {
+    fn apply_change(
+        &mut self,
+        now: Nanos,
+        change: &Change,
+        draft: &mut Registry,
+    ) -> Result<(), PlacementError> {
         match *change {
             Change::Join(ref node_info, ref machine) => Ok(self.join(now, node_info, machine, draft)?),
-            Change::Drain(node) => Ok(set_standing(draft, node, MemberState::Draining)?),
-            Change::Evict(node) => Ok(set_standing(draft, node, MemberState::Evicting)?),
-            Change::Admit(node) => Ok(set_standing(draft, node, MemberState::Active)?),
+            Change::Drain(node) => Ok(set_member_state(draft, node, MemberState::Draining)?),
+            Change::Evict(node) => Ok(set_member_state(draft, node, MemberState::Evicting)?),
+            Change::Admit(node) => Ok(set_member_state(draft, node, MemberState::Active)?),
             Change::Policy(ref policy) => {
                 let balance_after_split = policy.balance_after_split && policy.balance == Balance::Off;
-                policy.validate().map(|()| draft.policy = Policy { balance_after_split, ..policy.clone() })
+                policy.validate()?;
+                draft.policy = Policy { balance_after_split, ..policy.clone() };
+                Ok(())
             }
-            Change::Pin(ref pin) => draft
-                .pin(pin, &self.directory)
-                .map(|()| [&pin.start, &pin.end].iter().for_each(|key| self.directory.kept.set(key, true))),
+            Change::Pin(ref pin) => {
+                draft.pin(pin, &self.directory)?;
+                self.directory.kept.set(&pin.start, true);
+                self.directory.kept.set(&pin.end, true);
+                Ok(())
+            }
             Change::Unpin(ref start) => {
                 draft.pins.retain(|pin| pin.start != *start);
                 Ok(())
@@ -515,23 +554,23 @@ impl PlacementDriver {
                 Ok(draft.enable_transactions(is_by_operator, &self.releases)?)
             }
             Change::FinishUpgrade => {
-                Ok(draft.finish_upgrade(&self.releases, |node| self.is_heard(now, node))?)
+                Ok(draft.finish_upgrade(&self.releases, |node| self.is_reporting(now, node))?)
             }
             Change::Cancel(shard) => self.cancel(shard, draft),
             Change::Move { shard, epoch, from, to } => {
                 let listing = self.listing(shard)?;
-                let votes = |node| listing.voters().any(|voter| voter == node);
+                let is_voter = |node| listing.voters().any(|voter| voter == node);
                 let has_changed =
                     listing.descriptor.epoch.membership != epoch || listing.descriptor.is_joint();
                 let obstacle = match draft.move_of(shard) {
                     Some(known) if known.is_given_up => Some(MoveError::Undoing),
                     Some(known) if (known.from, known.to) == (Some(from), Some(to)) => return Ok(()),
                     Some(_) => Some(MoveError::AlreadyMoving),
-                    None if has_changed && votes(to) && !listing.is_on(from) => return Ok(()),
+                    None if has_changed && is_voter(to) && !listing.is_on(from) => return Ok(()),
                     None if draft.has_order(shard) => Some(MoveError::Splitting),
                     None if has_changed => Some(MoveError::MembersChanged),
                     None if draft.moves.len() >= MOVE_RECORDS_MAX => Some(MoveError::TooManyMoves),
-                    None if !votes(from) => Some(MoveError::NotAVoter(from)),
+                    None if !is_voter(from) => Some(MoveError::NotAVoter(from)),
                     None => self
                         .planner(now, draft)
                         .objection(listing, to)
@@ -550,7 +589,7 @@ impl PlacementDriver {
     }
 
     fn cancel(&self, shard: u64, draft: &mut Registry) -> Result<(), PlacementError> {
-        let outdated = self.releases.surely_before(ClusterFeature::SplitCancellation.since());
+        let outdated = self.releases.known_older_than(ClusterFeature::SplitCancellation.since());
         draft.cancel_splits(self.listing(shard)?, outdated)?;
         // A removal can simply be withdrawn. Any other move has to be undone by the shard's leader.
         draft.moves.retain(|record| record.shard != shard || record.to.is_some());
@@ -571,7 +610,9 @@ impl PlacementDriver {
     ) -> Result<(), NodeError> {
         // A repeated request finds its directory already registered, and must not get a second number.
         let mut owner = draft.owner_of(node_info.store);
-        if_planted!(Planted::JoinedTwice => owner.take_if(|it| !self.notes.contains_key(&it.node_info.node)));
+        if_planted!(
+            Planted::JoinedTwice => owner.take_if(|record| !self.node_stats.contains_key(&record.node_info.node))
+        );
         if owner.is_some() {
             return Ok(());
         }
@@ -579,34 +620,37 @@ impl PlacementDriver {
             return Err(NodeError::WrongMachine { cluster: draft.machine.clone(), node: machine.into() });
         }
 
-        let node = draft
-            .nodes
-            .last()
-            .and_then(|last| last.node_info.node.checked_add(1 + u64::from(draft.numbers_to_skip)));
-        let node = node.filter(|_| draft.nodes.len() < NODES_MAX).ok_or(NodeError::NoNumberLeft)?;
+        if draft.nodes.len() >= NODES_MAX {
+            return Err(NodeError::NoNumberLeft);
+        }
+        let last = draft.nodes.last().ok_or(NodeError::NoNumberLeft)?;
+        let step = 1 + u64::from(draft.numbers_to_skip);
+        let node = last.node_info.node.checked_add(step).ok_or(NodeError::NoNumberLeft)?;
         if ![0, node].contains(&node_info.node) {
             return Err(NodeError::WrongCertificate { next: node, certified: node_info.node });
         }
 
         draft.nodes.push(NodeRecord {
-            node_info: NodeInfo { node, ..checked(node_info)? },
+            node_info: NodeInfo { node, ..check_node_info(node_info)? },
             standing: MemberState::Active,
         });
         draft.numbers_to_skip = 0;
         // Assume that its state machine can split, until its first report says otherwise.
         draft.can_split.insert(node, true);
         // Backdate the last report, so that the new node counts as silent, and not as dead, until it reports.
-        self.notes.entry(node).or_default().heard_at = now.checked_sub(SILENT_AFTER * self.interval_ns);
+        self.node_stats.entry(node).or_default().reported_at =
+            now.checked_sub(SILENT_AFTER * self.interval_ns);
         Ok(())
     }
 }
 
 /// Adopts `changed` as the draft if the sender has seen the draft's version. Returns whether the draft now includes
 /// the change.
-fn accept(seen: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
+fn accept_if_current(seen_version: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
+    debug_assert_eq!(changed.version, draft.version, "a change must leave the version to its caller");
     // A repeated request finds a newer version. It succeeds if its change is already in effect.
-    if seen != Some(draft.version) {
-        return seen.is_some() && changed == *draft;
+    if seen_version != Some(draft.version) {
+        return seen_version.is_some() && changed == *draft;
     }
     // Increment the version even if nothing else changes, so that delayed copies of all earlier requests are
     // rejected.
@@ -614,12 +658,12 @@ fn accept(seen: Option<u64>, changed: Registry, draft: &mut Registry) -> bool {
     true
 }
 
-fn checked(node_info: &NodeInfo) -> Result<NodeInfo, NodeError> {
+fn check_node_info(node_info: &NodeInfo) -> Result<NodeInfo, NodeError> {
     let bytes = node_info.address.len() + node_info.labels.iter().map(|label| label.len() + 8).sum::<usize>();
     if bytes <= NODE_INFO_BYTES_MAX { Ok(node_info.clone()) } else { Err(NodeError::InfoTooLong) }
 }
 
-fn set_standing(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<(), NodeError> {
+fn set_member_state(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<(), NodeError> {
     let has_others =
         draft.nodes.iter().any(|other| other.node_info.node != node && other.standing == MemberState::Active);
     let record = draft.node_mut(node)?;
@@ -630,7 +674,10 @@ fn set_standing(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<
             return Err(NodeError::LastActive(node));
         }
         // Unbind the number, so that the next data directory that reports under it gets it.
-        (MemberState::Evicted, _) => (record.standing, record.node_info.store) = (wanted, 0),
+        (MemberState::Evicted, _) => {
+            record.standing = wanted;
+            record.node_info.store = 0;
+        }
         _ => record.standing = wanted,
     }
     Ok(())

@@ -12,7 +12,7 @@
 //!
 //! Two rules prevent oscillation. A move for load never reverses the imbalance between two nodes: for example, a
 //! replica that weighs 100 MiB moves only if the loads differ by at least 200 MiB. And the shard does not move back
-//! for [`REST_NS`].
+//! for [`MOVE_BACK_COOLDOWN_NS`].
 
 mod labels;
 mod overview;
@@ -26,9 +26,9 @@ use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// After a shard has left a node, it is not moved back there for load balancing for this long.
-pub(super) const REST_NS: Nanos = 600_000_000_000;
-/// Two nodes are balanced if their loads differ by less than `1 / EVEN_PART` of the higher one.
-const EVEN_PART: u64 = 20;
+pub(super) const MOVE_BACK_COOLDOWN_NS: Nanos = 600_000_000_000;
+/// Two nodes are balanced if their loads differ by less than `1 / BALANCED_GAP_DIVISOR` of the higher one.
+const BALANCED_GAP_DIVISOR: u64 = 20;
 /// [`SMALL_PER_MOVE`] shards below this size count as one move.
 const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_PER_MOVE: u32 = 8;
@@ -40,7 +40,7 @@ pub(super) const MOVE_RECORDS_MAX: usize = 2048;
 
 /// What the placement driver knows about a node in addition to the registry.
 #[derive(Clone, Copy)]
-pub(super) struct Health {
+pub(super) struct NodeHealth {
     /// `Up`, `Silent` or `Dead`.
     pub state: NodeState,
     pub room: u64,
@@ -54,7 +54,7 @@ pub(super) struct Health {
 /// A node as it will be once the moves in progress are complete.
 struct Host<'a> {
     record: &'a NodeRecord,
-    health: Health,
+    health: NodeHealth,
     load: u64,
     /// The moves that the node is sending and receiving, in units of one small shard.
     sending: u32,
@@ -99,7 +99,7 @@ pub(super) enum Hindrance {
 
 /// The outcome of planning.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct MovePlan {
     /// Moves that may begin now.
     pub moves: Vec<MoveRecord>,
     /// Shards whose moves are waiting for capacity, most urgent first.
@@ -111,8 +111,8 @@ pub(super) struct Plan {
 pub(super) struct Planner<'a> {
     registry: &'a Registry,
     directory: &'a Directory,
-    /// When each shard left each node, for moves less than [`REST_NS`] ago.
-    left: &'a BTreeMap<(u64, u64), Nanos>,
+    /// When each shard left each node, for moves less than [`MOVE_BACK_COOLDOWN_NS`] ago.
+    left_at: &'a BTreeMap<(u64, u64), Nanos>,
     hosts: BTreeMap<u64, Host<'a>>,
     /// What each replica adds to the load besides its bytes.
     fixed_load: u64,
@@ -130,9 +130,9 @@ impl<'a> Planner<'a> {
     pub fn new(
         registry: &'a Registry,
         directory: &'a Directory,
-        left: &'a BTreeMap<(u64, u64), Nanos>,
+        left_at: &'a BTreeMap<(u64, u64), Nanos>,
         has_waited: bool,
-        health: impl Fn(u64) -> Health,
+        health: impl Fn(u64) -> NodeHealth,
         is_stuck: impl Fn(u64) -> bool,
     ) -> Self {
         let fixed_load = SMALL_BYTES + directory.bytes() / directory.count().max(1) / 4;
@@ -146,43 +146,43 @@ impl<'a> Planner<'a> {
         let ordered = registry.ordered();
         let knows_loads = has_waited || directory.is_measured();
         let mut planner =
-            Self { registry, directory, left, hosts, fixed_load, knows_loads, ordered, moves_left: 0 };
+            Self { registry, directory, left_at, hosts, fixed_load, knows_loads, ordered, moves_left: 0 };
         for record in registry.moves.iter() {
-            planner.book(record);
+            planner.account_for_move(record);
         }
 
         // A blocked move does not count against the concurrency limit, so it cannot hold up the others.
-        let gets_on = |record: &&MoveRecord| {
+        let is_progressing = |record: &&MoveRecord| {
             directory.get(record.shard).is_some_and(|shard| planner.leader(shard).is_some())
                 && record.to.is_none_or(|to| planner.is_up(to))
                 && !is_stuck(record.shard)
         };
-        let free = MOVES_MAX.saturating_sub(registry.moves.iter().filter(gets_on).count());
+        let free = MOVES_MAX.saturating_sub(registry.moves.iter().filter(is_progressing).count());
         planner.moves_left = free.min(MOVE_RECORDS_MAX.saturating_sub(registry.moves.len()));
         planner
     }
 
     /// Plans moves for these shards. Takes O(shards × nodes) time.
-    pub fn plan(mut self, shards: impl Iterator<Item = u64>) -> Plan {
-        let mut plan = Plan::default();
+    pub fn plan(mut self, shards: impl Iterator<Item = u64>) -> MovePlan {
+        let mut plan = MovePlan::default();
         let directory = self.directory;
         let free = shards.filter(|shard| !self.ordered.contains(shard));
-        let mut open = Vec::from_iter(free.filter_map(|shard| directory.get(shard)));
+        let mut unplanned = Vec::from_iter(free.filter_map(|shard| directory.get(shard)));
         for concern in CONCERNS {
-            open.retain(|shard| {
+            unplanned.retain(|shard| {
                 match self.need(shard, concern) {
-                    Some(Ok(record)) if self.moves_left > 0 && self.is_due(shard, &record) => {
+                    Some(Ok(record)) if self.moves_left > 0 && self.may_start(shard, &record) => {
                         self.moves_left -= 1;
-                        self.book(&record);
+                        self.account_for_move(&record);
                         plan.moves.push(record);
                     }
                     Some(Ok(_)) => plan.waiting.push(shard.shard()),
-                    other => {
-                        // Keep the shard, because a less urgent move may still be possible.
-                        let hindrance = other.and_then(Result::err).map(|why| (shard.shard(), why));
-                        plan.hindrance = plan.hindrance.take().or(hindrance);
+                    // Keep the shard in both cases, because a less urgent move may still be possible.
+                    Some(Err(hindrance)) => {
+                        plan.hindrance.get_or_insert((shard.shard(), hindrance));
                         return true;
                     }
+                    None => return true,
                 }
                 false
             });
@@ -195,33 +195,38 @@ impl<'a> Planner<'a> {
         plan
     }
 
-    fn change(&mut self, node: Option<u64>, change: impl FnOnce(&mut Host<'a>)) {
-        node.and_then(|node| self.hosts.get_mut(&node)).map(change);
+    fn update_host(&mut self, node: Option<u64>, change: impl FnOnce(&mut Host<'a>)) {
+        if let Some(host) = node.and_then(|node| self.hosts.get_mut(&node)) {
+            change(host);
+        }
     }
 
     /// Accounts for a move: the loads change as if it were complete, and it uses up concurrency on both nodes.
-    fn book(&mut self, record: &MoveRecord) {
-        let Some(shard) = self.directory.get(record.shard).filter(|_| !record.is_given_up) else { return };
+    fn account_for_move(&mut self, record: &MoveRecord) {
+        let Some(shard) = self.directory.get(record.shard) else { return };
+        if record.is_given_up {
+            return;
+        }
         let weight = self.weight(shard);
-        self.change(record.from.filter(|&from| shard.is_on(from)), |host| host.load -= weight);
-        self.change(record.to.filter(|&to| !shard.is_on(to)), |host| host.load += weight);
-        self.change(record.to, |host| host.health.room = host.health.room.saturating_sub(shard.bytes));
+        self.update_host(record.from.filter(|&from| shard.is_on(from)), |host| host.load -= weight);
+        self.update_host(record.to.filter(|&to| !shard.is_on(to)), |host| host.load += weight);
+        self.update_host(record.to, |host| host.health.room = host.health.room.saturating_sub(shard.bytes));
         // A move that cannot progress uses no concurrency, so it does not hold up the others.
         if self.leader(shard).is_some() && record.to.is_some_and(|to| self.is_up(to)) {
             let size = if shard.bytes < SMALL_BYTES { 1 } else { SMALL_PER_MOVE };
-            self.change(shard.leader, |host| host.sending += size);
-            self.change(record.to, |host| host.receiving += size);
+            self.update_host(shard.leader, |host| host.sending += size);
+            self.update_host(record.to, |host| host.receiving += size);
         }
     }
 
     /// Whether the concurrency and rate limits of both nodes allow the move to start. Removals and moves of the
     /// meta shard are exempt.
-    fn is_due(&self, shard: &Listing, record: &MoveRecord) -> bool {
+    fn may_start(&self, shard: &Listing, record: &MoveRecord) -> bool {
         let (Some(source), Some(to)) = (self.leader(shard), record.to) else { return true };
         let target = &self.hosts[&to];
-        let most = self.registry.policy.moves_per_node * SMALL_PER_MOVE;
-        let has_turn = source.sending < most && target.receiving < most;
-        shard.is_meta() || has_turn && source.health.may_send && target.health.may_receive
+        let concurrency_max = self.registry.policy.moves_per_node * SMALL_PER_MOVE;
+        let has_capacity = source.sending < concurrency_max && target.receiving < concurrency_max;
+        shard.is_meta() || has_capacity && source.health.may_send && target.health.may_receive
     }
 
     fn weight(&self, shard: &Listing) -> u64 {
@@ -241,7 +246,7 @@ impl<'a> Planner<'a> {
     }
 
     fn pin(&self, shard: &Listing) -> Option<&'a RangePin> {
-        self.registry.pin_of(&shard.descriptor.range).filter(|_| !shard.is_meta())
+        if shard.is_meta() { None } else { self.registry.pin_of(&shard.descriptor.range) }
     }
 
     /// A label that the shard's pin requires and the node lacks.
@@ -252,7 +257,7 @@ impl<'a> Planner<'a> {
     /// The balancing mode for a shard. The meta shard and shards whose pins constrain their placement are always
     /// fully managed, whatever the cluster's mode is.
     fn balance(&self, shard: &Listing) -> Balance {
-        if shard.is_meta() || self.pin(shard).is_some_and(RangePin::places) {
+        if shard.is_meta() || self.pin(shard).is_some_and(RangePin::constrains_replicas) {
             Balance::Full
         } else {
             self.registry.policy.balance
@@ -262,45 +267,46 @@ impl<'a> Planner<'a> {
     /// The target number of voters. For the meta shard it is five if five nodes are active and not dead, and
     /// otherwise three.
     fn voters_wanted(&self, shard: &Listing) -> usize {
-        let lasts = |host: &&Host| {
+        if !shard.is_meta() {
+            let pinned = self.pin(shard).and_then(|pin| pin.replication);
+            return pinned.unwrap_or(self.registry.policy.replication) as usize;
+        }
+        let is_usable = |host: &&Host| {
             host.record.standing == MemberState::Active && host.health.state != NodeState::Dead
         };
-        match () {
-            () if !shard.is_meta() => {
-                self.pin(shard).and_then(|pin| pin.replication).unwrap_or(self.registry.policy.replication)
-                    as usize
-            }
-            () if self.hosts.values().filter(lasts).count() >= 5 => 5,
-            () => 3,
-        }
+        if self.hosts.values().filter(is_usable).count() >= 5 { 5 } else { 3 }
     }
 
     /// The move that a shard needs for one concern, if the shard is currently able to execute it.
     fn need(&self, shard: &Listing, concern: Concern) -> Need {
-        let may_spread =
+        let may_rebalance =
             || self.balance(shard) == Balance::Full && shard.voters().all(|node| self.is_up(node));
         let need = match concern {
             Concern::Repair if self.balance(shard) > Balance::Off => self.repair(shard),
-            Concern::Drain => self.drain(shard).or_else(|| self.bring_into_pin(shard)),
-            Concern::Surplus if may_spread() => self.trim(shard).map(Ok),
+            Concern::Drain => self.drain(shard).or_else(|| self.enforce_pin_labels(shard)),
+            Concern::Surplus if may_rebalance() => self.remove_surplus_voter(shard).map(Ok),
             Concern::Labels => self.fix_labels(shard),
-            Concern::Load if may_spread() && self.knows_loads => self.spread(shard).map(Ok),
+            Concern::Load if may_rebalance() && self.knows_loads => self.balance_load(shard).map(Ok),
             _ => None,
         }?;
-        Some(match () {
-            () if self.leader(shard).is_none() => Err(Hindrance::NoLeader(shard.shard())),
-            () if shard.descriptor.is_joint() => Err(Hindrance::MembersChanging(shard.shard())),
-            () => need.and_then(|record| match shard.blocker(&record, |node| self.is_up(node)) {
-                Some(node) => Err(Hindrance::SilentVoter { shard: record.shard, node }),
-                None => Ok(record),
-            }),
-        })
+        if self.leader(shard).is_none() {
+            return Some(Err(Hindrance::NoLeader(shard.shard())));
+        }
+        if shard.descriptor.is_joint() {
+            return Some(Err(Hindrance::MembersChanging(shard.shard())));
+        }
+        if let Ok(record) = &need
+            && let Some(node) = shard.blocker(record, |node| self.is_up(node))
+        {
+            return Some(Err(Hindrance::SilentVoter { shard: record.shard, node }));
+        }
+        Some(need)
     }
 
     fn repair(&self, shard: &Listing) -> Need {
         if let Some(host) = self.voters(shard).find(|host| shard.is_meta() && host.health.lacks_meta_replica)
         {
-            return Some(Ok(record(shard, Some(host), None, "the node never created its replica".into())));
+            return Some(Ok(new_move(shard, Some(host), None, "the node never created its replica".into())));
         }
         let dead = self.voters(shard).find(|host| host.health.state == NodeState::Dead);
         if let Some(host) = dead {
@@ -313,7 +319,7 @@ impl<'a> Planner<'a> {
         }
         let reason = format!("it has {voters} of {wanted} voters");
         match self.target(shard, None) {
-            Some(to) => Some(Ok(record(shard, None, Some(to), reason))),
+            Some(to) => Some(Ok(new_move(shard, None, Some(to), reason))),
             None => self.no_target(shard, &reason),
         }
     }
@@ -328,7 +334,7 @@ impl<'a> Planner<'a> {
         self.replace(shard, host, format!("node {} is {}", host.node(), host.state()))
     }
 
-    fn bring_into_pin(&self, shard: &Listing) -> Need {
+    fn enforce_pin_labels(&self, shard: &Listing) -> Need {
         let (host, label) =
             self.voters(shard).find_map(|host| Some((host, self.lacking_label(shard, host)?)))?;
         self.replace(
@@ -344,61 +350,65 @@ impl<'a> Planner<'a> {
         let is_learner = others().count() == shard.voters().count();
         let is_spare =
             is_learner || others().filter(|&node| self.is_up(node)).count() >= self.voters_wanted(shard);
-        let to = self.target(shard, Some(from)).filter(|_| !is_spare);
+        let to = if is_spare { None } else { self.target(shard, Some(from)) };
         // The meta shard shrinks with its cluster, but its replica is the last to leave a node.
         let is_last = || self.directory.holding(from.node()).replicas() == 0;
         if to.is_some() || is_spare || shard.is_meta() && others().count() > 0 && is_last() {
-            return Some(Ok(record(shard, Some(from), to, reason)));
+            return Some(Ok(new_move(shard, Some(from), to, reason)));
         }
         self.no_target(shard, &reason)
     }
 
     /// Explains why no node can take a replica. This is not a problem for the meta shard, which just stays smaller.
     fn no_target(&self, shard: &Listing, reason: &str) -> Need {
-        let free =
+        if shard.is_meta() {
+            return None;
+        }
+        let candidates =
             self.hosts.values().filter(|host| !shard.is_on(host.node()) && host.state() != NodeState::Gone);
-        let objections = free.filter_map(|host| {
+        let objections = candidates.filter_map(|host| {
             Some(format!("; node {} {}", host.node(), self.objection(shard, host.node())?))
         });
-        (!shard.is_meta()).then(|| {
-            Err(Hindrance::NoTarget {
-                shard: shard.shard(),
-                reason: reason.into(),
-                objections: objections.collect(),
-            })
-        })
+        let objections = objections.collect();
+        Some(Err(Hindrance::NoTarget { shard: shard.shard(), reason: reason.into(), objections }))
     }
 
     /// Removes a surplus voter, preferring one that shares labels with the others, and then the most loaded.
-    fn trim(&self, shard: &Listing) -> Option<MoveRecord> {
+    fn remove_surplus_voter(&self, shard: &Listing) -> Option<MoveRecord> {
         let voters = shard.voters().count();
         let wanted = self.voters_wanted(shard);
-        let all = self.voters(shard).filter(|_| voters > wanted);
-        let from = all.max_by_key(|host| (self.crowding(shard, Some(host), host), host.load))?;
-        Some(record(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
+        if voters <= wanted {
+            return None;
+        }
+        let from =
+            self.voters(shard).max_by_key(|host| (self.crowding(shard, Some(host), host), host.load))?;
+        Some(new_move(shard, Some(from), None, format!("it has {voters} voters and needs {wanted}")))
     }
 
     /// Finds the move that narrows the largest gap in load, without making the spread over labels worse.
-    fn spread(&self, shard: &Listing) -> Option<MoveRecord> {
+    fn balance_load(&self, shard: &Listing) -> Option<MoveRecord> {
+        if shard.is_meta() {
+            return None;
+        }
         let pairs = self.voters(shard).filter_map(|from| {
             let is_better = |to: &&Host| {
                 let gap = from.load.saturating_sub(to.load);
-                gap >= (2 * self.weight(shard)).max(from.load / EVEN_PART)
+                gap >= (2 * self.weight(shard)).max(from.load / BALANCED_GAP_DIVISOR)
                     && self.objection(shard, to.node()).is_none()
                     && self.crowding(shard, Some(from), to) <= self.crowding(shard, Some(from), from)
-                    && !self.left.contains_key(&(shard.shard(), to.node()))
+                    && !self.left_at.contains_key(&(shard.shard(), to.node()))
             };
             Some((from, self.hosts.values().filter(is_better).min_by_key(|to| to.load)?))
         });
-        let (from, to) = pairs.filter(|_| !shard.is_meta()).max_by_key(|(from, to)| from.load - to.load)?;
+        let (from, to) = pairs.max_by_key(|(from, to)| from.load - to.load)?;
         let reason = format!("the nodes' loads were {} and {}", mebibytes(from.load), mebibytes(to.load));
-        Some(record(shard, Some(from), Some(to), reason))
+        Some(new_move(shard, Some(from), Some(to), reason))
     }
 
     /// The best node for a new replica, which replaces the one on `from` if that is given.
     fn target(&self, shard: &Listing, from: Option<&Host>) -> Option<&Host<'a>> {
-        let able = self.hosts.values().filter(|host| self.objection(shard, host.node()).is_none());
-        able.min_by_key(|host| (self.crowding(shard, from, host), host.load))
+        let candidates = self.hosts.values().filter(|host| self.objection(shard, host.node()).is_none());
+        candidates.min_by_key(|host| (self.crowding(shard, from, host), host.load))
     }
 
     /// Scores how many labels `host` shares with the shard's voters other than `without`. Lower is better. Each
@@ -441,8 +451,10 @@ impl Host<'_> {
 
     fn objection(&self, shard: &Listing) -> Option<String> {
         let has_room = shard.is_meta() || self.health.room > shard.bytes + shard.bytes * 3 / 10;
+        if shard.is_on(self.node()) {
+            return Some("has a replica".into());
+        }
         match self.state() {
-            _ if shard.is_on(self.node()) => Some("has a replica".into()),
             NodeState::Up if has_room => None,
             NodeState::Up => {
                 Some("lacks space for the shard plus 30 %, with a tenth of its disk in reserve".into())
@@ -452,9 +464,11 @@ impl Host<'_> {
     }
 }
 
-fn record(shard: &Listing, from: Option<&Host>, to: Option<&Host>, reason: String) -> MoveRecord {
+fn new_move(shard: &Listing, from: Option<&Host>, to: Option<&Host>, reason: String) -> MoveRecord {
     let from = from.map(Host::node);
     let to = to.map(Host::node);
+    debug_assert!(from.is_some() || to.is_some(), "the move of shard {} changes nothing", shard.shard());
+    debug_assert!(to.is_none_or(|to| !shard.is_on(to)), "shard {} is already on node {to:?}", shard.shard());
     let epoch = shard.descriptor.epoch.membership;
     MoveRecord { shard: shard.shard(), epoch, from, to, is_given_up: false, reason }
 }

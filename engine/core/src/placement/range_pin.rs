@@ -87,7 +87,7 @@ impl RangePin {
     }
 
     /// Whether the pin constrains the number or the location of replicas.
-    pub(super) fn places(&self) -> bool {
+    pub(super) fn constrains_replicas(&self) -> bool {
         self.replication.is_some() || !self.labels.is_empty()
     }
 
@@ -113,7 +113,12 @@ impl RangePin {
                 "a label must not contain a comma: pass each label separately",
             ),
         ];
-        rules.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(PinError::Invalid(rule)))
+        for (holds, rule) in rules {
+            if !holds {
+                return Err(PinError::Invalid(rule));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -141,10 +146,19 @@ pub(crate) enum PinError {
 
 impl fmt::Display for RangePin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rules = (!self.may_split).then(|| "no split".to_owned()).into_iter();
-        let rules = rules.chain(self.replication.map(|voters| format!("{voters} voters")));
-        let rules = rules.chain(self.leader.iter().map(|label| format!("led from {label}")));
-        let rules = Vec::from_iter(rules.chain(self.labels.iter().map(|label| format!("on {label}"))));
+        let mut rules = Vec::new();
+        if !self.may_split {
+            rules.push("no split".to_owned());
+        }
+        if let Some(voters) = self.replication {
+            rules.push(format!("{voters} voters"));
+        }
+        if let Some(label) = &self.leader {
+            rules.push(format!("led from {label}"));
+        }
+        for label in &self.labels {
+            rules.push(format!("on {label}"));
+        }
         let rules = if rules.is_empty() { "no rules".into() } else { rules.join(", ") };
         write!(f, "\"{}\"..\"{}\" ({rules})", self.start.escape_ascii(), self.end.escape_ascii())
     }

@@ -1,7 +1,7 @@
 //! Recovers a cluster whose shards have permanently lost their majority. The meta shard may be one of them, so a
 //! recovery needs no leader: the operator's process talks to each surviving node directly.
 //!
-//! It works in rounds. The process *surveys* the survivors' replicas, computes a *plan*, stores the plan on every
+//! It works in a loop. The process *surveys* the survivors' replicas, computes a *plan*, stores the plan on every
 //! survivor, and has them execute it:
 //!
 //! ```text
@@ -171,15 +171,15 @@ impl Plan {
         let mut next = stored.clone();
         if let Some((copy, version)) = self.registry.as_ref().filter(|(_, version)| stored.version < *version)
         {
-            next = Registry {
-                version: *version,
-                ..if copy.version > stored.version { copy.clone() } else { next }
-            };
+            if copy.version > stored.version {
+                next = copy.clone();
+            }
+            next.version = *version;
             next.numbers_to_skip += NODES_AHEAD;
         }
 
         next.next_shard = next.next_shard.max(self.next_shard);
-        for record in next.nodes.iter_mut().filter(|it| self.lost.contains(&it.node_info.node)) {
+        for record in next.nodes.iter_mut().filter(|record| self.lost.contains(&record.node_info.node)) {
             record.standing = MemberState::Gone;
         }
         if next == *stored {

@@ -117,7 +117,7 @@ impl Policy {
 
     /// Turns off automatic splits and merges, for a cluster that an earlier release created. Its applications may
     /// rely on certain keys staying in one shard.
-    pub(super) fn taken_over(self) -> Self {
+    pub(super) fn without_splits_and_merges(self) -> Self {
         Self { split_bytes: 0, merge_after_seconds: 0, split_load: 0, balance_after_split: false, ..self }
     }
 
@@ -130,10 +130,12 @@ impl Policy {
             (!(1..1 << 20).contains(&self.split_bytes), "split_bytes must be 0, or at least 1 MiB"),
             (!(1..20).contains(&self.split_load), "split_load must be 0, or at least 20"),
         ];
-        rules
-            .into_iter()
-            .find(|(holds, _)| !holds)
-            .map_or(Ok(()), |(_, rule)| Err(PlacementError::InvalidPolicy(rule)))
+        for (holds, rule) in rules {
+            if !holds {
+                return Err(PlacementError::InvalidPolicy(rule));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn dead_after_ns(&self) -> Nanos {
@@ -324,7 +326,7 @@ impl Registry {
             .or_else(|| unpack_behind(MAGIC_WITH_TRANSACTIONS, bytes))
             .or_else(|| {
                 unpack_behind(MAGIC_WITH_VERSION, bytes)
-                    .filter(|it: &Self| it.finished <= ClusterVersion::NEWEST)
+                    .filter(|registry: &Self| registry.finished <= ClusterVersion::NEWEST)
             })
             .or_else(|| unpack_behind::<compat::FirstRegistry>(b"floemet1", bytes).map(Self::from))
     }
@@ -341,7 +343,9 @@ impl Registry {
     /// Enables merges in this draft, which raises the cluster version to at least 0.3. Returns whether they were
     /// already enabled.
     pub(super) fn allow_merges(&mut self, obstacle: Option<&MergeError>) -> Result<bool, MergeError> {
-        obstacle.cloned().map_or(Ok(()), Err)?;
+        if let Some(obstacle) = obstacle {
+            return Err(obstacle.clone());
+        }
         self.raise_to(ClusterFeature::Merges.since());
         Ok(std::mem::replace(&mut self.has_merges, true))
     }
@@ -415,9 +419,9 @@ impl Registry {
     /// The cluster's bootstrap settings, or `None` if they are invalid.
     pub fn founding(&self) -> Option<Founding> {
         let (ref members, shards, replication) = self.founding;
-        let is_sound =
+        let is_valid =
             (1..=FIRST_SHARDS_MAX).contains(&shards) && (1..=members.len()).contains(&(replication as usize));
-        is_sound.then(|| Founding {
+        is_valid.then(|| Founding {
             members: members.iter().copied().map(NodeId).collect(),
             shards,
             replication,

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// A node is slow if its latency is more than this many times the median, and also more than [`SLOW_NS`].
-const SLOW_TIMES: u64 = 5;
+const SLOW_FACTOR: u64 = 5;
 pub const SLOW_NS: Nanos = 20_000_000;
 
 /// A node's typical latencies. The archived layout is part of protocol 7.
@@ -40,18 +40,23 @@ pub struct Slowness {
 /// Returns the slow nodes, slowest first.
 pub fn slow_nodes(nodes: &BTreeMap<u64, Times>) -> Vec<Slowness> {
     let all = || nodes.values();
-    let usual = Times::of(all().filter_map(|it| it.round_trip_ns), all().filter_map(|it| it.log_write_ns));
+    let usual = Times::of(
+        all().filter_map(|times| times.round_trip_ns),
+        all().filter_map(|times| times.log_write_ns),
+    );
     let mut slow = Vec::from_iter(nodes.iter().filter_map(|(&node, own)| {
-        let judge = |what, own: Option<Nanos>, usual: Option<Nanos>| {
-            let it = Slowness { node, what, own_ns: own?, usual_ns: usual? };
-            (it.own_ns > SLOW_NS.max(it.usual_ns.saturating_mul(SLOW_TIMES))).then_some(it)
+        let check = |what, own: Option<Nanos>, usual: Option<Nanos>| {
+            let own_ns = own?;
+            let usual_ns = usual?;
+            let is_slow = own_ns > SLOW_NS.max(usual_ns.saturating_mul(SLOW_FACTOR));
+            is_slow.then_some(Slowness { node, what, own_ns, usual_ns })
         };
-        judge("round trips", own.round_trip_ns, usual.round_trip_ns).or(judge(
+        check("round trips", own.round_trip_ns, usual.round_trip_ns).or(check(
             "WAL writes",
             own.log_write_ns,
             usual.log_write_ns,
         ))
     }));
-    slow.sort_by_key(|it| Reverse(it.own_ns));
+    slow.sort_by_key(|slowness| Reverse(slowness.own_ns));
     slow
 }

@@ -30,7 +30,7 @@ const ORDERS_MAX: usize = 16;
 const ORDER_RECORDS_MAX: usize = 1024;
 const ORDER_BYTES_MAX: usize = 1 << 20;
 /// Up to this many shards, a split skips ids so that the next child lands on the core with the fewest shards.
-const EVENED_MAX: u64 = 1024;
+const CORE_BALANCED_SHARDS_MAX: u64 = 1024;
 /// Ids are skipped only below this value, so that a recovery always jumps further ahead than splits have skipped.
 const SKIPPED_BELOW: u64 = 1 << 15;
 /// The space that cuts, and then pins, may take in the registry.
@@ -60,16 +60,17 @@ pub(crate) enum SplitError {
 
 impl Registry {
     /// Fails unless every node's state machine is known to support splits.
-    pub(super) fn check_abilities(&self) -> Result<(), SplitError> {
-        let mut nodes = self
-            .members()
-            .filter(|record| record.standing != MemberState::Evicted)
-            .map(|record| record.node_info.node);
-        nodes.try_for_each(|node| match self.can_split.get(&node) {
-            Some(true) => Ok(()),
-            Some(false) => Err(SplitError::MachineCannotSplit(node)),
-            None => Err(SplitError::NodeNotReported(node)),
-        })
+    pub(super) fn check_all_can_split(&self) -> Result<(), SplitError> {
+        for record in self.members().filter(|record| record.standing != MemberState::Evicted) {
+            let node = record.node_info.node;
+            let Some(&can_split) = self.can_split.get(&node) else {
+                return Err(SplitError::NodeNotReported(node));
+            };
+            if !can_split {
+                return Err(SplitError::MachineCannotSplit(node));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the pin that covers the whole range, if there is one.
@@ -87,7 +88,9 @@ impl Registry {
         }
         let mut lost = std::mem::take(&mut directory.kept.lost);
         lost.retain(|key| {
-            !directory.is_boundary(key) && self.pin_against(key).is_none() && self.cuts.insert(key.to_vec())
+            !directory.is_boundary(key)
+                && self.pin_forbidding_split_at(key).is_none()
+                && self.cuts.insert(key.to_vec())
         });
         directory.kept.lost = lost;
     }
@@ -95,12 +98,15 @@ impl Registry {
     /// Returns the keys at which shards may merge automatically: those that are neither kept nor initial
     /// boundaries.
     pub(super) fn automatic_among(&self, keys: &[Vec<u8>], directory: &Directory) -> MetaReply {
-        let is_first = |key: &[u8]| {
+        let is_initial_boundary = |key: &[u8]| {
             directory.is_boundary(key)
-                && directory.owner_of(key).is_some_and(|it| it.shard() <= u64::from(self.founding.1))
+                && directory.owner_of(key).is_some_and(|owner| owner.shard() <= u64::from(self.founding.1))
         };
         MetaReply::Automatic(
-            keys.iter().filter(|key| !directory.kept.has(key) && !is_first(key)).cloned().collect(),
+            keys.iter()
+                .filter(|key| !directory.kept.has(key) && !is_initial_boundary(key))
+                .cloned()
+                .collect(),
         )
     }
 
@@ -113,7 +119,7 @@ impl Registry {
     }
 
     /// Returns the pin that forbids a split at this key, if there is one.
-    fn pin_against(&self, key: &[u8]) -> Option<&RangePin> {
+    fn pin_forbidding_split_at(&self, key: &[u8]) -> Option<&RangePin> {
         self.pins.iter().find(|pin| !pin.may_split && pin.contains(key) && pin.start != key)
     }
 
@@ -125,10 +131,10 @@ impl Registry {
         }
 
         let keys = BTreeSet::from_iter(keys.iter().map(|key| &key[..]));
-        let lacking = Vec::from_iter(keys.iter().filter(|key| !directory.is_boundary(key)));
-        for &key in &lacking {
-            self.check_abilities()?;
-            if let Some(pin) = self.pin_against(key) {
+        let missing = Vec::from_iter(keys.iter().filter(|key| !directory.is_boundary(key)));
+        for &key in &missing {
+            self.check_all_can_split()?;
+            if let Some(pin) = self.pin_forbidding_split_at(key) {
                 return Err(SplitError::Pinned { key: key.to_vec(), pin: pin.clone().into() });
             }
             self.cuts.insert(key.to_vec());
@@ -137,10 +143,10 @@ impl Registry {
             return Err(SplitError::TooManyCuts(self.cuts.len()));
         }
 
-        if !lacking.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
+        if !missing.is_empty() || self.splits.iter().any(|order| keys.contains(&order.key[..])) {
             return Ok(MetaReply::NotYet);
         }
-        Ok(page_beside(&keys, directory))
+        Ok(page_of_adjacent_shards(&keys, directory))
     }
 
     /// Adds a pin or replaces the one with the same range, and requests boundaries at both its ends.
@@ -152,12 +158,13 @@ impl Registry {
 
         // A pin that forbids splits must not be accepted while an order could still split its range. That includes
         // a cancelled order, which a leader with an older registry may yet execute.
-        let open = |order: &SplitRecord| {
-            let parent = directory.get(order.shard).filter(|_| !pin.may_split);
-            parent.map(|it| &it.descriptor).filter(|it| it.epoch.range <= order.range_epoch)
-        };
         for order @ SplitRecord { shard, key, .. } in &self.splits {
-            let Some(Descriptor { range, .. }) = open(order) else { continue };
+            let Some(parent) = directory.get(*shard) else { continue };
+            let Descriptor { range, epoch, .. } = &parent.descriptor;
+            let can_still_split = epoch.range <= order.range_epoch;
+            if pin.may_split || !can_still_split {
+                continue;
+            }
             if order.is_cancelled() && (pin.contains(&range.start) || range.contains(&pin.start)) {
                 return Err(PinError::SplitBeingCancelled(*shard).into());
             }
@@ -227,15 +234,15 @@ impl Registry {
     ) {
         self.splits.retain(|order| !order.is_over(directory));
         self.cuts.retain(|key| !directory.is_boundary(key));
-        if self.check_abilities().is_err() {
+        if self.check_all_can_split().is_err() {
             return;
         }
 
         // A blocked order does not count against the concurrency limit, so it cannot hold up the others.
-        let gets_on = |order: &&SplitRecord| {
+        let is_progressing = |order: &&SplitRecord| {
             !order.is_cancelled() && directory.get(order.shard).is_some_and(&is_led) && !is_stuck(order.shard)
         };
-        let free = ORDERS_MAX.saturating_sub(self.splits.iter().filter(gets_on).count());
+        let free = ORDERS_MAX.saturating_sub(self.splits.iter().filter(is_progressing).count());
         let free = free.min(ORDER_RECORDS_MAX.saturating_sub(self.splits.len()));
         if self.splits.iter().map(|order| order.key.len()).sum::<usize>() >= ORDER_BYTES_MAX {
             return;
@@ -243,10 +250,12 @@ impl Registry {
 
         let mut ordered = self.ordered();
         // Requested boundaries take priority over splits by size or load.
-        let wanting = self.shards_to_cut(directory).chain(directory.wishes());
-        let next = wanting
-            .filter(|it| is_led(it) && ordered.insert(it.shard()))
-            .filter_map(|it| Some((it.shard(), it.descriptor.epoch.range, self.key_to_split_at(it)?)));
+        let candidates = self.shards_to_cut(directory).chain(directory.wanting_split());
+        let next = candidates
+            .filter(|listing| is_led(listing) && ordered.insert(listing.shard()))
+            .filter_map(|listing| {
+                Some((listing.shard(), listing.descriptor.epoch.range, self.key_to_split_at(listing)?))
+            });
         for (shard, range_epoch, key) in Vec::from_iter(next.take(free)) {
             // The first automatic split turns on rebalancing, if the policy asks for that.
             if !self.cuts.contains(&key) && std::mem::take(&mut self.policy.balance_after_split) {
@@ -254,7 +263,9 @@ impl Registry {
             }
             self.splits.push(SplitRecord { shard, range_epoch, child: self.next_shard, key });
             let cores = directory.get(shard).and_then(|parent| parent.nodes().filter_map(&cores_of).max());
-            self.next_shard = self.id_on_emptiest_core(directory, cores.unwrap_or(1));
+            let next_shard = self.id_on_emptiest_core(directory, cores.unwrap_or(1));
+            debug_assert!(next_shard > self.next_shard, "shard id {next_shard} may be assigned twice");
+            self.next_shard = next_shard;
         }
     }
 
@@ -263,13 +274,13 @@ impl Registry {
     fn id_on_emptiest_core(&self, directory: &Directory, cores: u16) -> u64 {
         let first = self.next_shard + 1;
         let core_of = |id| usize::from(ShardId(id).core(cores));
-        if directory.count() > EVENED_MAX {
+        if directory.count() > CORE_BALANCED_SHARDS_MAX {
             return first;
         }
         let mut counts = vec![0; cores.into()];
-        let unborn =
+        let pending_children =
             self.splits.iter().map(|order| order.child).filter(|&child| directory.get(child).is_none());
-        for id in directory.ids_from(1).chain(unborn) {
+        for id in directory.ids_from(1).chain(pending_children) {
             counts[core_of(id)] += 1;
         }
         let fewest = counts.iter().min();
@@ -280,10 +291,12 @@ impl Registry {
         let range = &shard.descriptor.range;
         let from_start = self.cuts.range::<[u8], _>((Included(&range.start[..]), Unbounded));
         let cuts = Vec::from_iter(from_start.take_while(|key| range.contains(key)));
-        let wish =
-            shard.split_at.as_ref().filter(|key| range.is_parted_by(key) && self.pin_against(key).is_none());
+        let proposed = shard
+            .split_at
+            .as_ref()
+            .filter(|key| range.is_parted_by(key) && self.pin_forbidding_split_at(key).is_none());
         // Split at the middle cut first, so that the parent and the child can continue splitting in parallel.
-        cuts.get(cuts.len() / 2).copied().or(wish).cloned()
+        cuts.get(cuts.len() / 2).copied().or(proposed).cloned()
     }
 
     /// The number of boundaries that have been requested or are being created.
@@ -293,7 +306,7 @@ impl Registry {
 }
 
 /// Returns the descriptors on both sides of as many of the keys as fit into one page.
-fn page_beside(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
+fn page_of_adjacent_shards(keys: &BTreeSet<&[u8]>, directory: &Directory) -> MetaReply {
     let mut page = Vec::new();
     let mut bytes = 0;
     let mut last = None;
@@ -317,8 +330,8 @@ impl SplitRecord {
     /// where the next placement driver will find it.
     fn is_over(&self, directory: &Directory) -> bool {
         let parent = directory.stored(self.shard).map(|parent| &parent.descriptor);
-        let Some(parent) = parent.filter(|it| it.epoch.range > self.range_epoch) else {
-            return directory.is_over(self.shard);
+        let Some(parent) = parent.filter(|descriptor| descriptor.epoch.range > self.range_epoch) else {
+            return directory.is_superseded(self.shard);
         };
         match directory.get(self.child) {
             Some(child) => child.leader.is_some() && directory.stored(self.child).is_some(),

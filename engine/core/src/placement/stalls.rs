@@ -13,7 +13,7 @@ use std::time::Duration;
 const STUCK_AFTER: Nanos = 30;
 
 /// An order that waits for something.
-pub(super) struct Waiting {
+pub(super) struct WaitingOrder {
     pub order: Order,
     /// An opaque value that changes whenever the order makes progress.
     pub progress: [u64; 2],
@@ -23,11 +23,11 @@ pub(super) struct Waiting {
 
 /// The orders that wait, and since when each has made no progress.
 #[derive(Default)]
-pub(super) struct Stalls(BTreeMap<Order, (Nanos, Waiting)>);
+pub(super) struct Stalls(BTreeMap<Order, (Nanos, WaitingOrder)>);
 
 impl Stalls {
     /// Replaces the set of waiting orders. An order keeps its timer if its progress is unchanged.
-    pub fn record(&mut self, now: Nanos, all: impl Iterator<Item = Waiting>) {
+    pub fn record(&mut self, now: Nanos, all: impl Iterator<Item = WaitingOrder>) {
         let before = std::mem::take(&mut self.0);
         for waiting in all {
             let same = before.get(&waiting.order).filter(|(_, known)| known.progress == waiting.progress);
@@ -36,14 +36,14 @@ impl Stalls {
     }
 
     /// Whether the order is stuck.
-    pub fn has(&self, now: Nanos, interval_ns: Nanos, order: Order) -> bool {
+    pub fn is_stuck(&self, now: Nanos, interval_ns: Nanos, order: Order) -> bool {
         self.0.get(&order).is_some_and(|(since, _)| now >= since + STUCK_AFTER * interval_ns)
     }
 
     /// The orders that are stuck.
     pub fn stuck(&self, now: Nanos, interval_ns: Nanos) -> Vec<StuckOrder> {
-        let stuck = self.0.values().filter(|(_, waiting)| self.has(now, interval_ns, waiting.order));
-        let show = |(since, waiting): &(Nanos, Waiting)| StuckOrder {
+        let stuck = self.0.values().filter(|(_, waiting)| self.is_stuck(now, interval_ns, waiting.order));
+        let show = |(since, waiting): &(Nanos, WaitingOrder)| StuckOrder {
             order: waiting.order,
             stuck_for: Duration::from_nanos(now - since),
             reason: waiting.text.clone(),

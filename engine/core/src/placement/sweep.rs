@@ -1,6 +1,6 @@
 //! Selects the shards that the planner examines in each pass.
 //!
-//! A pass, called a *look*, covers one *slice* of the shards, and the next pass continues with the next slice. Each
+//! A pass covers one *slice* of the shards, and the next pass continues with the next slice. Each
 //! pass also revisits the shards whose moves had to wait. The cost of a pass therefore does not grow with the
 //! cluster. A cluster that fits into one slice is examined completely every time.
 
@@ -16,7 +16,7 @@ pub(super) const SLICE: usize = 2048;
 /// Everything except load that determines whether a shard needs a move. When it changes, all shards must be
 /// examined again.
 #[derive(PartialEq)]
-pub(super) struct Circumstances {
+pub(super) struct PlanningInputs {
     pub policy: Policy,
     pub pins: Vec<RangePin>,
     pub nodes: Vec<(MemberState, NodeState)>,
@@ -27,50 +27,59 @@ pub(super) struct Circumstances {
 pub(super) struct Sweep {
     /// The id at which the next slice begins.
     next: u64,
-    again: Vec<u64>,
-    circumstances: Option<Circumstances>,
-    /// How many shards have not been examined since the circumstances changed, or since a shard last needed a move.
-    unseen: u64,
+    to_revisit: Vec<u64>,
+    planning_inputs: Option<PlanningInputs>,
+    /// How many shards have not been examined since the inputs changed, or since a shard last needed a move.
+    unexamined: u64,
     /// The shards that were under-replicated when they were last examined.
-    short: BTreeSet<u64>,
+    under_replicated: BTreeSet<u64>,
 }
 
 impl Sweep {
     /// Starts a pass, and returns the shards to examine.
-    pub fn begin(&mut self, directory: &Directory, circumstances: Circumstances) -> BTreeSet<u64> {
+    pub fn begin(&mut self, directory: &Directory, planning_inputs: PlanningInputs) -> BTreeSet<u64> {
         let before = directory.ids_from(0).take_while(|&shard| shard < self.next);
         let slice = Vec::from_iter(directory.ids_from(self.next).chain(before).take(SLICE));
         if slice.contains(&0) {
-            // Once per full round, drop the shards that no longer exist because another has superseded them.
-            self.short.retain(|&shard| directory.ids_from(shard).next() == Some(shard));
+            // Once per full sweep, drop the shards that no longer exist because another has superseded them.
+            self.under_replicated.retain(|&shard| directory.ids_from(shard).next() == Some(shard));
         }
         self.next = slice.last().map_or(0, |last| last.saturating_add(1));
-        if self.circumstances.as_ref() != Some(&circumstances) {
-            self.circumstances = Some(circumstances);
-            self.unseen = directory.count();
+        if self.planning_inputs.as_ref() != Some(&planning_inputs) {
+            self.planning_inputs = Some(planning_inputs);
+            self.unexamined = directory.count();
         }
-        self.unseen = self.unseen.saturating_sub(slice.len() as u64);
-        slice.into_iter().chain(self.again.drain(..)).collect()
+        self.unexamined = self.unexamined.saturating_sub(slice.len() as u64);
+        slice.into_iter().chain(self.to_revisit.drain(..)).collect()
     }
 
-    pub fn record_short(&mut self, shard: u64, is_short: bool) {
-        _ = if is_short { self.short.insert(shard) } else { self.short.remove(&shard) };
+    pub fn set_under_replicated(&mut self, shard: u64, is_under_replicated: bool) {
+        if is_under_replicated {
+            self.under_replicated.insert(shard);
+        } else {
+            self.under_replicated.remove(&shard);
+        }
     }
 
-    /// Ends a pass. `again` lists the shards that the next pass should revisit, most urgent first.
-    pub fn end(&mut self, directory: &Directory, again: impl Iterator<Item = u64>, has_found_moves: bool) {
-        self.again = again.take(SLICE).collect();
+    /// Ends a pass. `to_revisit` lists the shards that the next pass should revisit, most urgent first.
+    pub fn end(
+        &mut self,
+        directory: &Directory,
+        to_revisit: impl Iterator<Item = u64>,
+        has_found_moves: bool,
+    ) {
+        self.to_revisit = to_revisit.take(SLICE).collect();
         if has_found_moves {
-            self.unseen = directory.count().saturating_sub(SLICE as u64);
+            self.unexamined = directory.count().saturating_sub(SLICE as u64);
         }
     }
 
     /// Whether every shard has been examined since the last change, and since a shard last needed a move.
-    pub fn is_through(&self) -> bool {
-        self.unseen == 0
+    pub fn is_complete(&self) -> bool {
+        self.unexamined == 0
     }
 
     pub fn under_replicated(&self) -> u64 {
-        self.short.len() as u64
+        self.under_replicated.len() as u64
     }
 }

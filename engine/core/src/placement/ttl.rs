@@ -123,13 +123,17 @@ impl Rules {
             return Err(TtlError::Overlaps(other.shown(0).into()));
         }
 
-        next.all.extend(ttl_ns.map(|ttl_ns| Rule { id, span: span.clone(), ttl_ns }));
-        next.all.sort_by(|one, other| one.span.start().cmp(other.span.start()));
-        match ttl_ns {
-            Some(..TTL_NS_MIN) => Err(TtlError::TooShort),
-            _ if next.encode().len() > RULES_BYTES_MAX => Err(TtlError::TooManyRules),
-            _ => Ok(next),
+        if let Some(ttl_ns) = ttl_ns {
+            if ttl_ns < TTL_NS_MIN {
+                return Err(TtlError::TooShort);
+            }
+            next.all.push(Rule { id, span: span.clone(), ttl_ns });
         }
+        next.all.sort_by(|one, other| one.span.start().cmp(other.span.start()));
+        if next.encode().len() > RULES_BYTES_MAX {
+            return Err(TtlError::TooManyRules);
+        }
+        Ok(next)
     }
 
     /// Removes all rules after a recovery of the meta shard. The recovery may have lost an operator's removal of a
@@ -145,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_shorter_ttl_discards_the_marks_of_a_rule() {
+    fn rule_gets_new_id_only_when_its_ttl_is_shortened() {
         let span = Span::from(KeyRange::all());
         let set = |rules: &Rules, seconds: u64| rules.with(&span, Some(seconds * TTL_NS_MIN)).unwrap();
         let first = set(&Rules::default(), 60);

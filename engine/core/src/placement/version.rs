@@ -176,13 +176,16 @@ pub(crate) struct Releases(pub BTreeMap<NodeId, ClusterVersion>);
 
 impl Releases {
     /// Returns a node that is not known to run at least this release.
-    pub fn maybe_before(&self, release: ClusterVersion) -> Option<u64> {
-        self.0.iter().find(|(_, runs)| **runs < release).map(|(node, _)| node.0)
+    pub fn possibly_older_than(&self, release: ClusterVersion) -> Option<u64> {
+        self.0.iter().find(|(_, node_release)| **node_release < release).map(|(node, _)| node.0)
     }
 
     /// Returns a node that is known to run an earlier release than this one.
-    pub fn surely_before(&self, release: ClusterVersion) -> Option<u64> {
-        self.0.iter().find(|(_, runs)| (ClusterVersion::V0_1..release).contains(runs)).map(|(node, _)| node.0)
+    pub fn known_older_than(&self, release: ClusterVersion) -> Option<u64> {
+        self.0
+            .iter()
+            .find(|(_, node_release)| (ClusterVersion::V0_1..release).contains(node_release))
+            .map(|(node, _)| node.0)
     }
 }
 
@@ -216,6 +219,7 @@ impl Registry {
 
     /// Raises the version to 0.3 or later. The caller must have checked the nodes' releases.
     pub(crate) fn raise_to(&mut self, version: ClusterVersion) {
+        debug_assert!(version >= ClusterVersion::V0_3, "version {version} has no transactions");
         self.transactions = Transactions::On;
         if version > ClusterVersion::V0_3 {
             self.finished = self.finished.max(version);
@@ -231,8 +235,12 @@ impl Registry {
         releases: &Releases,
         what: &'static str,
     ) -> Result<(), VersionError> {
-        let node = releases.maybe_before(version).filter(|_| self.cluster_version() < version);
-        node.map_or(Ok(()), |node| Err(VersionError::NodeNotReady { what, node }))
+        if self.cluster_version() < version
+            && let Some(node) = releases.possibly_older_than(version)
+        {
+            return Err(VersionError::NodeNotReady { what, node });
+        }
+        Ok(())
     }
 
     /// Whether the cluster is a single node without an address, which no operator's command can reach.
@@ -264,11 +272,11 @@ impl Registry {
         is_up: impl Fn(u64) -> bool,
     ) -> Result<(), VersionError> {
         let mut releases = releases.clone();
-        releases
-            .0
-            .iter_mut()
-            .filter(|(node, _)| !is_up(node.0))
-            .for_each(|(_, runs)| *runs = ClusterVersion::UNKNOWN);
+        for (node, release) in &mut releases.0 {
+            if !is_up(node.0) {
+                *release = ClusterVersion::UNKNOWN;
+            }
+        }
         self.check_releases(ClusterVersion::NEWEST, &releases, "finishing the upgrade needs")?;
         self.raise_to(ClusterVersion::NEWEST);
         Ok(())
@@ -280,7 +288,7 @@ impl Registry {
         // If a founder runs a release before 0.4, this is not a new cluster but one that is being upgraded. With
         // founders of a later release it starts at the oldest one's version, as it would if that founder led the
         // meta shard.
-        self.is_new &= releases.surely_before(ClusterVersion::V0_4).is_none();
+        self.is_new &= releases.known_older_than(ClusterVersion::V0_4).is_none();
         if self.is_new
             && let Some(&oldest) = releases.0.values().min()
             && (ClusterVersion::V0_4..ClusterVersion::NEWEST).contains(&oldest)

@@ -2,15 +2,15 @@
 //! and receives the context as an argument.
 
 use super::WorkerConfig;
-use super::connections::Connections;
-use super::outbox::PeerOutbox;
+use super::peers::connections::Connections;
+use super::peers::outbox::PeerOutbox;
 use crate::seam::Effects;
 use floe_raft::Nanos;
 use floe_shard::MultiRaft;
 use floe_wal::Wal;
 
 /// A core's replicas, its WAL, and its connections to its peers.
-pub(super) struct Shared {
+pub(crate) struct Shared {
     pub config: WorkerConfig,
     pub multi: MultiRaft,
     pub wal: Wal,
@@ -19,7 +19,7 @@ pub(super) struct Shared {
 }
 
 /// [`Shared`], borrowed for one step together with that step's time and effects.
-pub(super) struct Context<'a> {
+pub(crate) struct Context<'a> {
     pub now: Nanos,
     pub config: &'a WorkerConfig,
     pub multi: &'a mut MultiRaft,
@@ -30,7 +30,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Shared {
-    pub(super) fn at<'a>(&'a mut self, now: Nanos, effects: &'a mut Effects) -> Context<'a> {
+    pub(crate) fn at<'a>(&'a mut self, now: Nanos, effects: &'a mut Effects) -> Context<'a> {
         let Self { config, multi, wal, connections, outbox } = self;
         Context { now, config, multi, wal, connections, outbox, effects }
     }

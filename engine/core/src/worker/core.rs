@@ -7,32 +7,40 @@
 //! 4. It submits the WAL frame and sends the network frames.
 //!
 //! Steady replicas are stepped even earlier, when `take` reads their messages. Most turns are *short*: between two
-//! rounds of housekeeping, they run the timers and the WAL's upkeep only if those are due. Limits are checked in every
+//! housekeeping ticks, they run the timers and the WAL's upkeep only if those are due. Limits are checked in every
 //! turn.
 //!
 //! A Raft message that may be sent only after a record is durable waits in `HeldBack`. For example, when a replica
 //! votes, its response is held until the WAL frame with that vote, and all frames before it, are durable.
 
-use super::agent::Agent;
-use super::backpressure::{self, Backpressure, lacks_segments};
-use super::connections::{self, Connections};
+use super::WorkerConfig;
+use super::admission::backpressure::{self, Backpressure, lacks_segments};
+use super::admission::node_budgets::BudgetShare;
+use super::cluster::agent::Agent;
+use super::cluster::ownership;
+use super::cluster::splits;
 use super::context::{Context, Shared};
-use super::disk_watch::{Change, DiskWatch};
-use super::file_watch::FileWatch;
-use super::founding::Founders;
-use super::inbox::{Inbox, receive};
-use super::load::LoadWatch;
-use super::node_budgets::BudgetShare;
-use super::outbox::PeerOutbox;
-use super::promise::{DurablePromise, wanted_promise_ns};
-use super::requests::Origin;
+use super::monitoring::disk_watch::{DiskChange, DiskWatch};
+use super::monitoring::file_watch::FileWatch;
+use super::monitoring::gauges;
+use super::monitoring::load::LoadWatch;
+use super::peers::connections::{self, Connections};
+use super::peers::inbox::{Inbox, receive};
+use super::peers::outbox::PeerOutbox;
+use super::replicas::checks;
+use super::replicas::promise::{DurablePromise, wanted_promise_ns};
+use super::replicas::repairs;
+use super::replicas::sink::EncodingSink;
+use super::replicas::snapshots::Snapshots;
+use super::replicas::transactions;
 use super::routing::Router;
-use super::settle::Settling;
-use super::sink::Encoding;
-use super::snapshots::Snapshots;
-use super::start::FoundAtStart;
+use super::routing::requests::Origin;
+use super::shard_log;
+use super::startup::bootstrap::Bootstrap;
+use super::startup::restore;
+use super::startup::settle::Settling;
+use super::startup::start::FoundAtStart;
 use super::stopping::Stopping;
-use super::{WorkerConfig, checks, gauges, ownership, repairs, restore, shard_log, splits, transactions};
 use crate::boot_record::BootRecord;
 use crate::features::{Feature, ProtocolVersion};
 use crate::metrics::{add, set};
@@ -81,7 +89,7 @@ pub struct Core {
     router: Router,
     snapshots: Snapshots,
     held: VecDeque<HeldBack>,
-    founders: Founders,
+    bootstrap: Bootstrap,
     agent: Agent,
     /// The WAL frame that must be durable before this core can report that it has settled. It covers the tombstones
     /// written at startup. It is `FrameSeq::MAX` once the report has been sent.
@@ -123,11 +131,11 @@ impl Core {
             router: Router::default(),
             snapshots: Snapshots::default(),
             held: VecDeque::new(),
-            founders: Founders::new(now, record.clone()),
+            bootstrap: Bootstrap::new(now, record.clone()),
             agent: Agent::default(),
             settled_at: None,
             settling: Settling::new(record.clone()),
-            disk_watch: DiskWatch::new(timeout(config)),
+            disk_watch: DiskWatch::new(disk_stuck_timeout(config)),
             file_watch: FileWatch::default(),
             load: LoadWatch::new(now),
             budget_share: BudgetShare::default(),
@@ -151,9 +159,9 @@ impl Core {
     /// # Errors
     /// A disk write failed, so the core must stop.
     pub fn take(&mut self, now: Nanos, input: Input, effects: &mut Effects) -> Result<(), Failure> {
-        let Self { shared, router, founders, agent, stopping, .. } = self;
+        let Self { shared, router, bootstrap, agent, stopping, .. } = self;
         let cx = &mut shared.at(now, effects);
-        let mut inbox = Inbox { router, founders, agent, stopping: stopping.as_ref() };
+        let mut inbox = Inbox { router, bootstrap, agent, stopping: stopping.as_ref() };
         match input {
             Input::Request { id, deadline, park_until, request } => {
                 add(&cx.config.metrics.requests, 1);
@@ -171,16 +179,16 @@ impl Core {
                 }
             }
             Input::Arriving { from } => {
-                cx.connections.heard(from);
+                cx.connections.record_received(from);
                 cx.multi.on_arriving(now, from);
             }
             Input::Disk { op, result } => self.on_disk(now, op, result, effects)?,
-            Input::PeerUp { peer, .. } if ownership::maybe_bar(peer, cx) => {}
+            Input::PeerUp { peer, .. } if ownership::disconnect_if_barred(peer, cx) => {}
             Input::PeerUp { peer, cores, version } => self.peer_up(now, peer, cores, version),
             Input::PeerDown { peer } => self.peer_down(now, peer, effects),
             Input::SendQueue { peer, bytes } => cx.connections.on_send_queue(peer, bytes),
             Input::FrameDropped { peer } => {
-                cx.connections.lacks(peer);
+                cx.connections.record_dropped_frame(peer);
                 // A farewell tells the peer that all its unanswered requests were rejected. That would be wrong if
                 // the dropped frame contained responses.
                 cx.outbox.withdraw_farewell(peer);
@@ -211,18 +219,21 @@ impl Core {
         let calls = &mut effects.disk;
         match op.owner {
             OpOwner::Wal => {
-                wal.on_disk(now, op.number, result, calls).map_err(|it| Failure::Disk(it.to_string()))?;
+                wal.on_disk(now, op.number, result, calls)
+                    .map_err(|error| Failure::Disk(error.to_string()))?;
                 // Report this now, so that the messages of this turn find their replicas' writes durable.
                 multi.frames_persisted(wal.durable());
             }
             OpOwner::Store => {
-                let lap_bytes = self.backpressure.lap_bytes;
-                let wal_has_room = |shard, len| wal.has_room_for_snapshot(shard, len, lap_bytes);
+                let effective_bytes_max = self.backpressure.effective_bytes_max;
+                let wal_has_room = |shard, len| wal.has_room_for_snapshot(shard, len, effective_bytes_max);
                 self.snapshots.on_disk(op.number, result, &wal_has_room, multi, calls);
             }
-            OpOwner::Boot if !self.founders.is_saving() => self.settling.on_disk(op.number, result, calls)?,
+            OpOwner::Boot if !self.bootstrap.is_saving() => {
+                self.settling.on_disk(op.number, result, calls)?
+            }
             OpOwner::Boot => {
-                if let Some(record) = self.founders.on_disk(result, calls)? {
+                if let Some(record) = self.bootstrap.on_disk(result, calls)? {
                     self.on_core(now, &CoreMessage::Boot(record.into()), effects);
                 }
             }
@@ -236,7 +247,7 @@ impl Core {
         let cx = &mut self.shared.at(now, effects);
         match message {
             CoreMessage::Settled => self.settling.core_settled(&mut cx.effects.disk),
-            CoreMessage::Boot(record) => self.founders.on_stage(record, &mut self.settling, cx),
+            CoreMessage::Boot(record) => self.bootstrap.on_stage(record, &mut self.settling, cx),
             CoreMessage::Half(message) => splits::adopt(message, cx),
             CoreMessage::SplitFinished { parent, child } => cx.multi.finish_split(*parent, *child),
         }
@@ -245,20 +256,21 @@ impl Core {
     /// Registers a new connection.
     pub fn peer_up(&mut self, now: Nanos, peer: CoreAddr, cores: u16, version: u16) {
         let version = ProtocolVersion(version);
-        self.shared.connections.up(peer, cores, version);
+        self.shared.connections.on_up(peer, cores, version);
         self.shared.outbox.on_peer_up(peer, version);
-        match version.has(Feature::StoreLiveness) {
-            true => self.shared.multi.supporting_peer_up(now, peer, cores),
-            false => self.shared.multi.peer_up(now, peer.node, cores),
+        if version.has(Feature::StoreLiveness) {
+            self.shared.multi.supporting_peer_up(now, peer, cores);
+        } else {
+            self.shared.multi.peer_up(now, peer.node, cores);
         }
         self.housekeeping_at = now;
     }
 
     fn peer_down(&mut self, now: Nanos, peer: CoreAddr, effects: &mut Effects) {
         let cx = &mut self.shared.at(now, effects);
-        cx.connections.down(peer);
-        self.founders.peer_down(peer);
-        self.agent.ranges.record_heard(peer.node, 0);
+        cx.connections.on_down(peer);
+        self.bootstrap.peer_down(peer);
+        self.agent.ranges.record_received(peer.node, 0);
         // Queued messages must not reach the peer's next process, which reuses the same request ids.
         cx.outbox.forget(peer);
         for held in &mut self.held {
@@ -275,10 +287,15 @@ impl Core {
         self.shared.config.wal = wal.clone();
         self.shared.multi.tune(now, shard.clone(), *limits);
         self.shared.multi.limit_sessions(*sessions);
-        self.promise.want(now, wanted_promise_ns(&shard.raft), &mut self.shared.wal, &mut self.shared.multi);
+        self.promise.set_wanted(
+            now,
+            wanted_promise_ns(&shard.raft),
+            &mut self.shared.wal,
+            &mut self.shared.multi,
+        );
         self.shared.wal.tune(&tuning.wal, tuning.seal_after_ns, tuning.frame_gap_ns);
         self.shared.connections.set_timeout(shard.raft.election_timeout_max_ns, HOUSEKEEPING_NS);
-        self.disk_watch.set_timeout(timeout(&self.shared.config));
+        self.disk_watch.set_timeout(disk_stuck_timeout(&self.shared.config));
         self.backpressure.on_tune(now);
         self.budget_share.watch = tuning.watch;
     }
@@ -299,7 +316,7 @@ impl Core {
 
         if now >= self.housekeeping_at {
             // A lost node that is already shutting down finishes that instead, because a caller is waiting for it.
-            if let Some(why) = cx.config.cluster_state.as_ref().and_then(|it| it.why_lost())
+            if let Some(why) = cx.config.cluster_state.as_ref().and_then(|state| state.why_lost())
                 && self.stopping.is_none()
             {
                 ownership::leave_as_lost(&mut self.router, cx);
@@ -311,7 +328,7 @@ impl Core {
         self.promise.turn(now, &mut self.shared.wal, &mut self.shared.multi);
         // Release first, so that this turn's step can commit what has just become durable.
         self.release_durable();
-        self.collect(now, effects);
+        self.step_replicas(now, effects);
 
         let wal = &mut self.shared.wal;
         if !is_short || wal.has_unissued_frames() || wal.deadline() <= now {
@@ -321,9 +338,9 @@ impl Core {
 
         let cx = &mut self.shared.at(now, effects);
         // Appends leave while the WAL write is still in flight, so the leader and its followers write in parallel.
-        send(cx);
-        self.router.count(&cx.config.metrics);
-        gauges::count(&mut self.load, cx);
+        send_frames(cx);
+        self.router.publish_metrics(&cx.config.metrics);
+        gauges::publish_counters(&mut self.load, cx);
         if !is_short {
             gauges::measure_wal(cx);
         }
@@ -331,7 +348,7 @@ impl Core {
         let takes_short_turns = cx.config.shortcuts.fast_path && self.stopping.is_none();
         self.tick_at = takes_short_turns.then(|| cx.multi.deadline());
         let Some(stopping) = &mut self.stopping else { return Ok(Progress::Running) };
-        Ok(stopping.go_on(&mut self.router, self.snapshots.is_idle(), cx))
+        Ok(stopping.advance(&mut self.router, self.snapshots.is_idle(), cx))
     }
 
     /// The replicas.
@@ -360,7 +377,7 @@ impl Core {
             .unwrap_or_else(|| self.shared.multi.deadline())
             .min(self.shared.wal.deadline())
             .min(self.router.deadline())
-            .min(self.housekeeping_at + self.may_sleep() * HOUSEKEEPING_NS)
+            .min(self.housekeeping_at + self.skippable_ticks() * HOUSEKEEPING_NS)
             .min(self.stopping.as_ref().map_or(Nanos::MAX, Stopping::deadline))
             .min(self.disk_watch.deadline(self.shared.wal.waiting_since()))
     }
@@ -370,7 +387,7 @@ impl Core {
         let CoreAddr { node: NodeId(node), core } = self.shared.config.me;
         match self.disk_watch.turn(now, self.shared.wal.waiting_since(), self.shared.wal.answers()) {
             None => {}
-            Some(Change::Stuck) => {
+            Some(DiskChange::Stuck) => {
                 add(&self.shared.config.metrics.wal_stuck, 1);
                 let reason = if lacks_segments(&self.shared.config, &self.shared.wal) {
                     "the disk is full"
@@ -385,7 +402,7 @@ impl Core {
                     reason
                 );
             }
-            Some(Change::Answers { after }) => {
+            Some(DiskChange::Recovered { after }) => {
                 let duration_ms = after / MS;
                 throttled!(
                     WARN,
@@ -402,8 +419,7 @@ impl Core {
     /// Releases, in order, everything that was waiting for WAL frames that are now durable.
     fn release_durable(&mut self) {
         let durable = self.shared.wal.durable();
-        while self.held.front().is_some_and(|held| held.until <= durable) {
-            let held = self.held.pop_front().expect("checked by the condition");
+        while let Some(held) = self.held.pop_front_if(|held| held.until <= durable) {
             self.shared.multi.persisted(&held.persists);
             for (peer, message) in held.sends {
                 self.shared.outbox.send(peer, message);
@@ -412,27 +428,27 @@ impl Core {
     }
 
     /// Steps the replicas that have work, and dispatches their output.
-    fn collect(&mut self, now: Nanos, effects: &mut Effects) {
+    fn step_replicas(&mut self, now: Nanos, effects: &mut Effects) {
         let cx = &mut self.shared.at(now, effects);
         let output = &mut self.output;
         backpressure::refuse_proposals(self.backpressure.log_bytes_max, cx.config, cx.wal, cx.multi);
-        cx.multi.collect_into(now, output, &mut Encoding { wal: cx.wal, outbox: cx.outbox });
+        cx.multi.collect_into(now, output, &mut EncodingSink { wal: cx.wal, outbox: cx.outbox });
 
         // Publish the new views before anything else leaves. A writer that gets its response must be able to read
         // its write, and a lease must stop being served before a vote or a transfer ends it.
         cx.config.cells.refresh_all(&output.turned, cx.multi);
-        splits::pass_splits_on(&self.founders, cx);
+        splits::dispatch_split_events(&self.bootstrap, cx);
 
         hold_back(&mut self.held, output, cx.wal);
         while let Some((peer, batch)) = output.sends.pop_first() {
             cx.outbox.send_batch(peer, batch);
         }
-        self.router.pass_answers_on(&mut output.answers, cx);
-        pass_events_on(&mut self.router, cx);
+        self.router.dispatch_answers(&mut output.answers, cx);
+        dispatch_events(&mut self.router, cx);
 
         if !output.leaders.is_empty() {
             gauges::record_leaders(&output.leaders, cx);
-            self.router.unpark_split(&output.leaders, cx);
+            self.router.unpark_after_split(&output.leaders, cx);
             output.leaders.clear();
         }
         for shard in cx.multi.take_destroyed() {
@@ -466,7 +482,10 @@ impl Core {
 
         // A node creates no replica until it has decided whether to bootstrap. Dropping the request is safe,
         // because the leader repeats it.
-        for descriptor in output.creates.drain(..).filter(|_| self.founders.is_decided()) {
+        if !self.bootstrap.is_decided() {
+            output.creates.clear();
+        }
+        for descriptor in output.creates.drain(..) {
             let machine = cx.config.machine(descriptor.shard);
             cx.multi.create(now, descriptor, machine);
         }
@@ -479,14 +498,14 @@ impl Core {
         }
     }
 
-    /// The number of housekeeping rounds that an idle core may sleep through. Core 0 and the meta shard's core
+    /// The number of housekeeping ticks that an idle core may sleep through. Core 0 and the meta shard's core
     /// never do, because they have duties for the whole node.
-    fn may_sleep(&self) -> u64 {
+    fn skippable_ticks(&self) -> u64 {
         let Shared { config, multi, connections, .. } = &self.shared;
         let is_empty =
-            multi.replica_count() == 0 && self.router.requests().is_empty() && self.founders.is_decided();
+            multi.replica_count() == 0 && self.router.requests().is_empty() && self.bootstrap.is_decided();
         if is_empty && config.me.core > 0 && !config.owns(ShardId::META) {
-            connections.looks_to_spare()
+            connections.skippable_checks()
         } else {
             0
         }
@@ -494,21 +513,22 @@ impl Core {
 
     /// Does the periodic work, every `HOUSEKEEPING_NS`.
     fn housekeep(&mut self, now: Nanos, effects: &mut Effects) {
-        let may_sleep = self.may_sleep();
+        let skippable_ticks = self.skippable_ticks();
         let cx = &mut self.shared.at(now, effects);
-        let slept = ((now - self.housekeeping_at) / HOUSEKEEPING_NS).min(may_sleep);
+        let skipped_ticks = ((now - self.housekeeping_at) / HOUSEKEEPING_NS).min(skippable_ticks);
         self.housekeeping_at = now + HOUSEKEEPING_NS;
-        // Connections measure silence in rounds, so make up for the rounds that were skipped on purpose.
-        for _ in 0..=slept {
+        // Connections measure silence in ticks, so make up for the ticks that were skipped on purpose.
+        for _ in 0..=skipped_ticks {
             tick_connections(cx);
         }
 
         self.backpressure.log_bytes_max = self.budget_share.renew(cx);
-        self.founders.tick_founding(cx);
+        self.bootstrap.tick_bootstrap(cx);
         self.router.unpark_all(cx);
 
-        let takes_part = self.founders.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
-        self.agent.tick_cluster(takes_part, &mut self.router, cx);
+        let is_participating =
+            self.bootstrap.is_decided() && self.stopping.is_none() && !self.disk_watch.is_stuck();
+        self.agent.tick_cluster(is_participating, &mut self.router, cx);
         transactions::tick_transactions(&self.router, cx);
         if now >= self.views_at {
             self.views_at = transactions::tick_snapshots(cx);
@@ -518,8 +538,8 @@ impl Core {
         cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
 
         // Only the cores in tests have no cluster state, and they are never rolled back.
-        let version = cx.config.cluster_state.as_ref().map(|it| it.cluster_version());
-        if version.is_none_or(|it| it.has(ClusterFeature::WalSnapshots)) {
+        let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());
+        if version.is_none_or(|version| version.has(ClusterFeature::WalSnapshots)) {
             cx.multi.allow_wal_snapshots(cx.config.shortcuts.wal_snapshot_bytes_max);
         }
         self.backpressure.free_space(now, cx.config, cx.wal, cx.multi);
@@ -539,7 +559,7 @@ impl Core {
     /// Tells core 0 once everything that was recovered or bootstrapped at startup is durable in this core's own
     /// stream.
     fn report_settled(&mut self, now: Nanos, effects: &mut Effects) {
-        if !self.founders.is_decided() {
+        if !self.bootstrap.is_decided() {
             return;
         }
         let barrier = self.shared.wal.barrier();
@@ -557,14 +577,16 @@ impl Core {
 }
 
 /// Dispatches the replicas' events. Called in each turn, after the views have been published.
-fn pass_events_on(router: &mut Router, cx: &mut Context) {
+fn dispatch_events(router: &mut Router, cx: &mut Context) {
     let mut absorbs = Vec::new();
     let mut recoveries = Vec::new();
     for event in cx.multi.take_events() {
         match event {
             Event::Reply(id, reply) => router.on_answer(id, Reply::Leader(reply.into()), None, cx),
             Event::Resumed(id, resumed) => {
-                let Some(shard) = router.requests().get(id).map(|it| it.op.shard()) else { continue };
+                let Some(shard) = router.requests().get(id).map(|pending| pending.op.shard()) else {
+                    continue;
+                };
                 router.finish(id, transactions::hold_view(shard, *resumed, cx).into(), cx);
             }
             Event::EntriesLost(shard, peer) => {
@@ -586,47 +608,53 @@ fn pass_events_on(router: &mut Router, cx: &mut Context) {
             },
         }
     }
-    cx.effects.tasks.extend((!recoveries.is_empty()).then_some(BackgroundTask::Recover(recoveries)));
+    if !recoveries.is_empty() {
+        cx.effects.tasks.push(BackgroundTask::Recover(recoveries));
+    }
     cx.effects.tasks.extend(absorbs);
 }
 
 /// Holds back the output that must wait until all records appended so far are durable. Turns that wait for the same
 /// WAL frame share one list.
-fn hold_back(all: &mut VecDeque<HeldBack>, output: &mut Output, wal: &Wal) {
+fn hold_back(queue: &mut VecDeque<HeldBack>, output: &mut Output, wal: &Wal) {
     if output.persists.is_empty() && output.sends_after.is_empty() {
         return;
     }
     let until = wal.barrier();
-    let mut held = all.pop_back_if(|held| held.until == until).unwrap_or_default();
+    debug_assert!(
+        queue.back().is_none_or(|last| last.until <= until),
+        "output for WAL frame {until} would be queued behind output for a later frame"
+    );
+    let mut held = queue.pop_back_if(|held| held.until == until).unwrap_or_default();
     held.until = until;
     held.persists.append(&mut output.persists);
     held.sends.append(&mut output.sends_after);
-    all.push_back(held);
+    queue.push_back(held);
 }
 
 /// Encodes the turn's heartbeats and queued messages into frames for the driver.
-fn send(cx: &mut Context) {
+fn send_frames(cx: &mut Context) {
     cx.multi.take_support(|peer, message| {
-        cx.connections.said(peer);
-        cx.effects.urgent_sends.push((peer, counted(cx.config, codec::encode_support(&message))));
+        cx.connections.record_sent(peer);
+        cx.effects.urgent_sends.push((peer, count_sent(cx.config, codec::encode_support(&message))));
     });
     cx.outbox.flush(cx.config.me.node, cx.connections, |peer, frame, is_urgent| {
         let frames = if is_urgent { &mut cx.effects.urgent_sends } else { &mut cx.effects.sends };
-        frames.push((peer, counted(cx.config, frame)));
+        frames.push((peer, count_sent(cx.config, frame)));
     });
 }
 
 /// Closes stuck connections, and sends keepalives on quiet ones.
 fn tick_connections(cx: &mut Context) {
-    let connections::Overdue { stuck, owed } = cx.connections.look();
+    let connections::Overdue { stuck, need_keepalive } = cx.connections.check();
     cx.effects.disconnects.extend(stuck.into_iter().map(|peer| (peer, DisconnectReason::Silent)));
-    for peer in owed {
+    for peer in need_keepalive {
         cx.outbox.send_batch(peer, PeerBatch::default());
     }
 }
 
 /// Counts a frame as sent.
-fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
+fn count_sent(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
     add(&config.metrics.frames_sent, 1);
     add(&config.metrics.bytes_sent, frame.len() as u64);
     frame
@@ -634,7 +662,7 @@ fn counted(config: &WorkerConfig, frame: OutFrame) -> OutFrame {
 
 /// How long a WAL operation may take before the disk is considered stuck. The default is the maximum election
 /// timeout.
-pub(crate) fn timeout(config: &WorkerConfig) -> Nanos {
+pub(crate) fn disk_stuck_timeout(config: &WorkerConfig) -> Nanos {
     match config.wal.stuck_after {
         Some(after) => u64::try_from(after.as_nanos()).unwrap_or(Nanos::MAX),
         None => config.shard.raft.election_timeout_max_ns,

@@ -13,7 +13,7 @@ use floe_shard::{Activity, ActivityKind, NodeId, ReplicaPlace, ReplicaRole, Shar
 const BOUNDARY_BYTES_MAX: usize = 32;
 
 /// Logs a change of leader. Call it in the turn that reported the change, so that the replica is still in that term.
-pub(super) fn log_leader(shard: ShardId, leader: Option<NodeId>, cx: &Context) {
+pub(crate) fn log_leader(shard: ShardId, leader: Option<NodeId>, cx: &Context) {
     let node = cx.config.me.node.0;
     let term = cx.multi.raft(shard).map(|raft| raft.term());
     let shard = shard.0;
@@ -23,7 +23,7 @@ pub(super) fn log_leader(shard: ShardId, leader: Option<NodeId>, cx: &Context) {
     }
 }
 
-pub(super) fn log_activity(NodeId(node): NodeId, Activity { shard: ShardId(shard), term, kind }: Activity) {
+pub(crate) fn log_activity(NodeId(node): NodeId, Activity { shard: ShardId(shard), term, kind }: Activity) {
     macro_rules! log {
         ($message:literal $($fields:tt)*) => {
             throttled!(INFO, $message, node, shard, term $($fields)*)
@@ -95,14 +95,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boundary_is_escaped_and_shortened() {
+    fn logged_boundary_is_escaped_and_shortened() {
         assert_eq!(shorten(b"a\n\xff"), r"a\n\xff");
         assert_eq!(shorten(&[b'k'; 32]), "k".repeat(32));
         assert_eq!(shorten(&[b'k'; 1000]), "k".repeat(32) + "...");
     }
 
     #[test]
-    fn a_membership_change_names_only_the_members_that_it_affects() {
+    fn logged_membership_change_lists_only_affected_members() {
         let before = floe_shard::pre_split(&[1, 2, 3].map(NodeId), 1, 3).remove(0).replicas;
         let after = [before[0], ReplicaPlace { role: ReplicaRole::Learner, ..before[1] }];
         let expected = format!("{} learner, {} removed", before[1].node, before[2].node);

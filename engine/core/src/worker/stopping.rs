@@ -34,18 +34,18 @@ const TRIM_NS: Nanos = 5_000 * MS;
 const TRIM_STALL_NS: Nanos = 1_000 * MS;
 
 /// The progress of trimming the WAL.
-struct Trim {
+struct WalTrim {
     check_at: Nanos,
     give_up_at: Nanos,
 }
 
-impl Trim {
+impl WalTrim {
     fn begin(cx: &Context) -> Self {
         let Shortcuts { trimmed_wal_bytes_min, snapshot_cost_bytes, .. } = cx.config.shortcuts;
         let wal_bytes = cx.wal.bytes_in_use();
         let costs = cx.multi.shards().map(|shard| cx.multi.rebase_bytes(shard, snapshot_cost_bytes));
-        let pays = wal_bytes >= trimmed_wal_bytes_min && costs.sum::<u64>() < wal_bytes;
-        Self { check_at: cx.now, give_up_at: if pays { cx.now + TRIM_NS } else { cx.now } }
+        let is_worthwhile = wal_bytes >= trimmed_wal_bytes_min && costs.sum::<u64>() < wal_bytes;
+        Self { check_at: cx.now, give_up_at: if is_worthwhile { cx.now + TRIM_NS } else { cx.now } }
     }
 
     /// Continues to trim. Returns false once that is finished or abandoned.
@@ -67,43 +67,43 @@ impl Trim {
 
 /// The progress of a core's shutdown.
 pub(crate) struct Stopping {
-    /// The number of leaderships that remain. The next one must be transferred by `next_until`.
-    leads: usize,
-    next_until: Nanos,
+    /// The number of leaderships that remain. The next one must be transferred by `transfer_until`.
+    leaderships: usize,
+    transfer_until: Nanos,
     /// It is set once the transfers are over.
-    trim: Option<Trim>,
+    trim: Option<WalTrim>,
     /// When to give up on the requests in flight. It is set once the core stops accepting new ones.
-    requests_until: Option<Nanos>,
+    drain_until: Option<Nanos>,
     /// When to seal the WAL at the latest. It is set once the farewells have been sent.
     seal_at: Option<Nanos>,
-    sealed: bool,
+    is_sealing: bool,
 }
 
 impl Stopping {
     /// When the shutdown needs a turn even if there is no input.
     pub(crate) fn deadline(&self) -> Nanos {
-        match (self.requests_until, self.seal_at) {
-            (None, _) => self.trim.as_ref().map_or(self.next_until, |trim| trim.check_at),
-            (Some(until), _) if self.sealed => until + DRAIN_NS,
+        match (self.drain_until, self.seal_at) {
+            (None, _) => self.trim.as_ref().map_or(self.transfer_until, |trim| trim.check_at),
+            (Some(until), _) if self.is_sealing => until + DRAIN_NS,
             (Some(until), seal_at) => seal_at.unwrap_or(until),
         }
     }
 
     /// Starts to transfer the leaderships.
-    pub(super) fn begin(cx: &mut Context) -> Self {
+    pub(crate) fn begin(cx: &mut Context) -> Self {
         cx.multi.retire(cx.now);
         Self {
-            leads: cx.multi.leaders(),
-            next_until: next_until(cx),
+            leaderships: cx.multi.leaders(),
+            transfer_until: next_transfer_deadline(cx),
             trim: None,
-            requests_until: None,
+            drain_until: None,
             seal_at: None,
-            sealed: false,
+            is_sealing: false,
         }
     }
 
     /// Advances the shutdown. Called at the end of each turn.
-    pub(super) fn go_on(
+    pub(crate) fn advance(
         &mut self,
         router: &mut Router,
         are_snapshots_idle: bool,
@@ -111,22 +111,22 @@ impl Stopping {
     ) -> Progress {
         let now = cx.now;
         // Wait for the leadership transfers for as long as they make progress.
-        if cx.multi.leaders() < self.leads {
-            self.leads = cx.multi.leaders();
-            self.next_until = next_until(cx);
+        if cx.multi.leaders() < self.leaderships {
+            self.leaderships = cx.multi.leaders();
+            self.transfer_until = next_transfer_deadline(cx);
         }
-        if self.trim.is_none() && !cx.multi.has_retired() && now < self.next_until {
+        if self.trim.is_none() && !cx.multi.has_retired() && now < self.transfer_until {
             return Progress::Running;
         }
 
-        if self.requests_until.is_none() && self.trim.get_or_insert_with(|| Trim::begin(cx)).advance(cx) {
+        if self.drain_until.is_none() && self.trim.get_or_insert_with(|| WalTrim::begin(cx)).advance(cx) {
             return Progress::Running;
         }
         cx.wal.stop_trimming();
 
         // Drain the requests in flight.
         router.close(cx);
-        let until = *self.requests_until.get_or_insert(now + DRAIN_NS);
+        let until = *self.drain_until.get_or_insert(now + DRAIN_NS);
         if now >= until {
             router.answer_all(cx);
         }
@@ -136,17 +136,18 @@ impl Stopping {
 
         // Every accepted request has been answered, so the farewell is now true.
         if self.seal_at.is_none() {
+            debug_assert_eq!(router.in_flight(), 0, "a farewell would overtake delayed responses");
             self.seal_at = Some(now + FAREWELL_NS);
-            for peer in cx.connections.complete() {
+            for peer in cx.connections.peers_without_drops() {
                 cx.outbox.send_control(peer, ControlMessage::Farewell);
             }
         }
-        let is_awaited = |peer| cx.connections.takes_requests(peer);
-        if self.seal_at.is_some_and(|at| now < at) && cx.connections.complete().any(is_awaited) {
+        let is_awaited = |peer| cx.connections.accepts_requests(peer);
+        if self.seal_at.is_some_and(|at| now < at) && cx.connections.peers_without_drops().any(is_awaited) {
             return Progress::Running;
         }
 
-        if !std::mem::replace(&mut self.sealed, true) {
+        if !std::mem::replace(&mut self.is_sealing, true) {
             cx.wal.seal(now, &mut cx.effects.disk);
         }
         let is_quiet = cx.wal.is_sealed() && are_snapshots_idle;
@@ -155,16 +156,16 @@ impl Stopping {
 }
 
 /// The deadline for the next leadership transfer, which allows two attempts of one election timeout each.
-fn next_until(cx: &Context) -> Nanos {
+fn next_transfer_deadline(cx: &Context) -> Nanos {
     cx.now + 2 * cx.config.shard.raft.election_timeout_max_ns
 }
 
 /// Handles a peer's farewell, and echoes it unless this core has already sent its own. The peer has answered every
 /// request that it accepted, and all others count as rejected.
-pub(super) fn on_farewell(peer: CoreAddr, own: Option<&Stopping>, router: &mut Router, cx: &mut Context) {
-    cx.connections.stops(peer);
+pub(crate) fn on_farewell(peer: CoreAddr, own: Option<&Stopping>, router: &mut Router, cx: &mut Context) {
+    cx.connections.record_farewell(peer);
     if own.is_none_or(|stopping| stopping.seal_at.is_none()) {
         cx.outbox.send_control(peer, ControlMessage::Farewell);
     }
-    router.peer_stops(peer);
+    router.on_peer_farewell(peer);
 }

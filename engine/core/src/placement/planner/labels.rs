@@ -4,7 +4,7 @@
 //! without knowing the others' labels. They are therefore spread afterwards, in every balancing mode unless the
 //! operator has explicitly chosen `off`.
 
-use super::{Hindrance, Host, Need, Planner, record};
+use super::{Hindrance, Host, Need, Planner, new_move};
 use crate::placement::directory::Listing;
 use crate::placement::registry::{Balance, MoveRecord};
 use crate::placement::status::NodeState;
@@ -18,7 +18,7 @@ impl Planner<'_> {
         let silent = shard.voters().find(|&node| !self.is_up(node));
         if !is_off
             && silent.is_none()
-            && let Some(record) = self.part(shard)
+            && let Some(record) = self.separate_voters(shard)
         {
             return Some(Ok(record));
         }
@@ -33,16 +33,19 @@ impl Planner<'_> {
     }
 
     /// Finds the move that most reduces the sharing of labels.
-    fn part(&self, shard: &Listing) -> Option<MoveRecord> {
+    fn separate_voters(&self, shard: &Listing) -> Option<MoveRecord> {
         let pairs = self.voters(shard).filter_map(|from| {
-            let before = Some(self.crowding(shard, Some(from), from)).filter(|&crowding| crowding > 0)?;
+            let before = self.crowding(shard, Some(from), from);
+            if before == 0 {
+                return None;
+            }
             let to = self.target(shard, Some(from))?;
             Some((before.saturating_sub(self.crowding(shard, Some(from), to)), from, to))
         });
         let (_, from, to) =
             pairs.filter(|(gain, ..)| *gain > 0).max_by_key(|(gain, from, _)| (*gain, from.load))?;
         let reason = format!("node {} shares a label with another of the shard's voters", from.node());
-        Some(record(shard, Some(from), Some(to), reason))
+        Some(new_move(shard, Some(from), Some(to), reason))
     }
 
     /// Returns the zone that holds a majority of the shard's voters, provided that the live nodes would allow a
@@ -52,10 +55,10 @@ impl Planner<'_> {
         let minority = voters.saturating_sub(1) / 2;
         let (zone, _) =
             count_by_zone(self.voters(shard)).into_iter().find(|(_, count)| 2 * count > voters)?;
-        let is_able =
+        let is_eligible =
             |host: &&Host| host.state() == NodeState::Up && self.lacking_label(shard, host).is_none();
-        let places = count_by_zone(self.hosts.values().filter(is_able)).into_values();
-        (places.map(|nodes| nodes.min(minority)).sum::<usize>() >= voters).then_some(zone)
+        let nodes_per_zone = count_by_zone(self.hosts.values().filter(is_eligible)).into_values();
+        (nodes_per_zone.map(|nodes| nodes.min(minority)).sum::<usize>() >= voters).then_some(zone)
     }
 }
 

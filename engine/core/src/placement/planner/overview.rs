@@ -1,10 +1,10 @@
 //! Builds the cluster status and the explanations that operators see, from the planner's model of the cluster.
 
-use super::{CONCERNS, EVEN_PART, Host, Planner};
+use super::{BALANCED_GAP_DIVISOR, CONCERNS, Host, Planner};
 use crate::placement::directory::Listing;
 use crate::placement::registry::{Balance, MoveRecord};
 use crate::placement::status::{ClusterNode, ClusterStatus, Explanation, MoveStatus, NodeState, mebibytes};
-use crate::placement::sweep::{Circumstances, Sweep};
+use crate::placement::sweep::{PlanningInputs, Sweep};
 
 impl Planner<'_> {
     /// Runs one planning pass over the sweep's next shards. Returns the cluster's status and the moves that may
@@ -13,13 +13,13 @@ impl Planner<'_> {
         let registry = self.registry;
         let directory = self.directory;
         let all_are_led = directory.are_all_led(|node| self.is_up(node));
-        let shards = sweep.begin(directory, self.circumstances());
+        let shards = sweep.begin(directory, self.planning_inputs());
         for shard in shards.range(1..).filter_map(|&shard| directory.get(shard)) {
             let up = shard.voters().filter(|&node| self.is_up(node)).count();
-            sweep.record_short(shard.shard(), up < self.voters_wanted(shard));
+            sweep.set_under_replicated(shard.shard(), up < self.voters_wanted(shard));
         }
 
-        let nodes = self.hosts.values().map(|host| self.row(host)).collect();
+        let nodes = self.hosts.values().map(|host| self.node_status(host)).collect();
         let moves: Vec<_> = registry.moves.iter().map(|record| self.show(record)).collect();
         let plan = self.plan(shards.into_iter());
         let (hindered, hindrance) = plan.hindrance.unzip();
@@ -39,19 +39,19 @@ impl Planner<'_> {
                 && registry.splits_pending() == 0
                 && moves.is_empty()
                 && !has_found_moves
-                && sweep.is_through(),
+                && sweep.is_complete(),
             moves,
-            shards: directory.count_of_users(),
+            shards: directory.user_shard_count(),
             next_shard: registry.next_shard,
             under_replicated: sweep.under_replicated(),
-            hindrance: hindrance.map(|it| it.to_string()).unwrap_or_default(),
+            hindrance: hindrance.map(|hindrance| hindrance.to_string()).unwrap_or_default(),
             version: registry.cluster_version(),
         };
         (status, plan.moves)
     }
 
-    fn circumstances(&self) -> Circumstances {
-        Circumstances {
+    fn planning_inputs(&self) -> PlanningInputs {
+        PlanningInputs {
             policy: self.registry.policy.clone(),
             pins: self.registry.pins.clone(),
             nodes: self.hosts.values().map(|host| (host.record.standing, host.health.state)).collect(),
@@ -59,7 +59,7 @@ impl Planner<'_> {
         }
     }
 
-    fn row(&self, host: &Host) -> ClusterNode {
+    fn node_status(&self, host: &Host) -> ClusterNode {
         let holding = self.directory.holding(host.node());
         ClusterNode {
             node: host.node(),
@@ -108,12 +108,14 @@ impl Planner<'_> {
 
     /// Describes what will happen next to a shard that is not moving.
     fn verdict(&self, shard: &Listing) -> String {
+        if self.registry.cancelled_splits().any(|(parent, _)| parent.0 == shard.shard()) {
+            return "the shard's split is being cancelled".into();
+        }
+        if self.ordered.contains(&shard.shard()) {
+            return "the shard is being split".into();
+        }
         let silent = shard.voters().find(|&node| !self.is_up(node));
         match (CONCERNS.into_iter().find_map(|concern| self.need(shard, concern)), silent) {
-            _ if self.registry.cancelled_splits().any(|(parent, _)| parent.0 == shard.shard()) => {
-                "the shard's split is being cancelled".into()
-            }
-            _ if self.ordered.contains(&shard.shard()) => "the shard is being split".into(),
             (Some(Ok(record)), _) => format!("waiting for its turn: {}", self.show(&record)),
             (Some(Err(hindrance)), _) => hindrance.to_string(),
             (None, Some(node)) if self.balance(shard) > Balance::Off => {
@@ -133,7 +135,7 @@ impl Planner<'_> {
                  would also move to a node that shares equally many, if it has not left that node in the last ten \
                  minutes and the node's load is lower by both {} and {} %",
                 mebibytes(2 * self.weight(shard)),
-                100 / EVEN_PART
+                100 / BALANCED_GAP_DIVISOR
             ),
         }
     }

@@ -5,13 +5,13 @@ use super::{Concern, Host, Planner};
 use crate::key_text::escape;
 use crate::placement::directory::Listing;
 use crate::placement::registry::{MemberState, MoveRecord, SplitRecord};
-use crate::placement::stalls::Waiting;
+use crate::placement::stalls::WaitingOrder;
 use crate::placement::status::Order;
 use crate::placement::sweep::SLICE;
 
 impl Planner<'_> {
     /// Lists the waiting orders. Takes O(orders) time, plus O(slice × nodes) for each node that is leaving.
-    pub fn waiting(&self) -> Vec<Waiting> {
+    pub fn waiting(&self) -> Vec<WaitingOrder> {
         let moves = self.registry.moves.iter().map(|record| self.waiting_move(record));
         let splits = self.registry.splits.iter().map(|record| self.waiting_split(record));
         let nodes = self.hosts.values().filter_map(|host| self.waiting_node(host));
@@ -32,49 +32,54 @@ impl Planner<'_> {
         }
     }
 
-    fn waiting_move(&self, record: &MoveRecord) -> Waiting {
+    fn waiting_move(&self, record: &MoveRecord) -> WaitingOrder {
         let shard = self.directory.get(record.shard);
         let mut nodes = record.to.into_iter().chain(shard.into_iter().flat_map(Listing::voters));
         let silent =
             nodes.find(|&node| !self.is_up(node)).map(|node| format!("node {node} is not reporting"));
         let why = self.obstacle(record.shard).or(silent);
         let why = why.as_deref().unwrap_or("its leader is making no progress: see that node's log output");
-        Waiting {
+        WaitingOrder {
             order: Order::Move(record.shard),
-            progress: shard.map_or([0; 2], |it| [it.descriptor.epoch.membership, it.percent.into()]),
-            text: format!("{}; {why}{}", self.show(record), way_out(record.shard, !record.is_given_up)),
+            progress: shard
+                .map_or([0; 2], |listing| [listing.descriptor.epoch.membership, listing.percent.into()]),
+            text: format!("{}; {why}{}", self.show(record), cancel_hint(record.shard, !record.is_given_up)),
         }
     }
 
-    fn waiting_split(&self, record: &SplitRecord) -> Waiting {
+    fn waiting_split(&self, record: &SplitRecord) -> WaitingOrder {
         let SplitRecord { shard, range_epoch, child, .. } = *record;
-        let has_split = self.directory.get(shard).is_some_and(|it| it.descriptor.epoch.range > range_epoch);
-        let why = self.obstacle(shard).or_else(|| self.obstacle(child).filter(|_| has_split));
+        let has_split =
+            self.directory.get(shard).is_some_and(|listing| listing.descriptor.epoch.range > range_epoch);
+        let mut why = self.obstacle(shard);
+        if why.is_none() && has_split {
+            why = self.obstacle(child);
+        }
         let why = why.as_deref().unwrap_or("its leader is not executing it: see that node's log output");
         let what = if record.is_cancelled() { "cancelled split" } else { "split" };
-        let way_out = way_out(shard, !record.is_cancelled() && !has_split);
-        Waiting {
+        let cancel_hint = cancel_hint(shard, !record.is_cancelled() && !has_split);
+        WaitingOrder {
             order: Order::Split(shard),
             progress: [child, has_split.into()],
-            text: format!("the {what} of shard {shard}; {why}{way_out}"),
+            text: format!("the {what} of shard {shard}; {why}{cancel_hint}"),
         }
     }
 
-    fn waiting_cuts(&self) -> Option<Waiting> {
+    fn waiting_cuts(&self) -> Option<WaitingOrder> {
         let mut to_cut = self.registry.shards_to_cut(self.directory).map(Listing::shard).peekable();
         let first = to_cut.peek().copied();
-        let (shard, why) = match self.registry.check_abilities() {
+        let (shard, why) = match self.registry.check_all_can_split() {
             Err(why) if !self.registry.cuts.is_empty() => (first, why.to_string()),
             _ => to_cut
                 .filter(|shard| !self.ordered.contains(shard))
                 .find_map(|shard| Some((Some(shard), self.obstacle(shard)?)))?,
         };
-        let way_out = shard.map(|shard| way_out(shard, true)).unwrap_or_default();
-        let text = format!("a requested split; {why}{way_out}");
-        Some(Waiting { order: Order::Boundaries, progress: [0; 2], text })
+        let cancel_hint = shard.map(|shard| cancel_hint(shard, true)).unwrap_or_default();
+        let text = format!("a requested split; {why}{cancel_hint}");
+        Some(WaitingOrder { order: Order::Boundaries, progress: [0; 2], text })
     }
 
-    fn waiting_node(&self, host: &Host) -> Option<Waiting> {
+    fn waiting_node(&self, host: &Host) -> Option<WaitingOrder> {
         let node = host.node();
         let (what, undo) = match host.record.standing {
             MemberState::Draining => ("drain", format!("floe drain {node} --cancel")),
@@ -82,14 +87,14 @@ impl Planner<'_> {
             MemberState::Active | MemberState::Evicted | MemberState::Gone => return None,
         };
         let holding = self.directory.holding(node);
-        let left = &holding.shards;
+        let remaining = &holding.shards;
         let hindrance = |&shard: &u64| self.need(self.directory.get(shard)?, Concern::Drain)?.err();
         let why = match self.directory.first_gap() {
             _ if host.record.standing == MemberState::Evicting && holding.replicas() > 0 => {
                 format!("it is still a member of some shards: run `floe evict {node}` again")
             }
             // One slice is enough. As the other shards leave, those that cannot eventually come first.
-            _ if !left.is_empty() => left
+            _ if !remaining.is_empty() => remaining
                 .iter()
                 .take(SLICE)
                 .filter(|shard| !self.ordered.contains(shard))
@@ -99,14 +104,14 @@ impl Planner<'_> {
             None if !self.directory.is_complete() => self.obstacle(0)?,
             None => self.is_up(node).then(|| "it has not yet deleted its removed replicas".into())?,
         };
-        Some(Waiting {
+        Some(WaitingOrder {
             order: Order::Leave(node),
-            progress: [left.len() as u64, 0],
+            progress: [remaining.len() as u64, 0],
             text: format!("the {what} of node {node}; {why}. `{undo}` cancels it"),
         })
     }
 }
 
-fn way_out(shard: u64, can_be_cancelled: bool) -> String {
+fn cancel_hint(shard: u64, can_be_cancelled: bool) -> String {
     if can_be_cancelled { format!(". `floe cancel {shard}` cancels it") } else { String::new() }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use floe_shard::KeyRange;
 
 use super::Survey;
-use super::report::{RecoveryReport, Shard};
+use super::report::{RecoveryReport, SurvivingShard};
 
 /// What a recovery will do, and which data may be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,8 +52,8 @@ pub struct LostShard {
 
 impl RecoveryPlan {
     pub(super) fn of(report: &RecoveryReport, surveys: &[Survey], is_begun: bool) -> Self {
-        let is_lost = |shard: &Shard| !shard.has_majority || report.needs_release(shard);
-        let lost = report.shards.iter().filter(|(_, it)| is_lost(it));
+        let is_lost = |shard: &SurvivingShard| !shard.has_majority || report.needs_release(shard);
+        let lost = report.shards.iter().filter(|(_, shard)| is_lost(shard));
         // A part is in doubt if its own shard is lost, or if the primary that decides its outcome is. Its key is
         // looked up too, because a staged primary also reports the parts of other shards.
         let in_doubt = report.shards.values().flat_map(|shard| {
@@ -62,29 +62,29 @@ impl RecoveryPlan {
                     || [key, primary].into_iter().any(|key| report.owner_of(key).is_none_or(is_lost))
             })
         });
-        let salvaged = report
+        let rescued = report
             .stale_copies
             .iter()
-            .flat_map(|it| it.report.parts.iter().filter(|(key, _)| it.range.contains(key)));
+            .flat_map(|copy| copy.report.parts.iter().filter(|(key, _)| copy.range.contains(key)));
         Self {
-            survivors: Vec::from_iter(BTreeSet::from_iter(surveys.iter().map(|it| it.node))),
+            survivors: Vec::from_iter(BTreeSet::from_iter(surveys.iter().map(|survey| survey.node))),
             shards: lost
-                .map(|(&shard, it)| LostShard {
+                .map(|(&shard, surviving)| LostShard {
                     shard,
-                    ranges: it.pieces.clone(),
-                    node: it.node,
-                    uncommitted: it.best.uncommitted,
+                    ranges: surviving.pieces.clone(),
+                    node: surviving.node,
+                    uncommitted: surviving.best.uncommitted,
                 })
-                .chain(report.stale_copies.iter().map(|it| LostShard {
-                    shard: it.shard,
-                    ranges: vec![it.range.clone()],
-                    node: it.node,
-                    uncommitted: it.report.uncommitted,
+                .chain(report.stale_copies.iter().map(|copy| LostShard {
+                    shard: copy.shard,
+                    ranges: vec![copy.range.clone()],
+                    node: copy.node,
+                    uncommitted: copy.report.uncommitted,
                 }))
                 .collect(),
             founds_meta: !report.shards.contains_key(&0),
             missing: report.missing(),
-            parts_in_doubt: Vec::from_iter(BTreeSet::from_iter(in_doubt.chain(salvaged).cloned())),
+            parts_in_doubt: Vec::from_iter(BTreeSet::from_iter(in_doubt.chain(rescued).cloned())),
             is_begun,
         }
     }

@@ -16,7 +16,7 @@
 //! The survivors may have been cut off from the meta shard during a restore, and release 0.4 recorded no restores. A
 //! restore normally takes its versions from the wall clock, so a recovery never continues below the wall clock either.
 
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::Descriptor;
 use floe_shard::ownership::ReplicaReport;
 
@@ -52,18 +52,16 @@ impl Floors {
     /// The floors for the next plan, given the highest numbers of the surviving replicas and the stored plan.
     pub fn after(survivors: Self, registry: &Registry, stored: &Plan, wall: Nanos) -> Self {
         let highest_shard = survivors.shard.max(registry.next_shard).max(stored.next_shard);
-        let shard = skip(highest_shard.max(survivors.epoch / EPOCHS_PER_SHARD_ID), SHARDS_AHEAD);
-        let version = match () {
-            () if Bug::VersionsReused.is_planted() => 0,
-            () if Bug::JumpFromSurvivorsOnly.is_planted() => skip(survivors.version, VERSIONS_AHEAD),
-            () => skip(survivors.version.max(stored.number), VERSIONS_AHEAD).max(wall / 1000),
-        };
+        let shard = skip_ahead(highest_shard.max(survivors.epoch / EPOCHS_PER_SHARD_ID), SHARDS_AHEAD);
+        let mut version = skip_ahead(survivors.version.max(stored.number), VERSIONS_AHEAD).max(wall / 1000);
+        if_planted!(Bug::VersionsReused => version = 0);
+        if_planted!(Bug::JumpFromSurvivorsOnly => version = skip_ahead(survivors.version, VERSIONS_AHEAD));
         Self { shard, version, epoch: shard * EPOCHS_PER_SHARD_ID }
     }
 }
 
 /// Rounds up, so that two surveys in a row give the same plan even though healthy shards keep writing.
-fn skip(highest: u64, ahead: u64) -> u64 {
+fn skip_ahead(highest: u64, ahead: u64) -> u64 {
     (highest + ahead).next_multiple_of(ahead)
 }
 

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -33,10 +33,11 @@ impl Losses {
     /// Adopts the other list if it comes from a later recovery. A recovery includes the lost nodes of all earlier
     /// ones, so a superset is later. Clocks decide only between recoveries that did not know of each other.
     pub fn keep_later(&mut self, other: Self) {
-        let is_later = match (other.nodes.is_superset(&self.nodes), self.nodes.is_superset(&other.nodes)) {
-            (true, false) => true,
-            (false, true) => false,
-            _ => other.recovered_at > self.recovered_at,
+        let is_later = if other.nodes.is_superset(&self.nodes) == self.nodes.is_superset(&other.nodes) {
+            // The lists are equal, or neither contains the other.
+            other.recovered_at > self.recovered_at
+        } else {
+            other.nodes.len() > self.nodes.len()
         };
         if is_later {
             *self = other;
@@ -62,16 +63,21 @@ impl NodeRecovery {
     /// because lost nodes that keep serving increment theirs too. So a registry that lists a barred node as a
     /// member again is rejected.
     pub fn admits(&self, known: &Registry, offered: &Registry) -> bool {
-        let is_gone = |node| known.node(node).is_some_and(|it| it.standing == MemberState::Gone);
-        !offered.members().any(|it| self.bars(NodeId(it.node_info.node)) && is_gone(it.node_info.node))
+        let is_gone = |node| known.node(node).is_some_and(|record| record.standing == MemberState::Gone);
+        !offered
+            .members()
+            .any(|record| self.bars(NodeId(record.node_info.node)) && is_gone(record.node_info.node))
     }
 
     /// Detects a recovery that has excluded this node, from a jump in the registry's version. This is needed
     /// because no list names a node that joined the lost side afterwards, and survivors that run release 0.3 keep
     /// no list.
     pub fn on_registry(&mut self, me: u64, known: &Registry, next: &Registry) {
-        let has_me = |registry: &Registry| registry.members().any(|it| it.node_info.node == me);
-        self.is_lost |= next.version - known.version > VERSIONS_AHEAD / 2 && has_me(known) && !has_me(next);
+        let has_me = |registry: &Registry| registry.members().any(|record| record.node_info.node == me);
+        let has_jumped = next.version - known.version > VERSIONS_AHEAD / 2;
+        if has_jumped && has_me(known) && !has_me(next) {
+            self.is_lost = true;
+        }
     }
 }
 
@@ -90,8 +96,9 @@ impl ClusterState {
 
     /// If this node knows that it is lost, the message that says why it no longer serves.
     pub fn why_lost(&self) -> Option<String> {
-        (self.locked().recovery.is_lost && !Bug::LostNodeServesOn.is_planted())
-            .then(|| given_up(NodeId(self.setup.node_info.node)))
+        let is_lost = self.locked().recovery.is_lost;
+        if_planted!(Bug::LostNodeServesOn if is_lost => return None);
+        is_lost.then(|| given_up(NodeId(self.setup.node_info.node)))
     }
 
     /// Whether a node was drained or is lost.
@@ -109,12 +116,16 @@ impl ClusterState {
         let NodeRecovery { losses, is_lost, .. } = &locked.recovery;
         let may_have_recovered = *is_lost || registry.members().count() < registry.nodes.len();
         members.retain(|node, _| {
-            !is_lost && !locked.connected.contains(node) || may_have_recovered && !agree.contains(node)
+            let is_disconnected = !is_lost && !locked.connected.contains(node);
+            let may_disagree = may_have_recovered && !agree.contains(node);
+            is_disconnected || may_disagree
         });
         for node in losses.nodes.iter().map(|&node| NodeId(node)).filter(|node| !agree.contains(node)) {
-            let info = locked.shown.get(&node.0).or(registry.node(node.0).map(|record| &record.node_info));
+            let info = locked.gossiped.get(&node.0).or(registry.node(node.0).map(|record| &record.node_info));
             let address = self.setup.listed.get(&node).or(info.map(|info| &info.address));
-            members.extend(address.map(|address| (node, address.clone())));
+            if let Some(address) = address {
+                members.insert(node, address.clone());
+            }
         }
         members.remove(&NodeId(self.setup.node_info.node));
         members
@@ -126,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_decide_only_between_recoveries_that_did_not_know_of_each_other() {
+    fn superset_of_lost_nodes_wins_and_otherwise_the_later_clock() {
         let list =
             |recovered_at, nodes: &[u64]| Losses { recovered_at, nodes: nodes.iter().copied().collect() };
         for (earlier, later) in [

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use floe_shard::NodeId;
 
 use super::{Losses, Plan, RecoveryError, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
@@ -22,34 +22,51 @@ pub struct NodeRecovery {
     /// The newest durable plan.
     pub stored: Option<Arc<Plan>>,
     unsaved: Option<Arc<Plan>>,
-    /// The survey in progress, and the cores that have contributed to it.
-    survey: Option<(SurveyPage, Survey, BTreeSet<u16>)>,
+    survey: Option<SurveyInProgress>,
     pub(super) losses: Losses,
     /// This node knows that it is lost.
     pub(super) is_lost: bool,
 }
 
+/// A survey to which the cores add their parts.
+#[derive(Debug)]
+struct SurveyInProgress {
+    /// The request that started it.
+    request: SurveyPage,
+    result: Survey,
+    /// The cores that have contributed.
+    cores_done: BTreeSet<u16>,
+}
+
 impl NodeRecovery {
     pub fn bars(&self, node: NodeId) -> bool {
-        self.losses.nodes.contains(&node.0) && !Bug::LostNodesNotBarred.is_planted()
+        let is_lost = self.losses.nodes.contains(&node.0);
+        if_planted!(Bug::LostNodesNotBarred if is_lost => return false);
+        is_lost
     }
 
     /// If a survey is waiting for this core, returns its round and the plan that the core must execute first.
     pub fn work_for(&self, core: u16) -> Option<(u64, Option<Arc<Plan>>)> {
-        let (asked, ..) = self.survey.as_ref().filter(|(.., cores)| !cores.contains(&core))?;
-        let is_meant =
-            |plan: &Arc<Plan>| asked.carries_out == Some(plan.number) || Bug::PlanNotAwaited.is_planted();
-        Some((asked.round, self.stored.clone().filter(is_meant)))
+        let request = self.survey.as_ref().filter(|survey| !survey.cores_done.contains(&core))?.request;
+        // The request names a plan only after all survivors have stored it.
+        let may_execute = |plan: &Arc<Plan>| {
+            let is_requested = request.carries_out == Some(plan.number);
+            if_planted!(Bug::PlanNotAwaited if !is_requested => return true);
+            is_requested
+        };
+        Some((request.round, self.stored.clone().filter(may_execute)))
     }
 
     /// Adds a core's part to the survey of this round.
     pub fn add(&mut self, round: u64, core: u16, part: Survey) {
-        if let Some((_, survey, cores)) = self.survey.as_mut().filter(|(asked, ..)| asked.round == round) {
-            cores.insert(core);
-            survey.connected.extend(part.connected);
-            survey.replicas.extend(part.replicas);
-            survey.tombstones.extend(part.tombstones);
-        }
+        let Some(survey) = self.survey.as_mut().filter(|survey| survey.request.round == round) else {
+            return;
+        };
+        let is_first_part = survey.cores_done.insert(core);
+        debug_assert!(is_first_part, "core {core} has contributed to survey {round} twice");
+        survey.result.connected.extend(part.connected);
+        survey.result.replicas.extend(part.replicas);
+        survey.result.tombstones.extend(part.tombstones);
     }
 }
 
@@ -69,7 +86,8 @@ impl ClusterState {
                 let NodeRecovery { stored, unsaved, .. } = &mut self.locked().recovery;
                 if stored.as_deref() == Some(&plan) {
                     return Ok(RecoveryReply::Stored);
-                } else if stored.as_ref().is_some_and(|stored| stored.number >= plan.number) {
+                }
+                if stored.as_ref().is_some_and(|stored| stored.number >= plan.number) {
                     return Err(RecoveryError::Concurrent);
                 }
                 unsaved.get_or_insert_with(|| plan.into());
@@ -82,27 +100,31 @@ impl ClusterState {
     fn survey(&self, page: SurveyPage, cores: u16) -> Result<RecoveryReply, RecoveryError> {
         let members = self.members();
         let mut locked = self.locked();
-        let Some((_, survey, done)) =
-            locked.recovery.survey.as_ref().filter(|(asked, ..)| asked.round == page.round)
+        let Some(survey) =
+            locked.recovery.survey.as_ref().filter(|survey| survey.request.round == page.round)
         else {
             // A later page of a survey that this node does not have: another process has replaced it.
             if page.skipped > 0 {
                 return Err(RecoveryError::Concurrent);
             }
-            locked.recovery.survey = Some((page, Survey::default(), BTreeSet::new()));
+            locked.recovery.survey = Some(SurveyInProgress {
+                request: page,
+                result: Survey::default(),
+                cores_done: BTreeSet::new(),
+            });
             return Ok(RecoveryReply::NotYet);
         };
 
-        if done.len() < cores.into() || locked.recovery.unsaved.is_some() {
+        if survey.cores_done.len() < cores.into() || locked.recovery.unsaved.is_some() {
             return Ok(RecoveryReply::NotYet);
         }
 
-        let rest = survey.replicas.get(page.skipped as usize..).unwrap_or_default();
+        let rest = survey.result.replicas.get(page.skipped as usize..).unwrap_or_default();
         let mut bytes = 0;
-        let last = rest.iter().position(|it| {
-            bytes += 256
-                + it.descriptor.len()
-                + it.parts.iter().map(|(key, primary)| 16 + key.len() + primary.len()).sum::<usize>();
+        let last = rest.iter().position(|replica| {
+            let part_bytes: usize =
+                replica.parts.iter().map(|(key, primary)| 16 + key.len() + primary.len()).sum();
+            bytes += 256 + replica.descriptor.len() + part_bytes;
             bytes >= PAGE_BYTES
         });
         if let Some(last) = last {
@@ -118,7 +140,7 @@ impl ClusterState {
             members: members.into_iter().map(|(node, address)| (node.0, address)).collect(),
             plan: locked.recovery.stored.as_deref().cloned().unwrap_or_default(),
             replicas: rest.to_vec(),
-            ..locked.recovery.survey.take().expect("the survey was just read").1
+            ..locked.recovery.survey.take().expect("the survey was just read").result
         };
         Ok(RecoveryReply::Survey(survey.into(), true))
     }

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use floe_raft::{Bug, Index, if_planted};
+use floe_raft::{Index, if_planted};
 use floe_shard::ownership::{PendingAbsorb, ReplicaReport, Service};
 use floe_shard::{Descriptor, KeyRange, ShardId};
 
@@ -18,7 +18,7 @@ use super::stale_copy::StaleCopy;
 use super::{RecoveryError, Survey};
 
 /// A shard of which some survivor has a replica with data.
-pub(super) struct Shard<'a> {
+pub(super) struct SurvivingShard<'a> {
     /// The survivor with the newest log. If the shard has a leader, this is its node.
     pub node: u64,
     pub best: &'a ReplicaReport,
@@ -34,7 +34,7 @@ pub(super) struct Shard<'a> {
 #[derive(Default)]
 pub(super) struct RecoveryReport<'a> {
     /// All shards that are not superseded.
-    pub shards: BTreeMap<u64, Shard<'a>>,
+    pub shards: BTreeMap<u64, SurvivingShard<'a>>,
     /// The stale copies that have the newest surviving rows of their ranges. They do not overlap.
     pub stale_copies: Vec<StaleCopy<'a>>,
     /// The end and the shard of each piece, by start key.
@@ -43,28 +43,44 @@ pub(super) struct RecoveryReport<'a> {
     pub highest: Floors,
 }
 
-type Replicas<'a> = Vec<(u64, &'a ReplicaReport, Descriptor)>;
+/// One replica on a survivor.
+struct SurvivingReplica<'a> {
+    node: u64,
+    report: &'a ReplicaReport,
+    /// The descriptor that it has applied.
+    descriptor: Descriptor,
+}
+
+impl SurvivingReplica<'_> {
+    /// Whether the replica has any log or state. One that is waiting for its first snapshot has none.
+    fn has_data(&self) -> bool {
+        let (_, last_index) = self.report.last;
+        last_index > 0
+    }
+}
 
 impl<'a> RecoveryReport<'a> {
     /// Takes O(replicas × log shards) time.
     pub fn new(surveys: &'a [Survey]) -> Result<Self, RecoveryError> {
-        let mut groups = BTreeMap::<u64, Replicas>::new();
+        let mut replicas_by_shard = BTreeMap::<u64, Vec<SurvivingReplica>>::new();
         let mut tombstones = BTreeMap::new();
         let mut highest = Floors::default();
         for Survey { node, replicas, tombstones: own, .. } in surveys {
             tombstones.insert(*node, BTreeMap::from_iter(own.iter().copied()));
             highest.shard = own.iter().map(|(shard, _)| *shard).fold(highest.shard, u64::max);
             for report in replicas {
-                let it = Descriptor::decode(&report.descriptor)
+                let descriptor = Descriptor::decode(&report.descriptor)
                     .map_err(|error| RecoveryError::InvalidSurvey { node: *node, error })?;
-                highest.include(report, &it);
-                groups.entry(it.shard.0).or_default().push((*node, report, it));
+                highest.include(report, &descriptor);
+                let replicas_of_shard = replicas_by_shard.entry(descriptor.shard.0).or_default();
+                replicas_of_shard.push(SurvivingReplica { node: *node, report, descriptor });
             }
         }
 
         // Assign keys to the newest shards first. For equal epochs, a serving shard wins.
-        let mut shards =
-            Vec::from_iter(groups.values().filter_map(|replicas| Shard::of(replicas, &tombstones)));
+        let mut shards = Vec::from_iter(
+            replicas_by_shard.values().filter_map(|replicas| SurvivingShard::of(replicas, &tombstones)),
+        );
         shards.sort_by_key(|shard| Reverse((shard.descriptor.epoch.range, shard.is_serving())));
         let mut report = Self { highest, ..Self::default() };
         for shard in shards {
@@ -72,12 +88,15 @@ impl<'a> RecoveryReport<'a> {
         }
 
         // Find the rows that survive only in replicas that the recovery would destroy or split.
-        let absorbs = Vec::from_iter(report.shards.values().flat_map(|it| &it.best.absorbs));
+        let absorbs = Vec::from_iter(report.shards.values().flat_map(|shard| &shard.best.absorbs));
         let lost = report.shards.iter().filter(|(_, shard)| !shard.has_majority);
-        let dropped =
-            lost.flat_map(|(id, shard)| report.dropped_by_forced_quorum(shard, &groups[id], &absorbs));
-        let unfed = groups.values().filter(|replicas| replicas.iter().all(|(_, it, _)| it.last.1 == 0));
-        let spares = unfed.flatten().filter_map(|(node, it, half)| StaleCopy::spare_of(*node, it, half));
+        let dropped = lost
+            .flat_map(|(id, shard)| report.dropped_by_forced_quorum(shard, &replicas_by_shard[id], &absorbs));
+        let without_data =
+            replicas_by_shard.values().filter(|replicas| !replicas.iter().any(SurvivingReplica::has_data));
+        let spares = without_data
+            .flatten()
+            .filter_map(|replica| StaleCopy::spare_of(replica.node, replica.report, &replica.descriptor));
         report.keep_newest(dropped.chain(spares).collect(), &absorbs);
         Ok(report)
     }
@@ -85,39 +104,51 @@ impl<'a> RecoveryReport<'a> {
     /// The stale copies in a shard's replicas that would be lost if its quorum were forced now.
     fn dropped_by_forced_quorum(
         &self,
-        shard: &Shard,
-        replicas: &Replicas<'a>,
+        shard: &SurvivingShard,
+        replicas: &[SurvivingReplica<'a>],
         absorbs: &[&'a PendingAbsorb],
     ) -> Vec<StaleCopy<'a>> {
-        let (.., best) =
-            replicas.iter().find(|it| it.0 == shard.node).expect("the best replica is in the list");
-        let all =
-            replicas.iter().filter(|(_, report, _)| report.last.1 > 0).flat_map(|(node, report, applied)| {
-                // Stop before an uncommitted removal that would destroy a replica that is still needed.
-                let removal = report
-                    .removal
-                    .iter()
-                    .filter(|(_, ids)| ids.contains(&report.replica) || ids.contains(&shard.best.replica));
-                let through = removal
-                    .map(|(index, _)| index - 1)
-                    .fold(self.trusted_through(report, applied), Index::min);
-                StaleCopy::all_of(*node, report, applied, through)
-            });
-        let is_dropped = |it: &StaleCopy| match it.node == shard.node {
-            true => it.is_split_off || it.taker_of(&it.range.start, absorbs).is_some(),
-            false => it.range_epoch < best.epoch.range,
+        let best = replicas
+            .iter()
+            .find(|replica| replica.node == shard.node)
+            .expect("the best replica is in the list");
+        let is_dropped = |copy: &StaleCopy| {
+            if copy.node == shard.node {
+                // The best replica stays, so it loses only what a split or a merge takes from it.
+                copy.is_split_off || copy.merge_absorbing(&copy.range.start, absorbs).is_some()
+            } else {
+                // Every other replica is removed, which matters if it has keys that the best one has given away.
+                copy.range_epoch < best.descriptor.epoch.range
+            }
         };
-        all.filter(is_dropped).collect()
+
+        let mut dropped = Vec::new();
+        for SurvivingReplica { node, report, descriptor } in
+            replicas.iter().filter(|replica| replica.has_data())
+        {
+            let mut through = self.trusted_through(report, descriptor);
+            // Stop before an uncommitted removal that would destroy a replica that is still needed.
+            if let Some((index, removed)) = &report.removal
+                && (removed.contains(&report.replica) || removed.contains(&shard.best.replica))
+            {
+                through = through.min(index - 1);
+            }
+            dropped
+                .extend(StaleCopy::all_of(*node, report, descriptor, through).into_iter().filter(is_dropped));
+        }
+        dropped
     }
 
-    /// Keeps the newest copy of each range. An older copy that overlaps a kept one is left for the next round.
+    /// Keeps the newest copy of each range. An older copy that overlaps a kept one is left for the next plan.
     fn keep_newest(&mut self, mut stale_copies: Vec<StaleCopy<'a>>, absorbs: &[&'a PendingAbsorb]) {
-        stale_copies.sort_by_key(|it| Reverse((it.range_epoch, it.through)));
+        stale_copies.sort_by_key(|copy| Reverse((copy.range_epoch, copy.through)));
         for stale_copy in stale_copies {
-            let is_newer = |it: &Shard| it.is_serving() || it.descriptor.epoch.range > stale_copy.range_epoch;
+            let is_newer = |owner: &SurvivingShard| {
+                owner.is_serving() || owner.descriptor.epoch.range > stale_copy.range_epoch
+            };
             let ranges = self.gaps(&stale_copy.range, |shard| is_newer(&self.shards[&shard]));
-            for part in ranges.into_iter().filter_map(|range| stale_copy.within(range, absorbs)) {
-                if !self.stale_copies.iter().any(|it| it.overlaps(&part)) {
+            for part in ranges.into_iter().filter_map(|range| stale_copy.restricted_to(range, absorbs)) {
+                if !self.stale_copies.iter().any(|kept| kept.overlaps(&part)) {
                     self.stale_copies.push(part);
                 }
             }
@@ -128,20 +159,21 @@ impl<'a> RecoveryReport<'a> {
     pub fn missing(&self) -> Vec<KeyRange> {
         let mut owners = self.owners.clone();
         for StaleCopy { shard, range, .. } in &self.stale_copies {
-            owners.extend(self.unowned(range).into_iter().map(|it| (it.start, (it.end, *shard))));
+            owners.extend(self.unowned(range).into_iter().map(|gap| (gap.start, (gap.end, *shard))));
         }
         Self { owners, ..Self::default() }.unowned(&KeyRange::all())
     }
 
     /// Gives a shard the parts of its range that shards with higher range epochs have not taken.
-    fn add(&mut self, mut shard: Shard<'a>) {
+    fn add(&mut self, mut shard: SurvivingShard<'a>) {
         let Descriptor { shard: id, ref range, .. } = shard.descriptor;
         if id != ShardId::META {
             shard.pieces = self.unowned(range);
             if shard.pieces.first().is_none_or(|first| first.start != range.start) {
                 return;
             }
-            self.owners.extend(shard.pieces.iter().map(|it| (it.start.clone(), (it.end.clone(), id.0))));
+            self.owners
+                .extend(shard.pieces.iter().map(|piece| (piece.start.clone(), (piece.end.clone(), id.0))));
             if_planted!(Bug::ParentKeepsRange => shard.pieces = vec![range.clone()]);
         }
         self.shards.insert(id.0, shard);
@@ -158,36 +190,42 @@ impl<'a> RecoveryReport<'a> {
             self.owners.range(..=range.start.clone()).next_back().map_or(&range.start, |(start, _)| start);
         let mut free = Vec::new();
         let mut from = range.start.clone();
-        let pieces =
-            self.owners.range(first.clone()..).take_while(|(it, _)| range.end.is_empty() || **it < range.end);
+        let pieces = self
+            .owners
+            .range(first.clone()..)
+            .take_while(|(start, _)| range.end.is_empty() || **start < range.end);
         for (start, (end, _)) in pieces.filter(|(_, (_, shard))| counts(*shard)) {
-            free.extend((from < start).then(|| KeyRange { start: from.clone(), end: start.clone() }));
+            if from < start {
+                free.push(KeyRange { start: from.clone(), end: start.clone() });
+            }
             if end.is_empty() {
                 return free;
             }
             from = from.max(end.clone());
         }
-        free.extend(range.contains(&from).then(|| KeyRange { start: from, end: range.end.clone() }));
+        if range.contains(&from) {
+            free.push(KeyRange { start: from, end: range.end.clone() });
+        }
         free
     }
 
-    pub fn owner_of(&self, key: &Bytes) -> Option<&Shard<'a>> {
+    pub fn owner_of(&self, key: &Bytes) -> Option<&SurvivingShard<'a>> {
         let (_, (end, shard)) = self.owners.range(..=key.clone()).next_back()?;
-        self.shards.get(shard).filter(|_| end.is_empty() || key < end)
+        if end.is_empty() || key < end { self.shards.get(shard) } else { None }
     }
 
     /// Whether a shard needs a `Release` in order to serve again. A frozen shard does if it can no longer be
     /// absorbed, for example because a shard that is now lost had already absorbed it.
-    pub fn needs_release(&self, shard: &Shard) -> bool {
+    pub fn needs_release(&self, shard: &SurvivingShard) -> bool {
         let Descriptor { range, epoch, .. } = &shard.descriptor;
         let left =
             self.owners.range(..range.start.clone()).next_back().map(|(_, (_, left))| &self.shards[left]);
-        let is_refused = left.is_some_and(|it| {
-            it.descriptor.range.end == range.start && it.best.ownership.end_epoch >= epoch.range
+        let is_refused = left.is_some_and(|neighbor| {
+            neighbor.descriptor.range.end == range.start && neighbor.best.ownership.end_epoch >= epoch.range
         });
         match shard.best.ownership.service {
             Service::Serving => false,
-            Service::Frozen => is_refused || !shard.is_whole(),
+            Service::Frozen => is_refused || !shard.owns_whole_range(),
             Service::Held => true,
         }
     }
@@ -199,55 +237,59 @@ impl<'a> RecoveryReport<'a> {
             let within = self
                 .owners
                 .range(descriptor.range.start.clone()..)
-                .take_while(|(it, _)| **it < absorb.boundary);
+                .take_while(|(start, _)| **start < absorb.boundary);
             let mut others = within
-                .map(|(_, (_, it))| &self.shards[it].descriptor)
-                .filter(|it| it.shard != descriptor.shard);
-            others.any(|it| (absorb.epochs.0 + 1..=absorb.epochs.1).contains(&it.epoch.range))
+                .map(|(_, (_, id))| &self.shards[id].descriptor)
+                .filter(|other| other.shard != descriptor.shard);
+            others.any(|other| (absorb.epochs.0 + 1..=absorb.epochs.1).contains(&other.epoch.range))
         });
         overwritten.map_or(report.last.1, |absorb| absorb.index - 1)
     }
 }
 
-impl<'a> Shard<'a> {
+impl<'a> SurvivingShard<'a> {
     /// Combines the replicas of one shard. Returns `None` if none of them has any data.
-    fn of(replicas: &Replicas<'a>, tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
-        let fed = || replicas.iter().filter(|(_, report, _)| report.last.1 > 0);
-        let descriptor = fed().map(|(.., it)| it).max_by_key(|it| it.epoch)?.clone();
-        let votes_for =
-            |candidate: &ReplicaReport, (id, node): (u64, u64)| match replicas.iter().find(|it| it.0 == node)
+    fn of(replicas: &[SurvivingReplica<'a>], tombstones: &BTreeMap<u64, BTreeMap<u64, u64>>) -> Option<Self> {
+        let with_data = || replicas.iter().filter(|replica| replica.has_data());
+        let descriptors = with_data().map(|replica| &replica.descriptor);
+        let descriptor = descriptors.max_by_key(|descriptor| descriptor.epoch)?.clone();
+
+        let votes_for = |candidate: &ReplicaReport, (id, node): (u64, u64)| {
+            if let Some(SurvivingReplica { report: voter, .. }) =
+                replicas.iter().find(|replica| replica.node == node)
             {
                 // A follower that was surveyed after its leader may appear to be ahead of it.
-                Some((_, voter, _)) => {
-                    voter.replica == id
-                        && (voter.last <= candidate.last || candidate.leads && voter.term == candidate.term)
-                }
-                // A voter that has missed the split that created its shard still counts, because it is created on
-                // demand.
-                None => {
-                    descriptor.epoch.range > 1
-                        && tombstones.get(&node).is_some_and(|own| {
-                            own.get(&descriptor.shard.0).is_none_or(|&lowest| lowest <= id)
-                        })
-                }
-            };
+                let follows_candidate = candidate.leads && voter.term == candidate.term;
+                return voter.replica == id && (voter.last <= candidate.last || follows_candidate);
+            }
+            // A voter that has missed the split that created its shard still counts, because it is created on
+            // demand. That needs a surviving node that has not destroyed this voter.
+            let Some(destroyed) = tombstones.get(&node) else { return false };
+            let may_be_created = destroyed.get(&descriptor.shard.0).is_none_or(|&lowest| lowest <= id);
+            descriptor.epoch.range > 1 && may_be_created
+        };
 
         // Simulate an election: some replica must win a majority in both halves of a joint configuration.
-        let has_majority = fed().any(|(_, it, _)| {
+        let has_majority = with_data().any(|SurvivingReplica { report: candidate, .. }| {
             let wins = |half: &Vec<_>| {
-                half.is_empty() || half.iter().filter(|voter| votes_for(it, **voter)).count() > half.len() / 2
+                let votes = half.iter().filter(|voter| votes_for(candidate, **voter)).count();
+                half.is_empty() || votes > half.len() / 2
             };
-            it.may_stand && it.voters.iter().all(wins)
+            candidate.may_stand && candidate.voters.iter().all(wins)
         });
 
-        let term = |it: &ReplicaReport| if Bug::LongestLogChosen.is_planted() { 0 } else { it.last.0 };
-        let &(node, best, _) = fed().max_by_key(|(_, it, _)| (term(it), it.leads, it.last.1))?;
+        // As in an election, the last entry's term counts for more than the length of the log.
+        let best = with_data().max_by_key(|SurvivingReplica { report, .. }| {
+            let (last_term, last_index) = report.last;
+            if_planted!(Bug::LongestLogChosen => return (0, report.leads, last_index));
+            (last_term, report.leads, last_index)
+        })?;
         Some(Self {
-            node,
-            best,
+            node: best.node,
+            best: best.report,
             descriptor,
             has_majority,
-            has_lease: fed().any(|(_, it, _)| it.has_lease),
+            has_lease: with_data().any(|replica| replica.report.has_lease),
             pieces: Vec::new(),
         })
     }
@@ -262,7 +304,7 @@ impl<'a> Shard<'a> {
         self.has_majority && self.best.ownership.service == Service::Serving
     }
 
-    pub fn is_whole(&self) -> bool {
+    pub fn owns_whole_range(&self) -> bool {
         self.pieces.iter().all(|piece| *piece == self.descriptor.range)
     }
 
@@ -271,6 +313,6 @@ impl<'a> Shard<'a> {
         self.has_majority
             && self.best.is_settled
             && self.best.descriptor == self.descriptor.encode()
-            && (self.is_whole() || !self.is_serving())
+            && (self.owns_whole_range() || !self.is_serving())
     }
 }

@@ -1,6 +1,6 @@
 //! [`StaleCopy`] describes rows of a split's child that a replica of the parent still has, and that forcing a
 //! quorum would destroy. If all replicas of the child are lost, these may be the last copy, so the recovery
-//! *salvages* them first.
+//! *rescues* them first.
 //!
 //! For example, shard 1 split `a..z` at `m`, and the child is lost. Node 3 was lagging and has not applied the
 //! split, so its replica of shard 1 still has the rows of `m..z`.
@@ -55,10 +55,10 @@ impl<'a> StaleCopy<'a> {
             is_split_off: false,
         };
 
-        let mut absorbs = report.absorbs.iter().filter(|it| it.index <= through).peekable();
-        for split in report.splits.iter().filter(|it| it.index <= through) {
-            while let Some(absorb) = absorbs.next_if(|it| it.index < split.index) {
-                rest.widen(absorb);
+        let mut absorbs = report.absorbs.iter().filter(|absorb| absorb.index <= through).peekable();
+        for split in report.splits.iter().filter(|split| split.index <= through) {
+            while let Some(absorb) = absorbs.next_if(|absorb| absorb.index < split.index) {
+                rest.apply_absorb(absorb);
             }
             if split.range_epoch >= rest.range_epoch && rest.range.is_parted_by(&split.key) {
                 let end = std::mem::replace(&mut rest.range.end, split.key.clone());
@@ -75,7 +75,7 @@ impl<'a> StaleCopy<'a> {
         }
 
         for absorb in absorbs {
-            rest.widen(absorb);
+            rest.apply_absorb(absorb);
         }
         all.push(rest);
         all
@@ -83,10 +83,14 @@ impl<'a> StaleCopy<'a> {
 
     /// The spare half of a replica that has no state.
     pub fn spare_of(node: u64, report: &'a ReplicaReport, half: &Descriptor) -> Option<Self> {
-        report.splits.first().filter(|_| report.last.1 == 0).and(Self::all_of(node, report, half, 0).pop())
+        let (_, last_index) = report.last;
+        if report.splits.is_empty() || last_index > 0 {
+            return None;
+        }
+        Self::all_of(node, report, half, 0).pop()
     }
 
-    fn widen(&mut self, absorb: &PendingAbsorb) {
+    fn apply_absorb(&mut self, absorb: &PendingAbsorb) {
         if absorb.boundary == self.range.end && absorb.epochs.0 >= self.range_epoch {
             self.range.end = absorb.end.clone();
             self.range_epoch = absorb.epochs.1;
@@ -95,23 +99,27 @@ impl<'a> StaleCopy<'a> {
 
     /// Restricts the copy to `range`, and removes the leading keys for which a later merge has newer rows. The
     /// merge may be in `absorbs` or in the replica's own log.
-    pub fn within(&self, mut range: KeyRange, absorbs: &[&'a PendingAbsorb]) -> Option<Self> {
-        while let Some(absorb) = self.taker_of(&range.start, absorbs) {
-            range.start = Some(absorb.end.clone()).filter(|end| range.is_parted_by(end))?;
+    pub fn restricted_to(&self, mut range: KeyRange, absorbs: &[&'a PendingAbsorb]) -> Option<Self> {
+        while let Some(absorb) = self.merge_absorbing(&range.start, absorbs) {
+            if !range.is_parted_by(&absorb.end) {
+                // The merge covers all remaining keys.
+                return None;
+            }
+            range.start = absorb.end.clone();
         }
         Some(Self { range, ..self.clone() })
     }
 
     /// A later merge that absorbs this key, from `absorbs` or from the replica's own log.
-    pub fn taker_of(&self, key: &Bytes, absorbs: &[&'a PendingAbsorb]) -> Option<&'a PendingAbsorb> {
+    pub fn merge_absorbing(&self, key: &Bytes, absorbs: &[&'a PendingAbsorb]) -> Option<&'a PendingAbsorb> {
         let mut all = absorbs.iter().copied().chain(&self.report.absorbs);
-        all.find(|it| it.epochs.1 > self.range_epoch && takes_in(it, key))
+        all.find(|absorb| absorb.epochs.1 > self.range_epoch && absorbs_key(absorb, key))
     }
 
-    /// Whether salvaging this copy would apply a merge that destroys the shard of another stale copy.
-    pub fn ends_one_of(&self, others: &[Self]) -> bool {
-        let mut applied = self.report.absorbs.iter().filter(|it| it.index <= self.through);
-        applied.any(|absorb| others.iter().any(|it| takes_in(absorb, &it.shard_start)))
+    /// Whether rescuing this copy would apply a merge that destroys the shard of another stale copy.
+    pub fn destroys_any_of(&self, others: &[Self]) -> bool {
+        let mut applied = self.report.absorbs.iter().filter(|absorb| absorb.index <= self.through);
+        applied.any(|absorb| others.iter().any(|other| absorbs_key(absorb, &other.shard_start)))
     }
 
     pub fn overlaps(&self, other: &Self) -> bool {
@@ -119,6 +127,6 @@ impl<'a> StaleCopy<'a> {
     }
 }
 
-fn takes_in(absorb: &PendingAbsorb, key: &Bytes) -> bool {
+fn absorbs_key(absorb: &PendingAbsorb, key: &Bytes) -> bool {
     absorb.boundary <= key && (absorb.end.is_empty() || *key < absorb.end)
 }

@@ -11,7 +11,12 @@ use super::*;
 use crate::placement::Policy;
 
 /// Builds the report of a replica on node 1 that is its shard's leader and only voter.
-fn led(shard: u64, [start, end]: [&'static str; 2], range_epoch: u64, service: Service) -> ReplicaReport {
+fn sole_leader(
+    shard: u64,
+    [start, end]: [&'static str; 2],
+    range_epoch: u64,
+    service: Service,
+) -> ReplicaReport {
     let range = KeyRange { start: start.into(), end: end.into() };
     let epoch = Epoch { range: range_epoch, membership: 1 };
     ReplicaReport {
@@ -40,12 +45,12 @@ fn led(shard: u64, [start, end]: [&'static str; 2], range_epoch: u64, service: S
 }
 
 /// Adds voters on the two lost nodes, so that the replica has neither a majority nor a lease.
-fn outvoted(report: ReplicaReport) -> ReplicaReport {
+fn without_majority(report: ReplicaReport) -> ReplicaReport {
     ReplicaReport { voters: [vec![(1, 1), (2, 2), (3, 3)], Vec::new()], has_lease: false, ..report }
 }
 
 fn survey(mut replicas: Vec<ReplicaReport>) -> Survey {
-    replicas.push(led(0, ["", ""], 1, Service::Serving));
+    replicas.push(sole_leader(0, ["", ""], 1, Service::Serving));
     let registry = Registry::empty(Policy::new(Balance::Full, 3));
     let plan = Plan { number: 1, lost: vec![2, 3], ..Plan::default() };
     Survey { node: 1, registry: Some(registry), plan, replicas, ..Survey::default() }
@@ -55,95 +60,103 @@ fn orders(replicas: Vec<ReplicaReport>) -> Vec<RecoveryOrder> {
     orders_for(&[survey(replicas)])
 }
 
-/// Passes the same surveys to a `Recoverer` twice, because it only acts on the second round, and returns its orders.
+/// Passes the same surveys to a `Recoverer` twice, because it only acts on the second survey, and returns its orders.
 fn orders_for(surveys: &[Survey]) -> Vec<RecoveryOrder> {
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), 0);
-    assert!(matches!(recoverer.next(surveys), Ok(RecoveryStep::Wait(_))), "one survey orders nothing");
+    assert!(
+        matches!(recoverer.next(surveys), Ok(RecoveryStep::Wait(_))),
+        "a single survey must not lead to orders"
+    );
     let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else { return Vec::new() };
     plan.orders.into_iter().map(|(.., order)| order).collect()
 }
 
 /// Returns the shards that the plan releases, each formatted as its id and its key range.
 fn released(replicas: Vec<ReplicaReport>) -> Vec<String> {
-    let pieces = orders(replicas)
-        .into_iter()
-        .flat_map(|it| if let RecoveryOrder::Release(it) = it { it.pieces } else { panic!("{it:?}") });
+    let pieces = orders(replicas).into_iter().flat_map(|order| match order {
+        RecoveryOrder::Release(release) => release.pieces,
+        other => panic!("expected only releases, but got {other:?}"),
+    });
     pieces
-        .map(|it| format!("{} {}..{}", it.shard, it.range.0.escape_ascii(), it.range.1.escape_ascii()))
+        .map(|piece| {
+            format!("{} {}..{}", piece.shard, piece.range.0.escape_ascii(), piece.range.1.escape_ascii())
+        })
         .collect()
 }
 
 #[test]
-fn a_parent_that_lags_gives_way_to_a_child_and_keeps_what_nobody_else_has() {
-    let replicas = vec![led(1, ["", ""], 1, Service::Held), led(2, ["g", "m"], 3, Service::Serving)];
+fn stale_parent_is_released_without_the_range_of_its_newer_child() {
+    let replicas =
+        vec![sole_leader(1, ["", ""], 1, Service::Held), sole_leader(2, ["g", "m"], 3, Service::Serving)];
     assert_eq!(released(replicas), ["1 ..g", "100000 m.."]);
 }
 
 #[test]
 #[cfg(feature = "planted")]
 #[should_panic = "1 ..g"]
-fn a_planted_parent_that_keeps_its_range_is_found() {
+fn planted_parent_that_keeps_its_range_is_detected() {
     floe_raft::Bug::plant(Some(floe_raft::Bug::ParentKeepsRange));
-    a_parent_that_lags_gives_way_to_a_child_and_keeps_what_nobody_else_has();
+    stale_parent_is_released_without_the_range_of_its_newer_child();
 }
 
 #[test]
-fn a_frozen_shard_is_released_only_if_a_lost_one_had_taken_it_in() {
-    let mut replicas = vec![led(1, ["", "g"], 2, Service::Held), led(2, ["g", ""], 3, Service::Frozen)];
+fn frozen_shard_is_released_only_if_a_lost_shard_had_absorbed_it() {
+    let mut replicas =
+        vec![sole_leader(1, ["", "g"], 2, Service::Held), sole_leader(2, ["g", ""], 3, Service::Frozen)];
     assert_eq!(released(replicas.clone()), ["1 ..g"]);
-    replicas.push(led(3, ["m", ""], 5, Service::Serving));
+    replicas.push(sole_leader(3, ["m", ""], 5, Service::Serving));
     assert_eq!(released(replicas), ["1 ..g", "2 g..m"]);
 }
 
 #[test]
-fn an_idle_leader_without_a_majority_gets_a_new_quorum_once_its_lease_is_over() {
-    let idle = outvoted(led(1, ["", ""], 1, Service::Serving));
+fn quorum_is_forced_only_after_old_leaders_lease_expires() {
+    let idle = without_majority(sole_leader(1, ["", ""], 1, Service::Serving));
     assert_eq!(orders(vec![ReplicaReport { has_lease: true, ..idle.clone() }]), []);
-    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::ForceQuorum(it)] if it.through == 9));
+    assert!(matches!(&orders(vec![idle])[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == 9));
 }
 
 #[test]
-fn a_merge_that_a_split_has_overwritten_isnt_committed() {
+fn forced_quorum_drops_merge_entry_that_a_split_has_overwritten() {
     let absorbs = vec![PendingAbsorb { index: 7, boundary: "m".into(), end: "".into(), epochs: (2, 4) }];
-    let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "m"], 2, Service::Serving)) };
-    for (childs_epoch, through) in [(3, 6), (5, 9)] {
-        let orders = orders(vec![left.clone(), led(3, ["g", "m"], childs_epoch, Service::Serving)]);
+    let left = ReplicaReport { absorbs, ..without_majority(sole_leader(1, ["", "m"], 2, Service::Serving)) };
+    for (child_epoch, through) in [(3, 6), (5, 9)] {
+        let orders = orders(vec![left.clone(), sole_leader(3, ["g", "m"], child_epoch, Service::Serving)]);
         assert!(
-            matches!(&orders[..], [RecoveryOrder::ForceQuorum(it)] if it.through == through),
+            matches!(&orders[..], [RecoveryOrder::ForceQuorum(quorum)] if quorum.through == through),
             "{orders:?}"
         );
     }
 }
 
 #[test]
-fn the_plan_names_missing_ranges_and_the_parts_whose_primary_is_lost() {
+fn plan_lists_missing_ranges_and_parts_whose_primary_is_lost() {
     let parts = Vec::from(["b", "h", "x"].map(|primary| ("a".into(), primary.into())));
-    let healthy = ReplicaReport { parts: parts.clone(), ..led(1, ["", "g"], 1, Service::Serving) };
-    let surveys = [survey(vec![healthy, outvoted(led(2, ["g", "m"], 1, Service::Serving))])];
+    let healthy = ReplicaReport { parts: parts.clone(), ..sole_leader(1, ["", "g"], 1, Service::Serving) };
+    let surveys = [survey(vec![healthy, without_majority(sole_leader(2, ["g", "m"], 1, Service::Serving))])];
     let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.missing, [KeyRange { start: "m".into(), end: "".into() }]);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
 }
 
 #[test]
-fn the_plan_names_the_lost_parts_that_a_healthy_primary_waits_for() {
+fn plan_lists_lost_parts_of_healthy_primary_as_in_doubt() {
     let parts = Vec::from(["b", "h", "x"].map(|key| (key.into(), "b".into())));
-    let healthy = ReplicaReport { parts: parts.clone(), ..led(1, ["", "g"], 1, Service::Serving) };
-    let surveys = [survey(vec![healthy, outvoted(led(2, ["g", "m"], 1, Service::Serving))])];
+    let healthy = ReplicaReport { parts: parts.clone(), ..sole_leader(1, ["", "g"], 1, Service::Serving) };
+    let surveys = [survey(vec![healthy, without_majority(sole_leader(2, ["g", "m"], 1, Service::Serving))])];
     let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
 }
 
 #[test]
-fn the_plan_names_the_parts_among_salvaged_rows() {
+fn plan_lists_parts_among_rescued_rows_as_in_doubt() {
     let parts = Vec::from(["a", "h"].map(|key| (key.into(), "b".into())));
     let laggard = ReplicaReport {
         replica: 4,
         last: (1, 5),
         parts: parts.clone(),
-        ..outvoted(led(1, ["", ""], 1, Service::Serving))
+        ..without_majority(sole_leader(1, ["", ""], 1, Service::Serving))
     };
-    let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
+    let parent = without_majority(sole_leader(1, ["", "g"], 2, Service::Serving));
     let surveys = [survey(vec![parent]), Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) }];
     let plan = RecoveryPlan::of(&report::RecoveryReport::new(&surveys).unwrap(), &surveys, false);
     assert_eq!(plan.parts_in_doubt, parts[1..]);
@@ -153,45 +166,48 @@ fn split(index: u64, range_epoch: u64, key: &'static str) -> PendingSplit {
     PendingSplit { index, range_epoch, key: key.into() }
 }
 
-/// Returns the key ranges that the plan salvages, each with the log index at which its rows are copied.
-fn salvaged(surveys: &[Survey]) -> String {
+/// Returns the key ranges that the plan rescues, each with the log index at which its rows are copied.
+fn rescued(surveys: &[Survey]) -> String {
     let text = |order| {
-        let RecoveryOrder::Salvage(it) = order else { return None };
-        let KeyRange { start, end } = Descriptor::decode(&it.descriptor).unwrap().range;
-        Some(format!("{}..{} at {}", start.escape_ascii(), end.escape_ascii(), it.through))
+        let RecoveryOrder::Salvage(rescue) = order else { return None };
+        let KeyRange { start, end } = Descriptor::decode(&rescue.descriptor).unwrap().range;
+        Some(format!("{}..{} at {}", start.escape_ascii(), end.escape_ascii(), rescue.through))
     };
     orders_for(surveys).into_iter().filter_map(text).collect()
 }
 
 #[test]
-fn a_laggard_applies_its_log_as_far_as_it_keeps_the_rows_and_stays_a_member() {
+fn rows_are_rescued_at_last_index_before_split_or_removal() {
     let laggard = ReplicaReport {
         replica: 4,
         last: (1, 8),
         splits: vec![split(4, 1, "m")],
-        ..outvoted(led(1, ["", ""], 1, Service::Serving))
+        ..without_majority(sole_leader(1, ["", ""], 1, Service::Serving))
     };
-    let parent = outvoted(led(1, ["", "g"], 3, Service::Serving));
+    let parent = without_majority(sole_leader(1, ["", "g"], 3, Service::Serving));
     let mut surveys =
         [survey(vec![parent]), Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) }];
-    assert_eq!(salvaged(&surveys), "m.. at 3");
-    surveys[0].replicas.push(led(2, ["m", ""], 2, Service::Serving));
+    assert_eq!(rescued(&surveys), "m.. at 3");
+    surveys[0].replicas.push(sole_leader(2, ["m", ""], 2, Service::Serving));
     for (removed, expected) in [(3, "g..m at 8"), (4, "g..m at 6"), (1, "g..m at 6")] {
         surveys[1].replicas[0].removal = Some((7, vec![removed]));
-        assert_eq!(salvaged(&surveys), expected);
+        assert_eq!(rescued(&surveys), expected);
     }
 }
 
 #[test]
-fn a_laggard_salvages_what_no_newer_shard_has_before_any_quorum_is_forced() {
-    let laggard =
-        ReplicaReport { replica: 4, last: (1, 5), ..outvoted(led(1, ["", "x"], 1, Service::Serving)) };
-    let parent = outvoted(led(1, ["", "g"], 2, Service::Serving));
+fn rows_of_lagging_replica_are_rescued_before_any_quorum_is_forced() {
+    let laggard = ReplicaReport {
+        replica: 4,
+        last: (1, 5),
+        ..without_majority(sole_leader(1, ["", "x"], 1, Service::Serving))
+    };
+    let parent = without_majority(sole_leader(1, ["", "g"], 2, Service::Serving));
     let mut surveys = [
-        survey(vec![parent, led(3, ["m", "x"], 3, Service::Serving)]),
+        survey(vec![parent, sole_leader(3, ["m", "x"], 3, Service::Serving)]),
         Survey { node: 4, replicas: vec![laggard], ..survey(Vec::new()) },
     ];
-    assert_eq!(salvaged(&surveys), "g..m at 5");
+    assert_eq!(rescued(&surveys), "g..m at 5");
     assert_eq!(orders_for(&surveys).len(), 1);
     assert_eq!(
         report::RecoveryReport::new(&surveys).unwrap().missing(),
@@ -200,7 +216,7 @@ fn a_laggard_salvages_what_no_newer_shard_has_before_any_quorum_is_forced() {
     surveys[1].replicas.push(ReplicaReport {
         leads: false,
         voters: [vec![(1, 4)], Vec::new()],
-        ..led(9, ["g", "m"], 9, Service::Held)
+        ..sole_leader(9, ["g", "m"], 9, Service::Held)
     });
     assert_eq!(orders_for(&surveys), [], "the new shard isn't durable yet");
     surveys[1].replicas[1].leads = true;
@@ -208,31 +224,33 @@ fn a_laggard_salvages_what_no_newer_shard_has_before_any_quorum_is_forced() {
 }
 
 #[test]
-fn a_parent_salvages_a_child_that_only_its_log_has_unless_its_log_takes_that_in_again() {
-    let parent =
-        ReplicaReport { splits: vec![split(4, 1, "g")], ..outvoted(led(1, ["", ""], 1, Service::Serving)) };
+fn child_in_parents_log_is_rescued_unless_that_log_merges_it_back() {
+    let parent = ReplicaReport {
+        splits: vec![split(4, 1, "g")],
+        ..without_majority(sole_leader(1, ["", ""], 1, Service::Serving))
+    };
     let mut surveys = [survey(vec![parent])];
-    assert_eq!(salvaged(&surveys), "g.. at 3");
+    assert_eq!(rescued(&surveys), "g.. at 3");
     surveys[0].replicas[0].absorbs.push(PendingAbsorb {
         index: 9,
         boundary: "g".into(),
         end: "".into(),
         epochs: (2, 4),
     });
-    assert_eq!(salvaged(&surveys), "");
+    assert_eq!(rescued(&surveys), "");
 }
 
 /// The right shard split at "m", and was then merged into the left one. Its surviving replica missed both events.
 #[test]
-fn a_shard_salvages_a_lost_child_before_its_neighbour_applies_their_merge() {
+fn lost_child_is_rescued_before_left_neighbor_applies_merge() {
     let absorbs = vec![PendingAbsorb { index: 5, boundary: "g".into(), end: "m".into(), epochs: (2, 5) }];
-    let left = ReplicaReport { absorbs, ..outvoted(led(1, ["", "g"], 2, Service::Serving)) };
-    let mut surveys = [survey(vec![left, outvoted(led(2, ["g", ""], 2, Service::Serving))])];
-    assert_eq!(salvaged(&surveys), "m.. at 9");
+    let left = ReplicaReport { absorbs, ..without_majority(sole_leader(1, ["", "g"], 2, Service::Serving)) };
+    let mut surveys = [survey(vec![left, without_majority(sole_leader(2, ["g", ""], 2, Service::Serving))])];
+    assert_eq!(rescued(&surveys), "m.. at 9");
     surveys[0].replicas[0].splits.push(split(7, 5, "c"));
-    assert_eq!(salvaged(&surveys), "m.. at 9", "the left one's own salvage would apply the merge");
-    surveys[0].replicas.push(led(9, ["m", ""], 9, Service::Held));
-    assert_eq!(salvaged(&surveys), "c..m at 6");
+    assert_eq!(rescued(&surveys), "m.. at 9", "rescuing the left shard's rows would apply the merge");
+    surveys[0].replicas.push(sole_leader(9, ["m", ""], 9, Service::Held));
+    assert_eq!(rescued(&surveys), "c..m at 6");
 }
 
 /// Returns the plan that results from one survey, at the given wall-clock time.
@@ -240,7 +258,9 @@ fn plan_for(survey: &Survey, wall: u64) -> Plan {
     let surveys = std::slice::from_ref(survey);
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), wall);
     recoverer.next(surveys).unwrap();
-    let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else { panic!("nothing is ordered") };
+    let Ok(RecoveryStep::Store(plan)) = recoverer.next(surveys) else {
+        panic!("expected a plan with orders")
+    };
     *plan
 }
 
@@ -250,8 +270,8 @@ fn release_in(plan: &Plan) -> &floe_shard::ownership::Release {
 }
 
 #[test]
-fn a_recovery_continues_above_an_earlier_one_whose_shards_are_all_lost() {
-    let mut survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+fn second_recovery_skips_past_floors_of_stored_plan() {
+    let mut survey = survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]);
     let first = plan_for(&survey, 0);
     // The replicas look as they did before the first recovery, so its plan is the only evidence of it.
     survey.plan = Plan { number: first.number + 1, orders: Vec::new(), ..first.clone() };
@@ -261,35 +281,37 @@ fn a_recovery_continues_above_an_earlier_one_whose_shards_are_all_lost() {
 }
 
 #[test]
-fn a_survivor_that_joined_after_an_earlier_recovery_knows_its_epochs_from_the_registry() {
-    let mut survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+fn second_recovery_skips_past_epochs_known_only_from_registry() {
+    let mut survey = survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]);
     let first = plan_for(&survey, 0);
     survey.registry = first.amended(survey.registry.as_ref().unwrap());
     assert!(release_in(&plan_for(&survey, 0)).range_epoch >= release_in(&first).range_epoch + 1_000_000);
 }
 
 #[test]
-fn a_recovery_continues_above_a_restore_that_the_survivors_have_missed() {
+fn recovered_versions_exceed_restore_that_survivors_missed() {
     let restored_at_us = 1_800_000_000_000_000;
-    let survey = survey(vec![led(1, ["", ""], 1, Service::Held)]);
+    let survey = survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]);
     assert!(release_in(&plan_for(&survey, (restored_at_us + 1) * 1000)).version > restored_at_us);
 }
 
 #[test]
-fn a_forced_quorum_records_the_version_floor_and_the_release_does_not_skip_again() {
+fn release_reuses_version_floor_of_forced_quorum() {
     const WALL_NS: u64 = 1_800_000_000_000_000_000;
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), WALL_NS);
     let mut next_plan = |survey: Survey| {
         let surveys = [survey];
         assert!(matches!(recoverer.next(&surveys), Ok(RecoveryStep::Wait(_))));
-        let Ok(RecoveryStep::Store(plan)) = recoverer.next(&surveys) else { panic!("there are orders") };
+        let Ok(RecoveryStep::Store(plan)) = recoverer.next(&surveys) else {
+            panic!("expected a plan with orders")
+        };
         *plan
     };
-    let forced = next_plan(survey(vec![outvoted(led(1, ["", ""], 1, Service::Serving))]));
+    let forced = next_plan(survey(vec![without_majority(sole_leader(1, ["", ""], 1, Service::Serving))]));
     assert_eq!(forced.version_floor(), Some(WALL_NS / 1000));
 
     let plan = Plan { number: forced.number + 1, orders: Vec::new(), ..forced };
-    let released = next_plan(Survey { plan, ..survey(vec![led(1, ["", ""], 1, Service::Held)]) });
+    let released = next_plan(Survey { plan, ..survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]) });
     let [(.., RecoveryOrder::Release(release))] = &released.orders[..] else { panic!("{released:?}") };
     assert_eq!(release.version, WALL_NS / 1000);
 }

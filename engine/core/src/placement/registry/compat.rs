@@ -25,7 +25,7 @@ impl From<FirstRegistry> for Registry {
         let (balance, replication, dead_after, moves_per_node, move_bytes_per_second) = policy;
         let policy =
             Policy { dead_after, moves_per_node, move_bytes_per_second, ..Policy::new(balance, replication) };
-        let empty = Self::empty(policy.taken_over());
+        let empty = Self::empty(policy.without_splits_and_merges());
         Self { version, origin, cluster, founding, machine, next_shard, nodes, moves, ..empty }
     }
 }

@@ -3,23 +3,23 @@
 use super::*;
 
 #[test]
-fn a_boundary_whose_split_is_not_reported_yet_does_not_count_as_merged() {
+fn merge_request_waits_for_unreported_split_at_its_key() {
     for is_cancelled_too_late in [false, true] {
-        let mut play = Play::new(1, &[]);
-        let ask = |play: &mut Play, request| {
-            play.placement_driver.answer(play.now, &request, &mut play.registry).unwrap()
+        let mut cluster = TestCluster::new(1, &[]);
+        let submit = |cluster: &mut TestCluster, request| {
+            cluster.placement_driver.answer(cluster.now, &request, &mut cluster.registry).unwrap()
         };
-        play.run(5);
-        play.split(&[b"m"]);
-        let order = play.registry.splits().next().unwrap();
-        play.commit_split(&order);
+        cluster.run(5);
+        cluster.split(&[b"m"]);
+        let order = cluster.registry.splits().next().unwrap();
+        cluster.commit_split(&order);
         if is_cancelled_too_late {
-            let version = play.registry.version;
-            ask(&mut play, MetaRequest::ChangeAt(Some(version), Change::Cancel(1)));
+            let version = cluster.registry.version;
+            submit(&mut cluster, MetaRequest::ChangeAt(Some(version), Change::Cancel(1)));
         }
-        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), MetaReply::NotYet);
-        play.run(3);
-        assert_eq!(ask(&mut play, MetaRequest::Merge(None, "m".into())), MetaReply::Shard(2));
-        assert!(matches!(ask(&mut play, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..)));
+        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::NotYet);
+        cluster.run(3);
+        assert_eq!(submit(&mut cluster, MetaRequest::Merge(None, "m".into())), MetaReply::Shard(2));
+        assert!(matches!(submit(&mut cluster, MetaRequest::Merge(None, "x".into())), MetaReply::Ranges(..)));
     }
 }

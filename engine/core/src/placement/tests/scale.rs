@@ -5,25 +5,25 @@ use crate::placement::planner::{MOVE_RECORDS_MAX, MOVES_MAX};
 use crate::placement::registry::MoveRecord;
 
 /// Creates a settled cluster of three nodes, each with a replica of every shard.
-fn at_rest(shards: u32) -> Play {
-    let mut play = Play::new(shards, &[""; 2]);
-    play.shards = pre_split(&[1, 2, 3].map(NodeId), shards, 3);
-    play.shards.insert(0, Descriptor { shard: ShardId::META, ..play.shards[0].clone() });
-    play.told = Some(BTreeMap::new());
-    play.bytes = |_| 0;
-    assert!(play.run(20).is_settled);
-    play
+fn settled_cluster(shards: u32) -> TestCluster {
+    let mut cluster = TestCluster::new(shards, &[""; 2]);
+    cluster.shards = pre_split(&[1, 2, 3].map(NodeId), shards, 3);
+    cluster.shards.insert(0, Descriptor { shard: ShardId::META, ..cluster.shards[0].clone() });
+    cluster.reported_epochs = Some(BTreeMap::new());
+    cluster.bytes = |_| 0;
+    assert!(cluster.run(20).is_settled);
+    cluster
 }
 
 /// Runs until the cluster is settled. Returns the highest number of directory lookups in one second, and the highest
 /// number of concurrent moves.
-fn settle(play: &mut Play) -> (u64, usize) {
+fn settle(cluster: &mut TestCluster) -> (u64, usize) {
     let mut visits = 0;
     let mut moves = 0;
     for _ in 0..400 {
-        let before = play.placement_driver.visits();
-        let status = play.run(1);
-        visits = visits.max(play.placement_driver.visits() - before);
+        let before = cluster.placement_driver.visits();
+        let status = cluster.run(1);
+        visits = visits.max(cluster.placement_driver.visits() - before);
         moves = moves.max(status.moves.len());
         if status.is_settled {
             return (visits, moves);
@@ -33,36 +33,36 @@ fn settle(play: &mut Play) -> (u64, usize) {
 }
 
 #[test]
-fn a_lower_replication_ends_with_bounded_orders_and_work_at_any_size() {
+fn lowering_replication_needs_bounded_moves_and_lookups_at_any_size() {
     let [few, many] = [5000, 20_000].map(|shards| {
-        let mut play = at_rest(shards);
-        let (idle, _) = settle(&mut play);
-        play.change(Change::Policy(Policy::new(Balance::Full, 2))).unwrap();
-        let (busy, moves) = settle(&mut play);
+        let mut cluster = settled_cluster(shards);
+        let (idle, _) = settle(&mut cluster);
+        cluster.change(Change::Policy(Policy::new(Balance::Full, 2))).unwrap();
+        let (busy, moves) = settle(&mut cluster);
         assert!(moves <= MOVES_MAX, "{moves} moves at a time");
-        assert!(play.shards[1..].iter().all(|shard| shard.replicas.len() == 2));
+        assert!(cluster.shards[1..].iter().all(|shard| shard.replicas.len() == 2));
         [idle, busy]
     });
-    assert!((0..2).all(|at| many[at] < few[at] * 5 / 4), "{few:?} and {many:?} listings in a second");
+    assert!((0..2).all(|at| many[at] < few[at] * 5 / 4), "{few:?} and {many:?} directory lookups per second");
 }
 
 #[test]
-fn a_cluster_is_not_settled_before_every_slice_was_looked_at() {
-    let mut play = at_rest(10_000);
+fn cluster_is_not_settled_until_every_slice_is_examined() {
+    let mut cluster = settled_cluster(10_000);
     for at in [1, 5000, 10_000] {
-        let shard = &mut play.shards[at];
+        let shard = &mut cluster.shards[at];
         shard.replicas = shard.replicas[..2].into();
         shard.epoch.membership = 2;
-        settle(&mut play);
-        assert_eq!(play.shards[at].replicas.len(), 3);
+        settle(&mut cluster);
+        assert_eq!(cluster.shards[at].replicas.len(), 3);
     }
-    play.silent.insert(3);
-    assert_eq!(play.run(10).under_replicated, 10_000);
+    cluster.silent.insert(3);
+    assert_eq!(cluster.run(10).under_replicated, 10_000);
 }
 
 #[test]
-fn the_removals_that_an_earlier_release_has_piled_up_are_cut_down() {
-    let mut play = at_rest(5000);
+fn excess_removals_from_earlier_release_are_trimmed_to_limit() {
+    let mut cluster = settled_cluster(5000);
     let removal = |shard| MoveRecord {
         shard,
         epoch: 1,
@@ -71,28 +71,28 @@ fn the_removals_that_an_earlier_release_has_piled_up_are_cut_down() {
         is_given_up: false,
         reason: "surplus".into(),
     };
-    play.registry.moves = (1..=5000).map(removal).collect();
-    play.idle = (1..=5000).collect();
-    assert_eq!(play.run(1).moves.len(), MOVE_RECORDS_MAX);
+    cluster.registry.moves = (1..=5000).map(removal).collect();
+    cluster.ignoring_orders = (1..=5000).collect();
+    assert_eq!(cluster.run(1).moves.len(), MOVE_RECORDS_MAX);
 }
 
 #[test]
-fn the_shards_beside_many_boundaries_come_in_pages() {
-    let mut play = at_rest(20_000);
-    let mut keys = Vec::from_iter(play.shards[2..].iter().map(|shard| shard.range.start.to_vec()));
-    let mut told = BTreeSet::new();
+fn reply_to_split_with_many_keys_is_paginated() {
+    let mut cluster = settled_cluster(20_000);
+    let mut keys = Vec::from_iter(cluster.shards[2..].iter().map(|shard| shard.range.start.to_vec()));
+    let mut listed = BTreeSet::new();
     loop {
-        let reply = play
+        let reply = cluster
             .placement_driver
-            .answer(play.now, &MetaRequest::Split(keys.clone()), &mut play.registry)
+            .answer(cluster.now, &MetaRequest::Split(keys.clone()), &mut cluster.registry)
             .unwrap();
         assert!(pack(&reply).len() < 512 << 10, "a reply of {} bytes", pack(&reply).len());
         let MetaReply::Ranges(next, shards) = reply else { panic!("{reply:?}") };
-        told.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));
+        listed.extend(shards.iter().map(|bytes| Descriptor::decode(bytes).unwrap().shard));
         if next == 0 {
             break;
         }
         keys.drain(..next as usize);
     }
-    assert_eq!(told.len(), 20_000);
+    assert_eq!(listed.len(), 20_000);
 }

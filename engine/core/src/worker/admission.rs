@@ -1,0 +1,25 @@
+//! Decides when a write may enter a core, and how fast.
+//!
+//! A write passes these checks in order. Each guards a different resource:
+//!
+//! | check | guards | what happens to the write |
+//! |---|---|---|
+//! | `request_limits` | the table of requests, and the WAL's queue | rejected as `Busy` on arrival |
+//! | `command_gate` | nodes too old to apply the command | rejected as `Unavailable` before each attempt |
+//! | `backpressure` | disk space, memtables and the WAL's size | rejected as `Busy` by its replica |
+//! | `write_throttle` | flushes and compactions that fall behind | applied, but its response is delayed |
+//!
+//! The first three are hard limits, and a write that they reject has had no effect. The throttle is the soft limit. It
+//! slows writers down early, so that `backpressure` rarely has to reject anything. `node_budgets` rejects nothing
+//! itself, but computes this core's share of the node's limits, including the WAL size that `backpressure` enforces.
+//!
+//! Writes from this node's callers have already passed the mailbox and the driver, which are in the crate `floe`
+//! because they involve threads. There, `LoadShedder` and `AdmissionController` reject writes under sustained
+//! overload, `Pacer` and `Rounds` briefly leave them in the mailbox so that they form larger batches, and `Backlog`
+//! passes a burst to the core a few thousand writes at a time.
+
+pub(super) mod backpressure;
+pub(super) mod command_gate;
+pub mod node_budgets;
+pub(super) mod request_limits;
+pub(super) mod write_throttle;

@@ -1,0 +1,96 @@
+//! A core's part in merges and recoveries, which change the owner of keys. It destroys superseded replicas,
+//! redirects callers to the new owner, and executes the orders of a recovery.
+
+use crate::op::Reply;
+use crate::worker::context::Context;
+use crate::worker::routing::Router;
+use floe_os::throttled;
+use floe_shard::ownership::RecoveryOrder;
+use floe_shard::{CoreAddr, Refusal, ShardId};
+
+use crate::placement::ClusterState;
+use crate::placement::recovery::Survey;
+use crate::seam::DisconnectReason;
+
+/// Destroys the local replica of a shard if the routing table has a newer owner of its start key.
+pub(crate) fn destroy_if_superseded(shard: ShardId, cx: &mut Context) {
+    let map = cx.config.cells.routing_table.map();
+    if let Some(owner) = cx.multi.descriptor(shard).and_then(|own| map.locate(&own.range.start)) {
+        cx.multi.maybe_give_way(shard, owner);
+    }
+}
+
+/// Updates the routing table from a refusal. If the shard has a successor, returns a reply that redirects the
+/// caller there. If none is known although shards may have merged, it has the peers asked for newer ranges.
+pub(crate) fn successor_of(
+    shard: ShardId,
+    refusal: &Refusal,
+    has_merges: bool,
+    cx: &Context,
+) -> Option<Reply> {
+    let table = &cx.config.cells.routing_table;
+    match refusal {
+        Refusal::WrongEpoch { descriptor } => table.learn([&**descriptor]),
+        Refusal::NotLeader { leader: None } | Refusal::NoSuchShard { .. } | Refusal::AskAnother { .. }
+            if shard != ShardId::META => {}
+        _ => return None,
+    }
+    let successor = table.map().successor(shard).cloned().map(Box::new);
+    if successor.is_none() && has_merges {
+        table.doubt();
+    }
+    successor.map(|descriptor| Reply::Refused(Refusal::WrongEpoch { descriptor }))
+}
+
+/// Closes the connection if the peer is a lost node, and returns whether it did. Such a node may have passed the
+/// handshake just before it was barred.
+pub(crate) fn disconnect_if_barred(peer: CoreAddr, cx: &mut Context) -> bool {
+    let is_barred =
+        cx.config.cluster_state.as_ref().is_some_and(|state| state.locked().recovery.bars(peer.node));
+    if is_barred {
+        cx.effects.disconnects.push((peer, DisconnectReason::Barred));
+    }
+    is_barred
+}
+
+/// Stops serving, after this node has learned that a recovery declared it lost.
+pub(crate) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
+    cx.config.cells.close(cx.multi.shards());
+    cx.config.metrics.change_leaders().clear();
+    router.answer_all(cx);
+    cx.effects.disconnects.extend(cx.connections.peers().map(|peer| (peer, DisconnectReason::Barred)));
+}
+
+/// If a survey is waiting for this core, executes the core's recovery orders and reports its replicas.
+pub(crate) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
+    let CoreAddr { node: me, core } = cx.config.me;
+    let Some((survey_id, plan)) = cluster_state.locked().recovery.work_for(core) else { return };
+    for peer in Vec::from_iter(cx.connections.peers()) {
+        disconnect_if_barred(peer, cx);
+    }
+
+    let version_floor = plan.as_ref().and_then(|plan| plan.version_floor());
+    for (_, shard, order) in plan.iter().flat_map(|plan| &plan.orders).filter(|(node, ..)| *node == me.0) {
+        if cx.config.owns(ShardId(*shard)) {
+            // The order itself is not logged, because it contains keys.
+            let step = match order {
+                RecoveryOrder::ForceQuorum(_) => "force a quorum",
+                RecoveryOrder::Found(_) => "recreate empty",
+                RecoveryOrder::Release(_) => "resume serving",
+                RecoveryOrder::Salvage(_) => "rescue rows",
+            };
+            throttled!(WARN, "recovering a shard at an operator's request", node = me.0, shard, step);
+            cx.multi.recover(cx.now, ShardId(*shard), order, version_floor, || {
+                cx.config.machine(ShardId(*shard))
+            });
+        }
+    }
+
+    let (replicas, tombstones) = cx.multi.survey();
+    let connected = cx.connections.nodes().map(|node| node.0).collect();
+    cluster_state.locked().recovery.add(
+        survey_id,
+        core,
+        Survey { connected, replicas, tombstones, ..Survey::default() },
+    );
+}

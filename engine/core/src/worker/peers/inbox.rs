@@ -1,0 +1,184 @@
+//! Dispatches the messages from other nodes' cores to the components that handle them.
+
+use crate::compat::v5;
+use crate::features::Feature;
+use crate::metrics::add;
+use crate::op::{MetaResult, Op, OpClass};
+use crate::protocol::codec::{self, Part};
+use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
+use crate::protocol::transaction::{TransactionMessage, refuse_step};
+use crate::worker::cluster::agent::Agent;
+use crate::worker::context::Context;
+use crate::worker::replicas::sink::EncodingSink;
+use crate::worker::routing::Router;
+use crate::worker::routing::requests::Origin;
+use crate::worker::startup::bootstrap::Bootstrap;
+use crate::worker::stopping::{Stopping, on_farewell};
+use bytes::Bytes;
+use floe_raft::Nanos;
+use floe_shard::{Answer, CoreAddr, Output, PeerBatch, PeerMessage, Request, RequestId};
+use std::sync::Arc;
+
+/// The components that receive messages from peers.
+pub(crate) struct Inbox<'a> {
+    pub router: &'a mut Router,
+    pub bootstrap: &'a mut Bootstrap,
+    pub agent: &'a mut Agent,
+    pub stopping: Option<&'a Stopping>,
+}
+
+impl Inbox<'_> {
+    /// Handles a batch frame. Steady replicas are stepped right away, and add to the turn's `output`.
+    pub(crate) fn on_frame(&mut self, from: CoreAddr, body: Bytes, output: &mut Output, cx: &mut Context) {
+        if !cx.config.shortcuts.fast_path {
+            if let Some(mut batch) = receive(from, codec::decode(body), cx) {
+                self.on_batch(from, &mut batch, cx);
+            }
+            return;
+        }
+
+        cx.connections.record_received(from);
+        let read = codec::read_parts(&body, |part| match part {
+            Part::Messages(mut batch) => self.on_batch(from, &mut batch, cx),
+            Part::ShortRows(rows) => {
+                let sink = &mut EncodingSink { wal: cx.wal, outbox: cx.outbox };
+                cx.multi.receive_rows(cx.now, from, rows, output, sink);
+            }
+        });
+        receive(from, read, cx);
+    }
+
+    /// Passes a batch's requests and responses to the router, and everything else to the replicas.
+    fn on_batch(&mut self, from: CoreAddr, batch: &mut PeerBatch, cx: &mut Context) {
+        let lacks_control_frames = !cx.connections.has(from, Feature::ControlFrames);
+        let is_for_worker =
+            |message: &mut _| matches!(message, PeerMessage::Request { .. } | PeerMessage::Answer { .. });
+        for message in batch.messages.extract_if(.., is_for_worker) {
+            let is_meta = |id| {
+                self.router
+                    .requests()
+                    .get(RequestId(id))
+                    .is_some_and(|pending| pending.op.class() == OpClass::Meta)
+            };
+            if lacks_control_frames && let Some(control) = v5::decode(&message, is_meta) {
+                self.on_control(from, control, cx);
+                continue;
+            }
+            match message {
+                // An older node forwards whatever its clients send without checking it, so reject internal commit
+                // steps here.
+                PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
+                    if lacks_control_frames && let Err(refusal) = refuse_step(&command) =>
+                {
+                    cx.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
+                }
+                PeerMessage::Request { id, remaining_ns, request, .. } => {
+                    self.admit(from, id, remaining_ns, request.into(), cx);
+                }
+                PeerMessage::Answer { id, answer } => {
+                    self.router.on_answer(RequestId(id), answer.into(), Some(from), cx);
+                }
+                _ => unreachable!("only requests and answers are taken out"),
+            }
+        }
+        if !batch.is_empty() {
+            cx.multi.receive_in_place(cx.now, from, batch);
+        }
+    }
+
+    fn on_transaction(&mut self, from: CoreAddr, message: TransactionMessage, cx: &mut Context) {
+        match message {
+            TransactionMessage::Request(id, remaining_ns, op) => {
+                self.admit(from, id, remaining_ns, op.into(), cx)
+            }
+            TransactionMessage::Reply(id, result) => {
+                self.router.on_reply(RequestId(id), from, OpClass::Coordination, result.into(), cx)
+            }
+        }
+    }
+
+    fn admit(&mut self, from: CoreAddr, id: u64, remaining_ns: Nanos, op: Op, cx: &mut Context) {
+        let deadline = cx.now.saturating_add(remaining_ns);
+        self.router.admit(Origin::Peer(from, id), deadline, deadline, op, cx);
+    }
+
+    /// Handles a control message from another node's core.
+    pub(crate) fn on_control(&mut self, from: CoreAddr, message: ControlMessage, cx: &mut Context) {
+        match message {
+            ControlMessage::Request { id, remaining_ns, request } => {
+                let reply = match request {
+                    ControlRequest::Meta(request) => {
+                        return self.admit(from, id, remaining_ns, Op::Meta(Arc::new(request)), cx);
+                    }
+                    ControlRequest::Founding => Ok(self.bootstrap.reply()),
+                    ControlRequest::Ranges(after) => match cx.config.cells.routing_table.since(after) {
+                        news if news.is_empty() => return,
+                        news => Ok(ControlReply::Ranges(after + news.len() as u64, news)),
+                    },
+                    // Only clients send these, and the gateway serves them.
+                    ControlRequest::Notice
+                    | ControlRequest::Tls
+                    | ControlRequest::Driver
+                    | ControlRequest::Checkpoints
+                    | ControlRequest::LockedKeys
+                    | ControlRequest::ContendedKeys
+                    | ControlRequest::Figures
+                    | ControlRequest::RecordStore { .. }
+                    | ControlRequest::Absent
+                    | ControlRequest::Check(..)
+                    | ControlRequest::Compact(_)
+                    | ControlRequest::Recover(_)
+                    | ControlRequest::Losses(_)
+                    | ControlRequest::Tune(_) => Err(ControlError::Unsupported),
+                };
+                cx.outbox.send_control(from, ControlMessage::Reply(id, reply));
+            }
+            ControlMessage::Reply(id, reply) => match reply {
+                Ok(ControlReply::Meta(reply)) => {
+                    self.router.on_reply(RequestId(id), from, OpClass::Meta, MetaResult::Ok(reply).into(), cx)
+                }
+                Err(error) => self.router.on_reply(
+                    RequestId(id),
+                    from,
+                    OpClass::Meta,
+                    MetaResult::Err(error).into(),
+                    cx,
+                ),
+                Ok(ControlReply::Founding(stage, digest)) => {
+                    self.bootstrap.record_stage(from.node, stage, digest)
+                }
+                Ok(ControlReply::Ranges(position, descriptors)) => {
+                    self.agent.ranges.record_received(from.node, position);
+                    cx.config.cells.routing_table.learn_encoded(&descriptors);
+                }
+                // No core sends the requests for the remaining replies.
+                Ok(_) => {}
+            },
+            ControlMessage::Transactions(messages) => {
+                for message in messages {
+                    self.on_transaction(from, message, cx);
+                }
+            }
+            ControlMessage::Repair(message) => cx.multi.receive_repair(cx.now, from, message),
+            ControlMessage::Farewell => on_farewell(from, self.stopping, self.router, cx),
+            ControlMessage::Lookup(_) | ControlMessage::Listing(_) => {}
+        }
+    }
+}
+
+/// Counts a received frame. If it could not be decoded, closes its connection.
+pub(crate) fn receive<T>(
+    from: CoreAddr,
+    decoded: Result<T, codec::CodecError>,
+    cx: &mut Context,
+) -> Option<T> {
+    add(&cx.config.metrics.frames_received, 1);
+    cx.connections.record_received(from);
+    match decoded {
+        Ok(message) => Some(message),
+        Err(error) => {
+            cx.effects.disconnects.push((from, error.into()));
+            None
+        }
+    }
+}

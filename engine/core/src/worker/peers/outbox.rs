@@ -1,0 +1,246 @@
+//! `PeerOutbox` collects a core's messages for its peers during a turn, and turns them into frames at the end of it.
+//!
+//! Most messages are encoded immediately, because the entries of an append are only borrowed from the log.
+//! Heartbeats and election messages are kept unencoded. They go into a separate urgent frame, which overtakes the
+//! others.
+
+use super::connections::Connections;
+use crate::compat::v5;
+use crate::features::{Feature, ProtocolVersion};
+use crate::protocol::codec;
+use crate::protocol::codec::{Encoder, OutFrame};
+use crate::protocol::control::{ControlMessage, ControlRequest};
+use crate::protocol::ops::Message;
+use crate::protocol::transaction::{Failure, TransactionMessage};
+use floe_os::throttled;
+use floe_raft::{Ack, LentAppend};
+use floe_shard::peer::{PeerBatch, PeerMessage};
+use floe_shard::{Answer, CoreAddr, Epoch, NodeId, ShardId};
+use std::collections::BTreeMap;
+
+/// The number of empty queues that are kept in order to reuse their buffers.
+const SPARE_MAX: usize = 8;
+
+/// The queued messages, by peer.
+#[derive(Default)]
+pub(crate) struct PeerOutbox {
+    /// Sorted by peer. It is emptied in every turn, and unlike a map keeps its allocation.
+    queues: Vec<(CoreAddr, Box<PeerQueue>)>,
+    #[expect(clippy::vec_box, reason = "a queue is large, and moves to `queues` and back in every turn")]
+    spare: Vec<Box<PeerQueue>>,
+    /// The protocol versions of the connected peers.
+    versions: BTreeMap<CoreAddr, ProtocolVersion>,
+    has_fast_path: bool,
+}
+
+/// The queued messages for one peer.
+#[derive(Default)]
+struct PeerQueue {
+    /// Heartbeats, their responses, and election messages.
+    unencoded: PeerBatch,
+    /// All other messages.
+    encoder: Encoder,
+    /// Whether a queued response says that a request was executed, or may have been.
+    reports_outcome: bool,
+    transactions: Vec<TransactionMessage>,
+    controls: Vec<ControlMessage>,
+}
+
+impl PeerQueue {
+    fn push(&mut self, message: PeerMessage) {
+        if matches!(&message, PeerMessage::Raft { message, .. } if message.body.is_of_election()) {
+            return self.unencoded.messages.push(message);
+        }
+        self.reports_outcome |=
+            matches!(&message, PeerMessage::Answer { answer, .. } if !matches!(answer, Answer::Refused(_)));
+        self.encoder.push(&message);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.unencoded.is_empty()
+            && self.encoder.is_empty()
+            && self.transactions.is_empty()
+            && self.controls.is_empty()
+    }
+
+    /// Builds the frames, and leaves the queue empty. With `is_keepalive`, it sends an empty frame as a keepalive.
+    fn flush(&mut self, is_keepalive: bool, peer: CoreAddr, send: &mut impl FnMut(CoreAddr, OutFrame, bool)) {
+        self.reports_outcome = false;
+        if is_keepalive || !self.unencoded.is_empty() {
+            let mut unencoded = std::mem::take(&mut self.unencoded);
+            let urgent = unencoded.take_urgent();
+            if !urgent.is_empty() || is_keepalive {
+                send(peer, codec::encode(&urgent), true);
+            }
+            self.encoder.push_batch(&unencoded);
+        }
+        if !self.encoder.is_empty() {
+            send(peer, self.encoder.finish(), false);
+        }
+        if self.transactions.is_empty() && self.controls.is_empty() {
+            return;
+        }
+        let transactions = TransactionMessage::group(std::mem::take(&mut self.transactions));
+        for message in transactions.chain(self.controls.drain(..)) {
+            match message.encode() {
+                Some(frame) => send(peer, OutFrame { parts: vec![frame.into()] }, false),
+                None => throttled!(
+                    ERROR,
+                    "dropping a control message that exceeds the frame limit",
+                    peer = peer.node.0
+                ),
+            }
+        }
+    }
+}
+
+impl PeerOutbox {
+    pub(crate) fn new(has_fast_path: bool) -> Self {
+        Self { has_fast_path, ..Self::default() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    #[inline]
+    fn queue_for(&mut self, peer: CoreAddr) -> &mut PeerQueue {
+        let at = match self.find(peer) {
+            Ok(at) => at,
+            Err(at) => self.insert_queue(peer, at),
+        };
+        &mut self.queues[at].1
+    }
+
+    #[inline]
+    fn find(&self, peer: CoreAddr) -> Result<usize, usize> {
+        self.queues.binary_search_by_key(&peer, |(peer, _)| *peer)
+    }
+
+    /// Inserts an empty queue for a peer at position `at`, and returns that position.
+    #[inline(never)]
+    fn insert_queue(&mut self, peer: CoreAddr, at: usize) -> usize {
+        let version = self.versions.get(&peer).copied().unwrap_or(ProtocolVersion::OLDEST);
+        let mut queue = self.spare.pop().unwrap_or_default();
+        debug_assert!(queue.is_empty(), "a reused queue would send another peer's messages to {peer:?}");
+        queue.encoder.set_version(version, self.has_fast_path);
+        self.queues.insert(at, (peer, queue));
+        at
+    }
+
+    pub(crate) fn send(&mut self, peer: CoreAddr, message: PeerMessage) {
+        self.queue_for(peer).push(message);
+    }
+
+    pub(crate) fn send_append(
+        &mut self,
+        peer: CoreAddr,
+        shard: ShardId,
+        epoch: Epoch,
+        append: LentAppend<'_>,
+    ) {
+        self.queue_for(peer).encoder.push_append(shard, epoch, append);
+    }
+
+    pub(crate) fn send_ack(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, ack: Ack) {
+        self.queue_for(peer).encoder.push_ack(shard, epoch, ack);
+    }
+
+    pub(crate) fn send_control(&mut self, peer: CoreAddr, message: ControlMessage) {
+        self.queue_for(peer).controls.push(message);
+    }
+
+    /// Sends a request without an id. The sender repeats it as needed, and recognizes the reply by its kind.
+    pub(crate) fn poll(&mut self, peer: CoreAddr, request: ControlRequest) {
+        self.send_control(peer, ControlMessage::Request { id: 0, remaining_ns: 0, request });
+    }
+
+    /// Sends an op or a reply.
+    pub(crate) fn send_any(&mut self, peer: CoreAddr, message: Message) {
+        match message {
+            Message::Batch(message) => self.send(peer, message),
+            Message::Transaction(message) => {
+                let queue = self.queue_for(peer);
+                // This may be the reply to a command with a ticket, so it can report an outcome too.
+                queue.reports_outcome |=
+                    matches!(message, TransactionMessage::Reply(_, Ok(_) | Err(Failure::Unknown(_))));
+                queue.transactions.push(message);
+            }
+            Message::Control(message) => self.send_control(peer, message),
+        }
+    }
+
+    /// Adds a batch. Even an empty one produces a frame if the peer needs a keepalive.
+    pub(crate) fn send_batch(&mut self, peer: CoreAddr, batch: PeerBatch) {
+        let queue = self.queue_for(peer);
+        let into = &mut queue.unencoded;
+        assert!(into.beat.is_none() || batch.beat.is_none(), "one heartbeat per peer and turn");
+        assert!(
+            into.beat_reply.is_none() || batch.beat_reply.is_none(),
+            "one heartbeat reply per peer and turn"
+        );
+        into.beat = into.beat.take().or(batch.beat);
+        into.beat_reply = into.beat_reply.take().or(batch.beat_reply);
+        for message in batch.messages {
+            queue.push(message);
+        }
+    }
+
+    pub(crate) fn on_peer_up(&mut self, peer: CoreAddr, version: ProtocolVersion) {
+        self.versions.insert(peer, version);
+    }
+
+    /// Drops everything for a peer.
+    pub(crate) fn forget(&mut self, peer: CoreAddr) {
+        self.queues.retain(|(other, _)| *other != peer);
+        self.versions.remove(&peer);
+    }
+
+    /// Drops a farewell that has not been sent yet.
+    pub(crate) fn withdraw_farewell(&mut self, peer: CoreAddr) {
+        if let Ok(at) = self.find(peer) {
+            self.queues[at].1.controls.retain(|message| *message != ControlMessage::Farewell);
+        }
+    }
+
+    /// Builds the frames for each peer: one urgent frame, one for the other batched messages, and one per control
+    /// message. The last argument of `send` says whether a frame is urgent.
+    pub(crate) fn flush(
+        &mut self,
+        me: NodeId,
+        connections: &mut Connections,
+        mut send: impl FnMut(CoreAddr, OutFrame, bool),
+    ) {
+        let mut deferred_farewells = Vec::new();
+        for (peer, mut queue) in self.queues.drain(..) {
+            let is_keepalive = queue.is_empty();
+            if !connections.is_up(peer) || is_keepalive && !connections.needs_keepalive(peer) {
+                continue;
+            }
+
+            connections.record_sent(peer);
+            // The driver may still drop the frame with these responses, and the farewell would then tell the peer
+            // that the requests were rejected. Defer it by one turn, so that it can be withdrawn in that case.
+            if queue.reports_outcome && queue.controls.contains(&ControlMessage::Farewell) {
+                queue.controls.retain(|message| *message != ControlMessage::Farewell);
+                deferred_farewells.push(peer);
+            }
+
+            if !connections.has(peer, Feature::ControlFrames) {
+                queue.transactions.clear();
+                let messages = queue.controls.drain(..).filter_map(|message| v5::encode(message, me));
+                for message in messages {
+                    queue.encoder.push(&message);
+                }
+            }
+
+            queue.flush(is_keepalive, peer, &mut send);
+            if self.spare.len() < SPARE_MAX {
+                self.spare.push(queue);
+            }
+        }
+        for peer in deferred_farewells {
+            self.send_control(peer, ControlMessage::Farewell);
+        }
+    }
+}

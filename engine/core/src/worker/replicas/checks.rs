@@ -1,0 +1,36 @@
+//! A core's part in consistency checks, which compare the replicas of a shard. The check itself runs elsewhere
+//! (`views/checks.rs`) and leaves orders for the core that owns each replica.
+
+use crate::metrics::set;
+use crate::placement::ClusterFeature;
+use crate::views::checks::CoreOrder;
+use crate::worker::context::Context;
+
+/// Executes the pending orders, and frees the states of abandoned checks. Called during housekeeping.
+pub(crate) fn tick_checks(cx: &mut Context) {
+    let checks = &cx.config.cells.checks;
+    let metrics = &cx.config.metrics;
+    // Releases before 0.4 cannot apply a check's log entry.
+    let are_checks_supported = || {
+        let cluster_state = cx.config.cluster_state.as_ref();
+        cluster_state.is_some_and(|state| state.cluster_version().has(ClusterFeature::ConsistencyChecks))
+    };
+    for (shard, order) in checks.take_orders(|shard| cx.config.owns(shard)) {
+        match order {
+            CoreOrder::Propose(check) if are_checks_supported() => {
+                cx.multi.maybe_propose_check(cx.now, shard, check)
+            }
+            CoreOrder::Propose(_) => {}
+            CoreOrder::Replace(why) => cx.multi.record_damage(shard, why),
+        }
+    }
+
+    let unused = checks.take_unused(cx.now);
+    if !unused.is_empty() {
+        cx.multi.free(unused);
+    }
+
+    let differing =
+        checks.count_differing(|shard| cx.config.owns(shard), |shard| cx.multi.raft(shard).is_some());
+    set(&metrics.replicas_differing, differing as u64);
+}

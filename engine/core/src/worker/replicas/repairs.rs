@@ -1,0 +1,79 @@
+//! A core's part in the repair of corrupt replicas (`shard/src/repair.rs`). It sends their messages, logs what
+//! happens, and routes reads to healthy replicas.
+
+use crate::features::Feature;
+use crate::metrics::{add, set};
+use crate::op::{Op, Reply};
+use crate::protocol::control::ControlMessage;
+use crate::worker::context::Context;
+use floe_os::throttled;
+use floe_shard::{Refusal, RepairEvent};
+
+/// The number of corruption reports that a core keeps for its metrics.
+const FINDINGS_MAX: usize = 16;
+
+pub(crate) fn tick_repairs(cx: &mut Context) {
+    let metrics = &cx.config.metrics;
+    let node = cx.config.me.node.0;
+    for event in cx.multi.tick_repairs(cx.now) {
+        match event {
+            RepairEvent::Found(shard, reason) => {
+                throttled!(ERROR, "replica is corrupt", node, shard = shard.0, reason);
+                let mut findings = metrics.damage.lock();
+                findings.retain(|(other, _)| *other != shard);
+                findings.insert(0, (shard, reason));
+                findings.truncate(FINDINGS_MAX);
+            }
+            RepairEvent::Repaired(shard) => {
+                throttled!(WARN, "replica repaired from its leader's snapshot", node, shard = shard.0);
+                add(&metrics.replicas_repaired, 1);
+            }
+            RepairEvent::IoErrorsBegan(shard, error) => {
+                throttled!(
+                    ERROR,
+                    "replica has I/O errors; other replicas will serve its shard if they can",
+                    node,
+                    shard = shard.0,
+                    error
+                );
+            }
+            RepairEvent::IoErrorsCleared(shard) => {
+                throttled!(WARN, "replica no longer has I/O errors", node, shard = shard.0)
+            }
+            RepairEvent::Send(peer, message) if cx.connections.has(peer, Feature::Repairs) => {
+                cx.outbox.send_control(peer, ControlMessage::Repair(message));
+            }
+            // That core is not connected yet. The replica will ask again.
+            RepairEvent::Send(peer, _) if !cx.connections.is_up(peer) => {}
+            // A node before release 0.4 does not know repair messages, so decline on its behalf.
+            RepairEvent::Send(peer, message) => cx.multi.receive_repair(cx.now, peer, message.declined()),
+        }
+    }
+    set(&metrics.replicas_damaged, cx.multi.damaged_replicas() as u64);
+    set(&metrics.replicas_with_io_errors, cx.multi.replicas_with_io_errors() as u64);
+}
+
+/// If a local read has failed because of corruption or an I/O error, returns the refusal that sends it to a healthy
+/// replica.
+#[inline]
+pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Option<Reply> {
+    if !matches!(answer, Reply::Refused(Refusal::Unavailable { .. })) {
+        return None;
+    }
+    let shard = op.shard();
+    let views = &cx.config.cells.views;
+    if op.changes_something() || cx.multi.is_last_resort(shard) {
+        return None;
+    }
+    let defers = cx.multi.defers_to_others(shard);
+    let Some(view) = op.view() else {
+        return defers.then_some(Reply::Refused(Refusal::AskAnother { shard }));
+    };
+    let has_io_errors = defers && !cx.multi.is_damaged(shard);
+    let is_view_corrupt = views.get(cx.now, view)?.view.is_damaged();
+    if !is_view_corrupt && !has_io_errors {
+        return None;
+    }
+    views.let_go(view);
+    Some(Reply::Refused(Refusal::ViewGone))
+}

@@ -1,0 +1,69 @@
+//! What the router does to a response before it passes it on.
+
+use super::requests::{Origin, Pending};
+use crate::metrics::add;
+use crate::op::{Op, OpClass, Reply};
+use crate::worker::WorkerConfig;
+use crate::worker::context::Context;
+use floe_os::throttled;
+use floe_shard::CoreAddr;
+use floe_shard::request::{Refusal, UnknownReason};
+
+/// Prepares a response of the local replicas for sending. For a peer, space in the send queue is reserved first, so
+/// that a rejected page neither holds a view nor releases one.
+#[inline]
+pub(super) fn prepare_local_response(pending: &Pending, mut answer: Reply, cx: &mut Context) -> Reply {
+    let op = &pending.op;
+    let may_have_rows = op.is_read() || (op.class() == OpClass::Coordination && answer.row_bytes() > 0);
+    if !may_have_rows {
+        return answer;
+    }
+    if let Origin::Peer(peer, _) = pending.origin {
+        if let Op::Read { is_keys_only: true, .. } = op {
+            answer.drop_values();
+        }
+        if let Err(refusal) = cx.connections.reserve(peer, answer.row_bytes(), cx.config.send_queue_bytes_max)
+        {
+            return Reply::Refused(refusal);
+        }
+    }
+    cx.config.cells.views.hold_rest(cx.now, op.view(), answer)
+}
+
+/// The reply for the caller when a peer's response does not match the request. It is unknown what the peer did with
+/// the request, and asking again would give the same result.
+pub(super) fn reject_mismatched_response(
+    config: &WorkerConfig,
+    peer: CoreAddr,
+    op: &Op,
+    answer: &Reply,
+) -> Reply {
+    add(&config.metrics.answers_refused, 1);
+    throttled!(
+        WARN,
+        "a response does not match its request; the peer may be faulty",
+        node = config.me.node.0,
+        shard = op.shard().0,
+        peer = peer.node.0,
+        response = kind_of(answer)
+    );
+    if op.changes_something() {
+        return Reply::Unknown(UnknownReason::BadAnswer);
+    }
+    let reason = format!("the response from node {} does not match the request; check its log", peer.node);
+    Reply::Refused(Refusal::Unavailable { reason })
+}
+
+/// The kind of a response, for logging without revealing user data.
+fn kind_of(answer: &Reply) -> &'static str {
+    match answer {
+        Reply::Written { .. } => "written",
+        Reply::ConditionFailed { .. } => "condition failed",
+        Reply::Value(_) => "value",
+        Reply::Rows { .. } => "rows",
+        Reply::Done => "done",
+        Reply::Refused(_) => "refused",
+        Reply::Unknown(_) => "unknown",
+        _ => "other",
+    }
+}
