@@ -87,10 +87,10 @@ fn frame_building(c: &mut Criterion) {
         let payload = Bytes::from(vec![7; len]);
         let mut stream = Stream::new(64);
         group.bench_function(format!("{len}B_{per_record}_per_record"), |bencher| {
-            bencher.iter_custom(|rounds| {
+            bencher.iter_custom(|iterations| {
                 // Time only the appending, submitting and encoding, and not the creation of the entries.
                 let mut spent = std::time::Duration::ZERO;
-                for _ in 0..rounds {
+                for _ in 0..iterations {
                     let records = stream.records(per_record, &payload);
                     let start = std::time::Instant::now();
                     for record in records {

@@ -12,7 +12,7 @@ struct Cache {
 }
 
 impl Cache {
-    /// Returns when it has all that was written before the call. Without the `break`, it would follow for ever.
+    /// Returns when it has all that was written before the call. Without the `break`, it would follow forever.
     fn refresh(&mut self, client: &Client) -> Result<(), ReadError> {
         let watch = client.watch_prefix("prices/");
         let mut events = match self.cursor.clone() {
@@ -25,7 +25,11 @@ impl Cache {
                     self.apply(Change::DeleteRange { range });
                     self.rows.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
                 }
-                Event::Changes { changes, .. } => changes.into_iter().for_each(|change| self.apply(change)),
+                Event::Changes { changes, .. } => {
+                    for change in changes {
+                        self.apply(change);
+                    }
+                }
                 Event::CaughtUp => break,
                 // A gap needs nothing, since its rows follow.
                 _ => {}
@@ -47,7 +51,8 @@ impl Cache {
 
 fn main() -> Result<(), floe::Error> {
     let engine = Engine::builder("floe-data/cache").open()?;
-    let (client, mut cache) = (engine.client(), Cache::default());
+    let client = engine.client();
+    let mut cache = Cache::default();
 
     client.put_blocking("prices/cod", "7")?;
     cache.refresh(&client)?;

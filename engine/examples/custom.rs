@@ -1,4 +1,4 @@
-//! A state machine of your own, replicated by Floe: named counters. `cargo run --example custom`
+//! A custom state machine, replicated by Floe: named counters. `cargo run --example custom`
 //!
 //! The command `NAME AMOUNT` adds to a counter and replies with its sum. A query returns the counter of its key.
 
@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 struct Counters(BTreeMap<String, i64>);
 
 fn parse(line: &str) -> Result<(String, i64)> {
-    let (name, amount) =
-        line.split_once(' ').filter(|_| !line.contains('\n')).ok_or("expected NAME AMOUNT")?;
+    let (name, amount) = match line.split_once(' ') {
+        Some(parts) if !line.contains('\n') => parts,
+        _ => return Err("expected NAME AMOUNT".into()),
+    };
     Ok((name.into(), amount.parse()?))
 }
 

@@ -101,7 +101,10 @@ pub struct Progress {
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} of {} files, {} rows", self.stage, self.files, self.files_total, self.rows)?;
-        self.waits_for.iter().try_for_each(|why| write!(f, "; waiting: {why}"))
+        if let Some(reason) = &self.waits_for {
+            write!(f, "; waiting: {reason}")?;
+        }
+        Ok(())
     }
 }
 
@@ -118,7 +121,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// A file in the backup is corrupt.
-    #[error("{} is damaged: {why}; use another copy of the backup", path.display())]
+    #[error("{} is corrupt: {why}; use another copy of the backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -146,7 +149,7 @@ pub enum BackupError {
     #[error("the cluster's row \"{}\" isn't from this backup: restore into an empty range", escape(.0))]
     ForeignRow(Bytes),
     /// The restore was limited to this range, but the backup has no rows in it. Nothing was changed.
-    #[error("the backup has no row in {}, so nothing is restored: check the prefix", keys_of(.0))]
+    #[error("the backup has no row in {}, so nothing is restored: check the prefix", describe_range(.0))]
     NoRows(KeyRange),
     /// Reading from the cluster failed.
     #[error(transparent)]
@@ -182,23 +185,23 @@ impl BackupError {
     }
 }
 
-fn keys_of(range: &KeyRange) -> String {
-    match *range == KeyRange::all() {
-        true => "any shard".into(),
-        false => format!("\"{}\"..\"{}\"", escape(&range.start), escape(&range.end)),
+fn describe_range(range: &KeyRange) -> String {
+    if *range == KeyRange::all() {
+        return "any shard".into();
     }
+    format!("\"{}\"..\"{}\"", escape(&range.start), escape(&range.end))
 }
 
 /// Reports progress to the caller, and retries calls while the cluster is unavailable.
 struct Reporter<'a> {
     progress: Progress,
-    tell: &'a mut dyn FnMut(&Progress),
+    on_progress: &'a mut dyn FnMut(&Progress),
     retry_timeout: Duration,
 }
 
 impl<'a> Reporter<'a> {
-    fn new(options: &Options, tell: &'a mut dyn FnMut(&Progress)) -> Self {
-        Self { progress: Progress::default(), tell, retry_timeout: options.patience }
+    fn new(options: &Options, on_progress: &'a mut dyn FnMut(&Progress)) -> Self {
+        Self { progress: Progress::default(), on_progress, retry_timeout: options.patience }
     }
 
     fn begin(&mut self, stage: &'static str, files_total: usize) {
@@ -210,7 +213,7 @@ impl<'a> Reporter<'a> {
     fn add(&mut self, files: usize, rows: u64) {
         self.progress.files += files;
         self.progress.rows += rows;
-        (self.tell)(&self.progress);
+        (self.on_progress)(&self.progress);
         self.progress.waits_for = None;
     }
 

@@ -124,7 +124,7 @@ impl Client {
     fn post_checked(&self, request: Op) -> Started {
         let shard = request.shard();
         match &self.backend {
-            Backend::Remote(remote) if shard != ShardId::META && !remote.is_told_all_shards() => {}
+            Backend::Remote(remote) if shard != ShardId::META && !remote.knows_all_shards() => {}
             _ => self.routing_table().check_shard(shard)?,
         }
         self.post(request)
@@ -137,9 +137,9 @@ impl Client {
         }
     }
 
-    fn at_shard_of<T>(&self, key: &[u8], look: impl FnOnce(&Descriptor) -> T) -> T {
+    fn at_shard_of<T>(&self, key: &[u8], inspect: impl FnOnce(&Descriptor) -> T) -> T {
         let map = self.routing_table().map();
-        look(map.last_from(key).expect("the map covers every key, and empty keys lie in the first shard"))
+        inspect(map.last_from(key).expect("the map covers every key, and an empty key is in the first shard"))
     }
 
     /// The shard that owns a key, and its range epoch.
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_kind_is_an_error_and_no_panic() {
+    fn response_of_the_wrong_kind_is_an_error_instead_of_a_panic() {
         let rows = || Reply::Rows { rows: vec![row("a")], rest: Rest::Nothing };
         let unknown = WriteError::OutcomeUnknown(UnknownReason::BadAnswer);
         assert!(!unknown.is_surely_not_done());
@@ -330,11 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_nobody_answered_says_why() {
-        let read = |reason| decide_get(Reply::Unknown(reason)).expect_err("it is no answer");
+    fn unanswered_read_fails_as_timed_out_or_unavailable_by_cause() {
+        let read = |reason| decide_get(Reply::Unknown(reason)).expect_err("a read without a response fails");
         assert_eq!(read(UnknownReason::DeadlinePassed), ReadError::TimedOut);
         for reason in [UnknownReason::ShuttingDown, UnknownReason::Disconnected] {
-            assert!(matches!(read(reason), ReadError::Unavailable(_)), "{reason:?} is no matter of time");
+            assert!(matches!(read(reason), ReadError::Unavailable(_)), "{reason:?} is not a timeout");
         }
     }
 }

@@ -283,7 +283,7 @@ impl Config {
         check(
             "listen",
             self.listen.is_some(),
-            "a node that joins needs an address of its own, as host:port",
+            "a node that joins needs its own listen address, as host:port",
         )?;
         check(
             "join",
@@ -355,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_election_timeout_below_the_heartbeat_is_refused_by_name() {
+    fn election_timeout_below_heartbeat_is_rejected_with_its_field_name() {
         let mut config = Config::embedded("d");
         config.election_timeout_min = Duration::from_millis(20);
         let error = config.validate().unwrap_err();
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_buffer_without_room_is_refused_by_name() {
+    fn tiny_write_buffer_is_rejected_with_its_field_name() {
         let mut config = Config::embedded("d");
         config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 100, ..LsmSettings::default() });
         assert_eq!(config.validate().unwrap_err().field, "store.write_buffer_bytes");
@@ -373,12 +373,12 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn default_config_is_valid() {
         Config::embedded("d").validate().unwrap();
     }
 
     #[test]
-    fn a_member_without_itself_or_with_a_bad_address_is_refused() {
+    fn member_list_without_own_node_or_with_bad_address_is_rejected() {
         let other = Member { node: NodeId(2), address: "127.0.0.1:1".into() };
         let own = Member { node: NodeId(1), address: "nonsense".into() };
         for members in [vec![other.clone()], vec![own, other]] {

@@ -58,26 +58,29 @@ pub(crate) fn start(
     routed_request: RoutedRequest,
     done: impl FnOnce(Reply) + Send + 'static,
 ) -> Result<(), Refusal> {
-    Run { sink: Arc::downgrade(sink), routed_request, done }.send(sink).map_err(|(refusal, _)| refusal)
+    DispatchedCall { sink: Arc::downgrade(sink), routed_request, done }
+        .send(sink)
+        .map_err(|(refusal, _)| refusal)
 }
 
 impl<W: RequestSink> Rerouter for W {
     fn resume(self: Arc<Self>, misrouted: Misrouted, done: Box<dyn FnOnce(Reply) + Send>) {
         let Misrouted { request, deadline, refusal } = misrouted;
         let routed_request = RoutedRequest::new(request, RoutingKey::Inside, deadline);
-        Run { sink: Arc::downgrade(&self), routed_request, done }.on_answer(Reply::Refused(refusal));
+        DispatchedCall { sink: Arc::downgrade(&self), routed_request, done }
+            .on_answer(Reply::Refused(refusal));
     }
 }
 
 /// A call in progress. It is owned by whichever slot or timer will advance it next.
-struct Run<W, F> {
+struct DispatchedCall<W, F> {
     /// Weak to avoid a reference cycle, because a sink holds the slots of its requests.
     sink: Weak<W>,
     routed_request: RoutedRequest,
     done: F,
 }
 
-impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
+impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
     /// Sends the next attempt, or first looks up its range. An immediate rejection is returned together with the
     /// slot that owns the call.
     fn send(self, sink: &W) -> Result<(), (Refusal, Arc<Slot>)> {
@@ -99,14 +102,19 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
         if answer != Reply::Done {
             return self.on_answer(answer);
         }
-        let Some(sink) = self.sink.upgrade() else { return self.give_up("the client is gone".into()) };
+        let Some(sink) = self.sink.upgrade() else {
+            return self.fail_unavailable("the client is gone".into());
+        };
         let next = self.routed_request.on_lookup(clock::now(), sink.routing_table());
-        self.go_on(next);
+        self.advance(next);
     }
 
     fn on_answer(mut self, answer: Reply) {
         let has_failed = matches!(answer, Reply::Refused(_) | Reply::Unknown(_));
-        let Some(sink) = has_failed.then(|| self.sink.upgrade()).flatten() else { return self.end(answer) };
+        if !has_failed {
+            return self.finish(answer);
+        }
+        let Some(sink) = self.sink.upgrade() else { return self.finish(answer) };
         if W::LOOKS_UP
             && let Reply::Refused(Refusal::NoSuchShard { .. }) = answer
             && let Some(position) = self.routed_request.position()
@@ -116,36 +124,38 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> Run<W, F> {
             _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
         }
         let next = self.routed_request.on_answer(clock::now(), answer, sink.routing_table());
-        self.go_on(next);
+        self.advance(next);
     }
 
     /// Sends the next attempt after the given delay, or finishes the call with the given reply.
-    fn go_on(self, next: Result<Nanos, Reply>) {
+    fn advance(self, next: Result<Nanos, Reply>) {
         match next {
             Ok(0) => self.send_again(),
-            Ok(pause) => match alarm(clock::now() + pause) {
+            Ok(pause) => match callbacks_at(clock::now() + pause) {
                 Ok(mut due) => due.push(Box::new(|| self.send_again())),
-                Err(error) => self.give_up(format!("can't start a thread to retry: {error}")),
+                Err(error) => self.fail_unavailable(format!("can't start a thread to retry: {error}")),
             },
-            Err(answer) => self.end(answer),
+            Err(answer) => self.finish(answer),
         }
     }
 
     fn send_again(mut self) {
-        let Some(sink) = self.sink.upgrade() else { return self.give_up("the client is gone".into()) };
+        let Some(sink) = self.sink.upgrade() else {
+            return self.fail_unavailable("the client is gone".into());
+        };
         if let Err(answer) = self.routed_request.reroute(sink.routing_table()) {
-            return self.end(answer);
+            return self.finish(answer);
         }
         if let Err((refusal, slot)) = self.send(&sink) {
             slot.answer(Reply::Refused(refusal));
         }
     }
 
-    fn give_up(self, reason: String) {
-        self.end(Reply::Refused(Refusal::Unavailable { reason }));
+    fn fail_unavailable(self, reason: String) {
+        self.finish(Reply::Refused(Refusal::Unavailable { reason }));
     }
 
-    fn end(self, answer: Reply) {
+    fn finish(self, answer: Reply) {
         let answer = self.routed_request.end_with(answer);
         // Release the write's sequence number before the caller can start its next write.
         drop(self.routed_request);
@@ -181,7 +191,7 @@ impl<S: RequestSink> Port for SinkPort<S> {
         begin(until, |slot| {
             let no_thread =
                 |error| Refusal::Unavailable { reason: format!("can't start a thread to wait: {error}") };
-            alarm(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Reply::Done)));
+            callbacks_at(until).map_err(no_thread)?.push(Box::new(move || slot.answer(Reply::Done)));
             Ok(())
         })
     }
@@ -207,11 +217,11 @@ impl<S: RequestSink> Port for SinkPort<S> {
 }
 
 struct Timers {
-    due: BTreeMap<Nanos, Due>,
+    due: BTreeMap<Nanos, Callbacks>,
     has_thread: bool,
 }
 
-type Due = Vec<Box<dyn FnOnce() + Send>>;
+type Callbacks = Vec<Box<dyn FnOnce() + Send>>;
 
 /// How long the timer thread stays alive after its last timer, so that a series of short backoffs reuses one
 /// thread.
@@ -222,10 +232,10 @@ static CHANGED: Condvar = Condvar::new();
 
 /// Returns the locked list of callbacks to run at time `at`, for the caller to add to. The timer thread cannot see
 /// the list until the guard is dropped.
-fn alarm(at: Nanos) -> std::io::Result<MappedMutexGuard<'static, Due>> {
+fn callbacks_at(at: Nanos) -> std::io::Result<MappedMutexGuard<'static, Callbacks>> {
     let mut timers = TIMERS.lock();
     if !timers.has_thread {
-        std::thread::Builder::new().name("floe-retry".into()).spawn(serve_timers)?;
+        std::thread::Builder::new().name("floe-retry".into()).spawn(run_timers)?;
         timers.has_thread = true;
     }
     // Wake the thread only if this timer is earlier than the one it is waiting for.
@@ -235,14 +245,18 @@ fn alarm(at: Nanos) -> std::io::Result<MappedMutexGuard<'static, Due>> {
     Ok(MutexGuard::map(timers, |timers| timers.due.entry(at).or_default()))
 }
 
-fn serve_timers() {
+fn run_timers() {
     let mut timers = TIMERS.lock();
     while let Some(first) = timers.due.first_entry() {
         match first.key().saturating_sub(clock::now()) {
             0 => {
                 let due = first.remove();
                 // Run the callbacks without the lock, because they may set new timers.
-                MutexGuard::unlocked(&mut timers, || due.into_iter().for_each(|send| send()));
+                MutexGuard::unlocked(&mut timers, || {
+                    for callback in due {
+                        callback();
+                    }
+                });
                 if timers.due.is_empty() {
                     CHANGED.wait_for(&mut timers, LINGER);
                 }

@@ -12,7 +12,7 @@
 //! The first two share the event loop in `proactor`, and `choice` selects a node's driver. The simulator has its
 //! own driver in `tests/sim`. All three real drivers share these modules:
 //!
-//! - `core_host` runs the worker and handles its mailbox, with `backlog`, `pacer` and `rounds` to batch writes.
+//! - `core_host` runs the worker and handles its mailbox, with `backlog`, `pacer` and `batch_windows` to batch writes.
 //! - `requests` tracks the callers that are waiting for a response.
 //! - `links` holds the peer connections, with `send_queue` for outgoing and `assembler` for incoming frames.
 //! - `background` runs blocking file calls on other threads. `floe-directory` carries them out.
@@ -24,6 +24,7 @@
 mod assembler;
 mod background;
 mod backlog;
+mod batch_windows;
 mod choice;
 mod core_host;
 mod direct;
@@ -37,7 +38,6 @@ mod proactor;
 pub mod probe;
 mod requests;
 pub mod ring;
-mod rounds;
 mod send_queue;
 
 use self::background::Background;

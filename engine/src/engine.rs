@@ -22,7 +22,7 @@ mod row_scrub;
 
 pub use self::builder::EngineBuilder;
 pub use self::opening::Opening;
-use self::parts::Parts;
+use self::parts::NodeParts;
 use self::registry_watcher::RegistryWatcher;
 use self::row_scrub::RowScrub;
 use crate::client::remote::Connector;
@@ -87,12 +87,12 @@ pub struct Engine {
     background: Mutex<Option<BackgroundGuard>>,
     /// Held for the whole shutdown, so that concurrent callers of `stop` all wait for it. Nothing else takes this
     /// lock.
-    running: Mutex<Running>,
+    running: Mutex<NodeResources>,
 }
 
 /// The threads and resources that are released when the node stops.
 #[derive(Default)]
-struct Running {
+struct NodeResources {
     /// Each core that was started, with its mailbox.
     threads: Vec<(Arc<Mailbox>, JoinHandle<()>)>,
     acceptor: Option<Acceptor>,
@@ -183,7 +183,7 @@ impl Engine {
         machines: Option<MachineFactory>,
         opening: &Opening,
     ) -> Result<Self, OpenError> {
-        let begun = clock::now();
+        let started_at = clock::now();
         fit::resolve_cores(&mut settings);
         fit::resolve_budgets(&mut settings);
         settings.validate()?;
@@ -197,7 +197,7 @@ impl Engine {
         let listener = listen(config, keyring.as_deref())?;
         let (machines, background) = match machines {
             Some(machines) => (machines, None),
-            None => own_machines(&settings, &dir)?,
+            None => built_in_machines(&settings, &dir)?,
         };
 
         let stores = PeerStores::open_in(&dir).map_err(Failure::from)?;
@@ -207,38 +207,34 @@ impl Engine {
         if !is_built_in(empty.kind_name()) {
             check_files(&dir, empty.has_files()).map_err(|error| Failure::Boot(error.to_string()))?;
         }
-        let entry = entry::enter(&mut settings, opening, &dir, listener.as_ref(), &*empty, keyring)?;
+        let entry =
+            entry::resolve_identity(&mut settings, opening, &dir, listener.as_ref(), &*empty, keyring)?;
         drop(empty);
         fit::report(&settings, entry.cluster_state.members().len().saturating_sub(1));
 
         let config = &settings.config;
         log_starting(config, driver);
-        let parts = Parts::new(&settings, &dir, machines, stores, entry);
+        let parts = NodeParts::new(&settings, &dir, machines, stores, entry);
         let tuner = Arc::new(Tuner::new(
             &settings,
             parts.mailboxes.clone(),
             background.as_ref().map(BackgroundGuard::stores),
         ));
-        let mut needs: Box<dyn Fn() -> Needs + Send> = Box::new(Needs::default);
-        if let Some(background) = &background
-            && let Some(stores) = background.stores().upgrade()
-        {
-            upgrade_store_formats(&stores, parts.entry.cluster_state.clone());
-            needs = Box::new(background.needs());
-        }
+        let needs = prepare_stores(background.as_ref(), &parts);
         let space_monitor = space::SpaceMonitor::start(&dir, &parts.disk, directory.spare(), needs)
             .map_err(OpenError::Spawn)?;
 
         opening.begin_step("reading its WAL and restoring its replicas");
-        let recovery_begun = clock::now();
+        let recovery_started_at = clock::now();
         let (events, arrived) = channel();
         let mut threads = Vec::new();
         let spawned = spawn_cores(driver, config, &parts, events, &mut threads);
-        let shared = parts.access(config, driver);
+        let shared = parts.node_handle(config, driver);
 
         let local = Arc::new(LocalNode { tuner, keyring: parts.entry.keyring.clone() });
         let space_monitor = Some(space_monitor);
-        let running = Running { threads, space_monitor, directory: Some(directory), ..Running::default() };
+        let running =
+            NodeResources { threads, space_monitor, directory: Some(directory), ..NodeResources::default() };
         // Build the engine before waiting for the cores, so that its `Drop` stops them if a later step fails.
         let mut engine = Self {
             dir,
@@ -257,12 +253,12 @@ impl Engine {
         // From here on, an error drops the engine, which stops the cores before it unlocks the directory.
         spawned.map_err(OpenError::Spawn)?;
         engine.report = engine.await_start(&arrived)?;
-        let recovery_ms = ms_since(recovery_begun);
+        let recovery_ms = ms_since(recovery_started_at);
         let directory = engine.running.get_mut().directory.as_ref().expect("the node has not been stopped");
         directory.finish_start(engine.background.get_mut().as_ref(), &engine.metrics)?;
         parts.start_transactions(&engine.shared, &engine.report);
         engine.connect(config, listener, parts).map_err(OpenError::Spawn)?;
-        engine.log_started(recovery_ms, ms_since(begun));
+        engine.log_started(recovery_ms, ms_since(started_at));
         Ok(engine)
     }
 
@@ -305,8 +301,13 @@ impl Engine {
     }
 
     /// Connects to the node's peers and starts accepting connections. The node's identity must already be durable.
-    fn connect(&mut self, config: &Config, listener: Option<TcpListener>, parts: Parts) -> io::Result<()> {
-        let Parts { identity, mailboxes, metrics: cores, stores, .. } = parts;
+    fn connect(
+        &mut self,
+        config: &Config,
+        listener: Option<TcpListener>,
+        parts: NodeParts,
+    ) -> io::Result<()> {
+        let NodeParts { identity, mailboxes, metrics: cores, stores, .. } = parts;
         let tuner = self.local.tuner.clone();
         let keyring = self.keyring();
         let own = HelloIdentity {
@@ -316,7 +317,7 @@ impl Engine {
             boot_epoch: self.report.boot_epoch,
             cores: config.cores,
         };
-        identity.set(own.clone()).expect("set here only");
+        identity.set(own.clone()).expect("a node connects only once");
         for mailbox in &mailboxes {
             mailbox.control(Control::Connect);
         }
@@ -555,7 +556,7 @@ impl Engine {
             return;
         }
         let node = self.node().0;
-        let begun = clock::now();
+        let started_at = clock::now();
         tracing::info!(node, "node stopping");
         running.peer_prober = None;
         running.row_scrub = None;
@@ -575,14 +576,16 @@ impl Engine {
         }
         drop(self.shared.cells.checks.take_unused(u64::MAX));
         self.checkpoints.close();
-        background.into_iter().for_each(BackgroundGuard::close);
+        if let Some(background) = background {
+            background.close();
+        }
 
         // The registry watcher writes to the directory, so it must exit before the lock is released.
         running.registry_watcher = None;
         running.directory = None;
         self.dir.close_root();
         log_throttle::flush();
-        tracing::info!(node, duration_ms = ms_since(begun), "node stopped");
+        tracing::info!(node, duration_ms = ms_since(started_at), "node stopped");
     }
 
     fn is_forked_copy(&self) -> bool {
@@ -644,7 +647,7 @@ impl Drop for Engine {
 fn spawn_cores(
     driver: DriverKind,
     config: &Config,
-    parts: &Parts,
+    parts: &NodeParts,
     events: Sender<(u16, Event)>,
     threads: &mut Vec<(Arc<Mailbox>, JoinHandle<()>)>,
 ) -> io::Result<()> {
@@ -655,6 +658,18 @@ fn spawn_cores(
         threads.push((setup.mailbox.clone(), spawn(driver, setup)?));
     }
     Ok(())
+}
+
+/// Lets the durable stores use newer file formats once the cluster version allows them. Returns the function that
+/// reports how much disk space they need.
+fn prepare_stores(background: Option<&BackgroundGuard>, parts: &NodeParts) -> Box<dyn Fn() -> Needs + Send> {
+    if let Some(background) = background
+        && let Some(stores) = background.stores().upgrade()
+    {
+        upgrade_store_formats(&stores, parts.entry.cluster_state.clone());
+        return Box::new(background.needs());
+    }
+    Box::new(Needs::default)
 }
 
 fn lock(dir: &DataPath) -> Result<OpenDirectory, OpenError> {
@@ -671,13 +686,13 @@ fn log_starting(config: &Config, driver: DriverKind) {
     );
 }
 
-fn ms_since(begun: Nanos) -> u64 {
-    (clock::now() - begun) / 1_000_000
+fn ms_since(started_at: Nanos) -> u64 {
+    (clock::now() - started_at) / 1_000_000
 }
 
 /// Returns the factory for the configured built-in store. For the durable store it also returns the `BackgroundGuard`,
 /// which owns the store's background threads.
-fn own_machines(
+fn built_in_machines(
     settings: &Settings,
     dir: &DataPath,
 ) -> Result<(MachineFactory, Option<BackgroundGuard>), OpenError> {

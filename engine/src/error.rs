@@ -31,7 +31,7 @@ pub enum OpenError {
         holder: String,
     },
     /// The listen address cannot be bound.
-    #[error("can't listen on {address}: {source}; {}", what_to_do(source))]
+    #[error("can't listen on {address}: {source}; {}", listen_advice(source))]
     Listen {
         /// The address.
         address: String,
@@ -137,10 +137,11 @@ impl DeleteRangeError {
     }
 }
 
-fn what_to_do(source: &std::io::Error) -> &'static str {
+fn listen_advice(source: &std::io::Error) -> &'static str {
     match source.kind() {
         ErrorKind::AddrInUse => {
-            "stop the process that serves there, or give this node another address in `members` (`floe local`: another --port)"
+            "stop the process that serves there, or give this node another address in `members` \
+             (`floe local`: another --port)"
         }
         _ => "check this node's address in `members`",
     }

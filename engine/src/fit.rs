@@ -7,7 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this inspects the machine, and opens no data")]
 
-use crate::config::budgets::Machine;
+use crate::config::budgets::MachineResources;
 use crate::config::{CORES_MAX, Config, Settings, Store};
 use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
 use floe_os::sys;
@@ -23,25 +23,26 @@ const MEMORY_IF_UNKNOWN: u64 = 2 << 30;
 pub(crate) fn resolve_cores(settings: &mut Settings) {
     if settings.has_auto_cores() {
         // The standard library respects the CPU affinity mask and the cgroup's quota, which it rounds down.
-        let processors = thread::available_parallelism().map_or(1, usize::from);
-        settings.set_cores(cores_for(&settings.config, processors));
+        let cpus = thread::available_parallelism().map_or(1, usize::from);
+        settings.set_cores(cores_for(&settings.config, cpus));
     }
 }
 
 /// Resolves the budgets that are "auto". Call it after `resolve_cores`, because they depend on the core count.
 pub(crate) fn resolve_budgets(settings: &mut Settings) {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total =
-        meminfo.strip_prefix("MemTotal:").and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
+    let total = meminfo
+        .strip_prefix("MemTotal:")
+        .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
     // The directory may not exist yet, so use its nearest existing ancestor.
     let disk =
         settings.config.dir.ancestors().chain([Path::new(".")]).find_map(|dir| sys::disk_bytes(dir).ok());
-    settings.fit_budgets(Machine {
+    settings.fit_budgets(MachineResources {
         memory_bytes: total
             .map_or(MEMORY_IF_UNKNOWN, |kib| kib << 10)
             .min(own_memory_limit().unwrap_or(u64::MAX)),
         disk_bytes: disk.map_or(0, |(_, total)| total),
-        processors: thread::available_parallelism().map_or(1, usize::from),
+        cpus: thread::available_parallelism().map_or(1, usize::from),
         open_files: sys::open_files_max(),
     });
 }
@@ -51,9 +52,9 @@ fn own_memory_limit() -> Option<u64> {
 }
 
 /// Chooses one core per CPU, but no more than `log_memory_bytes` has room for.
-fn cores_for(config: &Config, processors: usize) -> u16 {
-    let with_room = config.log_memory_bytes / 2 / config.flush_bytes_min();
-    processors.min(with_room).clamp(1, CORES_MAX as usize) as u16
+fn cores_for(config: &Config, cpus: usize) -> u16 {
+    let cores_within_budget = config.log_memory_bytes / 2 / config.flush_bytes_min();
+    cpus.min(cores_within_budget).clamp(1, CORES_MAX as usize) as u16
 }
 
 /// Returns the CPU to pin each core to, or `None` for each if `pin_cores` is off. Cores are assigned round-robin to
@@ -103,18 +104,18 @@ pub(crate) fn report(settings: &Settings, peers: usize) {
 /// store.
 fn memory_bounds(settings: &Settings, peers: usize) -> u64 {
     let config = &settings.config;
-    let of_store = match &config.store {
+    let store_bytes = match &config.store {
         Store::Lsm(lsm) => lsm.write_buffer_bytes.saturating_add(lsm.cache_bytes),
         Store::Memory => 0,
     };
-    let of_core = [
+    let core_budgets = [
         settings.core_tuning().sessions.core_bytes_max,
         BACKLOG_BYTES_MAX,
         config.wal.queued_bytes_max,
         config.send_queue_bytes_max.saturating_mul(peers),
     ];
-    let of_cores = of_core.map(|bytes| (bytes as u64).saturating_mul(config.cores.into()));
-    of_cores.into_iter().chain([config.log_memory_bytes as u64, of_store]).fold(0, u64::saturating_add)
+    let node_budgets = core_budgets.map(|bytes| (bytes as u64).saturating_mul(config.cores.into()));
+    node_budgets.into_iter().chain([config.log_memory_bytes as u64, store_bytes]).fold(0, u64::saturating_add)
 }
 
 /// Returns the lowest memory limit, in bytes, of the process's cgroup (v1 or v2) and its ancestors. `groups` is the
@@ -144,20 +145,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_takes_no_more_cores_than_the_other_settings_allow() {
+    fn auto_cores_are_limited_by_the_log_memory_budget() {
         let mut config = Config::embedded("data");
-        assert_eq!([1, 6, 192].map(|processors| cores_for(&config, processors)), [1, 6, 64]);
+        assert_eq!([1, 6, 192].map(|cpus| cores_for(&config, cpus)), [1, 6, 64]);
         config.cores = 64;
         config.validate().unwrap();
         config.flush_log_bytes = 1;
         assert_eq!(cores_for(&config, 5000), 1024);
         config.flush_log_bytes = 0;
         config.log_memory_bytes = 0;
-        assert_eq!(cores_for(&config, 8), 1, "the check of the settings names what is wrong");
+        assert_eq!(cores_for(&config, 8), 1, "one core is chosen, and validation reports the budget");
     }
 
     #[test]
-    fn the_lowest_limit_on_the_way_up_counts_in_both_versions_of_cgroups() {
+    fn memory_limit_is_the_lowest_among_cgroup_ancestors_in_v1_and_v2() {
         let mounted = tempfile::tempdir().unwrap();
         for (file, text) in [
             ("pods/memory.max", "700\n"),
@@ -187,10 +188,10 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_of_the_bounds_grows_with_cores_and_peers_and_never_overflows() {
+    fn memory_bound_counts_cores_and_peers_and_saturates() {
         let mut settings = Settings::from(Config { cores: 4, ..Config::embedded("data") });
-        let of_core = ((4 * 64) << 20) + BACKLOG_BYTES_MAX as u64;
-        assert_eq!(memory_bounds(&settings, 2), ((512 + 256 + 64) << 20) + 4 * of_core);
+        let core_budgets = ((4 * 64) << 20) + BACKLOG_BYTES_MAX as u64;
+        assert_eq!(memory_bounds(&settings, 2), ((512 + 256 + 64) << 20) + 4 * core_budgets);
         settings.config.send_queue_bytes_max = usize::MAX;
         assert_eq!(memory_bounds(&settings, 2), u64::MAX);
     }

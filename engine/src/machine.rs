@@ -50,7 +50,7 @@ mod files_root;
 
 pub(crate) use files_guard::check_files;
 
-use adapter::{Adapter, Kind, SplitMethods};
+use adapter::{Adapter, MachineKind, SplitMethods};
 use bytes::Bytes;
 use files::FileStore;
 use floe_shard::{KeyRange, Rows, ShardId, StateMachine};
@@ -205,13 +205,13 @@ pub trait Files: Machine {
 /// Describes how a node creates its [`Machine`]s and which optional capabilities they have. All nodes of a cluster
 /// must use the same description.
 #[must_use]
-pub struct Machines<M>(Kind<M>);
+pub struct Machines<M>(MachineKind<M>);
 
 impl<M: Machine> Machines<M> {
     /// `make` returns an empty machine for a shard. It is called often, including on the cores' threads, so it must
     /// be fast.
     pub fn new(make: impl Fn(ShardId) -> M + Send + Sync + 'static) -> Self {
-        Self(Kind { make: Arc::new(make), split: None, merge: None, files: None })
+        Self(MachineKind { make: Arc::new(make), split: None, merge: None, files: None })
     }
 
     /// Lets shards split.
@@ -219,7 +219,7 @@ impl<M: Machine> Machines<M> {
     where
         M: Split,
     {
-        Self(Kind { split: Some(SplitMethods::new()), ..self.0 })
+        Self(MachineKind { split: Some(SplitMethods::new()), ..self.0 })
     }
 
     /// Lets shards split and merge.
@@ -227,7 +227,7 @@ impl<M: Machine> Machines<M> {
     where
         M: Merge,
     {
-        Self(Kind { merge: Some(M::merge), ..self.with_splits().0 })
+        Self(MachineKind { merge: Some(M::merge), ..self.with_splits().0 })
     }
 
     /// Stores the machines' files under `dir`, which must not be used for anything else. Once a node has data, it
@@ -239,7 +239,7 @@ impl<M: Machine> Machines<M> {
     where
         M: Files,
     {
-        Self(Kind { files: Some(FileStore::new(dir.into())), ..self.0 })
+        Self(MachineKind { files: Some(FileStore::new(dir.into())), ..self.0 })
     }
 
     /// Returns the factory function to pass to the builder's `state_machine` method. For

@@ -20,7 +20,7 @@ pub(crate) mod writes;
 
 pub use floe_core::routing::slot::{Slot, Wait};
 
-use crate::mailbox::completions::{Completion, PLACES, Places};
+use crate::mailbox::completions::{Completion, CompletionAllocator, PLACES};
 use crate::mailbox::load_shedder::LoadShedder;
 use crate::mailbox::writes::Writes;
 use crate::session::client_poller::PollerLoan;
@@ -41,7 +41,7 @@ use std::task::Waker;
 
 /// With at least this many requests per turn, a new batch of writes is expected to fill, and is allocated at full
 /// size.
-const BUSY_FROM: usize = 8;
+const BUSY_REQUESTS_MIN: usize = 8;
 
 /// Receives the responses to requests. `place` is the index that identifies a request within its recipient.
 pub trait Recipient: Send + Sync {
@@ -163,7 +163,7 @@ pub enum Control {
 #[derive(Default)]
 struct Queue {
     postings: VecDeque<Posting>,
-    places: Places,
+    places: CompletionAllocator,
     /// The number of requests that the core took last time.
     taken: usize,
 }
@@ -217,7 +217,11 @@ impl Mailbox {
         if post.request.class() != OpClass::Shard {
             // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
             let has_room = self.control.len() < self.capacity || post.request.frees();
-            return has_room.then(|| self.control(Control::Post(post))).ok_or_else(|| self.overflow(1));
+            if !has_room {
+                return Err(self.overflow(1));
+            }
+            self.control(Control::Post(post));
+            return Ok(());
         }
 
         let posting = Posting::One(post);
@@ -250,17 +254,22 @@ impl Mailbox {
             Some(Posting::Writes(writes))
                 if std::ptr::addr_eq(&*writes.recipient, &**block) && !writes.is_full() =>
             {
+                debug_assert_eq!(
+                    writes.first as usize + writes.count(),
+                    place as usize,
+                    "a batch's places have a gap"
+                );
                 writes.push_with(shard, deadline, append);
             }
             _ => {
                 let mut writes = Writes::new(block.clone(), place, Nanos::MAX);
-                let is_busy = queue.taken.max(self.len()) >= BUSY_FROM;
+                let is_busy = queue.taken.max(self.len()) >= BUSY_REQUESTS_MIN;
                 writes.reserve(if is_busy { PLACES - place as usize } else { 1 }, bytes);
                 writes.push_with(shard, deadline, append);
                 queue.postings.push_back(Posting::Writes(writes));
             }
         }
-        self.count_in(guard, 1, true);
+        self.publish_added(guard, 1, true);
         Ok(completion)
     }
 
@@ -270,7 +279,12 @@ impl Mailbox {
         if fitting < writes.count() {
             self.overflow(writes.count() - fitting);
         }
-        let admitted = (0..fitting).filter(|_| self.admit_write_if(true).is_ok()).count();
+        let mut admitted = 0;
+        for _ in 0..fitting {
+            if self.admit_write_if(true).is_ok() {
+                admitted += 1;
+            }
+        }
         if let Some(posting) = Posting::Writes(writes).keep(admitted, &Refusal::Busy(BusyReason::Requests))
             && let Err((refusal, posting)) = self.push(posting)
         {
@@ -290,7 +304,7 @@ impl Mailbox {
         match self.lock_for(count) {
             Ok(mut queue) => {
                 queue.postings.push_back(posting);
-                self.count_in(queue, count, is_write);
+                self.publish_added(queue, count, is_write);
                 Ok(())
             }
             Err(refusal) => Err((refusal, posting)),
@@ -325,8 +339,14 @@ impl Mailbox {
 
     /// Accounts for newly added requests, unlocks the queue, and wakes the core if they are the first ones that are
     /// due.
-    fn count_in(&self, queue: MutexGuard<'_, Queue>, count: usize, is_write: bool) {
+    fn publish_added(&self, queue: MutexGuard<'_, Queue>, count: usize, is_write: bool) {
         let before = self.len();
+        debug_assert!(!self.is_closed(), "a request was added to a closed mailbox");
+        debug_assert!(
+            before + count <= self.capacity,
+            "{before} + {count} requests exceed {}",
+            self.capacity
+        );
         self.len.store(before + count, Ordering::Relaxed);
         // A stale threshold may delay a wake-up, but only while writes are held back, and that has a deadline.
         let reaches_threshold =

@@ -123,7 +123,10 @@ impl NodeHandle {
         let core = usize::from(request.shard().core(self.cores));
         let mailbox = &self.mailboxes[core];
 
-        let service = || self.transactions.get().filter(|_| !mailbox.is_closed()).ok_or(Refusal::Stopped);
+        let service = || match self.transactions.get() {
+            Some(service) if !mailbox.is_closed() => Ok(service),
+            _ => Err(Refusal::Stopped),
+        };
         if request.class() == OpClass::Coordination {
             let service = service()?;
             if service.passes(&request) {
@@ -164,7 +167,11 @@ impl NodeHandle {
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
                 return Err(Refusal::BadCommand { reason });
             }
-            if self.cluster_state.record_of(node).is_some_and(|it| it.standing == MemberState::Draining) {
+            if self
+                .cluster_state
+                .record_of(node)
+                .is_some_and(|record| record.standing == MemberState::Draining)
+            {
                 return Err(Refusal::BadChange { reason: format!("{node} is draining") });
             }
         }

@@ -45,7 +45,7 @@ pub enum OfflineError {
         source: io::Error,
     },
     /// The boot record, which identifies the directory's node, is invalid.
-    #[error("{}: {reason}; without it the log can't be read", path.display())]
+    #[error("{}: {reason}; without it the WAL can't be read", path.display())]
     BootRecord {
         /// The file.
         path: PathBuf,
@@ -87,9 +87,12 @@ pub fn survey_directory(dir: &Path) -> Result<DirectorySurvey, OfflineError> {
 }
 
 fn open(dir: &Path) -> Result<DataPath, OfflineError> {
-    DataPath::open_root(dir).map_err(|source| match is_missing(&source) {
-        true => OfflineError::NoNode { dir: dir.to_owned() },
-        false => OfflineError::Io { path: dir.to_owned(), source },
+    DataPath::open_root(dir).map_err(|source| {
+        if is_missing(&source) {
+            OfflineError::NoNode { dir: dir.to_owned() }
+        } else {
+            OfflineError::Io { path: dir.to_owned(), source }
+        }
     })
 }
 
@@ -97,9 +100,12 @@ fn open(dir: &Path) -> Result<DataPath, OfflineError> {
 fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, OfflineError> {
     let file = dir.join("node.floe");
     let path = file.to_path_buf();
-    let bytes = file.read().map_err(|source| match is_missing(&source) {
-        true => OfflineError::NoNode { dir: dir.to_path_buf() },
-        false => OfflineError::Io { path: path.clone(), source },
+    let bytes = file.read().map_err(|source| {
+        if is_missing(&source) {
+            OfflineError::NoNode { dir: dir.to_path_buf() }
+        } else {
+            OfflineError::Io { path: path.clone(), source }
+        }
     })?;
     let record = BootRecord::decode(&bytes)
         .map_err(|error| OfflineError::BootRecord { path, reason: error.to_string() })?;
@@ -110,11 +116,14 @@ fn survey_locked(dir: &DataPath, patches: &[Patch]) -> Result<DirectorySurvey, O
         let frames = found.segments.iter().map(|segment| segment.frames).sum();
         if found.end.is_some_and(|end| record.has_lost(stream, frames, end.segment > 0)) {
             let what = "the stream is missing or has lost its log: is the right disk mounted?".to_owned();
-            let offset = 0;
-            let seq = 0;
-            let shards = Vec::new();
-            let is_loss = true;
-            found.findings.push(Finding { file: wal_dir, offset, seq, shards, what, is_loss });
+            found.findings.push(Finding {
+                file: wal_dir,
+                offset: 0,
+                seq: 0,
+                shards: Vec::new(),
+                what,
+                is_loss: true,
+            });
         }
     }
     Ok(DirectorySurvey { record, streams })
@@ -159,6 +168,6 @@ fn read_only(root: &DataPath, patches: &[Patch], call: &DiskCall) -> DiskResult 
                 |bytes| patches.iter().fold(bytes, |bytes, patch| patch.overlay(path, *offset, bytes));
             bytes.map(patched).map(DiskDone::Read).map_err(|error| fail(path, &error))
         }
-        other => panic!("{other:?} doesn't only read"),
+        other => panic!("a survey only lists and reads, but got {other:?}"),
     }
 }

@@ -13,9 +13,9 @@ use floe_os::sys;
 use std::io;
 
 /// The descriptors a node needs in addition to those of its store, cores and clients.
-const OF_NODE: u64 = 64;
+const DESCRIPTORS_PER_NODE: u64 = 64;
 /// The descriptors each core needs for WAL segments, its io_uring, and files used by background threads.
-const OF_CORE: u64 = 32;
+const DESCRIPTORS_PER_CORE: u64 = 32;
 /// The descriptor limit never reduces `clients_max` below this. Few nodes reach their worst-case descriptor use,
 /// and running out only causes delays.
 const CLIENTS_MIN: usize = 128;
@@ -63,7 +63,7 @@ fn needed(config: &Config) -> u64 {
     };
     let cores = u64::from(config.cores);
     let peers = config.members.len().saturating_sub(1) as u64;
-    OF_NODE + tables + cores * (OF_CORE + cores * peers)
+    DESCRIPTORS_PER_NODE + tables + cores * (DESCRIPTORS_PER_CORE + cores * peers)
 }
 
 #[cfg(test)]
@@ -71,14 +71,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_enough_for_files() {
+    fn client_limit_leaves_enough_descriptors_for_files() {
         let mut config = Config::embedded("d");
         assert_eq!(clients_within(1024, &config), 128, "the defaults fit the usual limit");
         config.clients_max = 4096;
         assert_eq!(clients_within(1024, &config), 1024 - 64 - 256 - 32);
         assert_eq!(clients_within(1 << 20, &config), 4096);
         config.cores = 32;
-        assert_eq!(clients_within(1024, &config), 128, "as many as ever");
+        assert_eq!(clients_within(1024, &config), 128, "the limit never falls below CLIENTS_MIN");
         config.clients_max = 0;
         assert_eq!(clients_within(10, &config), 0);
     }

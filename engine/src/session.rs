@@ -61,9 +61,9 @@ pub(crate) enum SessionError {
     ReplicaMessage,
     #[error("a client sent a heartbeat, as only nodes do")]
     Heartbeat,
-    #[error("a client sent an answer")]
+    #[error("a client sent a response")]
     Answer,
-    #[error("a client sent a reply")]
+    #[error("a client sent a transaction reply")]
     TransactionReply,
     #[error("a client sent more than {QUESTIONS_MAX} control requests at once")]
     TooManyQuestions,
@@ -98,13 +98,13 @@ struct State {
     /// Bytes of rows and of control messages in `waiting`.
     waiting_bytes: usize,
     /// Bytes of rows in `writer`.
-    leaving_bytes: usize,
+    sending_bytes: usize,
     /// `None` while a thread is sending. That thread checks for more responses before it puts the writer back.
     writer: Option<FrameWriter>,
     /// The socket events that the client poller is waiting for.
     interest: Interest,
     /// Whether the client poller has been notified that there is something to send.
-    is_called: bool,
+    is_poller_notified: bool,
     requests: usize,
     request_bytes: usize,
     questions: usize,
@@ -144,7 +144,7 @@ impl Ticket {
 
 impl State {
     fn held_bytes(&self) -> usize {
-        self.waiting_bytes + self.leaving_bytes
+        self.waiting_bytes + self.sending_bytes
     }
 
     /// Whether a response with `bytes` of rows may be queued. One response always fits, however large it is.
@@ -179,12 +179,12 @@ impl State {
         if !has_room {
             answer = Reply::Refused(Refusal::Busy(BusyReason::Transport));
         }
-        self.count_out(ticket);
+        self.release_capacity(ticket);
         self.push(ticket.id, ticket.class, answer);
         has_room
     }
 
-    fn count_in(&mut self, Ticket { bytes, parks, .. }: Ticket) -> Result<(), BusyReason> {
+    fn reserve_capacity(&mut self, Ticket { bytes, parks, .. }: Ticket) -> Result<(), BusyReason> {
         if parks {
             return Ok(());
         }
@@ -199,7 +199,7 @@ impl State {
         Ok(())
     }
 
-    fn count_out(&mut self, ticket: Ticket) {
+    fn release_capacity(&mut self, ticket: Ticket) {
         if !ticket.parks {
             self.requests -= 1;
             self.request_bytes -= ticket.bytes;
@@ -230,7 +230,7 @@ impl Session {
 
     /// Admits a request, or returns the reason for rejecting it.
     pub(crate) fn begin(&self, id: u64, request: &Op) -> Result<Ticket, Refusal> {
-        self.count_in(Ticket {
+        self.reserve_capacity(Ticket {
             id,
             bytes: request.size(),
             only_reads: request.is_read() || matches!(request, Op::Leader(..)),
@@ -242,7 +242,7 @@ impl Session {
 
     /// Admits a control request, or returns the reason for rejecting it.
     pub(crate) fn begin_control(&self, id: u64, bytes: usize) -> Result<Ticket, Refusal> {
-        self.count_in(Ticket {
+        self.reserve_capacity(Ticket {
             id,
             bytes,
             only_reads: false,
@@ -252,8 +252,8 @@ impl Session {
         })
     }
 
-    fn count_in(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
-        self.state.lock().count_in(ticket).map(|()| ticket).map_err(Refusal::Busy)
+    fn reserve_capacity(&self, ticket: Ticket) -> Result<Ticket, Refusal> {
+        self.state.lock().reserve_capacity(ticket).map(|()| ticket).map_err(Refusal::Busy)
     }
 
     /// Admits several requests under one lock. Those over the limit are removed from `requests` and their
@@ -265,16 +265,15 @@ impl Session {
         let mut state = self.state.lock();
         requests.retain(|request| {
             let ticket = ticket_of(request);
-            let counted = state.count_in(ticket);
-            counted
-                .map_err(|reason| state.push(ticket.id, ticket.class, Reply::Refused(Refusal::Busy(reason))))
-                .is_ok()
+            let Err(reason) = state.reserve_capacity(ticket) else { return true };
+            state.push(ticket.id, ticket.class, Reply::Refused(Refusal::Busy(reason)));
+            false
         });
     }
 
     /// Responds to a request that arrived in a control frame. The client poller sends the response.
     pub(crate) fn finish_control(&self, ticket: Ticket, reply: Result<ControlReply, ControlError>) {
-        self.state.lock().count_out(ticket);
+        self.state.lock().release_capacity(ticket);
         self.send_control(&ControlMessage::Reply(ticket.id, reply));
     }
 
@@ -308,7 +307,7 @@ impl Session {
         let mut state = self.state.lock();
         let has_room = state.finish(ticket, answer);
         if state.requests > 0 {
-            self.call_poller(state);
+            self.notify_poller(state);
         } else {
             drop(state);
             self.send();
@@ -323,10 +322,11 @@ impl Session {
         let mut state = self.state.lock();
         state.waiting.plain.reserve(hits.all.len(), bytes_of(hits.row(first)));
         for (ticket, hit) in &hits.all {
+            debug_assert!(ticket.only_reads, "request {} is among the gets, but is not a read", ticket.id);
             let found = hits.row(hit);
             let bytes = bytes_of(found);
             if bytes < COPY_BYTES_MAX && state.has_room_for(bytes) {
-                state.count_out(*ticket);
+                state.release_capacity(*ticket);
                 state.waiting_bytes += bytes;
                 state.waiting.plain.value(ticket.id, found);
             } else {
@@ -347,14 +347,14 @@ impl Session {
     fn queue(&self, add: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         add(&mut state);
-        self.call_poller(state);
+        self.notify_poller(state);
     }
 
-    fn call_poller(&self, mut state: MutexGuard<'_, State>) {
-        let was_called = std::mem::replace(&mut state.is_called, true);
+    fn notify_poller(&self, mut state: MutexGuard<'_, State>) {
+        let was_notified = std::mem::replace(&mut state.is_poller_notified, true);
         drop(state);
-        if !was_called {
-            self.poller_handle.call(self.number);
+        if !was_notified {
+            self.poller_handle.notify(self.number);
         }
     }
 
@@ -362,10 +362,10 @@ impl Session {
     pub(crate) fn begin_question(&self) -> Result<(), SessionError> {
         let mut state = self.state.lock();
         state.questions += 1;
-        match state.questions > QUESTIONS_MAX {
-            true => Err(SessionError::TooManyQuestions),
-            false => Ok(()),
+        if state.questions > QUESTIONS_MAX {
+            return Err(SessionError::TooManyQuestions);
         }
+        Ok(())
     }
 
     /// Sends the encoded reply to such a request. `None` means that the reply was too long for a frame.
@@ -373,6 +373,11 @@ impl Session {
         let mut state = self.state.lock();
         state.waiting.encoded.push(frame);
         state.questions_replied += 1;
+        debug_assert!(
+            state.questions_replied <= state.questions,
+            "session {} replies without a question",
+            self.number
+        );
         drop(state);
         self.send();
     }
@@ -381,7 +386,7 @@ impl Session {
     /// becomes writable again.
     pub(crate) fn send(&self) {
         let mut state = self.state.lock();
-        state.is_called = false;
+        state.is_poller_notified = false;
         // If another thread has the writer, it will also send what was just queued.
         let Some(mut writer) = state.writer.take() else { return };
 
@@ -389,7 +394,7 @@ impl Session {
             let mut outgoing = Outgoing::default();
             if writer.is_empty() {
                 outgoing = std::mem::replace(&mut state.waiting, Outgoing::new(self.protocol));
-                state.leaving_bytes = std::mem::take(&mut state.waiting_bytes);
+                state.sending_bytes = std::mem::take(&mut state.waiting_bytes);
                 state.questions -= std::mem::take(&mut state.questions_replied);
                 if outgoing.is_empty() {
                     break;
@@ -407,10 +412,13 @@ impl Session {
 
         // Stop reading while the client is over its limits, and wait for writability only if data is left.
         let interest = Interest { read: state.takes_more(), write: !writer.is_empty() };
+        debug_assert!(state.writer.is_none(), "two threads are sending on session {}", self.number);
         state.writer = Some(writer);
-        let is_watched = std::mem::replace(&mut state.interest, interest) == interest
+        let previous_interest = std::mem::replace(&mut state.interest, interest);
+        let is_watched = previous_interest == interest
             || self.poller_handle.sockets.change(self.socket.as_fd(), self.number, interest).is_ok();
-        if !is_watched || state.is_closed && !interest.write {
+        let is_finished = state.is_closed && !interest.write;
+        if !is_watched || is_finished {
             // The shutdown makes the client poller see the connection as closed and remove the session.
             sys::shutdown(self.socket.as_fd());
         }

@@ -70,7 +70,7 @@ const STACK_BYTES: usize = 512 << 10;
 
 /// Converts a channel into a connection for a core. `hello` is the peer's hello.
 fn peer_socket(hello: &Hello, channel: Channel) -> io::Result<PeerSocket> {
-    let (socket, cipher) = channel.hand_over()?;
+    let (socket, cipher) = channel.into_parts()?;
     let peer = CoreAddr { node: hello.node, core: hello.core };
     Ok(PeerSocket { socket: socket.into(), cipher, peer, cores: hello.cores, version: hello.protocol_max })
 }

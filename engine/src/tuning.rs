@@ -47,7 +47,7 @@ impl Tuner {
     ) -> Self {
         let tuner =
             Self { at_start: settings.clone(), current: Mutex::new(settings.clone()), mailboxes, stores };
-        tuner.hand_on(settings);
+        tuner.distribute(settings);
         tuner
     }
 
@@ -88,12 +88,12 @@ impl Tuner {
             }
         }
 
-        self.hand_on(&tuned);
+        self.distribute(&tuned);
         *current = tuned;
         Ok(())
     }
 
-    fn hand_on(&self, settings: &Settings) {
+    fn distribute(&self, settings: &Settings) {
         let tuning = Arc::new(settings.core_tuning());
         for mailbox in self.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Tune(tuning.clone()));
@@ -123,10 +123,12 @@ impl Tuner {
         let status = |setting: &Setting| {
             let value = setting.value(&current);
             let default = setting.default_value();
-            let source = match () {
-                () if value != setting.value(&self.at_start) => SettingSource::Tuned,
-                () if value != default => SettingSource::Configuration,
-                () => SettingSource::Default,
+            let source = if value != setting.value(&self.at_start) {
+                SettingSource::Tuned
+            } else if value != default {
+                SettingSource::Configuration
+            } else {
+                SettingSource::Default
             };
             SettingStatus::new([setting.name().into(), value, default, setting.changes()], source)
         };
@@ -139,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_reaches_the_stores() {
+    fn tuned_setting_reaches_the_stores() {
         let dir = tempfile::tempdir().unwrap();
         let (stores, background) = Stores::open(dir.path(), &Default::default()).unwrap();
         let tuner = Tuner::new(&Settings::default(), Vec::new(), Some(background.stores()));

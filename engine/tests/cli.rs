@@ -19,34 +19,34 @@ fn json(output: &Output) -> Value {
 }
 
 /// Corrupts a file by incrementing the byte at `offset`.
-fn spoil(path: &Path, offset: u64) {
-    let file = OpenOptions::new().read(true).write(true).open(path).expect("it is there");
+fn corrupt(path: &Path, offset: u64) {
+    let file = OpenOptions::new().read(true).write(true).open(path).expect("the file exists");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).expect("it is that long");
-    file.write_all_at(&[byte[0].wrapping_add(1)], offset).expect("it can be written");
+    file.read_exact_at(&mut byte, offset).expect("the offset is within the file");
+    file.write_all_at(&[byte[0].wrapping_add(1)], offset).expect("the file is writable");
 }
 
 #[test]
-fn verify_tells_a_sound_log_from_a_damaged_one_and_inspect_shows_it() {
+fn wal_verify_detects_corruption_and_inspect_lists_contents() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let engine = Engine::open(Config::embedded(dir.path())).expect("nothing is wrong");
     for key in 0..20 {
         engine.client().put_blocking(format!("key {key}"), [7; 500]).expect("nothing is wrong");
     }
     let busy = floe_wal("verify", dir.path(), &[]);
-    assert_eq!(busy.status.code(), Some(2), "a running node's log can't be judged");
+    assert_eq!(busy.status.code(), Some(2), "a running node's WAL cannot be verified");
     assert!(String::from_utf8_lossy(&busy.stderr).contains("in use by process"), "{busy:?}");
     engine.shutdown();
 
-    let sound = floe_wal("verify", dir.path(), &["--json"]);
-    assert_eq!(sound.status.code(), Some(0), "{sound:?}");
-    assert_eq!(json(&sound)["sound"], true);
+    let intact = floe_wal("verify", dir.path(), &["--json"]);
+    assert_eq!(intact.status.code(), Some(0), "{intact:?}");
+    assert_eq!(json(&intact)["sound"], true);
     let shown = floe_wal("inspect", dir.path(), &[]);
     let text = String::from_utf8_lossy(&shown.stdout).into_owned();
     assert!(text.contains("shard s1: replica r1") && text.contains("Entries records"), "{text}");
 
-    let segment = json(&sound)["streams"][0]["segments"][0]["file"].as_str().expect("a path").to_owned();
-    spoil(&dir.path().join(&segment), 8192 + 100);
+    let segment = json(&intact)["streams"][0]["segments"][0]["file"].as_str().expect("a path").to_owned();
+    corrupt(&dir.path().join(&segment), 8192 + 100);
     let damaged = floe_wal("verify", dir.path(), &["--json"]);
     assert_eq!(damaged.status.code(), Some(1), "{damaged:?}");
     let finding = &json(&damaged)["streams"][0]["findings"][0];
@@ -55,14 +55,14 @@ fn verify_tells_a_sound_log_from_a_damaged_one_and_inspect_shows_it() {
     let text = floe_wal("verify", dir.path(), &[]);
     assert!(String::from_utf8_lossy(&text.stdout).contains(&format!("DAMAGED: {segment} at offset 8192")));
 
-    fs::remove_file(dir.path().join("node.floe")).expect("it is there");
-    let nobodys = floe_wal("verify", dir.path(), &[]);
-    assert_eq!(nobodys.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&nobodys.stderr).contains("node.floe"), "{nobodys:?}");
+    fs::remove_file(dir.path().join("node.floe")).expect("the file exists");
+    let no_node = floe_wal("verify", dir.path(), &[]);
+    assert_eq!(no_node.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&no_node.stderr).contains("node.floe"), "{no_node:?}");
 }
 
 #[test]
-fn help_teaches() {
+fn wal_verify_help_documents_exit_status_and_json() {
     let help = floe_wal("verify", Path::new("--help"), &[]);
     let text = String::from_utf8_lossy(&help.stdout).into_owned();
     assert!(text.contains("Exit status") && text.contains("--json"), "{text}");

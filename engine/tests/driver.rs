@@ -19,7 +19,7 @@ mod turns;
 #[path = "driver/worker.rs"]
 mod worker;
 
-use bursts::a_burst_reaches_the_worker_in_parts_and_in_order;
+use bursts::write_burst_reaches_the_worker_in_bounded_batches_and_in_order;
 use bytes::Bytes;
 use calls::{Calls, disk_steps, done, write_call};
 use driver::{CoreSetup, DriverKind, spawn};
@@ -31,7 +31,7 @@ use floe_shard::request::{BusyReason, Refusal, UnknownReason};
 use floe_shard::{CoreAddr, NodeId, ShardId};
 use floe_wal::disk::{BLOCK, DiskCall, OpId, OpOwner};
 use metrics::{CoreMetrics, TURN_BOUNDS_NS};
-use panics::a_panic_on_a_core_ends_the_process_with_a_report;
+use panics::core_panic_aborts_the_process_with_a_report;
 use seam::{Effects, Event, Input};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -41,11 +41,11 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use transport::{Acceptor, HelloIdentity, PeerStores};
-use turns::turns_are_counted_by_their_length_and_sleep_is_none_of_them;
+use turns::turn_length_histogram_excludes_sleep;
 use worker::{Script, Worker};
 
 /// A generous timeout, which only a hang reaches.
-const GUARD: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a test that needs io_uring has to be skipped. If so, prints the reason.
 fn is_skipped() -> bool {
@@ -60,41 +60,41 @@ fn is_skipped() -> bool {
     true
 }
 
-fn with_io_uring(driver: DriverKind, rule: fn(DriverKind)) {
+fn with_io_uring(driver: DriverKind, test: fn(DriverKind)) {
     if !is_skipped() {
-        rule(driver);
+        test(driver);
     }
 }
 
 /// Generates one test for each combination of a driver and a listed function.
 macro_rules! on_all_drivers {
-    ($($rule:ident)*) => {
+    ($($test:ident)*) => {
         mod ring {
-            $(#[test] fn $rule() { super::with_io_uring(super::DriverKind::Ring, super::$rule); })*
+            $(#[test] fn $test() { super::with_io_uring(super::DriverKind::Ring, super::$test); })*
         }
         mod epoll {
-            $(#[test] fn $rule() { super::$rule(super::DriverKind::Epoll); })*
+            $(#[test] fn $test() { super::$test(super::DriverKind::Epoll); })*
         }
         #[cfg(feature = "glommio")]
         mod glommio {
-            $(#[test] fn $rule() { super::with_io_uring(super::DriverKind::Glommio, super::$rule); })*
+            $(#[test] fn $test() { super::with_io_uring(super::DriverKind::Glommio, super::$test); })*
         }
     };
 }
 
 on_all_drivers! {
-    what_is_written_is_read_back_through_create_write_and_rename
-    a_file_system_in_memory_works_too
-    a_burst_reaches_the_worker_in_parts_and_in_order
-    disk_and_network_make_progress_beside_a_worker_that_is_never_idle
-    no_wake_up_from_a_foreign_thread_is_lost
-    everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops
-    a_bad_frame_closes_its_connection_and_nothing_else
+    disk_calls_read_back_what_was_created_written_and_renamed
+    disk_calls_work_on_tmpfs
+    write_burst_reaches_the_worker_in_bounded_batches_and_in_order
+    busy_worker_does_not_starve_disk_or_network
+    no_wake_up_from_another_thread_is_lost
+    requests_are_answered_at_the_request_limit_and_at_shutdown
+    corrupt_frame_closes_only_its_connection
     frames_of_all_sizes_arrive_whole_and_in_order
-    a_core_is_told_that_a_frame_was_dropped
-    a_panic_on_a_core_ends_the_process_with_a_report
-    a_stopped_core_keeps_no_descriptors_open
-    turns_are_counted_by_their_length_and_sleep_is_none_of_them
+    worker_is_notified_of_dropped_frame
+    core_panic_aborts_the_process_with_a_report
+    stopped_core_closes_its_files
+    turn_length_histogram_excludes_sleep
 }
 
 struct Node {
@@ -168,13 +168,13 @@ fn start(dir: &Path, options: Options, script: impl Script + Send + 'static) -> 
 impl Node {
     /// Waits until [`Server`] reports that a connection was opened (`UP`) or closed (`DOWN`).
     fn await_connection(&self, what: ShardId) {
-        let event = self.events.recv_timeout(GUARD).expect("every connection is told of").1;
+        let event = self.events.recv_timeout(HANG_TIMEOUT).expect("every connection change is reported").1;
         assert!(matches!(event, Event::Leader { shard, .. } if shard == what), "{event:?}, not {what}");
     }
 
     /// Waits until the script reports that it has finished.
     fn await_stopped(&mut self) {
-        let until = Instant::now() + GUARD;
+        let until = Instant::now() + HANG_TIMEOUT;
         loop {
             match self.events.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 Ok((_, Event::Stopped)) => break,
@@ -218,13 +218,13 @@ fn spin(time: Duration) {
     }
 }
 
-fn what_is_written_is_read_back_through_create_write_and_rename(driver: DriverKind) {
+fn disk_calls_read_back_what_was_created_written_and_renamed(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let script = Calls { steps: disk_steps(), at: 0, missing: 0 };
     start(&dir.path().join("made/by/the/driver"), Options::of(driver), script).await_stopped();
 }
 
-fn a_file_system_in_memory_works_too(driver: DriverKind) {
+fn disk_calls_work_on_tmpfs(driver: DriverKind) {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
     let script = Calls { steps: disk_steps(), at: 0, missing: 0 };
     start(dir.path(), Options::of(driver), script).await_stopped();
@@ -240,9 +240,9 @@ fn frame(id: u64) -> seam::OutFrame {
 struct NeverIdle {
     peer: CoreAddr,
     serves: bool,
-    rounds: u64,
+    turns_run: u64,
     written: u64,
-    heard: u64,
+    received: u64,
     goal: u64,
     finished: bool,
 }
@@ -270,8 +270,8 @@ impl Script for NeverIdle {
                 Input::Frame { from, body } => {
                     let batch = codec::decode(body).unwrap();
                     let PeerMessage::Answer { id, .. } = batch.messages[0] else { panic!("{batch:?}") };
-                    assert!(id > self.heard);
-                    self.heard = id;
+                    assert!(id > self.received);
+                    self.received = id;
                     effects.sends.push((from, frame(id + 1)));
                 }
                 Input::Shutdown => effects.events.push(Event::Stopped),
@@ -279,10 +279,10 @@ impl Script for NeverIdle {
             }
         }
         spin(Duration::from_micros(20));
-        self.rounds += 1;
-        if self.written > self.goal && self.heard > self.goal && !self.finished {
+        self.turns_run += 1;
+        if self.written > self.goal && self.received > self.goal && !self.finished {
             self.finished = true;
-            effects.events.push(Event::Leader { shard: ShardId(self.rounds), leader: None });
+            effects.events.push(Event::Leader { shard: ShardId(self.turns_run), leader: None });
         }
     }
     fn has_work(&self) -> bool {
@@ -290,16 +290,16 @@ impl Script for NeverIdle {
     }
 }
 
-fn disk_and_network_make_progress_beside_a_worker_that_is_never_idle(driver: DriverKind) {
+fn busy_worker_does_not_starve_disk_or_network(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let script = |node: u64| NeverIdle {
         peer: CoreAddr { node: NodeId(3 - node), core: 0 },
         serves: node == 1,
-        rounds: 0,
+        turns_run: 0,
         written: 0,
-        heard: 0,
+        received: 0,
         goal: 300,
         finished: false,
     };
@@ -309,7 +309,7 @@ fn disk_and_network_make_progress_beside_a_worker_that_is_never_idle(driver: Dri
     let options = Options { node: 2, peers, listener: Some(listener), ..Options::of(driver) };
     let two = start(&dir.path().join("2"), options, script(2));
     for node in [&one, &two] {
-        let event = node.events.recv_timeout(GUARD).expect("disk or network stand still");
+        let event = node.events.recv_timeout(HANG_TIMEOUT).expect("the disk and the network make progress");
         assert!(matches!(event.1, Event::Leader { .. }), "{event:?}");
     }
     // A shutdown must also reach a core that is never idle.
@@ -347,7 +347,7 @@ impl Script for Server {
     }
 }
 
-fn no_wake_up_from_a_foreign_thread_is_lost(driver: DriverKind) {
+fn no_wake_up_from_another_thread_is_lost(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut node = start(dir.path(), Options::of(driver), Server);
     let (finished, finish) = channel();
@@ -355,14 +355,14 @@ fn no_wake_up_from_a_foreign_thread_is_lost(driver: DriverKind) {
         let mailbox = node.mailbox.clone();
         let finished = finished.clone();
         std::thread::spawn(move || {
-            for round in 0..3000 {
+            for iteration in 0..3000 {
                 let slot = Slot::new();
                 let request = write_request(b"answer");
                 assert!(
                     mailbox.post(Post { request, deadline: 0, park_until: 0, slot: slot.clone() }).is_ok()
                 );
                 assert!(matches!(slot.wait(Nanos::MAX), Reply::Written { .. }));
-                if (round * 7 + thread) % 97 == 0 {
+                if (iteration * 7 + thread) % 97 == 0 {
                     // Pause long enough for the core to go to sleep.
                     std::thread::sleep(Duration::from_micros(300));
                 }
@@ -371,13 +371,13 @@ fn no_wake_up_from_a_foreign_thread_is_lost(driver: DriverKind) {
         });
     }
     for _ in 0..6 {
-        finish.recv_timeout(GUARD).expect("a request was never taken in");
+        finish.recv_timeout(HANG_TIMEOUT).expect("every request is answered");
     }
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
 }
 
-fn everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops(driver: DriverKind) {
+fn requests_are_answered_at_the_request_limit_and_at_shutdown(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = Options { requests_max: 3, ..Options::of(driver) };
     let mut node = start(dir.path(), options, Server);
@@ -396,7 +396,7 @@ fn everybody_is_answered_when_the_bound_is_reached_and_when_the_core_stops(drive
 /// Connects a raw socket, and performs the handshake as node 1.
 fn shake_hands(to: std::net::SocketAddr) -> TcpStream {
     let mut socket = TcpStream::connect(to).unwrap();
-    socket.set_read_timeout(Some(GUARD)).unwrap();
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket.write_all(&identity(1).hello(0, 0).encode()).unwrap();
     let mut reply = [0; transport::REPLY_LEN];
     socket.read_exact(&mut reply).unwrap();
@@ -413,7 +413,7 @@ fn await_closed(mut socket: TcpStream) {
     }
 }
 
-fn a_bad_frame_closes_its_connection_and_nothing_else(driver: DriverKind) {
+fn corrupt_frame_closes_only_its_connection(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -449,9 +449,9 @@ fn a_bad_frame_closes_its_connection_and_nothing_else(driver: DriverKind) {
 struct Flood {
     peer: CoreAddr,
     sent: u64,
-    heard: u64,
+    received: u64,
     goal: u64,
-    told: bool,
+    has_reported: bool,
 }
 
 fn flood_frame(id: u64) -> seam::OutFrame {
@@ -475,8 +475,8 @@ impl Script for Flood {
                 Input::Frame { body, .. } => {
                     let batch = codec::decode(body).unwrap();
                     let PeerMessage::DumpChunk { offset, data, .. } = &batch.messages[0] else { panic!() };
-                    self.heard += 1;
-                    assert_eq!(*offset, self.heard, "frames of one peer stay in order");
+                    self.received += 1;
+                    assert_eq!(*offset, self.received, "frames of one peer stay in order");
                     assert!(data.iter().all(|byte| *byte == *offset as u8));
                     if self.sent < self.goal {
                         self.sent += 1;
@@ -487,8 +487,8 @@ impl Script for Flood {
                 _ => {}
             }
         }
-        if self.heard == self.goal && !self.told {
-            self.told = true;
+        if self.received == self.goal && !self.has_reported {
+            self.has_reported = true;
             effects.events.push(Event::Leader { shard: ShardId(0), leader: None });
         }
     }
@@ -501,9 +501,9 @@ fn frames_of_all_sizes_arrive_whole_and_in_order(driver: DriverKind) {
     let script = |node: u64| Flood {
         peer: CoreAddr { node: NodeId(3 - node), core: 0 },
         sent: 0,
-        heard: 0,
+        received: 0,
         goal: 2000,
-        told: false,
+        has_reported: false,
     };
     let options = Options { peers: vec![(NodeId(2), address)], ..Options::of(driver) };
     let one = start(&dir.path().join("1"), options, script(1));
@@ -511,7 +511,7 @@ fn frames_of_all_sizes_arrive_whole_and_in_order(driver: DriverKind) {
     let options = Options { node: 2, peers, listener: Some(listener), ..Options::of(driver) };
     let two = start(&dir.path().join("2"), options, script(2));
     for node in [&one, &two] {
-        let event = node.events.recv_timeout(GUARD).expect("frames are missing");
+        let event = node.events.recv_timeout(HANG_TIMEOUT).expect("all frames arrive");
         assert!(matches!(event.1, Event::Leader { .. }), "{event:?}");
     }
     for mut node in [one, two] {
@@ -521,9 +521,9 @@ fn frames_of_all_sizes_arrive_whole_and_in_order(driver: DriverKind) {
 }
 
 /// A script that keeps sending to its peer until a frame is dropped.
-struct Pushy(Option<CoreAddr>);
+struct SendUntilDropped(Option<CoreAddr>);
 
-impl Script for Pushy {
+impl Script for SendUntilDropped {
     fn step(&mut self, _now: Nanos, inputs: &mut Vec<Input>, effects: &mut Effects) {
         for input in inputs.drain(..) {
             match input {
@@ -544,20 +544,20 @@ impl Script for Pushy {
 }
 
 /// A stopping core needs to know which peers may have missed a response.
-fn a_core_is_told_that_a_frame_was_dropped(driver: DriverKind) {
+fn worker_is_notified_of_dropped_frame(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let peers = vec![(NodeId(1), String::new())];
     let options = Options { node: 2, peers, listener: Some(listener), ..Options::of(driver) };
-    let mut node = start(dir.path(), options, Pushy(None));
+    let mut node = start(dir.path(), options, SendUntilDropped(None));
     let _reads_nothing = shake_hands(address);
     node.await_connection(DOWN);
     node.mailbox.control(Control::Shutdown);
     node.await_stopped();
 }
 
-fn a_stopped_core_keeps_no_descriptors_open(driver: DriverKind) {
+fn stopped_core_closes_its_files(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mine = || {
         let open = std::fs::read_dir("/proc/self/fd").unwrap();

@@ -15,7 +15,7 @@ use std::thread;
 
 /// Every type that appears in a public signature, field or variant must be nameable.
 #[test]
-fn every_type_of_the_public_api_has_a_name() {
+fn every_type_in_the_public_api_can_be_named() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let engine = Engine::open(Config::embedded(dir.path())).expect("nothing is wrong");
     let found: Option<Bytes> = engine.client().get_blocking("none").expect("nothing is wrong");
@@ -49,7 +49,7 @@ fn every_type_of_the_public_api_has_a_name() {
 
 /// Any type that a client accepts as a key or a value must also work in a batch and in a scan.
 #[test]
-fn one_rule_holds_for_all_keys_and_values() {
+fn clients_batches_and_scans_accept_the_same_key_and_value_types() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let engine = Engine::open(Config::embedded(dir.path())).expect("nothing is wrong");
     let client = engine.client();
@@ -84,7 +84,10 @@ where
     let mut batch = WriteBatch::new();
     batch.if_equals(key, value).delete(key).put(key, value);
     let written = client.write_blocking(&batch).expect("nothing is wrong");
-    assert!(matches!(written, floe::WriteOutcome::Written { .. }), "both wrote the same");
+    assert!(
+        matches!(written, floe::WriteOutcome::Written { .. }),
+        "the batch encodes keys and values as the client does"
+    );
 }
 
 fn write_slice(client: &Client, key: &[u8], value: &str) -> Result<floe::WriteOutcome, WriteError> {
@@ -94,7 +97,7 @@ fn write_slice(client: &Client, key: &[u8], value: &str) -> Result<floe::WriteOu
 /// Two threads stop a shared engine while a third is writing. When `stop` returns in either thread, the directory
 /// must be free to open again, and no acknowledged write may be missing.
 #[test]
-fn a_shared_engine_is_stopped_by_whoever_holds_it() {
+fn concurrent_stops_release_the_directory_and_keep_acknowledged_writes() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let open = || Engine::open(Config::embedded(dir.path()));
     let engine = Arc::new(open().expect("nothing is wrong"));
@@ -107,11 +110,11 @@ fn a_shared_engine_is_stopped_by_whoever_holds_it() {
     let again = Mutex::new(None);
     let stop = || {
         engine.stop();
-        let reopen = || open().expect("nothing of the node is left, whoever stopped it");
-        again.lock().expect("nobody panics").get_or_insert_with(reopen);
+        let reopen = || open().expect("the directory is free once `stop` returns");
+        again.lock().expect("no thread panics").get_or_insert_with(reopen);
     };
     thread::scope(|scope| [scope.spawn(stop), scope.spawn(stop)].map(|_| ()));
-    let (written, refused) = writer.join().expect("nobody panics").expect("it ends with an error");
+    let (written, refused) = writer.join().expect("no thread panics").expect("the writer ends with an error");
     assert!(matches!(refused, WriteError::Unavailable(_) | WriteError::OutcomeUnknown(_)), "{refused}");
     engine.stop();
     assert!(matches!(client.put_blocking("late", ""), Err(WriteError::Unavailable(_))));
@@ -119,7 +122,8 @@ fn a_shared_engine_is_stopped_by_whoever_holds_it() {
     assert!(engine.status().cores.is_empty() && engine.failure().is_none() && engine.notice().is_none());
     assert!(engine.metrics().commits >= written);
     drop(engine);
-    let again: Engine = again.into_inner().expect("nobody panics").expect("both opened it");
+    let again: Engine =
+        again.into_inner().expect("no thread panics").expect("a thread has reopened the node");
     let rows = again.client().scan_blocking(ScanOptions::default()).expect("nothing is wrong");
     assert!(rows.len() as u64 > written, "{} rows are left of {written}", rows.len());
 }
@@ -219,7 +223,7 @@ impl Dump for Nothing {
 }
 
 #[test]
-fn a_state_machine_needs_no_other_crate() {
+fn custom_state_machine_needs_only_the_floe_crate() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines: floe::MachineFactory = Arc::new(|_shard| Box::new(Nothing));
     let engine = Engine::open_with(Config::embedded(dir.path()), machines).expect("nothing is wrong");

@@ -2,7 +2,7 @@
 //! process, which is why it has its own binary.
 
 #![allow(clippy::disallowed_methods, reason = "tests inspect and damage files")]
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a test that can't continue says where")]
 
 use floe::{Config, Engine};
 use std::fs;
@@ -24,7 +24,7 @@ fn bytes_below(path: &Path) -> u64 {
 }
 
 #[test]
-fn an_empty_engine_has_at_most_5_threads_and_4_mib_however_often_it_is_opened() {
+fn empty_engine_stays_within_5_threads_and_4_mib_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let own = threads().len();
     for start in 0..6 {

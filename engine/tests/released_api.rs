@@ -52,7 +52,7 @@ fn config(dir: &std::path::Path) -> Config {
 }
 
 #[test]
-fn a_program_of_the_first_release_works() {
+fn application_written_for_the_first_release_still_works() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let checked: Result<(), ConfigError> = config(dir.path()).validate();
     checked.expect("all is within its bounds");
@@ -163,7 +163,7 @@ where
 }
 
 #[test]
-fn keys_of_any_kind_that_became_bytes_still_do() {
+fn key_types_accepted_by_the_first_release_still_compile() {
     let (name, mut batch) = (Name("name"), WriteBatch::new());
     batch.put(&name, "").if_absent(&name).delete_range("a", &name);
     assert_eq!(delete(&mut batch, &name), ScanOptions::prefix(&name));
@@ -181,7 +181,7 @@ fn keys_of_any_kind_that_became_bytes_still_do() {
 
 /// What callers match on.
 #[test]
-fn errors_can_be_told_apart() {
+fn busy_error_is_surely_not_done_and_unknown_outcome_is_not() {
     let busy = WriteError::Busy(BusyReason::WriteBuffer);
     let unknown = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
     assert!(busy.is_surely_not_done() && !unknown.is_surely_not_done());
@@ -239,7 +239,7 @@ impl Dump for Picture {
 }
 
 #[test]
-fn a_state_machine_of_the_first_release_works() {
+fn state_machine_written_for_the_first_release_still_works() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines: MachineFactory = Arc::new(|_shard| Box::new(Last::default()));
     for round in 0..2_u8 {

@@ -7,9 +7,9 @@
 //! are removed and the backup restarts. It keeps its id, so that the nodes do not mistake it for a second,
 //! concurrent backup.
 
-use super::holders::{Holders, waits_for};
-use super::manifest::{Contents, DRAFT, MANIFEST, Manifest};
-use super::rows_file::Writer;
+use super::holders::{CheckpointHolders, unavailable_error};
+use super::manifest::{FileSummary, MANIFEST, Manifest, TEMPORARY_MANIFEST};
+use super::rows_file::RowsWriter;
 use super::take::take_checkpoints;
 use super::{BackupError, Options, Progress, Reporter, files};
 use crate::client::Client;
@@ -22,7 +22,7 @@ use std::path::Path;
 /// The number of snapshots to try before giving up because their checkpoints were lost.
 const ATTEMPTS_MAX: usize = 5;
 /// The maximum number of times a backup records its progress, because each record costs two fsyncs.
-const NOTES_MAX: usize = 1000;
+const PROGRESS_RECORDS_MAX: usize = 1000;
 
 /// Writes a consistent backup of a running cluster to `dir`, which must be new or empty.
 ///
@@ -47,13 +47,13 @@ pub fn create(
     let mut reporter = Reporter::new(options, &mut progress);
     let (_lock, mut manifest) =
         open(dir.as_ref(), client.caller().port.random_id(), &options.range, &mut reporter)?;
-    let mut holders = Holders::new(client, manifest.id, options.patience);
+    let mut holders = CheckpointHolders::new(client, manifest.id, options.patience);
 
     for attempts_left in (0..ATTEMPTS_MAX).rev() {
         match attempt(client, &mut manifest, &mut holders, &mut reporter) {
             Err(lost @ BackupError::CheckpointLost(_)) => {
-                holders.drop_all();
-                manifest.start_over()?;
+                holders.release_all();
+                manifest.restart()?;
                 if attempts_left == 0 {
                     return Err(lost);
                 }
@@ -65,9 +65,9 @@ pub fn create(
         }
     }
 
-    holders.drop_all();
+    holders.release_all();
     if reporter.progress.rows == 0 {
-        reporter.warn(format!("the cluster has no row in {}", super::keys_of(&options.range)));
+        reporter.warn(format!("the cluster has no row in {}", super::describe_range(&options.range)));
     }
     Ok(reporter.progress)
 }
@@ -88,24 +88,28 @@ fn open(
         return refuse("already contains a complete backup: choose a new directory");
     }
 
-    let (mut manifest, damaged) = match Manifest::read_unfinished(dir)? {
-        Some((it, _)) if it.range != *range => {
+    let (mut manifest, corrupt_file) = match Manifest::read_unfinished(dir)? {
+        Some((unfinished, _)) if unfinished.range != *range => {
             return refuse("contains an unfinished backup of other keys: choose a new directory");
         }
         Some(unfinished) => unfinished,
-        None if files::names_in(dir)?.iter().any(|name| name != DRAFT && name != "lost+found") => {
+        None if files::names_in(dir)?
+            .iter()
+            .any(|name| name != TEMPORARY_MANIFEST && name != "lost+found") =>
+        {
             return refuse("isn't empty: choose a new directory");
         }
         None => (Manifest::new(dir, id, range.clone()), None),
     };
 
-    if let Some(path) = &damaged {
+    if let Some(path) = &corrupt_file {
         reporter
             .warn(format!("the backup is starting over: {} does not match what was written", path.display()));
     }
-    match damaged.is_some() || manifest.shards.is_empty() {
-        true => manifest.start_over()?,
-        false => manifest.save_unfinished()?,
+    if corrupt_file.is_some() || manifest.shards.is_empty() {
+        manifest.restart()?;
+    } else {
+        manifest.save_unfinished()?;
     }
     Ok((lock, manifest))
 }
@@ -114,13 +118,13 @@ fn open(
 fn attempt(
     client: &Client,
     manifest: &mut Manifest,
-    holders: &mut Holders,
+    holders: &mut CheckpointHolders,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
     reporter.progress.is_resumed = !manifest.shards.is_empty();
     reporter.progress.taken_at = None;
     if manifest.shards.is_empty() {
-        take_checkpoints(client, manifest, holders, reporter).inspect_err(|_| holders.drop_all())?;
+        take_checkpoints(client, manifest, holders, reporter).inspect_err(|_| holders.release_all())?;
     }
 
     reporter.progress.taken_at = manifest.taken_at;
@@ -128,15 +132,21 @@ fn attempt(
     reporter.begin("copying", manifest.shards.len());
     reporter.add(manifest.files.len(), manifest.files.iter().map(|file| file.rows).sum());
 
-    let left = manifest.shards[manifest.files.len()..].to_vec();
-    for shards in left.chunks(1 + manifest.shards.len() / NOTES_MAX) {
+    let remaining = manifest.shards[manifest.files.len()..].to_vec();
+    for shards in remaining.chunks(1 + manifest.shards.len() / PROGRESS_RECORDS_MAX) {
         let files = (manifest.files.len()..).zip(shards).map(|(file, shard)| {
-            copy(client.pages_of(shard.clone()), shard, Writer::create(manifest, file)?, holders, reporter)
+            copy(
+                client.pages_of(shard.clone()),
+                shard,
+                RowsWriter::create(manifest, file)?,
+                holders,
+                reporter,
+            )
         });
         manifest.add_files(files.collect::<Result<_, _>>()?)?;
         // Release the checkpoints only after their files are recorded, because a resumed backup needs all others.
         for shard in shards.iter() {
-            holders.drop_one(shard);
+            holders.release(shard);
         }
         reporter.add(shards.len(), 0);
     }
@@ -146,38 +156,45 @@ fn attempt(
 fn copy(
     mut pages: Pages,
     checkpoint: &HeldView,
-    mut file: Writer,
-    holders: &mut Holders,
+    mut file: RowsWriter,
+    holders: &mut CheckpointHolders,
     reporter: &mut Reporter<'_>,
-) -> Result<Contents, BackupError> {
-    let mut reached = checkpoint.span.to_range().start;
-    while let Some(mut rows) = next_page(&mut pages, checkpoint, &reached, holders, reporter)? {
+) -> Result<FileSummary, BackupError> {
+    let mut last_key = checkpoint.span.to_range().start;
+    while let Some(mut rows) = next_page(&mut pages, checkpoint, &last_key, holders, reporter)? {
         file.write(&rows)?;
         reporter.add(0, rows.len() as u64);
         holders.on_progress();
-        reached = rows.pop().map_or(reached, |row| row.key);
+        if let Some(last_row) = rows.pop() {
+            last_key = last_row.key;
+        }
     }
     file.finish().inspect(|_| holders.on_progress())
 }
 
-/// Reads a checkpoint's next page, which follows the key `reached`. Waits if the checkpoint is unavailable.
+/// Reads a checkpoint's next page, which follows the key `last_key`. Waits if the checkpoint is unavailable.
 fn next_page(
     pages: &mut Pages,
     checkpoint: &HeldView,
-    reached: &[u8],
-    holders: &mut Holders,
+    last_key: &[u8],
+    holders: &mut CheckpointHolders,
     reporter: &mut Reporter<'_>,
 ) -> Result<Option<Vec<Row>>, BackupError> {
     match pages.next_blocking().transpose() {
         // Report the stall right away, because finding the cause may take seconds.
-        Err(error) if error.is_retryable() => reporter.wait_for(&waits_for(checkpoint, "it isn't served")),
+        Err(error) if error.is_retryable() => {
+            reporter.wait_for(&unavailable_error(checkpoint, "it isn't served"))
+        }
         page => return Ok(page?),
     }
     reporter.retry(|| {
-        holders.list_with(checkpoint)?;
-        pages.next_blocking().transpose().map_err(|error| match error.is_retryable() {
-            true => holders.wait_or_give_up(checkpoint, reached, &error.to_string()),
-            false => error.into(),
+        holders.list_checkpoints(checkpoint)?;
+        pages.next_blocking().transpose().map_err(|error| {
+            if error.is_retryable() {
+                holders.wait_or_give_up(checkpoint, last_key, &error.to_string())
+            } else {
+                error.into()
+            }
         })
     })
 }

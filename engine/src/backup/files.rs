@@ -14,18 +14,19 @@ pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn create_dir_with(dir: &Path, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
-    let missing = std::path::absolute(dir)?.ancestors().take_while(|it| !it.exists()).count();
+    let missing = std::path::absolute(dir)?.ancestors().take_while(|ancestor| !ancestor.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     // Always sync at least one parent, because someone may have just created `dir` without doing so.
     for parent in dir.canonicalize()?.ancestors().skip(1).take(missing.max(1)) {
-        match sync(parent).map_err(|error| (error.kind(), error)) {
+        if let Err(error) = sync(parent) {
             // The parent may be inaccessible to this user, or on a read-only file system.
-            Ok(())
-            | Err((
-                ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem,
-                _,
-            )) => {}
-            Err((_, error)) => return Err(error),
+            let is_harmless = matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem
+            );
+            if !is_harmless {
+                return Err(error);
+            }
         }
     }
     Ok(())
@@ -37,12 +38,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Creates an empty file. An existing file is removed first, because truncating it would keep its old mode.
 pub(super) fn create(path: &Path) -> io::Result<File> {
-    if_there(fs::remove_file(path))?;
+    if_found(fs::remove_file(path))?;
     File::options().write(true).create_new(true).mode(0o600).open(path)
 }
 
-pub(super) fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
-    if_there(fs::read(path)).map_err(BackupError::file(path))
+pub(super) fn read_if_found(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
+    if_found(fs::read(path)).map_err(BackupError::file(path))
 }
 
 pub(super) fn names_in(dir: &Path) -> Result<Vec<String>, BackupError> {
@@ -51,7 +52,7 @@ pub(super) fn names_in(dir: &Path) -> Result<Vec<String>, BackupError> {
         .map_err(BackupError::file(dir))
 }
 
-pub(super) fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_directory_that_may_have_a_new_entry_is_synced() {
+    fn create_dir_syncs_the_parent_of_each_new_directory() {
         let temp = tempfile::tempdir().unwrap();
         let home = temp.path().canonicalize().unwrap();
         let dir = home.join("backups/monday");

@@ -1,5 +1,5 @@
-//! [`Holders`] tracks the nodes that hold a backup's checkpoints, keeps those checkpoints alive, and decides how
-//! long to wait for a node that is unavailable.
+//! [`CheckpointHolders`] tracks the nodes that hold a backup's checkpoints, keeps those checkpoints alive, and
+//! decides how long to wait for a node that is unavailable.
 //!
 //! Checkpoints survive a restart, so waiting for a node may save everything copied so far. Waiting is worthwhile
 //! for about as long as the copying has taken. For example, ten minutes into a backup, it waits ten minutes for a
@@ -27,68 +27,72 @@ const KEEP_ALIVE_NS: Nanos = 5_000_000_000;
 const RESTART_NS: Nanos = 30_000_000_000;
 /// The number of pages read to confirm that the cluster serves keys that a checkpoint does not. One is not enough,
 /// because a scan's first pages may be short.
-const TRIAL_PAGES: usize = 8;
+const PROBE_PAGES: usize = 8;
 
-pub(super) struct Holders {
+pub(super) struct CheckpointHolders {
     client: Client,
     caller: Caller,
     backup: u128,
     retry_timeout: Duration,
     nodes: BTreeSet<u64>,
-    told_at: Nanos,
-    /// When this call started working on the current snapshot. `moved_at` is when it last made progress.
+    notified_at: Nanos,
+    /// When this call started working on the current snapshot. `progressed_at` is when it last made progress.
     began_at: Nanos,
-    moved_at: Nanos,
+    progressed_at: Nanos,
 }
 
-impl Holders {
+impl CheckpointHolders {
     pub(super) fn new(client: &Client, backup: u128, retry_timeout: Duration) -> Self {
         let caller = client.caller();
         let nodes = BTreeSet::new();
         let client = client.clone();
-        Self { client, caller, backup, retry_timeout, nodes, told_at: 0, began_at: 0, moved_at: 0 }
+        Self { client, caller, backup, retry_timeout, nodes, notified_at: 0, began_at: 0, progressed_at: 0 }
     }
 
     /// Called before taking a snapshot, which may leave checkpoints on any running node even if it fails.
-    pub(super) fn expect_any_of(&mut self, cluster: &ClusterStatus) {
+    pub(super) fn add_running_nodes(&mut self, cluster: &ClusterStatus) {
         let running =
-            cluster.nodes.iter().filter(|it| matches!(it.state, NodeState::Up | NodeState::Draining));
-        self.nodes.extend(running.map(|it| it.node));
+            cluster.nodes.iter().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+        self.nodes.extend(running.map(|node| node.node));
     }
 
     /// Called when work on these checkpoints starts.
     pub(super) fn begin(&mut self, checkpoints: &[HeldView]) {
-        self.nodes.extend(checkpoints.iter().map(|it| it.node));
+        self.nodes.extend(checkpoints.iter().map(|checkpoint| checkpoint.node));
         self.began_at = clock::now();
-        self.moved_at = clock::now();
+        self.progressed_at = clock::now();
     }
 
     pub(super) fn on_progress(&mut self) {
-        self.moved_at = clock::now();
+        self.progressed_at = clock::now();
         self.keep_alive();
     }
 
-    fn ask(&self, node: u64, request: HolderRequest) -> Wait {
+    fn send_to_node(&self, node: u64, request: HolderRequest) -> Wait {
         let deadline = self.caller.deadline().min(clock::now() + KEEP_ALIVE_NS);
         self.caller.port.send(Op::Holder(NodeId(node), request), deadline)
     }
 
     fn keep_alive(&mut self) {
-        if clock::now() >= self.told_at + KEEP_ALIVE_NS {
-            self.told_at = clock::now();
-            self.nodes
-                .iter()
-                .for_each(|node| drop(self.ask(*node, HolderRequest::ListCheckpoints(self.backup))));
+        if clock::now() >= self.notified_at + KEEP_ALIVE_NS {
+            self.notified_at = clock::now();
+            for &node in &self.nodes {
+                drop(self.send_to_node(node, HolderRequest::ListCheckpoints(self.backup)));
+            }
         }
     }
 
     /// Lists the checkpoints on the node that should hold `checkpoint`, and whether each is durable. Fails with
     /// `CheckpointLost` if the node no longer has it.
-    pub(super) fn list_with(&mut self, checkpoint: &HeldView) -> Result<BTreeMap<u64, bool>, BackupError> {
+    pub(super) fn list_checkpoints(
+        &mut self,
+        checkpoint: &HeldView,
+    ) -> Result<BTreeMap<u64, bool>, BackupError> {
         self.keep_alive();
         let HeldView { node, number, .. } = *checkpoint;
-        let why = match self.ask(node, HolderRequest::ListCheckpoints(self.backup)).wait().outcome() {
-            Ok(Reply::Checkpoints(all)) if all.iter().any(|it| it.0 == number) => {
+        let why = match self.send_to_node(node, HolderRequest::ListCheckpoints(self.backup)).wait().outcome()
+        {
+            Ok(Reply::Checkpoints(all)) if all.iter().any(|(listed, _)| *listed == number) => {
                 return Ok(BTreeMap::from_iter(all));
             }
             Ok(_) => return Err(BackupError::CheckpointLost(NodeId(node))),
@@ -101,50 +105,61 @@ impl Holders {
             },
         };
 
-        let error = match self.has_left(node) {
-            true => BackupError::CheckpointLost(NodeId(node)),
-            false => self.wait_or_give_up(checkpoint, checkpoint.span.start(), &why),
+        let error = if self.has_left(node) {
+            BackupError::CheckpointLost(NodeId(node))
+        } else {
+            self.wait_or_give_up(checkpoint, checkpoint.span.start(), &why)
         };
         // Once the backup gives up on a node, stop sending it requests.
-        self.nodes.retain(|other| *other != node || error.is_retryable());
+        if !error.is_retryable() {
+            self.nodes.remove(&node);
+        }
         Err(error)
     }
 
     /// Decides what to do about a checkpoint that cannot be read from the key `next` onward. Returns a retryable
     /// error to keep waiting, or `CheckpointLost` to start over.
     pub(super) fn wait_or_give_up(&self, checkpoint: &HeldView, next: &[u8], why: &str) -> BackupError {
-        let pays =
-            Duration::from_nanos(RESTART_NS.max(self.moved_at - self.began_at)).min(self.retry_timeout / 2);
+        // Starting over would cost about as much time as the copying has taken so far.
+        let copying_ns = self.progressed_at - self.began_at;
+        let wait_max = Duration::from_nanos(RESTART_NS.max(copying_ns)).min(self.retry_timeout / 2);
         let is_served = || {
             let mut pages =
                 self.client.pages(ScanOptions::range(next.to_vec(), checkpoint.span.to_range().end));
-            std::iter::from_fn(|| pages.next_blocking()).take(TRIAL_PAGES).all(|page| page.is_ok())
+            std::iter::from_fn(|| pages.next_blocking()).take(PROBE_PAGES).all(|page| page.is_ok())
         };
-        match Duration::from_nanos(clock::now() - self.moved_at) >= pays && is_served() {
-            true => BackupError::CheckpointLost(NodeId(checkpoint.node)),
-            false => waits_for(checkpoint, why),
+        let waited = Duration::from_nanos(clock::now() - self.progressed_at);
+        if waited >= wait_max && is_served() {
+            return BackupError::CheckpointLost(NodeId(checkpoint.node));
         }
+        unavailable_error(checkpoint, why)
     }
 
     fn has_left(&self, node: u64) -> bool {
         self.client.cluster().wait().is_ok_and(|cluster| {
-            cluster.node(node).is_none_or(|it| matches!(it.state, NodeState::Gone | NodeState::Evicted))
+            cluster
+                .node(node)
+                .is_none_or(|status| matches!(status.state, NodeState::Gone | NodeState::Evicted))
         })
     }
 
-    pub(super) fn drop_one(&self, checkpoint: &HeldView) {
-        self.ask(checkpoint.node, HolderRequest::DropCheckpoints(self.backup, Some(vec![checkpoint.number])));
+    pub(super) fn release(&self, checkpoint: &HeldView) {
+        self.send_to_node(
+            checkpoint.node,
+            HolderRequest::DropCheckpoints(self.backup, Some(vec![checkpoint.number])),
+        );
     }
 
     /// Releases all of the backup's checkpoints. A node that misses the request drops them after an hour.
-    pub(super) fn drop_all(&self) {
-        let ask = |node: &u64| self.ask(*node, HolderRequest::DropCheckpoints(self.backup, None));
-        for asked in Vec::from_iter(self.nodes.iter().map(ask)) {
-            drop(asked.wait());
+    pub(super) fn release_all(&self) {
+        let send_to_node =
+            |node: &u64| self.send_to_node(*node, HolderRequest::DropCheckpoints(self.backup, None));
+        for pending in Vec::from_iter(self.nodes.iter().map(send_to_node)) {
+            drop(pending.wait());
         }
     }
 }
 
-pub(super) fn waits_for(HeldView { shard, node, .. }: &HeldView, why: &str) -> BackupError {
+pub(super) fn unavailable_error(HeldView { shard, node, .. }: &HeldView, why: &str) -> BackupError {
     ReadError::Unavailable(format!("the checkpoint of shard {shard} on node {node}: {why}")).into()
 }

@@ -28,14 +28,14 @@ pub(super) fn automatic_boundaries(
     reporter: &mut Reporter<'_>,
 ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
     let mut automatic = BTreeSet::new();
-    for keys in in_requests(shards.iter().skip(1).map(|it| it.span.start())) {
+    for keys in in_request_batches(shards.iter().skip(1).map(|shard| shard.span.start())) {
         automatic.extend(reporter.retry(|| client.automatic_among(&keys).wait())?);
     }
     Ok(automatic)
 }
 
 /// Splits and pins `range` as in the source. The cluster's own pins and settings are kept.
-pub(super) fn lay_out(
+pub(super) fn restore_layout(
     client: &Client,
     manifest: &Manifest,
     range: &KeyRange,
@@ -43,7 +43,7 @@ pub(super) fn lay_out(
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
     if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) =
-        manifest.splitting.filter(|it| *it != Splitting::of(&cluster.policy))
+        manifest.splitting.filter(|splitting| *splitting != Splitting::of(&cluster.policy))
     {
         reporter.warn(format!(
             "this cluster's split and merge settings differ from those of the backup's source; to match them, run \
@@ -52,11 +52,11 @@ pub(super) fn lay_out(
         ));
     }
 
-    let starts = manifest.shards.iter().map(|it| it.span.start());
-    let wanted = BTreeSet::from_iter(starts.filter(|key| lies_within(key, range)));
+    let starts = manifest.shards.iter().map(|shard| shard.span.start());
+    let wanted = BTreeSet::from_iter(starts.filter(|key| is_strictly_inside(key, range)));
     reporter.begin("splitting", wanted.len() + 1);
-    let is_allowed = |key: &&[u8]| !cluster.pins.iter().any(|pin| forbids(pin, key));
-    for keys in in_requests(wanted.iter().copied().filter(is_allowed)) {
+    let is_allowed = |key: &&[u8]| !cluster.pins.iter().any(|pin| forbids_split(pin, key));
+    for keys in in_request_batches(wanted.iter().copied().filter(is_allowed)) {
         reporter.retry(|| client.split_all_blocking(&keys))?;
         reporter.add(keys.len(), 0);
     }
@@ -65,11 +65,12 @@ pub(super) fn lay_out(
     // The cluster may already have boundaries inside a restored pin that forbids splits. Try to merge them away.
     let present = if pins.iter().all(|pin| pin.may_split) { Vec::new() } else { client.shards() };
     for key in present.iter().map(|(_, range)| &range.start[..]).filter(|key| !wanted.contains(key)) {
-        let Some(pin) = pins.iter().find(|pin| forbids(pin, key)) else { continue };
+        let Some(pin) = pins.iter().find(|pin| forbids_split(pin, key)) else { continue };
         // A merge would lock out older releases, and that decision belongs to the operator.
-        let refusal = match cluster.version >= ClusterVersion::V0_4 {
-            true => refusal_of(reporter.retry(|| client.admin().merge_blocking(key)))?,
-            false => Some("`floe merge` removes it".into()),
+        let refusal = if cluster.version >= ClusterVersion::V0_4 {
+            rejection_reason(reporter.retry(|| client.admin().merge_blocking(key)))?
+        } else {
+            Some("`floe merge` removes it".into())
         };
         if let Some(why) = refusal {
             reporter
@@ -100,7 +101,7 @@ fn set_pins<'a>(
                 "the cluster keeps its pin {own}; the backup has {pin}, which `floe pin` can set"
             ));
         } else if span.lies_in(range) {
-            match refusal_of(reporter.retry(|| client.pin(pin.clone()).wait()))? {
+            match rejection_reason(reporter.retry(|| client.pin(pin.clone()).wait()))? {
                 Some(why) => reporter.progress.refused_pins.push(format!("{pin}: {why}")),
                 None => set.push(pin),
             }
@@ -114,48 +115,48 @@ fn set_pins<'a>(
 }
 
 /// Marks the source's automatic boundaries within `range` as automatic again, so that their shards may merge.
-pub(super) fn release_automatic(
+pub(super) fn mark_automatic(
     client: &Client,
     manifest: &Manifest,
     range: &KeyRange,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
-    let keys = manifest.automatic.iter().map(|key| &key[..]).filter(|key| lies_within(key, range));
+    let keys = manifest.automatic.iter().map(|key| &key[..]).filter(|key| is_strictly_inside(key, range));
     let released =
-        in_requests(keys).try_for_each(|keys| reporter.retry(|| client.make_automatic(&keys).wait()));
-    if let Some(why) = refusal_of(released)? {
+        in_request_batches(keys).try_for_each(|keys| reporter.retry(|| client.make_automatic(&keys).wait()));
+    if let Some(why) = rejection_reason(released)? {
         reporter.warn(format!("restored boundaries will not be merged automatically: {why}"));
     }
     Ok(())
 }
 
 /// Returns the reason if the cluster rejected the call. Other errors are propagated.
-pub(super) fn refusal_of(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
+pub(super) fn rejection_reason(result: Result<(), BackupError>) -> Result<Option<String>, BackupError> {
     match result {
         Err(BackupError::Cluster(ClusterError::Refused(why) | ClusterError::Denied(why))) => Ok(Some(why)),
         result => result.map(|()| None),
     }
 }
 
-fn lies_within(key: &[u8], range: &KeyRange) -> bool {
+fn is_strictly_inside(key: &[u8], range: &KeyRange) -> bool {
     range.contains(key) && range.start != key
 }
 
-fn forbids(pin: &RangePin, key: &[u8]) -> bool {
+fn forbids_split(pin: &RangePin, key: &[u8]) -> bool {
     !pin.may_split && *pin.start < *key && (pin.end.is_empty() || *key < *pin.end)
 }
 
-fn in_requests<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = Vec<Vec<u8>>> {
+fn in_request_batches<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = Vec<Vec<u8>>> {
     std::iter::from_fn(move || {
-        let mut some = Vec::new();
+        let mut batch = Vec::new();
         let mut bytes = 0;
-        while some.len() < KEYS_MAX
+        while batch.len() < KEYS_MAX
             && bytes < KEYS_BYTES_MAX
             && let Some(key) = keys.next()
         {
             bytes += key.len();
-            some.push(key.to_vec());
+            batch.push(key.to_vec());
         }
-        (!some.is_empty()).then_some(some)
+        (!batch.is_empty()).then_some(batch)
     })
 }

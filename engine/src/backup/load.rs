@@ -6,7 +6,7 @@
 //! file that is not completely present.
 
 use super::manifest::Manifest;
-use super::rows_file::{Chunk, Reader};
+use super::rows_file::{Chunk, RowsReader};
 use super::{BackupError, Options, Progress, Reporter, layout, ttls, versions};
 use crate::client::scan::ScanOptions;
 use crate::client::{Call, Client};
@@ -24,7 +24,7 @@ const OLD_CLUSTER: &str = "the cluster's upgrade isn't finished, so rows may reu
                            avoid both";
 
 /// The index of a file, and the range of its keys to restore.
-type Piece = (usize, KeyRange);
+type FileRange = (usize, KeyRange);
 
 /// Checks that `dir` holds a complete backup, and verifies the checksums of all its files. This needs no cluster.
 ///
@@ -65,53 +65,60 @@ pub fn restore(
     while !options.resume
         && let Some(mut rows) = reporter.retry(|| pages.next_blocking().transpose())?
     {
-        rows.pop().map_or(Ok(()), |row| Err(BackupError::NotEmpty(row.key)))?;
+        if let Some(row) = rows.pop() {
+            return Err(BackupError::NotEmpty(row.key));
+        }
     }
     if check_files(&manifest, &range, &mut reporter)? == 0 && options.range != KeyRange::all() {
         return Err(BackupError::NoRows(range));
     }
 
-    let pieces =
-        Vec::from_iter((0..).zip(&manifest.shards).filter_map(|(at, it)| Some((at, it.span.clip(&range)?))));
+    let pieces = Vec::from_iter(
+        (0..).zip(&manifest.shards).filter_map(|(file, shard)| Some((file, shard.span.clip(&range)?))),
+    );
     // For each piece that the cluster already has in full, this holds its row count.
     let mut present = vec![None; pieces.len()];
     if options.resume {
         reporter.begin("comparing with the cluster", pieces.len());
         present = pieces
             .iter()
-            .map(|it| compare(client, &manifest, it, &mut reporter))
+            .map(|piece| compare(client, &manifest, piece, &mut reporter))
             .collect::<Result<_, _>>()?;
     }
 
     let cluster = reporter.retry(|| client.cluster().wait())?;
-    let may_raise = cluster.version.has(ClusterFeature::VersionFloors);
-    match may_raise.then(|| versions::raise(client, &manifest, &range, &mut reporter)) {
-        None => reporter.warn(OLD_CLUSTER.into()),
-        // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
-        Some(Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why)))) => {
-            reporter.warn(format!("rows may reuse earlier versions: {why}"));
+    if cluster.version.has(ClusterFeature::VersionFloors) {
+        match versions::raise(client, &manifest, &range, &mut reporter) {
+            // A custom state machine may accept batches but not this request, and so may a role limited to a prefix.
+            Err(BackupError::Read(ReadError::Refused(why) | ReadError::Denied(why))) => {
+                reporter.warn(format!("rows may reuse earlier versions: {why}"));
+            }
+            raised => raised?,
         }
-        Some(raised) => raised?,
+    } else {
+        reporter.warn(OLD_CLUSTER.into());
     }
-    layout::lay_out(client, &manifest, &range, &cluster, &mut reporter)?;
+    layout::restore_layout(client, &manifest, &range, &cluster, &mut reporter)?;
 
     reporter.begin("writing", pieces.len());
-    let mut under_way = VecDeque::new();
+    let mut in_flight = VecDeque::new();
     for ((file, range), present) in pieces.iter().zip(present) {
-        let mut reader = Reader::open(&manifest, *file)?;
+        let mut reader = RowsReader::open(&manifest, *file)?;
         while present.is_none()
             && let Some(mut rows) = reader.next()?
         {
             rows.retain(|(key, _)| range.contains(key));
-            settle(client, &mut under_way, BATCHES_MAX - 1, &mut reporter)?;
-            under_way.extend((!rows.is_empty()).then(|| (send(client, &rows), rows)));
+            await_batches(client, &mut in_flight, BATCHES_MAX - 1, &mut reporter)?;
+            if !rows.is_empty() {
+                in_flight.push_back((send(client, &rows), rows));
+            }
         }
         reporter.add(1, present.unwrap_or(0));
     }
-    settle(client, &mut under_way, 0, &mut reporter)?;
+    await_batches(client, &mut in_flight, 0, &mut reporter)?;
 
     if cluster.version.has(ClusterFeature::AutomaticBoundaries) {
-        layout::release_automatic(client, &manifest, &range, &mut reporter)?;
+        layout::mark_automatic(client, &manifest, &range, &mut reporter)?;
     }
     if cluster.version.has(ClusterFeature::Expiry) || !manifest.ttls.is_empty() {
         ttls::restore(client, &manifest, &range, options, &mut reporter)?;
@@ -129,7 +136,7 @@ fn check_files(
     reporter.begin("checking", manifest.files.len());
     let mut within = 0;
     for file in 0..manifest.files.len() {
-        let mut reader = Reader::open(manifest, file)?;
+        let mut reader = RowsReader::open(manifest, file)?;
         while let Some(rows) = reader.next()? {
             within += rows.iter().filter(|(key, _)| range.contains(key)).count();
             reporter.add(0, rows.len() as u64);
@@ -144,14 +151,14 @@ fn check_files(
 fn compare(
     client: &Client,
     manifest: &Manifest,
-    (file, range): &Piece,
+    (file, range): &FileRange,
     reporter: &mut Reporter<'_>,
 ) -> Result<Option<u64>, BackupError> {
-    let mut reader = Reader::open(manifest, *file)?;
+    let mut reader = RowsReader::open(manifest, *file)?;
     let mut pages = client.pages(ScanOptions::range(range.start.clone(), range.end.clone()));
     let mut chunk = Chunk::new().into_iter();
     let mut found = 0;
-    let mut is_whole = true;
+    let mut is_complete = true;
     let mut next_saved = || loop {
         if let Some(row) = chunk.find(|(key, _)| range.contains(key)) {
             return Ok::<_, BackupError>(Some(row));
@@ -166,43 +173,50 @@ fn compare(
         for row in rows {
             loop {
                 match next_saved()? {
-                    Some((key, _)) if key < row.key => is_whole = false,
-                    Some((key, value)) if key == row.key && value == row.value.value => break found += 1,
+                    Some((key, _)) if key < row.key => is_complete = false,
+                    Some((key, value)) if key == row.key && value == row.value.value => {
+                        found += 1;
+                        break;
+                    }
                     _ => return Err(BackupError::ForeignRow(row.key)),
                 }
             }
         }
     }
     reporter.add(1, 0);
-    Ok((is_whole && next_saved()?.is_none()).then_some(found))
+    Ok((is_complete && next_saved()?.is_none()).then_some(found))
 }
 
-type Sent = Call<WriteOutcome, WriteError>;
+type WriteCall = Call<WriteOutcome, WriteError>;
 
-fn send(client: &Client, rows: &Chunk) -> Sent {
+fn send(client: &Client, rows: &Chunk) -> WriteCall {
     let mut batch = WriteBatch::new();
-    rows.iter().for_each(|(key, value)| _ = batch.put(key, value));
+    for (key, value) in rows {
+        batch.put(key, value);
+    }
     client.write(&batch)
 }
 
 /// Waits until at most `left` batches are in flight. A batch that spans a shard boundary is split there and resent.
-fn settle(
+fn await_batches(
     client: &Client,
-    under_way: &mut VecDeque<(Sent, Chunk)>,
+    in_flight: &mut VecDeque<(WriteCall, Chunk)>,
     left: usize,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
-    while under_way.len() > left
-        && let Some((sent, mut rows)) = under_way.pop_front()
+    while in_flight.len() > left
+        && let Some((sent, mut rows)) = in_flight.pop_front()
     {
         let mut first = Some(sent);
         match reporter.retry(|| first.take().unwrap_or_else(|| send(client, &rows)).wait()) {
             Err(BackupError::Write(WriteError::SpansShards { boundary })) if rows.len() > 1 => {
-                let upper =
-                    rows.split_off(rows.partition_point(|(key, _)| *key < boundary).clamp(1, rows.len() - 1));
-                under_way.extend([rows, upper].map(|rows| (send(client, &rows), rows)));
+                // Neither half may be empty, so that each resend makes progress even if the boundary is outdated.
+                let split_at = rows.partition_point(|(key, _)| *key < boundary).clamp(1, rows.len() - 1);
+                let upper = rows.split_off(split_at);
+                in_flight.extend([rows, upper].map(|rows| (send(client, &rows), rows)));
             }
-            written => written.map(|_| reporter.add(0, rows.len() as u64))?,
+            Err(error) => return Err(error),
+            Ok(_) => reporter.add(0, rows.len() as u64),
         }
     }
     Ok(())

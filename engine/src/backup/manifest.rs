@@ -9,7 +9,7 @@
 //! pin        start  end  may split  replication  labels...
 //! leader     label                                              * of the pin before it
 //! ttl        start  end  nanoseconds                            *
-//! automatic  key                                                * a boundary that the cluster had made by itself
+//! automatic  key                                                * a boundary that the cluster made automatically
 //! shard      shard  start  end  log index  node  checkpoint     the n-th of these is in the n-th file
 //! file       rows  bytes  CRC-64/NVME  highest version *        one for each shard, in their order
 //! end        CRC-64/NVME of all before this line
@@ -23,7 +23,7 @@
 //! complete backup.
 
 use super::BackupError;
-use super::files::{self, read_if_there};
+use super::files::{self, read_if_found};
 use floe_core::key_text::{escape, unescape};
 use floe_core::op::HeldView;
 use floe_core::placement::{Policy, RangePin};
@@ -38,9 +38,9 @@ use std::time::Duration;
 const HEAD: &str = "floe backup ";
 pub(super) const MANIFEST: &str = "manifest";
 const UNFINISHED: &str = "unfinished";
-const MOMENT: &str = "moment";
+const SNAPSHOT_TIME_FILE: &str = "moment";
 /// The temporary file that is renamed to one of the three above.
-pub(super) const DRAFT: &str = "manifest.new";
+pub(super) const TEMPORARY_MANIFEST: &str = "manifest.new";
 
 /// The backup formats. The discriminant is the format's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Format {
     const ALL: [Self; 2] = [Self::Plain, Self::Compressed];
 
     fn of(text: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|it| text.starts_with(it.head().as_bytes()))
+        Self::ALL.into_iter().find(|format| text.starts_with(format.head().as_bytes()))
     }
 
     fn head(self) -> String {
@@ -82,7 +82,7 @@ impl Splitting {
 
 /// A summary of one file of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Contents {
+pub(super) struct FileSummary {
     pub(super) rows: u64,
     pub(super) bytes: u64,
     pub(super) checksum: u64,
@@ -105,24 +105,23 @@ pub struct Manifest {
     pub(super) automatic: BTreeSet<Vec<u8>>,
     /// The checkpoints, with their spans clipped to `range`.
     pub(super) shards: Vec<HeldView>,
-    pub(super) files: Vec<Contents>,
+    pub(super) files: Vec<FileSummary>,
 }
 
 impl Manifest {
     pub(super) fn new(dir: &Path, id: u128, range: KeyRange) -> Self {
-        let (taken_at, splitting, pins, automatic, shards, files) = Default::default();
         Self {
             format: Format::Plain,
             dir: dir.into(),
             id,
             range,
-            taken_at,
-            splitting,
-            pins,
+            taken_at: None,
+            splitting: None,
+            pins: Vec::new(),
             ttls: Vec::new(),
-            automatic,
-            shards,
-            files,
+            automatic: BTreeSet::new(),
+            shards: Vec::new(),
+            files: Vec::new(),
         }
     }
 
@@ -133,58 +132,62 @@ impl Manifest {
     /// Reads and verifies the manifest of a complete backup.
     pub(super) fn read(dir: &Path) -> Result<Self, BackupError> {
         let path = dir.join(MANIFEST);
-        let Some(text) = read_if_there(&path)? else {
-            let why = match dir.join(UNFINISHED).exists() {
-                true => "has an unfinished backup: run that backup again to resume it",
-                false => "is not a backup: it has no `manifest` file",
+        let Some(text) = read_if_found(&path)? else {
+            let why = if dir.join(UNFINISHED).exists() {
+                "has an unfinished backup: run that backup again to resume it"
+            } else {
+                "is not a backup: it has no `manifest` file"
             };
             return Err(BackupError::Directory { dir: dir.into(), why });
         };
 
         let (body, last) = text.split_at(text.len().saturating_sub(last_line(b"").len()));
         if last != last_line(body).as_bytes() {
-            let why = match text.ends_with(b"\r\n") {
-                true => "its line endings were converted to CR LF, for example by a copy in text mode",
-                false => "its checksum is wrong",
+            let why = if text.ends_with(b"\r\n") {
+                "its line endings were converted to CR LF, for example by a copy in text mode"
+            } else {
+                "its checksum is wrong"
             };
             return Err(BackupError::Damaged { path, why: why.into() });
         }
 
         check_format(dir, body)?;
-        let whole = Self::parse(dir, body).filter(|it| it.files.len() == it.shards.len());
-        whole.ok_or(BackupError::Damaged { path, why: "its contents are malformed".into() })?.with_moment()
+        let whole = Self::parse(dir, body).filter(|manifest| manifest.files.len() == manifest.shards.len());
+        whole
+            .ok_or(BackupError::Damaged { path, why: "its contents are malformed".into() })?
+            .with_snapshot_time()
     }
 
     /// Reads the manifest of an interrupted backup, if there is one. If the manifest or one of its files is
     /// corrupt, that file's path is returned too.
     pub(super) fn read_unfinished(dir: &Path) -> Result<Option<(Self, Option<PathBuf>)>, BackupError> {
         let path = dir.join(UNFINISHED);
-        let Some(text) = read_if_there(&path)? else { return Ok(None) };
+        let Some(text) = read_if_found(&path)? else { return Ok(None) };
         check_format(dir, &text)?;
         // Ignore a last line without a newline, because a crash may have torn it.
         let lines =
-            Vec::from_iter(text.split_inclusive(|byte| *byte == b'\n').filter(|it| it.ends_with(b"\n")));
-        let Some(it) = Self::parse(dir, &lines.concat()) else {
+            Vec::from_iter(text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")));
+        let Some(manifest) = Self::parse(dir, &lines.concat()) else {
             // If even the first two lines are invalid, there is no evidence that the directory's files belong to a
             // backup.
             return Ok(lines
                 .get(..2)
                 .and_then(|first| Self::parse(dir, &first.concat()))
-                .map(|it| (it, Some(path))));
+                .map(|manifest| (manifest, Some(path))));
         };
 
-        for (path, contents) in (0..).map(|file| it.path_of(file)).zip(&it.files) {
-            let found = files::if_there(path.metadata()).map_err(BackupError::file(&path))?;
+        for (path, contents) in (0..).map(|file| manifest.path_of(file)).zip(&manifest.files) {
+            let found = files::if_found(path.metadata()).map_err(BackupError::file(&path))?;
             if found.is_none_or(|found| found.len() != contents.bytes) {
-                return Ok(Some((it, Some(path))));
+                return Ok(Some((manifest, Some(path))));
             }
         }
-        Ok(Some((it.with_moment()?, None)))
+        Ok(Some((manifest.with_snapshot_time()?, None)))
     }
 
-    fn with_moment(mut self) -> Result<Self, BackupError> {
+    fn with_snapshot_time(mut self) -> Result<Self, BackupError> {
         if self.format == Format::Plain {
-            let text = read_if_there(&self.dir.join(MOMENT))?;
+            let text = read_if_found(&self.dir.join(SNAPSHOT_TIME_FILE))?;
             self.taken_at = text.and_then(|text| str::from_utf8(&text).ok()?.trim().parse().ok());
         }
         Ok(self)
@@ -195,51 +198,58 @@ impl Manifest {
         let key = |text: &str| unescape(text.as_bytes()).ok();
         let range = |start, end| Some(KeyRange { start: key(start)?.into(), end: key(end)?.into() });
         let number = |text: &str| text.parse::<u64>().ok();
-        let mut lines = str::from_utf8(text).ok()?.lines().skip(1).map(|it| Vec::from_iter(it.split('\t')));
+        let mut lines =
+            str::from_utf8(text).ok()?.lines().skip(1).map(|line| Vec::from_iter(line.split('\t')));
         let ["backup", id, start, end] = lines.next()?[..] else { return None };
-        let mut it = Self::new(dir, u128::from_str_radix(id, 16).ok()?, range(start, end)?);
-        it.format = Format::of(text)?;
+        let mut manifest = Self::new(dir, u128::from_str_radix(id, 16).ok()?, range(start, end)?);
+        manifest.format = Format::of(text)?;
         for line in lines {
             match line[..] {
                 ["moment" | "splitting" | "automatic" | "leader" | "ttl", ..]
-                    if it.format == Format::Plain =>
+                    if manifest.format == Format::Plain =>
                 {
                     return None;
                 }
-                ["moment", seconds] => it.taken_at = Some(number(seconds)?),
+                ["moment", seconds] => manifest.taken_at = Some(number(seconds)?),
                 ["splitting", bytes, load, seconds] => {
-                    it.splitting = Some(Splitting {
+                    manifest.splitting = Some(Splitting {
                         split_bytes: number(bytes)?,
                         split_load: load.parse().ok()?,
                         merge_after_seconds: seconds.parse().ok()?,
                     });
                 }
-                ["leader", label] => it.pins.last_mut()?.leader = Some(String::from_utf8(key(label)?).ok()?),
-                ["ttl", start, end, ns] => {
-                    it.ttls.push((range(start, end)?, Duration::from_nanos(number(ns)?)))
+                ["leader", label] => {
+                    manifest.pins.last_mut()?.leader = Some(String::from_utf8(key(label)?).ok()?)
                 }
-                ["automatic", boundary] => _ = it.automatic.insert(key(boundary)?),
+                ["ttl", start, end, ns] => {
+                    manifest.ttls.push((range(start, end)?, Duration::from_nanos(number(ns)?)))
+                }
+                ["automatic", boundary] => _ = manifest.automatic.insert(key(boundary)?),
                 ["pin", start, end, may_split, replication, ref labels @ ..] => {
                     let mut pin = RangePin::range(key(start)?, key(end)?);
                     pin.may_split = may_split.parse().ok()?;
                     pin.replication = Some(replication.parse().ok()?).filter(|voters| *voters > 0);
-                    pin.labels =
-                        labels.iter().map(|it| String::from_utf8(key(it)?).ok()).collect::<Option<_>>()?;
-                    it.pins.push(pin);
+                    pin.labels = labels
+                        .iter()
+                        .map(|label| String::from_utf8(key(label)?).ok())
+                        .collect::<Option<_>>()?;
+                    manifest.pins.push(pin);
                 }
-                ["shard", shard, start, end, index, node, view] => it.shards.push(HeldView {
+                ["shard", shard, start, end, index, node, view] => manifest.shards.push(HeldView {
                     shard: number(shard)?,
                     span: range(start, end)?.into(),
                     index: number(index)?,
                     node: number(node)?,
                     number: number(view)?,
                 }),
-                ["file", rows, bytes, checksum, ref rest @ ..] if it.files.len() < it.shards.len() => {
-                    it.files.push(Contents {
+                ["file", rows, bytes, checksum, ref rest @ ..]
+                    if manifest.files.len() < manifest.shards.len() =>
+                {
+                    manifest.files.push(FileSummary {
                         rows: number(rows)?,
                         bytes: number(bytes)?,
                         checksum: u64::from_str_radix(checksum, 16).ok()?,
-                        version_max: match (it.format, rest) {
+                        version_max: match (manifest.format, rest) {
                             (Format::Plain, []) => 0,
                             (Format::Compressed, [version]) => number(version)?,
                             _ => return None,
@@ -249,18 +259,22 @@ impl Manifest {
                 _ => return None,
             }
         }
-        (it.shards.is_empty() || it.has_each_key_once()).then_some(it)
+        (manifest.shards.is_empty() || manifest.shards_cover_range()).then_some(manifest)
     }
 
     /// Whether the shards cover `range` exactly, in order and without gaps or overlaps.
-    fn has_each_key_once(&self) -> bool {
-        let mut ranges = self.shards.iter().map(|it| it.span.to_range());
-        // The accumulator is the next key to cover, or `None` once the end of the key space is reached.
-        let rest = ranges.try_fold(Some(self.range.start.clone()), |next, range| {
-            (next? == range.start && range.contains(&range.start))
-                .then(|| Some(range.end).filter(|it| !it.is_empty()))
-        });
-        rest.is_some_and(|rest| rest.unwrap_or_default() == self.range.end)
+    fn shards_cover_range(&self) -> bool {
+        // The next key to cover, or `None` once the end of the key space is reached.
+        let mut next_key = Some(self.range.start.clone());
+        for shard in &self.shards {
+            let range = shard.span.to_range();
+            let is_empty = !range.contains(&range.start);
+            if is_empty || next_key.as_ref() != Some(&range.start) {
+                return false;
+            }
+            next_key = if range.end.is_empty() { None } else { Some(range.end) };
+        }
+        next_key.unwrap_or_default() == self.range.end
     }
 
     /// The inverse of [`Manifest::parse`].
@@ -272,7 +286,9 @@ impl Manifest {
             self.id,
             range(&self.range.start, &self.range.end)
         );
-        if let Some(seconds) = self.taken_at.filter(|_| self.format != Format::Plain) {
+        if self.format != Format::Plain
+            && let Some(seconds) = self.taken_at
+        {
             text += &format!("moment\t{seconds}\n");
         }
         if let Some(Splitting { split_bytes, split_load, merge_after_seconds }) = self.splitting {
@@ -283,23 +299,23 @@ impl Manifest {
                 String::from_iter(labels.iter().map(|label| format!("\t{}", escape(label.as_bytes()))));
             text +=
                 &format!("pin\t{}\t{may_split}\t{}{labels}\n", range(start, end), replication.unwrap_or(0));
-            text.extend(leader.iter().map(|label| format!("leader\t{}\n", escape(label.as_bytes()))));
+            if let Some(label) = leader {
+                text += &format!("leader\t{}\n", escape(label.as_bytes()));
+            }
         }
-        text.extend(
-            self.ttls
-                .iter()
-                .map(|(it, ttl)| format!("ttl\t{}\t{}\n", range(&it.start, &it.end), ttl.as_nanos())),
-        );
+        for (keys, ttl) in &self.ttls {
+            text += &format!("ttl\t{}\t{}\n", range(&keys.start, &keys.end), ttl.as_nanos());
+        }
         text.extend(self.automatic.iter().map(|key| format!("automatic\t{}\n", escape(key))));
         for HeldView { shard, span, index, node, number } in &self.shards {
             let KeyRange { start, end } = span.to_range();
             text += &format!("shard\t{shard}\t{}\t{index}\t{node}\t{number}\n", range(&start, &end));
         }
-        text.extend(self.files.iter().map(|it| self.file_line(it)));
+        text.extend(self.files.iter().map(|file| self.file_line(file)));
         text
     }
 
-    fn file_line(&self, Contents { rows, bytes, checksum, version_max }: &Contents) -> String {
+    fn file_line(&self, FileSummary { rows, bytes, checksum, version_max }: &FileSummary) -> String {
         match self.format {
             Format::Plain => format!("file\t{rows}\t{bytes}\t{checksum:016x}\n"),
             Format::Compressed => format!("file\t{rows}\t{bytes}\t{checksum:016x}\t{version_max}\n"),
@@ -307,22 +323,27 @@ impl Manifest {
     }
 
     pub(super) fn save_unfinished(&self) -> Result<(), BackupError> {
-        if let Some(seconds) = self.taken_at.filter(|_| self.format == Format::Plain) {
-            self.replace(MOMENT, &format!("{seconds}\n"))?;
+        if self.format == Format::Plain
+            && let Some(seconds) = self.taken_at
+        {
+            self.replace(SNAPSHOT_TIME_FILE, &format!("{seconds}\n"))?;
         }
         self.replace(UNFINISHED, &self.text())
     }
 
     /// Discards the snapshot. The manifest is reset before the files are removed, so that it never lists a missing
     /// file.
-    pub(super) fn start_over(&mut self) -> Result<(), BackupError> {
+    pub(super) fn restart(&mut self) -> Result<(), BackupError> {
         *self = Self::new(&self.dir, self.id, self.range.clone());
         self.save_unfinished()?;
         let has_rows = |name: &str| {
             let number = name.split_once('.').and_then(|(number, _)| number.parse().ok());
-            number.is_some_and(|number| Format::ALL.iter().any(|it| it.name_of(number) == name))
+            number.is_some_and(|number| Format::ALL.iter().any(|format| format.name_of(number) == name))
         };
-        for name in files::names_in(&self.dir)?.into_iter().filter(|name| name == MOMENT || has_rows(name)) {
+        for name in files::names_in(&self.dir)?
+            .into_iter()
+            .filter(|name| name == SNAPSHOT_TIME_FILE || has_rows(name))
+        {
             let path = self.dir.join(name);
             fs::remove_file(&path).map_err(BackupError::file(&path))?;
         }
@@ -330,17 +351,21 @@ impl Manifest {
     }
 
     /// Records that the next files are durable. The directory is synced first, so that their names are durable too.
-    pub(super) fn add_files(&mut self, contents: Vec<Contents>) -> Result<(), BackupError> {
+    pub(super) fn add_files(&mut self, contents: Vec<FileSummary>) -> Result<(), BackupError> {
         let path = self.dir.join(UNFINISHED);
         let appended = files::sync_dir(&self.dir).and_then(|()| {
             let mut file = OpenOptions::new().append(true).open(&path)?;
-            file.write_all(String::from_iter(contents.iter().map(|it| self.file_line(it))).as_bytes())?;
+            file.write_all(String::from_iter(contents.iter().map(|file| self.file_line(file))).as_bytes())?;
             file.sync_all()
         });
-        appended.map(|()| self.files.extend(contents)).map_err(BackupError::file(&path))
+        appended.map_err(BackupError::file(&path))?;
+        self.files.extend(contents);
+        Ok(())
     }
 
     pub(super) fn finish(&self) -> Result<(), BackupError> {
+        // A file named `manifest` promises a complete backup.
+        assert_eq!(self.files.len(), self.shards.len(), "a complete backup has one file for each shard");
         let text = self.text();
         let unfinished = self.dir.join(UNFINISHED);
         self.replace(MANIFEST, &format!("{text}{}", last_line(text.as_bytes())))?;
@@ -348,7 +373,7 @@ impl Manifest {
     }
 
     fn replace(&self, name: &str, text: &str) -> Result<(), BackupError> {
-        let draft = self.dir.join(DRAFT);
+        let draft = self.dir.join(TEMPORARY_MANIFEST);
         let path = self.dir.join(name);
         let replaced = files::create(&draft).and_then(|mut file| {
             file.write_all(text.as_bytes())?;
@@ -365,11 +390,9 @@ fn last_line(body: &[u8]) -> String {
 }
 
 fn check_format(dir: &Path, text: &[u8]) -> Result<(), BackupError> {
-    match text.starts_with(HEAD.as_bytes()) && Format::of(text).is_none() {
-        true => Err(BackupError::Directory {
-            dir: dir.into(),
-            why: "has a backup from a newer release: use that release",
-        }),
-        false => Ok(()),
+    if text.starts_with(HEAD.as_bytes()) && Format::of(text).is_none() {
+        let why = "has a backup from a newer release: use that release";
+        return Err(BackupError::Directory { dir: dir.into(), why });
     }
+    Ok(())
 }

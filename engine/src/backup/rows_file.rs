@@ -8,7 +8,7 @@
 //! Format 2 escapes as little as possible, because escaping every non-text byte adds more than compression can
 //! recover. The manifest holds the length and checksum of each file as stored.
 
-use super::manifest::{Contents, Format, Manifest};
+use super::manifest::{FileSummary, Format, Manifest};
 use super::{BackupError, files};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
@@ -30,61 +30,64 @@ const ZSTD_LEVEL: i32 = 1;
 pub(super) type Chunk = Vec<(Bytes, Bytes)>;
 
 /// A file, with a running checksum of the bytes written to it or read from it.
-struct Summed(File, Box<Digest>);
+struct ChecksummedFile {
+    file: File,
+    digest: Box<Digest>,
+}
 
-impl Summed {
+impl ChecksummedFile {
     fn new(file: File) -> Self {
-        Self(file, Box::new(Digest::new(CrcAlgorithm::Crc64Nvme)))
+        Self { file, digest: Box::new(Digest::new(CrcAlgorithm::Crc64Nvme)) }
     }
 }
 
-impl Read for Summed {
+impl Read for ChecksummedFile {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.0.read(bytes).inspect(|len| self.1.update(&bytes[..*len]))
+        self.file.read(bytes).inspect(|len| self.digest.update(&bytes[..*len]))
     }
 }
 
-impl Write for Summed {
+impl Write for ChecksummedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).inspect(|len| self.1.update(&bytes[..*len]))
+        self.file.write(bytes).inspect(|len| self.digest.update(&bytes[..*len]))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.file.flush()
     }
 }
 
-enum Sink {
-    Plain(Summed),
-    Compressed(zstd::Encoder<'static, Summed>),
+enum FileSink {
+    Plain(ChecksummedFile),
+    Compressed(zstd::Encoder<'static, ChecksummedFile>),
 }
 
-pub(super) struct Writer {
+pub(super) struct RowsWriter {
     path: PathBuf,
-    sink: Sink,
-    contents: Contents,
+    sink: FileSink,
+    contents: FileSummary,
 }
 
-impl Writer {
+impl RowsWriter {
     /// Creates the file with this index in the manifest.
     pub(super) fn create(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
         let path = manifest.path_of(file);
-        let sink = files::create(&path).map(Summed::new).and_then(|file| match manifest.format {
-            Format::Plain => Ok(Sink::Plain(file)),
-            Format::Compressed => zstd::Encoder::new(file, ZSTD_LEVEL).map(Sink::Compressed),
+        let sink = files::create(&path).map(ChecksummedFile::new).and_then(|file| match manifest.format {
+            Format::Plain => Ok(FileSink::Plain(file)),
+            Format::Compressed => zstd::Encoder::new(file, ZSTD_LEVEL).map(FileSink::Compressed),
         });
         let sink = sink.map_err(BackupError::file(&path))?;
-        Ok(Self { path, sink, contents: Contents::default() })
+        Ok(Self { path, sink, contents: FileSummary::default() })
     }
 
     pub(super) fn write(&mut self, rows: &[Row]) -> Result<(), BackupError> {
         self.contents.rows += rows.len() as u64;
         let written = match &mut self.sink {
-            Sink::Plain(file) => {
+            FileSink::Plain(file) => {
                 let text = String::from_iter(rows.iter().map(|row| tsv_line(&row.key, &row.value.value)));
                 file.write_all(text.as_bytes())
             }
-            Sink::Compressed(encoder) => {
+            FileSink::Compressed(encoder) => {
                 let mut lines = Vec::new();
                 for Row { key, value } in rows {
                     push_field(&mut lines, key, b'\t');
@@ -97,14 +100,14 @@ impl Writer {
         written.map_err(BackupError::file(&self.path))
     }
 
-    pub(super) fn finish(self) -> Result<Contents, BackupError> {
+    pub(super) fn finish(self) -> Result<FileSummary, BackupError> {
         let file = match self.sink {
-            Sink::Plain(file) => Ok(file),
-            Sink::Compressed(encoder) => encoder.finish(),
+            FileSink::Plain(file) => Ok(file),
+            FileSink::Compressed(encoder) => encoder.finish(),
         };
-        let contents = file.and_then(|Summed(file, digest)| {
+        let contents = file.and_then(|ChecksummedFile { file, digest }| {
             file.sync_all()?;
-            Ok(Contents { bytes: file.metadata()?.len(), checksum: digest.finalize(), ..self.contents })
+            Ok(FileSummary { bytes: file.metadata()?.len(), checksum: digest.finalize(), ..self.contents })
         });
         contents.map_err(BackupError::file(&self.path))
     }
@@ -122,21 +125,21 @@ fn push_field(lines: &mut Vec<u8>, field: &[u8], end: u8) {
     lines.push(end);
 }
 
-enum Source {
-    Plain(Summed),
-    Compressed(zstd::Decoder<'static, BufReader<Summed>>),
+enum FileSource {
+    Plain(ChecksummedFile),
+    Compressed(zstd::Decoder<'static, BufReader<ChecksummedFile>>),
 }
 
-impl Source {
+impl FileSource {
     fn checksum(&self) -> u64 {
         match self {
-            Self::Plain(file) => file.1.finalize(),
-            Self::Compressed(decoder) => decoder.get_ref().get_ref().1.finalize(),
+            Self::Plain(file) => file.digest.finalize(),
+            Self::Compressed(decoder) => decoder.get_ref().get_ref().digest.finalize(),
         }
     }
 }
 
-impl Read for Source {
+impl Read for FileSource {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(file) => file.read(bytes),
@@ -145,22 +148,22 @@ impl Read for Source {
     }
 }
 
-pub(super) struct Reader {
+pub(super) struct RowsReader {
     path: PathBuf,
-    source: BufReader<Source>,
+    source: BufReader<FileSource>,
     rows: u64,
-    expected: Contents,
+    expected: FileSummary,
 }
 
-impl Reader {
+impl RowsReader {
     /// Opens the file with this index in the manifest, and checks its length.
     pub(super) fn open(manifest: &Manifest, file: usize) -> Result<Self, BackupError> {
         let path = manifest.path_of(file);
         let expected = manifest.files[file];
         let opened = File::open(&path).and_then(|file| match (file.metadata()?.len(), manifest.format) {
-            (bytes, Format::Plain) => Ok((bytes, Source::Plain(Summed::new(file)))),
+            (bytes, Format::Plain) => Ok((bytes, FileSource::Plain(ChecksummedFile::new(file)))),
             (bytes, Format::Compressed) => {
-                Ok((bytes, Source::Compressed(zstd::Decoder::new(Summed::new(file))?)))
+                Ok((bytes, FileSource::Compressed(zstd::Decoder::new(ChecksummedFile::new(file))?)))
             }
         });
         let (bytes, source) = opened.map_err(BackupError::file(&path))?;
@@ -178,28 +181,32 @@ impl Reader {
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, BackupError> {
         let mut text = Vec::new();
         let mut rows = Vec::new();
-        let damaged = |why| BackupError::Damaged { path: self.path.clone(), why };
-        let unread = |error: io::Error| match error.raw_os_error() {
+        let corrupt = |why| BackupError::Damaged { path: self.path.clone(), why };
+        let read_error = |error: io::Error| match error.raw_os_error() {
             Some(_) => BackupError::file(&self.path)(error),
-            None => damaged(format!("it can't be decompressed ({error})")),
+            None => corrupt(format!("it can't be decompressed ({error})")),
         };
 
-        while let begins @ ..CHUNK_BYTES = text.len()
-            && rows.len() < CHUNK_BYTES / ROW_BYTES
-            && (&mut self.source).take(LINE_BYTES_MAX).read_until(b'\n', &mut text).map_err(unread)? > 0
-        {
+        while text.len() < CHUNK_BYTES && rows.len() < CHUNK_BYTES / ROW_BYTES {
+            let line_start = text.len();
+            let line_bytes =
+                (&mut self.source).take(LINE_BYTES_MAX).read_until(b'\n', &mut text).map_err(read_error)?;
+            if line_bytes == 0 {
+                break;
+            }
             self.rows += 1;
-            rows.push(
-                parse(&text[begins..])
-                    .ok_or_else(|| damaged(format!("line {} is not a valid row", self.rows)))?,
-            );
+            let Some(row) = parse(&text[line_start..]) else {
+                return Err(corrupt(format!("line {} is not a valid row", self.rows)));
+            };
+            rows.push(row);
         }
-
-        match (self.rows, self.source.get_ref().checksum()) {
-            _ if !rows.is_empty() => Ok(Some(rows)),
-            found if found == (self.expected.rows, self.expected.checksum) => Ok(None),
-            _ => Err(damaged("its checksum is wrong".into())),
+        if !rows.is_empty() {
+            return Ok(Some(rows));
         }
+        if self.rows != self.expected.rows || self.source.get_ref().checksum() != self.expected.checksum {
+            return Err(corrupt("its checksum is wrong".into()));
+        }
+        Ok(None)
     }
 }
 

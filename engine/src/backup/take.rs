@@ -1,7 +1,7 @@
 //! The first phase of a backup: takes a snapshot across shards whose views are saved as durable checkpoints, and
 //! records the metadata that a restore needs, such as pins and TTLs.
 
-use super::holders::{Holders, waits_for};
+use super::holders::{CheckpointHolders, unavailable_error};
 use super::manifest::{Format, Manifest, Splitting};
 use super::{BackupError, Reporter, layout};
 use crate::client::Client;
@@ -23,23 +23,23 @@ const TIMEOUT_PER_SHARD_NS: Nanos = 3_000_000;
 /// attempt uses space on the other nodes.
 const FULL_DISK_NS: Nanos = 15_000_000_000;
 /// The number of shards probed concurrently when diagnosing a timeout.
-const TRIALS_MAX: usize = 256;
+const PROBES_MAX: usize = 256;
 
 /// Takes a snapshot, records its checkpoints in the manifest, and waits until all of them are durable. If the call
 /// is interrupted while it waits, the nodes continue saving them, so the next run can resume.
 pub(super) fn take_checkpoints(
     client: &Client,
     manifest: &mut Manifest,
-    holders: &mut Holders,
+    holders: &mut CheckpointHolders,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
     reporter.begin("taking a snapshot", 0);
     let began = clock::now();
     let mut shards = reporter.retry(|| {
         let cluster = client.cluster().wait()?;
-        holders.expect_any_of(&cluster);
+        holders.add_running_nodes(&cluster);
         // Release any checkpoints left by an earlier attempt.
-        holders.drop_all();
+        holders.release_all();
         manifest.taken_at = Some(Duration::from_nanos(clock::wall()).as_secs());
         // An outer error may be retried, whereas an inner error is final.
         match snapshot(client, manifest, cluster.shards) {
@@ -49,7 +49,7 @@ pub(super) fn take_checkpoints(
                 error @ ReadError::Busy(BusyReason::DiskFull) if clock::now() > began + FULL_DISK_NS => {
                     Ok(Err(error))
                 }
-                ReadError::TimedOut => Err(BackupError::Read(obstacle(client, &manifest.range))),
+                ReadError::TimedOut => Err(BackupError::Read(diagnose_timeout(client, &manifest.range))),
                 error => Err(error.into()),
             },
         }
@@ -69,7 +69,7 @@ pub(super) fn take_checkpoints(
         manifest.ttls = reporter
             .retry(|| client.admin().ttls_blocking())?
             .into_iter()
-            .map(|it| (it.range, it.ttl))
+            .map(|rule| (rule.range, rule.ttl))
             .collect();
         manifest.automatic = layout::automatic_boundaries(client, &shards, reporter)?;
     }
@@ -93,9 +93,9 @@ fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<He
 }
 
 /// Diagnoses a snapshot timeout by reading one key from each shard.
-fn obstacle(client: &Client, range: &KeyRange) -> ReadError {
-    for some in client.shards().chunks(TRIALS_MAX) {
-        let reads = Vec::from_iter(some.iter().filter_map(|(shard, keys)| {
+fn diagnose_timeout(client: &Client, range: &KeyRange) -> ReadError {
+    for batch in client.shards().chunks(PROBES_MAX) {
+        let reads = Vec::from_iter(batch.iter().filter_map(|(shard, keys)| {
             let first = Span::from(keys.clone()).clip(range)?.start.max("\0".into());
             Some((shard.0, client.get(first)))
         }));
@@ -114,7 +114,7 @@ fn obstacle(client: &Client, range: &KeyRange) -> ReadError {
 
 fn await_durable(
     shards: &[HeldView],
-    holders: &mut Holders,
+    holders: &mut CheckpointHolders,
     reporter: &mut Reporter<'_>,
 ) -> Result<(), BackupError> {
     reporter.begin("saving the snapshot on the nodes", shards.len());
@@ -125,13 +125,17 @@ fn await_durable(
     for shard in shards {
         let began = clock::now();
         while listed.get(&shard.node).and_then(|all| all.get(&shard.number)) != Some(&true) {
-            match (Duration::from_nanos(clock::now() - began), waits_for(shard, "it isn't saved yet")) {
-                (waited, _) if waited < Duration::from_secs(1) => {}
-                (waited, error) if waited > reporter.retry_timeout => return Err(error),
-                (_, error) => reporter.wait_for(&error),
+            let waited = Duration::from_nanos(clock::now() - began);
+            // A short wait is normal, and is not reported.
+            if waited >= Duration::from_secs(1) {
+                let error = unavailable_error(shard, "it isn't saved yet");
+                if waited > reporter.retry_timeout {
+                    return Err(error);
+                }
+                reporter.wait_for(&error);
             }
             std::thread::sleep(pause);
-            listed.insert(shard.node, reporter.retry(|| holders.list_with(shard))?);
+            listed.insert(shard.node, reporter.retry(|| holders.list_checkpoints(shard))?);
         }
         holders.on_progress();
         reporter.add(1, 0);

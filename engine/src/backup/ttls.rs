@@ -3,7 +3,7 @@
 //! Rows are often restored because a TTL was too short, and the operator has since corrected the rule. A restore
 //! therefore never shortens a TTL. It also reports every rule that it changes and every difference that remains.
 
-use super::layout::refusal_of;
+use super::layout::rejection_reason;
 use super::manifest::Manifest;
 use super::{BackupError, Options, Reporter};
 use crate::client::Client;
@@ -24,9 +24,10 @@ pub(super) fn restore(
         saved.extend(common_keys(keys, range).map(|keys| TtlRule::new(keys, *ttl)));
     }
 
+    // The cluster's own rules.
     let mut own = Vec::new();
     let listed = reporter.retry(|| client.admin().ttls_blocking()).map(|rules| own = rules);
-    if let Some(why) = refusal_of(listed)? {
+    if let Some(why) = rejection_reason(listed)? {
         for rule in &saved {
             reporter.warn(format!("the backup's TTL {rule} isn't restored: {why}"));
         }
@@ -46,10 +47,10 @@ pub(super) fn restore(
         let warning = match existing {
             Some(own) if own.range.covers(&rule.range) && own.ttl == rule.ttl => continue,
             None if options.without_ttls => continue,
-            None => set(client, rule, reporter)?
+            None => set_rule(client, rule, reporter)?
                 .unwrap_or_else(|| format!("the backup's TTL {rule} is now in force; `floe ttl` changes it")),
             Some(own) if own.range == rule.range && own.ttl < rule.ttl && !options.without_ttls => {
-                set(client, rule, reporter)?.unwrap_or_else(|| {
+                set_rule(client, rule, reporter)?.unwrap_or_else(|| {
                     format!("the backup's longer TTL {rule} has replaced the cluster's {own}")
                 })
             }
@@ -61,9 +62,13 @@ pub(super) fn restore(
 }
 
 /// Sets a rule. Returns a warning if the cluster rejects it.
-fn set(client: &Client, rule: &TtlRule, reporter: &mut Reporter<'_>) -> Result<Option<String>, BackupError> {
+fn set_rule(
+    client: &Client,
+    rule: &TtlRule,
+    reporter: &mut Reporter<'_>,
+) -> Result<Option<String>, BackupError> {
     let result = reporter.retry(|| client.admin().set_ttl_blocking(rule.range.clone(), Some(rule.ttl)));
-    Ok(refusal_of(result)?.map(|why| format!("the backup's TTL {rule} isn't restored: {why}")))
+    Ok(rejection_reason(result)?.map(|why| format!("the backup's TTL {rule} isn't restored: {why}")))
 }
 
 fn common_keys(one: &KeyRange, other: &KeyRange) -> Option<KeyRange> {

@@ -20,7 +20,7 @@ use floe_os::clock;
 use floe_shard::{KeyRange, LeaderReply, LeaderRequest, Refusal};
 
 /// The size of the jump. It exceeds the versions that five recoveries of the source would skip.
-const AHEAD: u64 = 10_000_000_000_000;
+const VERSION_JUMP: u64 = 10_000_000_000_000;
 
 /// Makes every shard in `range` assign versions above any that the backup's keys may have had.
 pub(super) fn raise(
@@ -33,7 +33,7 @@ pub(super) fn raise(
     let age_us =
         manifest.taken_at.map_or(0, |seconds| now_us.saturating_sub(seconds.saturating_mul(1_000_000)));
     let highest = manifest.files.iter().map(|file| file.version_max).max().unwrap_or(0);
-    let floor = now_us.max(highest.saturating_add(AHEAD + age_us));
+    let floor = now_us.max(highest.saturating_add(VERSION_JUMP + age_us));
     let mut next = range.start.clone();
     // Also record the floor in the meta shard, where a recovery can find it if all replicas of the range are lost.
     if reporter.retry(|| client.cluster().wait())?.version.has(ClusterFeature::RecordedVersionFloors) {
@@ -47,7 +47,7 @@ pub(super) fn raise(
     loop {
         next = reporter.retry(|| {
             let raised = block_on(raise_at(client, &next, floor), client.deadline());
-            raised.map_or(Err(ReadError::TimedOut), |it| it.map_err(read_failure))
+            raised.map_or(Err(ReadError::TimedOut), |outcome| outcome.map_err(read_failure))
         })?;
         if next.is_empty() || !range.contains(&next) {
             return Ok(());

@@ -3,9 +3,9 @@
 //! Most of its calls are answered by the leader of the meta shard (`cluster.rs`, `ranges.rs`). Settings belong to a
 //! single node, so [`Admin::tune`] contacts that node over a separate connection.
 
-use super::call::{Waiting, complete};
+use super::call::{WaitMode, complete};
 use super::check::{self, CheckOptions, CheckReport};
-use super::cluster::misfit;
+use super::cluster::mismatched_response;
 use super::compact::{self, CompactReport};
 use super::remote::Connector;
 use super::size::{RangeSize, size_of};
@@ -75,8 +75,10 @@ impl Client {
 
     fn running_node(&self, shared: &NodeHandle) -> Result<Arc<LocalNode>, ClusterError> {
         let is_running = shared.mailboxes.iter().any(|mailbox| !mailbox.is_closed());
-        let local = self.local.upgrade().filter(|_| is_running);
-        local.ok_or_else(|| ClusterError::Unanswered(NODE_STOPPED.into()))
+        match self.local.upgrade() {
+            Some(local) if is_running => Ok(local),
+            _ => Err(ClusterError::Unanswered(NODE_STOPPED.into())),
+        }
     }
 }
 
@@ -85,7 +87,7 @@ impl Admin {
     pub fn status(&self) -> Call<ClusterStatus, ClusterError> {
         self.client.ask(MetaRequest::Status, |reply| match reply.into_meta()? {
             MetaReply::Status(status) => Ok(status),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         })
     }
 
@@ -109,7 +111,7 @@ impl Admin {
     pub fn explain(&self, shard: ShardId) -> Call<Explanation, ClusterError> {
         self.client.ask(MetaRequest::Explain(shard.0), |reply| match reply.into_meta()? {
             MetaReply::Explanation(explanation) => Ok(explanation),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         })
     }
 
@@ -117,7 +119,7 @@ impl Admin {
     pub fn next_moves(&self) -> Call<Vec<MoveStatus>, ClusterError> {
         self.client.ask(MetaRequest::Plan, |reply| match reply.into_meta()? {
             MetaReply::Plan(moves) => Ok(moves),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         })
     }
 
@@ -128,7 +130,7 @@ impl Admin {
     pub fn stuck_orders(&self) -> Call<Vec<StuckOrder>, ClusterError> {
         self.client.ask(MetaRequest::Stuck, |reply| match reply.into_meta()? {
             MetaReply::Stuck(orders) => Ok(orders),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         })
     }
 
@@ -180,7 +182,9 @@ impl Admin {
     /// ```no_run
     /// # let admin = floe::Client::connect(&["10.0.0.1:7401"])?.admin();
     /// let report = admin.check_blocking(&Default::default(), |so_far| eprintln!("{so_far}"))?;
-    /// report.findings.iter().for_each(|finding| println!("{finding}"));
+    /// for finding in &report.findings {
+    ///     println!("{finding}");
+    /// }
     /// # Ok::<(), floe::Error>(())
     /// ```
     ///
@@ -211,7 +215,7 @@ impl Admin {
     /// The errors of a read. The call is rejected for a custom state machine, and until the upgrade to 0.4 is
     /// finished.
     pub async fn size_of(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
-        size_of(&self.client, half_open(&range), Waiting::Async).await
+        size_of(&self.client, half_open(&range), WaitMode::Async).await
     }
 
     /// Blocking version of [`Admin::size_of`].
@@ -219,7 +223,7 @@ impl Admin {
     /// # Errors
     /// The same as for [`Admin::size_of`].
     pub fn size_of_blocking(&self, range: impl KeyBounds) -> Result<RangeSize, ReadError> {
-        complete(size_of(&self.client, half_open(&range), Waiting::Blocking))
+        complete(size_of(&self.client, half_open(&range), WaitMode::Blocking))
     }
 
     /// Compacts every replica that has keys in the range, and blocks until that is done.
@@ -360,7 +364,7 @@ impl Admin {
     /// # Errors
     /// The same as for [`Admin::split`]. If one key is rejected, all are.
     pub async fn split_all(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.client.ask_to_split(keys).await
+        self.client.request_split(keys).await
     }
 
     /// Blocking version of [`Admin::split_all`].
@@ -368,7 +372,7 @@ impl Admin {
     /// # Errors
     /// The same as for [`Admin::split_all`].
     pub fn split_all_blocking(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), ClusterError> {
-        self.client.ask_to_split(keys).wait()
+        self.client.request_split(keys).wait()
     }
 
     /// Merges the shard that starts at `key` into the shard before it.
@@ -380,7 +384,7 @@ impl Admin {
     /// The right-hand shard is larger than 8 MiB, the merged shard would be split again, a [pin](Admin::pin) needs
     /// the boundary, or the state machine does not support merging. After a timeout the merge may still happen.
     pub async fn merge(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.client.ask_to_merge(key.as_ref()).await
+        self.client.request_merge(key.as_ref()).await
     }
 
     /// Blocking version of [`Admin::merge`].
@@ -388,7 +392,7 @@ impl Admin {
     /// # Errors
     /// The same as for [`Admin::merge`].
     pub fn merge_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), ClusterError> {
-        self.client.ask_to_merge(key.as_ref()).wait()
+        self.client.request_merge(key.as_ref()).wait()
     }
 
     /// Sets the placement and split rules for a key range, replacing any earlier pin on the same range. Both ends
@@ -425,7 +429,7 @@ impl Admin {
         node: NodeId,
         changes: &[(&str, &str)],
     ) -> Result<Vec<SettingStatus>, ClusterError> {
-        self.tune_node(node, changes, Waiting::Async).await
+        self.tune_node(node, changes, WaitMode::Async).await
     }
 
     /// Blocking version of [`Admin::tune`].
@@ -437,14 +441,14 @@ impl Admin {
         node: NodeId,
         changes: &[(&str, &str)],
     ) -> Result<Vec<SettingStatus>, ClusterError> {
-        complete(self.tune_node(node, changes, Waiting::Blocking))
+        complete(self.tune_node(node, changes, WaitMode::Blocking))
     }
 
     async fn tune_node(
         &self,
         node: NodeId,
         changes: &[(&str, &str)],
-        waiting: Waiting,
+        wait_mode: WaitMode,
     ) -> Result<Vec<SettingStatus>, ClusterError> {
         let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
         let tune = Tune { changes, is_trial: false };
@@ -456,16 +460,16 @@ impl Admin {
         }
 
         let connector = self.client.connector()?;
-        let status = self.status().outcome(waiting).await?;
+        let status = self.status().outcome(wait_mode).await?;
         let found = status.node(node.0).filter(|found| found.state != NodeState::Gone);
         let found =
             found.ok_or_else(|| ClusterError::Refused(format!("the cluster has no node {}", node.0)))?;
         let address = found.address.clone();
         let timeout = self.client.timeout;
         let ask = move || connector.for_node(node).tune_node(&address, tune, timeout);
-        match waiting {
-            Waiting::Blocking => ask(),
-            Waiting::Async => self.on_own_thread(ask).await,
+        match wait_mode {
+            WaitMode::Blocking => ask(),
+            WaitMode::Async => self.on_own_thread(ask).await,
         }
     }
 
@@ -484,6 +488,6 @@ impl Admin {
         });
         spawned.map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
         done.await;
-        outcome.try_recv().expect("it was sent before the slot was answered")
+        outcome.try_recv().expect("the outcome is sent before the slot is answered")
     }
 }

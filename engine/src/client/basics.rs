@@ -1,6 +1,6 @@
 //! The basic calls: connect, put, get, delete, write a batch, and scan.
 
-use super::call::{Waiting, complete};
+use super::call::{WaitMode, complete};
 use super::remote::{ConnectError, Connector};
 use super::scan::{Pages, ScanOptions};
 use super::{Backend, Call, Client, decide_get, decide_write};
@@ -201,7 +201,7 @@ impl Client {
         &self,
         options: ScanOptions,
     ) -> impl Future<Output = Result<Vec<Row>, ReadError>> + Send + 'static + use<> {
-        Pages::new(self, options, Some(self.deadline())).all(Waiting::Async)
+        Pages::new(self, options, Some(self.deadline())).all(WaitMode::Async)
     }
 
     /// Blocking version of [`Client::scan`].
@@ -209,7 +209,7 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        complete(Pages::new(self, options, Some(self.deadline())).all(Waiting::Blocking))
+        complete(Pages::new(self, options, Some(self.deadline())).all(WaitMode::Blocking))
     }
 
     /// Reads a range in pages of up to 1 MiB, with only one page in memory at a time.

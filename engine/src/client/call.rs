@@ -22,9 +22,9 @@ enum State<T, E> {
     /// The outcome is already known, because the call was rejected at once or was served on the calling thread.
     Known(Result<T, E>),
     /// The response will arrive in a block of completions that is shared with other calls.
-    Shares(Completion, fn(Reply) -> Result<T, E>),
+    SharedBlock(Completion, fn(Reply) -> Result<T, E>),
     /// The response will arrive in a slot that belongs to this call alone.
-    Waits(Wait, fn(Reply) -> Result<T, E>),
+    OwnSlot(Wait, fn(Reply) -> Result<T, E>),
     /// The outcome has been returned.
     Taken,
 }
@@ -32,7 +32,7 @@ enum State<T, E> {
 impl<T, E> Call<T, E> {
     pub(crate) fn new(started: Result<Wait, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
         let state = match started {
-            Ok(wait) => State::Waits(wait, decide),
+            Ok(wait) => State::OwnSlot(wait, decide),
             Err(error) => State::Known(Err(error)),
         };
         Self { state }
@@ -40,7 +40,7 @@ impl<T, E> Call<T, E> {
 
     pub(crate) fn shared(started: Result<Completion, E>, decide: fn(Reply) -> Result<T, E>) -> Self {
         let state = match started {
-            Ok(completion) => State::Shares(completion, decide),
+            Ok(completion) => State::SharedBlock(completion, decide),
             Err(error) => State::Known(Err(error)),
         };
         Self { state }
@@ -63,8 +63,8 @@ impl<T, E> Call<T, E> {
     pub fn wait(self) -> Result<T, E> {
         match self.state {
             State::Known(outcome) => outcome,
-            State::Shares(completion, decide) => decide(completion.wait()),
-            State::Waits(wait, decide) => decide(wait.wait()),
+            State::SharedBlock(completion, decide) => decide(completion.wait()),
+            State::OwnSlot(wait, decide) => decide(wait.wait()),
             State::Taken => panic!("a call was awaited again after it completed"),
         }
     }
@@ -72,7 +72,7 @@ impl<T, E> Call<T, E> {
 
 /// How a future that makes several calls waits for each of them.
 #[derive(Clone, Copy)]
-pub(super) enum Waiting {
+pub(super) enum WaitMode {
     /// It yields to its executor.
     Async,
     /// It blocks its thread, so it is never pending. [`complete`] runs it.
@@ -80,15 +80,15 @@ pub(super) enum Waiting {
 }
 
 impl<T: Unpin, E: Unpin> Call<T, E> {
-    pub(super) async fn outcome(self, waiting: Waiting) -> Result<T, E> {
-        match waiting {
-            Waiting::Async => self.await,
-            Waiting::Blocking => self.wait(),
+    pub(super) async fn outcome(self, wait_mode: WaitMode) -> Result<T, E> {
+        match wait_mode {
+            WaitMode::Async => self.await,
+            WaitMode::Blocking => self.wait(),
         }
     }
 }
 
-/// Runs a future that waits with [`Waiting::Blocking`], and therefore completes in one poll.
+/// Runs a future that waits with [`WaitMode::Blocking`], and therefore completes in one poll.
 pub(super) fn complete<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
@@ -102,7 +102,7 @@ const READY_MAX: u32 = 128;
 
 /// Whether a call that is ready should yield first, for cooperative scheduling. Otherwise a task that awaits one
 /// ready call after another would never return to its executor, and would starve the tasks that wait for a core.
-pub(crate) fn others_are_due() -> bool {
+pub(crate) fn should_yield() -> bool {
     thread_local!(static READY: Cell<u32> = const { Cell::new(0) });
     READY.with(|ready| {
         let due = ready.get() >= READY_MAX;
@@ -116,11 +116,11 @@ impl<T: Unpin, E: Unpin> Future for Call<T, E> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.state {
-            State::Shares(completion, decide) => return completion.poll(context.waker()).map(*decide),
-            State::Waits(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
+            State::SharedBlock(completion, decide) => return completion.poll(context.waker()).map(*decide),
+            State::OwnSlot(wait, decide) => return Pin::new(wait).poll(context).map(*decide),
             State::Known(_) | State::Taken => {}
         }
-        if others_are_due() {
+        if should_yield() {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -140,7 +140,7 @@ mod tests {
     use std::task::Wake;
 
     #[test]
-    fn calls_that_are_ready_at_once_let_the_executors_other_tasks_run() {
+    fn immediately_ready_calls_periodically_yield_to_the_executor() {
         struct Woken(AtomicU32);
         impl Wake for Woken {
             fn wake(self: Arc<Self>) {

@@ -18,7 +18,7 @@
 mod judge;
 mod nodes;
 
-use self::nodes::Nodes;
+use self::nodes::CheckedNodes;
 use super::Client;
 use crate::error::ClusterError;
 use floe_core::placement::{ClusterFeature, Explanation};
@@ -35,7 +35,7 @@ use std::time::Duration;
 /// have been read.
 const BATCH_BYTES: u64 = 128 << 20;
 /// How many times a shard is tried if it moves, splits or holds an election during the check.
-const PASSES: u32 = 3;
+const PASSES_MAX: u32 = 3;
 /// How long to wait for a replica to apply the entry, and for the list of shards to become complete.
 const TIMEOUT_NS: Nanos = 5_000_000_000;
 const PAUSE_MIN: Duration = Duration::from_millis(25);
@@ -116,7 +116,7 @@ pub enum FindingKind {
 }
 
 /// The state of one check.
-struct Run<'a> {
+struct ConsistencyCheck<'a> {
     client: &'a Client,
     options: &'a CheckOptions,
     progress: &'a mut dyn FnMut(&CheckReport),
@@ -138,7 +138,7 @@ pub(super) fn run(
              upgrade finish`"
         )));
     }
-    let mut run = Run {
+    let mut run = ConsistencyCheck {
         client,
         options,
         progress,
@@ -146,10 +146,10 @@ pub(super) fn run(
         done: BTreeSet::new(),
         is_last_pass: false,
     };
-    for pass in 1..=PASSES {
+    for pass in 1..=PASSES_MAX {
         let due = Vec::from_iter(run.list()?.difference(&run.done).copied());
         run.report.shards_total = run.report.shards + due.len() as u64;
-        run.is_last_pass = pass == PASSES;
+        run.is_last_pass = pass == PASSES_MAX;
         if due.is_empty() {
             break;
         }
@@ -158,7 +158,7 @@ pub(super) fn run(
     Ok(run.report)
 }
 
-impl Run<'_> {
+impl ConsistencyCheck<'_> {
     /// Lists the shards to check. A client learns of splits and merges slightly later than the meta shard, so this
     /// waits until it knows at least as many shards as the meta shard reports.
     fn list(&self) -> Result<BTreeSet<ShardId>, ClusterError> {
@@ -183,7 +183,7 @@ impl Run<'_> {
     }
 
     fn pass(&mut self, shards: &[ShardId]) -> Result<(), ClusterError> {
-        let mut nodes = Nodes::new(self.client)?;
+        let mut nodes = CheckedNodes::new(self.client)?;
         let mut batch = BTreeMap::new();
         for (at, &shard) in shards.iter().enumerate() {
             match self.client.explain(shard).wait() {
@@ -191,9 +191,9 @@ impl Run<'_> {
                 Err(ClusterError::Refused(_)) if self.options.shards.is_empty() => {
                     self.report.shards_total -= 1
                 }
-                place => _ = batch.insert(shard.0, place?),
+                placement => _ = batch.insert(shard.0, placement?),
             }
-            let bytes: u64 = batch.values().map(|place| place.bytes).sum();
+            let bytes: u64 = batch.values().map(|placement| placement.bytes).sum();
             if batch.len() == SHARDS_MAX || bytes >= BATCH_BYTES || at + 1 == shards.len() {
                 self.check(&mut nodes, &std::mem::take(&mut batch))?;
             }
@@ -204,27 +204,26 @@ impl Run<'_> {
     /// Checks one batch of shards. A shard with an incomplete result is left for the next pass, if there is one.
     fn check(
         &mut self,
-        nodes: &mut Nodes<'_>,
+        nodes: &mut CheckedNodes<'_>,
         batch: &BTreeMap<u64, Explanation>,
     ) -> Result<(), ClusterError> {
         let mut shards_of = BTreeMap::<u64, Vec<u64>>::new();
-        for (&shard, place) in batch {
-            for &node in place.voters.iter() {
+        for (&shard, placement) in batch {
+            for &node in placement.voters.iter() {
                 shards_of.entry(node).or_default().push(shard);
             }
         }
         nodes.begin(&shards_of)?;
-        let sums = self.gather(nodes, shards_of.clone())?;
+        let sums = self.collect_sums(nodes, shards_of.clone())?;
         let mut verdicts = BTreeMap::from_iter(shards_of.into_keys().map(|node| (node, Vec::new())));
-        for (&shard, place) in batch {
+        for (&shard, placement) in batch {
             let sums = sums.range((shard, 0)..=(shard, u64::MAX)).map(|(&(_, node), sum)| (node, sum));
             let judged =
-                judge::judge(shard, &place.voters, sums.collect(), &nodes.failed, self.options.repair);
+                judge::judge(shard, &placement.voters, sums.collect(), &nodes.failed, self.options.repair);
             if judged.is_final || self.is_last_pass {
-                judged
-                    .verdicts
-                    .into_iter()
-                    .for_each(|(node, it)| verdicts.entry(node).or_default().push((shard, it)));
+                for (node, verdict) in judged.verdicts {
+                    verdicts.entry(node).or_default().push((shard, verdict));
+                }
                 self.report.findings.extend(judged.findings);
                 self.report.rows += if shard == ShardId::META.0 { 0 } else { judged.rows };
                 self.report.shards += 1;
@@ -238,37 +237,39 @@ impl Run<'_> {
 
     /// Has the nodes read until each has all its checksums, or until none makes progress. Returns the checksums by
     /// shard and node.
-    fn gather(
+    fn collect_sums(
         &mut self,
-        nodes: &mut Nodes<'_>,
+        nodes: &mut CheckedNodes<'_>,
         shards_of: BTreeMap<u64, Vec<u64>>,
     ) -> Result<BTreeMap<(u64, u64), ReplicaSum>, ClusterError> {
         let rate = if self.options.bytes_per_second == 0 { u64::MAX } else { self.options.bytes_per_second };
         // Keep asking the nodes that have finished, because they would otherwise abandon the check.
         let for_all = |step: CheckStep| shards_of.keys().map(move |&node| (node, step.clone()));
         let mut sums = BTreeMap::new();
-        let mut got_on_at = clock::now();
+        let mut progressed_at = clock::now();
         let mut is_stalled = true;
         loop {
             // Propose again whenever nothing was read, because the entry may have been lost in a leader change.
             if is_stalled {
                 nodes.ask(for_all(CheckStep::Propose))?;
-                sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - got_on_at) / 4);
+                sleep(2 * PAUSE_MIN + Duration::from_nanos(clock::now() - progressed_at) / 4);
             }
             let began_at = clock::now();
             let replies = nodes.ask(for_all(CheckStep::Sum(rate.div_ceil(2))))?;
             let is_done = replies.iter().all(|(node, reply)| reply.sums.len() >= shards_of[node].len());
-            let most = replies.values().map(|reply| reply.bytes).max().unwrap_or(0);
+            let bytes_max = replies.values().map(|reply| reply.bytes).max().unwrap_or(0);
             for (node, reply) in replies {
                 self.report.bytes += reply.bytes;
                 sums.extend(reply.sums.into_iter().map(|sum| ((sum.shard, node), sum)));
             }
             (self.progress)(&self.report);
-            let due = Duration::from_secs_f64((most as f64 / rate as f64).min(10.0));
+            let due = Duration::from_secs_f64((bytes_max as f64 / rate as f64).min(10.0));
             sleep(due.saturating_sub(Duration::from_nanos(clock::now() - began_at)));
-            is_stalled = most == 0;
-            got_on_at = if is_stalled { got_on_at } else { clock::now() };
-            if is_done || clock::now() > got_on_at + TIMEOUT_NS {
+            is_stalled = bytes_max == 0;
+            if !is_stalled {
+                progressed_at = clock::now();
+            }
+            if is_done || clock::now() > progressed_at + TIMEOUT_NS {
                 return Ok(sums);
             }
         }

@@ -32,6 +32,6 @@ impl Client {
     }
 }
 
-pub(super) fn misfit() -> ClusterError {
+pub(super) fn mismatched_response() -> ClusterError {
     ClusterError::Unanswered("the response does not match the request".into())
 }

@@ -14,9 +14,10 @@ use floe_shard::{KeyRange, NodeId};
 use super::{Backend, Client};
 use crate::error::ClusterError;
 
-const ASK_LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest interval between polls.
-const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_secs(1)];
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The progress or the result of [`Admin::compact_blocking`](crate::Admin::compact_blocking).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +34,7 @@ pub struct CompactReport {
 impl fmt::Display for CompactReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "replicas compacted: {}", self.replicas)?;
-        if self.nodes_left > 0 { write!(f, "; nodes at work: {}", self.nodes_left) } else { Ok(()) }
+        if self.nodes_left > 0 { write!(f, "; nodes still compacting: {}", self.nodes_left) } else { Ok(()) }
     }
 }
 
@@ -55,19 +56,23 @@ pub(super) fn run(
             .compactions
             .serve(clock::now(), own.cores, order.clone())
             .map_err(|error| ClusterError::Refused(error.to_string())),
-        _ => connector.for_node(NodeId(node)).ask_to_compact(address, order.clone(), ASK_LIMIT),
+        _ => connector.for_node(NodeId(node)).ask_to_compact(address, order.clone(), REQUEST_TIMEOUT),
     };
 
     let nodes = client.cluster().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
-    let mut nodes = BTreeMap::from_iter(nodes.map(|it| ((it.node, it.address), Compacted::default())));
+    let mut nodes = BTreeMap::from_iter(nodes.map(|node| ((node.node, node.address), Compacted::default())));
     loop {
         let mut report = CompactReport::default();
         for ((node, address), so_far) in &mut nodes {
-            match (!so_far.is_done).then(|| ask(*node, address)) {
-                None => {}
-                Some(Ok(reply)) => *so_far = reply,
-                Some(Err(denied @ ClusterError::Denied(_))) => return Err(denied),
-                Some(Err(error)) => (so_far.failures, so_far.is_done) = (vec![error.to_string()], true),
+            if !so_far.is_done {
+                match ask(*node, address) {
+                    Ok(reply) => *so_far = reply,
+                    Err(denied @ ClusterError::Denied(_)) => return Err(denied),
+                    Err(error) => {
+                        so_far.failures = vec![error.to_string()];
+                        so_far.is_done = true;
+                    }
+                }
             }
             report.replicas += so_far.replicas;
             report.nodes_left += u64::from(!so_far.is_done);
@@ -77,6 +82,8 @@ pub(super) fn run(
             return Ok(report);
         }
         progress(&report);
-        std::thread::sleep(Duration::from_nanos((clock::now() - begun) / 8).clamp(PAUSES[0], PAUSES[1]));
+        std::thread::sleep(
+            Duration::from_nanos((clock::now() - begun) / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX),
+        );
     }
 }

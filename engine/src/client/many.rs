@@ -1,9 +1,9 @@
 //! Calls that send many requests to many shards: [`Client::get_many`] and [`Client::delete_range`]. Neither is
 //! atomic.
 //!
-//! Each is implemented once, as a future. The blocking version runs that future with [`Waiting::Blocking`].
+//! Each is implemented once, as a future. The blocking version runs that future with [`WaitMode::Blocking`].
 
-use super::call::{Waiting, complete};
+use super::call::{WaitMode, complete};
 use super::{Call, Client, decide_unconditional};
 use crate::error::{DeleteRangeError, ReadError, WriteError};
 use bytes::Bytes;
@@ -35,7 +35,7 @@ impl Client {
         &self,
         keys: I,
     ) -> impl Future<Output = Result<Vec<Option<Bytes>>, ReadError>> + Send + use<I> {
-        self.clone().get_all(owned(keys), self.deadline(), Waiting::Async)
+        self.clone().get_all(owned(keys), self.deadline(), WaitMode::Async)
     }
 
     /// Blocking version of [`Client::get_many`].
@@ -46,31 +46,31 @@ impl Client {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<Vec<Option<Bytes>>, ReadError> {
-        complete(self.clone().get_all(owned(keys), self.deadline(), Waiting::Blocking))
+        complete(self.clone().get_all(owned(keys), self.deadline(), WaitMode::Blocking))
     }
 
     async fn get_all(
         mut self,
         keys: Vec<Bytes>,
         deadline: Nanos,
-        waiting: Waiting,
+        wait_mode: WaitMode,
     ) -> Result<Vec<Option<Bytes>>, ReadError> {
         let mut values = Vec::with_capacity(keys.len());
         let mut gets = VecDeque::new();
         let mut gets_max = GETS_MAX;
         loop {
             for key in keys[values.len() + gets.len()..].iter().take(gets_max.saturating_sub(gets.len())) {
-                self.end_at(deadline).ok_or(ReadError::TimedOut)?;
+                self.set_deadline(deadline).ok_or(ReadError::TimedOut)?;
                 gets.push_back(self.get(key));
             }
             let Some(get) = gets.pop_front() else { return Ok(values) };
-            match get.outcome(waiting).await {
+            match get.outcome(wait_mode).await {
                 Ok(value) => values.push(value),
                 // A node rejects reads while large responses pile up, and those may be this call's own. Wait for
                 // the other gets, and continue from this key with fewer at a time.
                 Err(ReadError::Busy(_)) if gets_max > 1 => {
                     for get in gets.drain(..) {
-                        _ = get.outcome(waiting).await;
+                        _ = get.outcome(wait_mode).await;
                     }
                     gets_max /= 4;
                 }
@@ -103,7 +103,7 @@ impl Client {
         &self,
         range: R,
     ) -> impl Future<Output = Result<(), DeleteRangeError>> + Send + use<R> {
-        self.clone().delete_all(half_open(&range), Waiting::Async)
+        self.clone().delete_all(half_open(&range), WaitMode::Async)
     }
 
     /// Blocking version of [`Client::delete_range`].
@@ -111,7 +111,7 @@ impl Client {
     /// # Errors
     /// See [`DeleteRangeError`].
     pub fn delete_range_blocking(&self, range: impl KeyBounds) -> Result<(), DeleteRangeError> {
-        complete(self.clone().delete_all(half_open(&range), Waiting::Blocking))
+        complete(self.clone().delete_all(half_open(&range), WaitMode::Blocking))
     }
 
     /// Like [`Client::delete_range`], for all keys that start with `prefix`. **This is not atomic.** An empty
@@ -134,13 +134,16 @@ impl Client {
         self.delete_range_blocking(with_prefix(prefix.as_ref()))
     }
 
-    async fn delete_all(self, range: Option<KeyRange>, waiting: Waiting) -> Result<(), DeleteRangeError> {
+    async fn delete_all(self, range: Option<KeyRange>, wait_mode: WaitMode) -> Result<(), DeleteRangeError> {
         let Some(mut remaining) = range else { return Ok(()) };
         let mut is_partial = false;
         loop {
-            match self.clone().delete_in_first_shard(&remaining, waiting).await {
+            match self.clone().delete_in_first_shard(&remaining, wait_mode).await {
                 Ok(end) if end == remaining.end => return Ok(()),
-                Ok(end) => (remaining.start, is_partial) = (end, true),
+                Ok(end) => {
+                    remaining.start = end;
+                    is_partial = true;
+                }
                 Err(cause) => return Err(DeleteRangeError { cause, remaining, is_partial }),
             }
         }
@@ -150,11 +153,11 @@ impl Client {
     async fn delete_in_first_shard(
         mut self,
         range: &KeyRange,
-        waiting: Waiting,
+        wait_mode: WaitMode,
     ) -> Result<Bytes, WriteError> {
         let deadline = self.deadline();
         loop {
-            self.end_at(deadline).ok_or(WriteError::TimedOut)?;
+            self.set_deadline(deadline).ok_or(WriteError::TimedOut)?;
             let shard = self.at_shard_of(&range.start, Clone::clone);
             let end = if shard.range.covers(range) { range.end.clone() } else { shard.range.end };
             // An empty `end` means the end of the shard. That equals the end of the key space only in this range
@@ -171,14 +174,14 @@ impl Client {
                         answer => decide_unconditional(answer).map(|_| true),
                     }
                 });
-            if is_deleted.outcome(waiting).await? {
+            if is_deleted.outcome(wait_mode).await? {
                 return Ok(end);
             }
         }
     }
 
     /// Sets the timeout so that the next call ends at `deadline`. Returns `None` if that has passed.
-    fn end_at(&mut self, deadline: Nanos) -> Option<()> {
+    fn set_deadline(&mut self, deadline: Nanos) -> Option<()> {
         self.timeout = Duration::from_nanos(deadline.checked_sub(clock::now())?);
         Some(())
     }

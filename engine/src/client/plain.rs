@@ -58,12 +58,11 @@ impl Client {
         key: &[u8],
         decide: fn(Reply) -> Result<T, ReadError>,
     ) -> Call<T, ReadError> {
-        match key.len() {
-            0 => return Call::new(Err(CommandError::EmptyKey.into()), decide),
-            len if len > KEY_BYTES_MAX => {
-                return Call::new(Err(CommandError::KeyTooLong(len).into()), decide);
-            }
-            _ => {}
+        if key.is_empty() {
+            return Call::new(Err(CommandError::EmptyKey.into()), decide);
+        }
+        if key.len() > KEY_BYTES_MAX {
+            return Call::new(Err(CommandError::KeyTooLong(key.len()).into()), decide);
         }
         let (shard, range_epoch) = self.locate(key);
         let deadline = self.deadline();

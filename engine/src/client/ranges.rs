@@ -1,6 +1,6 @@
 //! A client's requests that split and merge shards.
 
-use super::cluster::misfit;
+use super::cluster::mismatched_response;
 use super::{Call, Client};
 use crate::error::{ClusterError, WriteError};
 use floe_core::op::Reply;
@@ -9,7 +9,7 @@ use floe_core::routing::routing_table::Position;
 use std::collections::BTreeSet;
 
 impl Client {
-    pub(super) fn ask_to_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
+    pub(super) fn request_split(&self, keys: &[impl AsRef<[u8]>]) -> Call<(), ClusterError> {
         // The response is paged by position in the key list, so the keys must be sorted and unique.
         let keys = BTreeSet::from_iter(keys.iter().map(|key| key.as_ref().to_vec()));
         self.ask(MetaRequest::SplitAt(None, Vec::from_iter(keys)), |reply| {
@@ -17,7 +17,7 @@ impl Client {
         })
     }
 
-    pub(super) fn ask_to_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
+    pub(super) fn request_merge(&self, key: &[u8]) -> Call<(), ClusterError> {
         self.ask(MetaRequest::Merge(None, key.to_vec()), |reply| {
             decide_ranges(reply, "the merge waits for both shards to have a leader, no move and no locks;")
         })
@@ -27,7 +27,7 @@ impl Client {
     pub(crate) fn automatic_among(&self, keys: &[Vec<u8>]) -> Call<Vec<Vec<u8>>, ClusterError> {
         self.ask(MetaRequest::AutomaticAmong(keys.to_vec()), |reply| match reply.into_meta()? {
             MetaReply::Automatic(keys) => Ok(keys),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         })
     }
 
@@ -49,7 +49,7 @@ impl Client {
 fn decide_ranges(reply: Reply, guess: &str) -> Result<(), ClusterError> {
     match reply.into_meta().map_err(ClusterError::from) {
         Ok(MetaReply::Ranges(..)) => Ok(()),
-        Ok(_) => Err(misfit()),
+        Ok(_) => Err(mismatched_response()),
         Err(ClusterError::Unanswered(why)) => Err(ClusterError::Unanswered(format!("{guess} or {why}"))),
         Err(error) => Err(error),
     }

@@ -87,7 +87,7 @@ pub(crate) struct Remote {
 }
 
 /// The state that calling threads share with a lane's I/O thread.
-struct Inner {
+struct LaneShared {
     table: Mutex<RequestTable>,
     /// Wakes the I/O thread.
     event_fd: EventFd,
@@ -99,7 +99,7 @@ struct Inner {
     for_rows: bool,
     connector: Connector,
     /// The cluster of each endpoint, if they disagree and none could be chosen.
-    discord: OnceLock<Vec<(String, String)>>,
+    conflicting_clusters: OnceLock<Vec<(String, String)>>,
 }
 
 impl Remote {
@@ -172,7 +172,7 @@ impl Remote {
 
     /// Whether a node up to protocol 5 is connected. Such a node sends the whole map, so the client knows all
     /// shards.
-    pub(crate) fn is_told_all_shards(&self) -> bool {
+    pub(crate) fn knows_all_shards(&self) -> bool {
         let table = self.lanes[0].0.table.lock();
         table.version > 0 && table.links.iter().any(|link| link.is_up() && !link.has(Feature::PagedListings))
     }
@@ -219,21 +219,21 @@ impl RequestSink for Remote {
     }
 }
 
-impl Inner {
+impl LaneShared {
     /// Processes the response to a lookup.
     ///
     /// # Errors
     /// The response was not requested, or is inconsistent.
-    fn on_listing(&self, at: usize, listing: Listing) -> Result<(), LinkError> {
+    fn on_listing(&self, link_id: usize, listing: Listing) -> Result<(), LinkError> {
         match listing {
             Listing::Members(members) => self.table.lock().on_members(members),
             Listing::Ranges(page) => {
                 let span = span_of(&self.learn(&page)?).ok_or(LinkError::PageNotContiguous)?;
-                self.on_ranges(at, &span)?;
+                self.on_ranges(link_id, &span)?;
             }
             Listing::Leaders { leaders, split } => {
                 self.learn(&split)?;
-                self.table.lock().on_leaders(at, &leaders, clock::now());
+                self.table.lock().on_leaders(link_id, &leaders, clock::now());
             }
             Listing::Status { .. } => return Err(LinkError::UnexpectedResponse),
         }
@@ -249,8 +249,8 @@ impl Inner {
     }
 
     /// Resumes the calls that were waiting for ranges within `span`.
-    fn on_ranges(&self, at: usize, span: &KeyRange) -> Result<(), LinkError> {
-        let done = self.table.lock().on_ranges(at, span, &self.routing_table.map())?;
+    fn on_ranges(&self, link_id: usize, span: &KeyRange) -> Result<(), LinkError> {
+        let done = self.table.lock().on_ranges(link_id, span, &self.routing_table.map())?;
         self.changed.notify_all();
         deliver(done);
         Ok(())
@@ -260,18 +260,18 @@ impl Inner {
     ///
     /// # Errors
     /// The map is inconsistent.
-    fn on_map(&self, at: usize, info: MapInfo) -> Result<(), LinkError> {
+    fn on_map(&self, link_id: usize, info: MapInfo) -> Result<(), LinkError> {
         let mut table = self.table.lock();
         if let Some(map) = map_pages::map_of(&info, table.version)? {
-            table.told = Arc::new(map);
+            table.last_full_map = Arc::new(map);
             table.version = info.version;
-            self.routing_table.learn(table.told.iter());
+            self.routing_table.learn(table.last_full_map.iter());
         }
         // The leaders are listed in the order of the sender's map, and another node may have sent a different map
         // in the meantime.
-        let map = if info.version == table.version { table.told.clone() } else { Arc::default() };
-        table.learn(at, info, &map);
+        let map = if info.version == table.version { table.last_full_map.clone() } else { Arc::default() };
+        table.learn(link_id, info, &map);
         drop(table);
-        self.on_ranges(at, &KeyRange::all())
+        self.on_ranges(link_id, &KeyRange::all())
     }
 }

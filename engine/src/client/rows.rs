@@ -140,12 +140,18 @@ impl<T> IntoIterator for Scan<T> {
     type IntoIter = ScanIter<T>;
 
     fn into_iter(self) -> ScanIter<T> {
-        let pages = self.range.filter(|_| self.limit != Some(0)).map(|KeyRange { start, end }| {
+        let mut pages = None;
+        if self.limit != Some(0)
+            && let Some(KeyRange { start, end }) = self.range
+        {
             let options =
                 ScanOptions { start, end, limit: self.limit.unwrap_or(0), reverse: self.is_reversed };
-            let pages = self.client.pages(options).with_pages_of(self.page_bytes, self.is_keys_only);
-            self.snapshot.into_iter().fold(pages, Pages::within)
-        });
+            let mut scan = self.client.pages(options).with_pages_of(self.page_bytes, self.is_keys_only);
+            if let Some(snapshot) = self.snapshot {
+                scan = scan.within(snapshot);
+            }
+            pages = Some(scan);
+        }
         ScanIter {
             pages,
             page: vec::IntoIter::default(),

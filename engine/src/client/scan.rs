@@ -5,7 +5,7 @@
 
 pub use floe_core::scan_options::ScanOptions;
 
-use crate::client::call::{Call, Waiting, complete};
+use crate::client::call::{Call, WaitMode, complete};
 use crate::client::{Backend, Client};
 use crate::error::ReadError;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// How long one call keeps skipping deleted rows before it returns an empty page.
-const LOOK_FOR_ROWS_NS: Nanos = 1_000_000_000;
+const SKIP_DELETED_NS: Nanos = 1_000_000_000;
 
 /// A page-by-page scan, created by [`Client::pages`]. All pages of one shard come from the same view.
 ///
@@ -57,6 +57,14 @@ pub struct Pages {
     view: Option<ViewId>,
     /// The views of the snapshot that is being read, if any.
     snapshot: Option<Arc<Views>>,
+}
+
+/// The state of a scan at the start of a shard, to which it returns if that shard's view expires.
+struct RestartPoint {
+    start: Bytes,
+    end: Bytes,
+    left: Option<usize>,
+    rows_read: usize,
 }
 
 impl Pages {
@@ -95,20 +103,20 @@ impl Pages {
 
     /// Reads the next page, or returns `None` after the last one.
     pub async fn next(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
-        self.next_page(Waiting::Async).await.transpose()
+        self.next_page(WaitMode::Async).await.transpose()
     }
 
     /// Blocking version of [`Pages::next`].
     pub fn next_blocking(&mut self) -> Option<Result<Vec<Row>, ReadError>> {
-        complete(self.next_page(Waiting::Blocking)).transpose()
+        complete(self.next_page(WaitMode::Blocking)).transpose()
     }
 
-    async fn next_page(&mut self, waiting: Waiting) -> Result<Option<Vec<Row>>, ReadError> {
-        let until = clock::now() + LOOK_FOR_ROWS_NS;
+    async fn next_page(&mut self, wait_mode: WaitMode) -> Result<Option<Vec<Row>>, ReadError> {
+        let until = clock::now() + SKIP_DELETED_NS;
         self.rerouted_until = None;
         while !self.done {
-            let answer = self.ask(waiting).await?;
-            if let Some(page) = self.take_by(until, answer) {
+            let answer = self.fetch_page(wait_mode).await?;
+            if let Some(page) = self.on_response_until(until, answer) {
                 return page.map(Some);
             }
         }
@@ -117,25 +125,29 @@ impl Pages {
 
     /// Collects the rows of all pages. If a shard's view expires, that shard is read again from its start, so that
     /// its rows still come from one view.
-    pub(super) async fn all(mut self, waiting: Waiting) -> Result<Vec<Row>, ReadError> {
+    pub(super) async fn all(mut self, wait_mode: WaitMode) -> Result<Vec<Row>, ReadError> {
         let mut rows = Vec::new();
-        // The bounds, the remaining limit and the row count at the start of the current shard.
-        let mut began = (self.start.clone(), self.end.clone(), self.left, 0);
-        while let Some(page) = self.next_page(waiting).await.transpose() {
+        let mut shard_start = self.restart_point(0);
+        while let Some(page) = self.next_page(wait_mode).await.transpose() {
             match page {
                 Ok(page) => rows.extend(page),
                 Err(ReadError::SnapshotGone) if self.snapshot.is_none() => {
-                    let count;
-                    (self.start, self.end, self.left, count) = began.clone();
-                    rows.truncate(count);
+                    self.start = shard_start.start.clone();
+                    self.end = shard_start.end.clone();
+                    self.left = shard_start.left;
+                    rows.truncate(shard_start.rows_read);
                 }
                 Err(error) => return Err(error),
             }
             if self.view.is_none() {
-                began = (self.start.clone(), self.end.clone(), self.left, rows.len());
+                shard_start = self.restart_point(rows.len());
             }
         }
         Ok(rows)
+    }
+
+    fn restart_point(&self, rows_read: usize) -> RestartPoint {
+        RestartPoint { start: self.start.clone(), end: self.end.clone(), left: self.left, rows_read }
     }
 
     /// Returns the shard that was queried last and its range, or `None` before the first page. After an error, this
@@ -147,21 +159,21 @@ impl Pages {
 
     /// Processes a response and returns its page. `None` means that the caller should ask again, because the route
     /// was outdated, or because the page had only deleted rows and there is still time.
-    fn take_by(&mut self, until: Nanos, answer: Reply) -> Option<Result<Vec<Row>, ReadError>> {
+    fn on_response_until(&mut self, until: Nanos, answer: Reply) -> Option<Result<Vec<Row>, ReadError>> {
         if self.view.is_none()
             && matches!(answer, Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. }))
         {
             self.rerouted_until.get_or_insert_with(|| self.client.deadline());
             return None;
         }
-        let page = self.take(answer);
+        let page = self.on_response(answer);
         let has_no_rows = self.view.is_some() && page.as_ref().is_ok_and(Vec::is_empty);
         (!has_no_rows || clock::now() >= until).then_some(page)
     }
 
     /// Fetches the next page: on the calling thread if possible, and otherwise from a reader thread, a core or a
     /// remote node.
-    async fn ask(&mut self, waiting: Waiting) -> Result<Reply, ReadError> {
+    async fn fetch_page(&mut self, wait_mode: WaitMode) -> Result<Reply, ReadError> {
         let deadline = self.deadline.or(self.rerouted_until).unwrap_or_else(|| self.client.deadline());
         if deadline <= clock::now() {
             return Err(ReadError::TimedOut);
@@ -174,25 +186,25 @@ impl Pages {
         }
         // Later pages of a shard use the descriptor of its first page, because they read the same view even if the
         // shard has changed since.
-        let descriptor = match self.current.take().filter(|_| self.view.is_some()) {
-            Some(descriptor) => descriptor,
-            None => self.next_shard(),
+        let descriptor = match self.current.take() {
+            Some(descriptor) if self.view.is_some() => descriptor,
+            _ => self.next_shard(),
         };
         let request = self.request(&descriptor);
         let route = descriptor.route();
         self.current = Some(descriptor);
         let mut pending = PendingPage { pages: self, route, answer: None, slot: None };
-        if let Some(answer) = self.client.read_page_here(&request, waiting) {
+        if let Some(answer) = self.client.read_page_here(&request, wait_mode) {
             pending.answer = Some(answer);
-            if let Waiting::Async = waiting {
+            if let WaitMode::Async = wait_mode {
                 // Otherwise a scan that is served entirely on this thread would never yield to its executor.
                 yield_now().await;
             }
-            return Ok(pending.answer.take().expect("it was just stored"));
+            return Ok(pending.answer.take().expect("the response was stored before yielding"));
         }
         let wait = self.client.start_read(request, deadline).map_err(ReadError::from_refusal)?;
         pending.slot = Some(wait.slot.clone());
-        Call::new(Ok(wait), Ok).outcome(waiting).await
+        Call::new(Ok(wait), Ok).outcome(wait_mode).await
     }
 
     fn request(&self, descriptor: &Descriptor) -> Op {
@@ -215,11 +227,13 @@ impl Pages {
     }
 
     /// Advances the scan past a response, and returns its rows.
-    fn take(&mut self, answer: Reply) -> Result<Vec<Row>, ReadError> {
+    fn on_response(&mut self, answer: Reply) -> Result<Vec<Row>, ReadError> {
         let (mut rows, rest) = match answer {
             Reply::Rows { rows, rest } => (rows, rest),
             other => {
-                self.view.take_if(|_| matches!(other, Reply::Refused(Refusal::ViewGone)));
+                if matches!(other, Reply::Refused(Refusal::ViewGone)) {
+                    self.view = None;
+                }
                 return Err(read_failure(other));
             }
         };
@@ -310,18 +324,18 @@ impl Drop for PendingPage<'_> {
 
 impl Client {
     /// Reads a page on the calling thread, if possible. Only a blocking call may wait for the disk.
-    fn read_page_here(&self, request: &Op, waiting: Waiting) -> Option<Reply> {
+    fn read_page_here(&self, request: &Op, wait_mode: WaitMode) -> Option<Reply> {
         let Backend::Node(shared) = &self.backend else { return None };
-        let page = match waiting {
-            Waiting::Async => shared.cells.page_now(request, clock::now),
-            Waiting::Blocking => shared.cells.read(request, clock::now),
+        let page = match wait_mode {
+            WaitMode::Async => shared.cells.page_now(request, clock::now),
+            WaitMode::Blocking => shared.cells.read(request, clock::now),
         };
         page.inspect(|_| shared.cells.served.count_request(request))
     }
 
     fn release_view(&self, route: Route, view: ViewId) {
         let request = held_views::release(route.shard, route.range_epoch, view);
-        if self.read_page_here(&request, Waiting::Async).is_none() {
+        if self.read_page_here(&request, WaitMode::Async).is_none() {
             // Nobody waits for the response. If the request cannot be sent, the view expires.
             let _ = self.post(request);
         }
@@ -396,7 +410,7 @@ mod tests {
         Reply::Rows { rows: keys.iter().map(row).collect(), rest }
     }
 
-    fn asked(mailbox: &Mailbox) -> (ShardId, Bytes, Option<ViewId>, Post) {
+    fn take_request(mailbox: &Mailbox) -> (ShardId, Bytes, Option<ViewId>, Post) {
         let post = mailbox.take_post().expect("a page was asked for");
         let Op::Read { shard, query: Query::Scan { start, .. }, .. } = &post.request else {
             panic!("{:?}", post.request)
@@ -404,10 +418,10 @@ mod tests {
         (*shard, start.clone(), post.request.view(), post)
     }
 
-    type Asked = (ShardId, Bytes, Option<ViewId>);
+    type PageRequest = (ShardId, Bytes, Option<ViewId>);
 
     /// Runs a scan against scripted responses, and returns its requests.
-    fn run(shards: u32, options: ScanOptions, answers: Vec<Reply>) -> (Vec<Asked>, Vec<Row>) {
+    fn run(shards: u32, options: ScanOptions, answers: Vec<Reply>) -> (Vec<PageRequest>, Vec<Row>) {
         let (client, mailbox) = client(shards);
         let mut future = pin!(client.scan(options));
         let mut context = Context::from_waker(Waker::noop());
@@ -415,7 +429,7 @@ mod tests {
         let mut deadlines = Vec::new();
         for answer in answers {
             assert!(future.as_mut().poll(&mut context).is_pending());
-            let (shard, start, view, post) = asked(&mailbox);
+            let (shard, start, view, post) = take_request(&mailbox);
             all.push((shard, start, view));
             deadlines.push(post.deadline);
             post.slot.answer(answer);
@@ -431,17 +445,17 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_of_a_shard_are_of_one_view_and_the_next_shard_has_its_own() {
+    fn scan_uses_one_view_per_shard() {
         let answers = vec![
             rows(&["a"], Rest::Held(VIEW)),
             rows(&["b"], Rest::Held(VIEW)),
             rows(&["c"], Rest::Nothing),
             rows(&[], Rest::Nothing),
         ];
-        let (asked, found) = run(2, ScanOptions::default(), answers);
-        let views: Vec<_> = asked.iter().map(|(shard, _, view)| (shard.0, *view)).collect();
+        let (requests, found) = run(2, ScanOptions::default(), answers);
+        let views: Vec<_> = requests.iter().map(|(shard, _, view)| (shard.0, *view)).collect();
         assert_eq!(views, [(1, None), (1, Some(VIEW)), (1, Some(VIEW)), (2, None)]);
-        assert_eq!(asked[2].1, "b\0", "behind the last row");
+        assert_eq!(requests[2].1, "b\0", "the page starts after the last row");
         assert_eq!(keys(&found), [b"a", b"b", b"c"]);
     }
 
@@ -450,17 +464,17 @@ mod tests {
     }
 
     #[test]
-    fn a_page_without_rows_says_where_to_go_on() {
+    fn scan_continues_after_the_resume_marker_of_an_empty_page() {
         let answers =
             vec![place("c", Rest::Held(VIEW)), place("x", Rest::Held(VIEW)), rows(&["y"], Rest::More)];
-        let (asked, found) = run(1, ScanOptions::default().limit(1), answers);
-        let from: Vec<_> = asked.into_iter().map(|(_, start, view)| (start, view)).collect();
+        let (requests, found) = run(1, ScanOptions::default().limit(1), answers);
+        let from: Vec<_> = requests.into_iter().map(|(_, start, view)| (start, view)).collect();
         assert_eq!(from, [("".into(), None), ("c\0".into(), Some(VIEW)), ("x\0".into(), Some(VIEW))]);
         assert_eq!(keys(&found), [b"y"], "a resume marker doesn't count as a row");
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::range("a", "z").reverse());
         ask_core(&mut pages, &mailbox);
-        assert_eq!(pages.take(place("k", Rest::Held(VIEW))), Ok(Vec::new()));
+        assert_eq!(pages.on_response(place("k", Rest::Held(VIEW))), Ok(Vec::new()));
         ask_core(&mut pages, &mailbox);
         mailbox.take_post().expect("the first page");
         let post = mailbox.take_post().expect("the second one");
@@ -469,21 +483,23 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_deleted_rows_alone_is_none() {
+    fn page_with_only_deleted_rows_is_skipped() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
         let mut future = pin!(pages.next());
         let mut context = Context::from_waker(Waker::noop());
         for answer in [place("c", Rest::Held(VIEW)), rows(&["d"], Rest::Nothing)] {
             assert!(future.as_mut().poll(&mut context).is_pending());
-            asked(&mailbox).3.slot.answer(answer);
+            take_request(&mailbox).3.slot.answer(answer);
         }
-        let Poll::Ready(Some(Ok(page))) = future.poll(&mut context) else { panic!("it was answered") };
+        let Poll::Ready(Some(Ok(page))) = future.poll(&mut context) else {
+            panic!("the page is not ready after its response")
+        };
         assert_eq!(keys(&page), [b"d"]);
     }
 
     #[test]
-    fn a_shard_whose_snapshot_goes_is_read_again_from_its_beginning() {
+    fn shard_is_rescanned_from_its_start_if_its_view_expires() {
         let gone = Reply::Refused(Refusal::ViewGone);
         let answers = vec![
             rows(&["a"], Rest::Nothing),
@@ -491,26 +507,28 @@ mod tests {
             gone,
             rows(&["w", "x"], Rest::Nothing),
         ];
-        let (asked, found) = run(2, ScanOptions::default().limit(9), answers);
+        let (requests, found) = run(2, ScanOptions::default().limit(9), answers);
         assert_eq!(
-            (asked[1].1.clone(), None),
-            (asked[3].1.clone(), asked[3].2),
+            (requests[1].1.clone(), None),
+            (requests[3].1.clone(), requests[3].2),
             "from the shard's first key"
         );
         assert_eq!(keys(&found), [b"a", b"w", b"x"], "no row of the view that is gone");
     }
 
     #[test]
-    fn pages_go_on_behind_the_last_row_after_an_error() {
+    fn pages_resume_after_the_last_row_following_an_error() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
         let mut context = Context::from_waker(Waker::noop());
         let mut next = |answer| {
             let mut future = pin!(pages.next());
             assert!(future.as_mut().poll(&mut context).is_pending());
-            let (_, start, view, post) = asked(&mailbox);
+            let (_, start, view, post) = take_request(&mailbox);
             post.slot.answer(answer);
-            let Poll::Ready(Some(page)) = future.poll(&mut context) else { panic!("it was answered") };
+            let Poll::Ready(Some(page)) = future.poll(&mut context) else {
+                panic!("the page is not ready after its response")
+            };
             (start, view, page.map(|rows| rows.len()))
         };
         let none = Bytes::new();
@@ -525,23 +543,23 @@ mod tests {
     }
 
     #[test]
-    fn a_view_that_is_not_read_to_its_end_is_let_go() {
+    fn dropping_an_unfinished_scan_releases_its_view() {
         let (client, mailbox) = client(1);
         let mut pages = client.pages(ScanOptions::default());
         ask_core(&mut pages, &mailbox);
-        assert_eq!(pages.take(rows(&["a"], Rest::Held(VIEW))).map(|rows| rows.len()), Ok(1));
-        asked(&mailbox);
+        assert_eq!(pages.on_response(rows(&["a"], Rest::Held(VIEW))).map(|rows| rows.len()), Ok(1));
+        take_request(&mailbox);
         drop(pages);
-        let (_, start, view, post) = asked(&mailbox);
-        assert_eq!(view, Some(VIEW), "the node that holds it is told");
+        let (_, start, view, post) = take_request(&mailbox);
+        assert_eq!(view, Some(VIEW), "the release names the view");
         let Op::Read { query: Query::Scan { end, .. }, .. } = post.request else { panic!() };
         assert!(start >= end && !end.is_empty(), "nothing is to be read: {start:?} to {end:?}");
         drop(client.pages(ScanOptions::default()));
-        assert!(mailbox.is_empty(), "nothing is held");
+        assert!(mailbox.is_empty(), "a scan without a view sends no release");
     }
 
     #[test]
-    fn a_scan_whose_time_is_over_asks_for_nothing() {
+    fn scan_past_its_deadline_sends_no_request() {
         let (client, mailbox) = client(1);
         let mut pages = Pages::new(&client, ScanOptions::default(), Some(clock::now()));
         assert_eq!(pages.next_blocking(), Some(Err(ReadError::TimedOut)));
@@ -549,14 +567,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_no_page_is_an_error_and_no_panic() {
+    fn response_that_is_not_a_page_is_an_error_instead_of_a_panic() {
         let no_rows = rows(&[], Rest::More);
         for answer in [no_rows, Reply::Value(None), Reply::Written { version: 1 }, Reply::Done] {
             let (client, mailbox) = client(1);
             let mut pages = client.pages(ScanOptions::default());
             ask_core(&mut pages, &mailbox);
             assert_eq!(
-                pages.take(answer.clone()),
+                pages.on_response(answer.clone()),
                 Err(ReadError::from_unknown(UnknownReason::BadAnswer)),
                 "{answer:?}"
             );

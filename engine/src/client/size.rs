@@ -7,7 +7,7 @@ use floe_core::routing::task::block_on;
 use floe_shard::{KeyRange, LeaderReply, LeaderRequest};
 
 use super::Client;
-use super::call::Waiting;
+use super::call::WaitMode;
 use crate::error::ReadError;
 
 /// The result of [`Admin::size_of`](crate::Admin::size_of). Both numbers are estimates.
@@ -24,7 +24,7 @@ pub struct RangeSize {
 pub(super) async fn size_of(
     client: &Client,
     mut left: Option<KeyRange>,
-    waiting: Waiting,
+    wait_mode: WaitMode,
 ) -> Result<RangeSize, ReadError> {
     let caller = client.caller();
     let mut sum = RangeSize::default();
@@ -32,17 +32,18 @@ pub(super) async fn size_of(
         let position = Position::At(range.start.clone());
         let deadline = caller.deadline();
         let asked = caller.port.route(&position, deadline, |shard| {
-            let next = Some(shard.range.end.clone()).filter(|end| !end.is_empty() && range.contains(end));
-            left = next.map(|start| KeyRange { start, end: range.end.clone() });
+            let shard_end = &shard.range.end;
+            let has_more_shards = !shard_end.is_empty() && range.contains(shard_end);
+            left = has_more_shards.then(|| KeyRange { start: shard_end.clone(), end: range.end.clone() });
             caller.port.ask_leader(
                 shard.route(),
                 LeaderRequest::Size(range.start.to_vec(), range.end.to_vec()),
                 deadline,
             )
         });
-        let reply = match waiting {
-            Waiting::Async => asked.await,
-            Waiting::Blocking => block_on(asked, deadline).ok_or(ReadError::TimedOut)?,
+        let reply = match wait_mode {
+            WaitMode::Async => asked.await,
+            WaitMode::Blocking => block_on(asked, deadline).ok_or(ReadError::TimedOut)?,
         };
         match reply.map_err(read_failure)?.1 {
             Reply::Leader(reply) if let LeaderReply::Size { bytes, rows } = *reply => {

@@ -1,6 +1,6 @@
 //! The calls that set and list TTL rules. Expiry itself is implemented in `engine/core/src/expiry.rs`.
 
-use super::cluster::misfit;
+use super::cluster::mismatched_response;
 use super::{Admin, Call, KeyBounds};
 use crate::ClusterError;
 use floe_core::bounds::half_open;
@@ -23,7 +23,7 @@ impl Admin {
     /// built-in store and cluster version 0.4.
     pub fn set_ttl(&self, range: impl KeyBounds, ttl: Option<Duration>) -> Call<(), ClusterError> {
         let decide = |reply| rules_of(reply).map(drop);
-        let ttl_ns = ttl.map(|it| it.as_nanos().try_into().unwrap_or(u64::MAX));
+        let ttl_ns = ttl.map(|ttl| ttl.as_nanos().try_into().unwrap_or(u64::MAX));
         match half_open(&range) {
             Some(range) => self.client.ask(MetaRequest::SetTtl(None, range.into(), ttl_ns), decide),
             None => Call::new(Err(ClusterError::Refused(TtlError::EmptyRange.to_string())), decide),
@@ -59,7 +59,7 @@ impl Admin {
 }
 
 fn rules_of(reply: Reply) -> Result<(Vec<TtlRule>, Vec<TtlRule>), ClusterError> {
-    let MetaReply::Ttls(all, removed) = reply.into_meta()? else { return Err(misfit()) };
+    let MetaReply::Ttls(all, removed) = reply.into_meta()? else { return Err(mismatched_response()) };
     Ok((
         all.iter().map(|(rule, overdue_ns)| rule.shown(*overdue_ns)).collect(),
         removed.iter().map(|rule| rule.shown(0)).collect(),

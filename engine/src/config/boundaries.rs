@@ -32,14 +32,15 @@ impl Settings {
     /// Parses the boundaries, and returns them sorted and without duplicates.
     pub(crate) fn boundaries(&self) -> Result<Vec<Vec<u8>>, ConfigError> {
         let refuse = |reason| ConfigError { field: "boundaries", reason };
-        let no_key = |text| {
+        let invalid_key = |text| {
             refuse(format!(
                 "\"{text}\" is not a valid key: it needs 1 to {KEY_BYTES_MAX} bytes, and \\ must begin an escape \\xNN"
             ))
         };
         let texts = self.boundaries.iter().flat_map(|list| list.split(',')).map(str::trim);
-        let keys: BTreeSet<_> =
-            texts.map(|text| key_text::parse(text).ok_or_else(|| no_key(text))).collect::<Result<_, _>>()?;
+        let keys: BTreeSet<_> = texts
+            .map(|text| key_text::parse(text).ok_or_else(|| invalid_key(text)))
+            .collect::<Result<_, _>>()?;
         match keys.iter().map(|key| 4 + key.len()).sum() {
             ..=BYTES_MAX => Ok(keys.into_iter().collect()),
             bytes => Err(refuse(format!(

@@ -13,7 +13,7 @@ use super::{Setting, Settings};
 const MIB: u64 = 1 << 20;
 const WRITE_BUFFER: &str = "store.write_buffer_bytes";
 const LOG_MEMORY: &str = "log_memory_bytes";
-const LOG: &str = "wal.bytes_max";
+const WAL: &str = "wal.bytes_max";
 const OPEN_FILES: &str = "store.open_files_max";
 const CLIENTS: &str = "clients_max";
 const COMPACTORS: &str = "store.compactors";
@@ -28,10 +28,10 @@ const WRITE_BUFFER_MAX: [u64; 2] = [256 * MIB, 16_384 * MIB];
 
 /// The resources available to the process.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Machine {
+pub(crate) struct MachineResources {
     pub memory_bytes: u64,
     pub disk_bytes: u64,
-    pub processors: usize,
+    pub cpus: usize,
     pub open_files: u64,
 }
 
@@ -44,11 +44,11 @@ pub(crate) struct Budgets {
 
 impl Setting {
     pub(super) fn is_budget(&self) -> bool {
-        self.follows_memory() || [OPEN_FILES, CLIENTS, COMPACTORS].contains(&self.name)
+        self.depends_on_memory() || [OPEN_FILES, CLIENTS, COMPACTORS].contains(&self.name)
     }
 
-    fn follows_memory(&self) -> bool {
-        self.name == LOG || SHARES.iter().any(|(name, _)| *name == self.name)
+    fn depends_on_memory(&self) -> bool {
+        self.name == WAL || SHARES.iter().any(|(name, _)| *name == self.name)
     }
 
     fn number_in(&self, settings: &Settings) -> u64 {
@@ -58,7 +58,7 @@ impl Setting {
     /// Whether this is a budget that is "auto" and has not been resolved yet.
     pub(super) fn is_auto(&self, settings: &Settings) -> bool {
         let Budgets { memory_bytes, named } = &settings.budgets;
-        named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.follows_memory())
+        named.get(self.name).copied().unwrap_or(memory_bytes.is_some() && self.depends_on_memory())
             && self.number_in(settings) == self.number_in(&Settings::default())
     }
 
@@ -78,44 +78,51 @@ impl Settings {
     /// Sets all budgets to "auto", as `floe node` and `floe config` do.
     #[doc(hidden)]
     pub fn set_auto_budgets(&mut self) {
-        self.budgets.named.extend(Self::list().iter().filter(|it| it.is_budget()).map(|it| (it.name, true)));
+        self.budgets.named.extend(
+            Self::list().iter().filter(|setting| setting.is_budget()).map(|setting| (setting.name, true)),
+        );
     }
 
     /// Resolves the budgets that are "auto" to numbers. They share the memory that explicitly set budgets leave.
-    pub(crate) fn fit_budgets(&mut self, machine: Machine) {
+    pub(crate) fn fit_budgets(&mut self, machine: MachineResources) {
         // By default, leave half of the memory to the page cache, which holds compressed blocks.
         let memory = self.budgets.memory_bytes.unwrap_or(machine.memory_bytes / 2);
         let (auto, set): (Vec<_>, Vec<_>) =
             SHARES.into_iter().partition(|(name, _)| budget(name).is_auto(self));
-        let left =
-            set.iter().fold(memory, |left, (name, _)| left.saturating_sub(budget(name).number_in(self)));
+        let mut bytes_left = memory;
+        let mut parts_left = PARTS;
+        for (name, share) in set {
+            bytes_left = bytes_left.saturating_sub(budget(name).number_in(self));
+            parts_left -= share;
+        }
         // The size of one share. It never grows beyond its normal size when an explicit budget is small.
-        let part = (left / (PARTS - set.iter().map(|(_, share)| share).sum::<u64>())).min(memory / PARTS);
+        let part = (bytes_left / parts_left).min(memory / PARTS);
 
         let buffer_max =
             (machine.disk_bytes / DISK_PER_WRITE_BUFFER).clamp(WRITE_BUFFER_MAX[0], WRITE_BUFFER_MAX[1]);
         let log_min = (self.config.flush_bytes_min() as u64).saturating_mul(2 * u64::from(self.config.cores));
         for (name, share) in auto {
-            let bytes =
-                (share * part).min(if name == WRITE_BUFFER { buffer_max } else { u64::MAX }) / MIB * MIB;
-            self.fit(name, bytes.max(if name == LOG_MEMORY { log_min } else { 8 * MIB }));
+            let bytes_max = if name == WRITE_BUFFER { buffer_max } else { u64::MAX };
+            let bytes_min = if name == LOG_MEMORY { log_min } else { 8 * MIB };
+            let whole_mib = (share * part).min(bytes_max) / MIB;
+            self.resolve_if_auto(name, (whole_mib * MIB).max(bytes_min));
         }
         // Under a uniform load, each shard is flushed once per write buffer's worth of WAL, so the WAL must be a
         // little larger than the write buffer.
-        let log = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
-        self.fit(
-            LOG,
-            log.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
+        let wal_bytes = budget(WRITE_BUFFER).number_in(self).saturating_mul(5) / 4;
+        self.resolve_if_auto(
+            WAL,
+            wal_bytes.max(self.config.wal.bytes_max).max(self.config.wal.segment_bytes_max.saturating_mul(4)),
         );
 
-        self.fit(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
-        self.fit(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
-        self.fit(COMPACTORS, (machine.processors as u64 / 2).clamp(2, 32));
+        self.resolve_if_auto(OPEN_FILES, (machine.open_files.saturating_sub(8192) / 2).clamp(256, 65_536));
+        self.resolve_if_auto(CLIENTS, (machine.open_files.saturating_sub(1024) / 3).clamp(128, 65_536));
+        self.resolve_if_auto(COMPACTORS, (machine.cpus as u64 / 2).clamp(2, 32));
     }
 
-    fn fit(&mut self, name: &str, number: u64) {
+    fn resolve_if_auto(&mut self, name: &str, number: u64) {
         if budget(name).is_auto(self) {
-            budget(name).assign_budget(self, &number.to_string()).expect("it is a number");
+            budget(name).assign_budget(self, &number.to_string()).expect("a budget accepts any number");
         }
     }
 }
@@ -124,33 +131,33 @@ impl Settings {
 mod tests {
     use super::*;
 
-    const LARGE: Machine =
-        Machine { memory_bytes: 256 << 30, disk_bytes: 1 << 40, processors: 64, open_files: 1 << 19 };
+    const LARGE: MachineResources =
+        MachineResources { memory_bytes: 256 << 30, disk_bytes: 1 << 40, cpus: 64, open_files: 1 << 19 };
 
-    fn fitted(mut settings: Settings, changes: &[(&str, &str)], machine: Machine) -> String {
+    fn fitted(mut settings: Settings, changes: &[(&str, &str)], machine: MachineResources) -> String {
         for (name, value) in changes.iter() {
             settings.set(name, value).unwrap();
         }
         settings.fit_budgets(machine);
         settings.validate().unwrap();
-        [WRITE_BUFFER, "store.cache_bytes", LOG_MEMORY, LOG, OPEN_FILES, COMPACTORS]
-            .map(|it| settings.get(it).unwrap())
+        [WRITE_BUFFER, "store.cache_bytes", LOG_MEMORY, WAL, OPEN_FILES, COMPACTORS]
+            .map(|name| settings.get(name).unwrap())
             .join(", ")
     }
 
     #[test]
-    fn auto_follows_the_machine_and_an_embedded_default_stays_small() {
+    fn auto_budgets_scale_with_the_machine_and_embedded_defaults_do_not() {
         let mut settings = Settings::default();
         assert_eq!(fitted(settings.clone(), &[], LARGE), "256 MiB, 64 MiB, 512 MiB, 512 MiB, 256, 2");
         settings.set_auto_budgets();
         assert_eq!(settings.get(WRITE_BUFFER).unwrap(), "auto");
         assert_eq!(fitted(settings.clone(), &[], LARGE), "8 GiB, 56 GiB, 16 GiB, 10 GiB, 65536, 32");
-        let small = Machine { memory_bytes: 512 << 20, processors: 1, open_files: 1024, ..LARGE };
+        let small = MachineResources { memory_bytes: 512 << 20, cpus: 1, open_files: 1024, ..LARGE };
         assert_eq!(fitted(settings, &[("cores", "8")], small), "64 MiB, 112 MiB, 64 MiB, 512 MiB, 256, 2");
     }
 
     #[test]
-    fn memory_in_all_is_shared_by_the_budgets_that_were_not_set() {
+    fn memory_bytes_is_divided_among_budgets_not_set_explicitly() {
         let all = ("memory_bytes", "1GiB");
         let mut settings = Settings::default();
         assert_eq!(fitted(settings.clone(), &[all], LARGE), "256 MiB, 448 MiB, 128 MiB, 512 MiB, 256, 2");

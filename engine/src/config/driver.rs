@@ -31,9 +31,11 @@ pub(super) struct NamedDriver(pub(super) Option<DriverKind>);
 
 impl NamedDriver {
     /// Combines this value with the `driver` field of the `Config`. If the two disagree, the field wins.
-    pub(super) fn beside(self, driver: Driver) -> Self {
+    pub(super) fn merged_with(self, driver: Driver) -> Self {
+        if driver == self.in_config() {
+            return self;
+        }
         match driver {
-            _ if driver == self.in_config() => self,
             Driver::Ring => Self(None),
             Driver::Glommio => Self(Some(DriverKind::Glommio)),
         }
@@ -64,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_field_and_the_name_follow_each_other() {
+    fn driver_field_and_driver_setting_stay_in_sync() {
         let mut settings = Settings::default();
         assert_eq!(settings.named_driver(), None);
         settings.set("driver", "glommio").unwrap();

@@ -3,7 +3,7 @@
 //! `Settings` holds the values. Each `Setting` is a row of the table in `table.rs`, and describes how to read,
 //! write and validate one of them.
 
-use super::budgets::{Budgets, Machine};
+use super::budgets::{Budgets, MachineResources};
 use super::driver::NamedDriver;
 use super::table::TABLE;
 use super::tls::TlsSettings;
@@ -59,12 +59,12 @@ pub struct Setting {
     pub(super) field: fn(&mut Settings) -> &mut dyn Value,
     pub(super) unit: Unit,
     pub(super) bounds: RangeInclusive<u64>,
-    pub(super) changes: Changes,
+    pub(super) changes: Mutability,
 }
 
 /// When a setting may change.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Changes {
+pub(super) enum Mutability {
     /// At run time.
     Live,
     /// At run time, up to this value. A higher value requires a restart.
@@ -136,16 +136,16 @@ impl Settings {
     /// # Errors
     /// The error names the first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let mut used = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
-        TABLE.iter().try_for_each(|setting| setting.check(&mut used))?;
+        let mut effective = Self { unused_lsm: LsmSettings::default(), ..self.clone() };
+        TABLE.iter().try_for_each(|setting| setting.check(&mut effective))?;
         // Budgets that are "auto" are consistent with the other settings on any machine, so resolve them for a
         // dummy machine before checking the constraints.
-        used.fit_budgets(Machine::default());
-        used.config.validate_relations()?;
+        effective.fit_budgets(MachineResources::default());
+        effective.config.validate_relations()?;
         self.validate_node_info()?;
         self.validate_tls()?;
         self.boundaries()?;
-        used.core_tuning().shard.validate().map_err(rename_field)
+        effective.core_tuning().shard.validate().map_err(rename_field)
     }
 
     fn validate_node_info(&self) -> Result<(), ConfigError> {
@@ -154,15 +154,13 @@ impl Settings {
             label.len() <= 64
                 && label.split_once('=').is_some_and(|(name, value)| !name.is_empty() && !value.is_empty())
         };
-        match () {
-            () if !self.advertise.as_deref().is_none_or(super::has_port) => {
-                refuse("advertise", "must be host:port")
-            }
-            () if self.labels().count() > 6 || !self.labels().all(is_label) => {
-                refuse("labels", "must be up to 6 pairs of up to 64 bytes, such as \"zone=a,rack=3\"")
-            }
-            () => Ok(()),
+        if !self.advertise.as_deref().is_none_or(super::has_port) {
+            return refuse("advertise", "must be host:port");
         }
+        if self.labels().count() > 6 || !self.labels().all(is_label) {
+            return refuse("labels", "must be up to 6 pairs of up to 64 bytes, such as \"zone=a,rack=3\"");
+        }
+        Ok(())
     }
 
     /// Whether `cores` is `auto` and has not been resolved yet.
@@ -252,7 +250,7 @@ impl Settings {
 
     /// The explicitly requested driver, or `None` for "auto".
     pub(crate) fn named_driver(&self) -> Option<DriverKind> {
-        self.driver.beside(self.config.driver).0
+        self.driver.merged_with(self.config.driver).0
     }
 
     pub(super) fn driver(&mut self) -> &mut NamedDriver {
@@ -311,11 +309,11 @@ impl Setting {
 
     /// The setting's value in `settings`.
     pub fn value(&self, settings: &Settings) -> String {
-        match self.name {
-            "cores" if settings.has_auto_cores() => "auto".into(),
-            _ if self.is_auto(settings) => "auto".into(),
-            _ => (self.field)(&mut settings.clone()).text(self.unit),
+        let is_auto_cores = self.name == "cores" && settings.has_auto_cores();
+        if is_auto_cores || self.is_auto(settings) {
+            return "auto".into();
         }
+        (self.field)(&mut settings.clone()).text(self.unit)
     }
 
     /// The default value.
@@ -336,16 +334,16 @@ impl Setting {
 
     /// Whether [`Engine::tune`](crate::Engine::tune) can change the setting.
     pub fn is_live(&self) -> bool {
-        matches!(self.changes, Changes::Live | Changes::LiveUpTo(_))
+        matches!(self.changes, Mutability::Live | Mutability::LiveUpTo(_))
     }
 
     /// A description of when the setting may change, such as `at a restart`.
     pub fn changes(&self) -> String {
         match self.changes {
-            Changes::Live => "while running".into(),
-            Changes::LiveUpTo(most) => format!("while running, up to {}", self.unit.print(most)),
-            Changes::AtStart => "at a restart".into(),
-            Changes::Never => "before the first start".into(),
+            Mutability::Live => "while running".into(),
+            Mutability::LiveUpTo(most) => format!("while running, up to {}", self.unit.print(most)),
+            Mutability::AtStart => "at a restart".into(),
+            Mutability::Never => "before the first start".into(),
         }
     }
 
@@ -375,14 +373,16 @@ impl Setting {
     fn check_live(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         const RESTART: &str =
             "while the node runs: change it in the node's configuration, and restart the node";
+        if self.is_auto(settings) {
+            return self.refuse(format!("can't become \"auto\" {RESTART}"));
+        }
         match self.changes {
-            _ if self.is_auto(settings) => self.refuse(format!("can't become \"auto\" {RESTART}")),
-            Changes::LiveUpTo(most) if (self.field)(settings).number() > Some(most) => {
+            Mutability::LiveUpTo(most) if (self.field)(settings).number() > Some(most) => {
                 self.refuse(format!("can't go above {} {RESTART}", self.unit.print(most)))
             }
-            Changes::Live | Changes::LiveUpTo(_) => Ok(()),
-            Changes::AtStart => self.refuse(format!("can't change {RESTART}")),
-            Changes::Never => self.refuse("can't change after the node's first start".into()),
+            Mutability::Live | Mutability::LiveUpTo(_) => Ok(()),
+            Mutability::AtStart => self.refuse(format!("can't change {RESTART}")),
+            Mutability::Never => self.refuse("can't change after the node's first start".into()),
         }
     }
 
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn each_name_changes_its_own_value_and_no_other() {
+    fn each_setting_changes_only_its_own_value() {
         for setting in TABLE {
             let mut settings = Settings::default();
             let value = other_value(setting);
@@ -425,8 +425,8 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_reaches_a_part_of_the_running_node_or_says_that_it_cannot() {
-        let handed_on = |mut settings: Settings| {
+    fn live_settings_reach_the_running_node_and_others_are_rejected() {
+        let runtime_values = |mut settings: Settings| {
             let rate = settings.lsm().background_bytes_per_second;
             format!(
                 "{:?}",
@@ -440,17 +440,19 @@ mod tests {
                 )
             )
         };
-        let mut seen = BTreeSet::from([handed_on(Settings::default())]);
+        let mut seen = BTreeSet::from([runtime_values(Settings::default())]);
         for setting in TABLE {
             match Settings::default().tuned(&[(setting.name, &other_value(setting))]) {
-                Ok(tuned) => assert!(setting.is_live() && seen.insert(handed_on(tuned)), "{}", setting.name),
+                Ok(tuned) => {
+                    assert!(setting.is_live() && seen.insert(runtime_values(tuned)), "{}", setting.name)
+                }
                 Err(error) => assert!(!setting.is_live() && error.reason.contains("can't change"), "{error}"),
             }
         }
     }
 
     #[test]
-    fn extreme_values_cause_no_panic_and_a_refused_one_changes_nothing() {
+    fn extreme_values_do_not_panic_and_rejected_values_change_nothing() {
         for setting in TABLE {
             for value in ["", "0", "0s", "-1", "never", "18446744073709547520", "99999999999 GiB", "1é"] {
                 let mut settings = Settings::default();
@@ -466,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_node_takes_no_election_timeout_of_hours() {
+    fn tuning_rejects_election_timeout_above_one_minute() {
         let changes = [("election_timeout_min", "15000s"), ("election_timeout_max", "30000s")];
         let error = Settings::default().tuned(&changes).unwrap_err();
         assert!(error.to_string().starts_with("election_timeout_min: can't go above 60s"), "{error}");

@@ -8,7 +8,7 @@
 
 use super::Setting;
 use super::Unit::{Bytes, Count, Switch, Text, Time};
-use super::settings::Changes::{AtStart, Live, LiveUpTo, Never};
+use super::settings::Mutability::{AtStart, Live, LiveUpTo, Never};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

@@ -35,7 +35,7 @@ impl Value for TlsFile {
 
 impl Default for TlsSettings {
     fn default() -> Self {
-        let default_role = "admin".parse().expect("it is a role");
+        let default_role = "admin".parse().expect("`admin` is a valid role");
         Self { ca: TlsFile(None), cert: TlsFile(None), key: TlsFile(None), is_required: true, default_role }
     }
 }
@@ -60,7 +60,9 @@ impl Settings {
     /// Sets `tls.ca`, `tls.cert` and `tls.key`, as [`Config::tls`] does.
     #[must_use]
     pub fn with_tls(mut self, files: Tls) -> Self {
-        [self.tls.ca, self.tls.cert, self.tls.key] = [files.ca, files.cert, files.key].map(Some).map(TlsFile);
+        self.tls.ca = TlsFile(Some(files.ca));
+        self.tls.cert = TlsFile(Some(files.cert));
+        self.tls.key = TlsFile(Some(files.key));
         self
     }
 

@@ -247,8 +247,13 @@ impl Value for Store {
 /// `auto`, or a value.
 impl<T: Value + Default> Value for Option<T> {
     fn set(&mut self, text: &str, unit: Unit) -> Result<(), ValueError> {
+        if text == "auto" {
+            *self = None;
+            return Ok(());
+        }
         let mut value = T::default();
-        *self = if text == "auto" { None } else { value.set(text, unit).map(|()| Some(value))? };
+        value.set(text, unit)?;
+        *self = Some(value);
         Ok(())
     }
 

@@ -18,13 +18,13 @@ use std::sync::Arc;
 
 /// Sends `request`, which initially has no version, and all follow-up requests. `slot` receives the final reply.
 pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: Nanos, slot: Arc<Slot>) {
+    let sent_request = request.clone();
     // Weak to avoid a reference cycle, because a sink holds the slots of its requests.
-    let asked = request.clone();
     let weak = Arc::downgrade(sink);
     let on_reply = Slot::calling(Box::new(move |reply| {
         let sink = weak.upgrade();
         let reply = reply.into_meta();
-        match (next(asked, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
+        match (next(sent_request, &reply, sink.as_ref().map(|sink| sink.routing_table())), sink) {
             (None, _) => slot.answer(reply.into()),
             (Some(next), Some(sink)) => ask(&sink, next, deadline, slot),
             (Some(_), None) => {
@@ -37,17 +37,28 @@ pub(crate) fn ask(sink: &Arc<impl RequestSink>, request: MetaRequest, deadline: 
 
 /// Returns the follow-up request for this reply, or `None` if the reply is final. Also adds the shards that result
 /// from a split or merge to the routing table.
-fn next(asked: MetaRequest, reply: &MetaResult, routing_table: Option<&RoutingTable>) -> Option<MetaRequest> {
+fn next(
+    sent_request: MetaRequest,
+    reply: &MetaResult,
+    routing_table: Option<&RoutingTable>,
+) -> Option<MetaRequest> {
     use MetaRequest::{Change, ChangeAt, Split, SplitAt};
-    match (asked, reply) {
+    match (sent_request, reply) {
         (ChangeAt(_, change), Ok(MetaReply::Version(version))) => Some(ChangeAt(Some(*version), change)),
         (MetaRequest::SetTtl(_, span, ttl), Ok(MetaReply::Version(version))) => {
             Some(MetaRequest::SetTtl(Some(*version), span, ttl))
         }
         (SplitAt(_, keys), Ok(MetaReply::Version(version))) => Some(SplitAt(Some(*version), keys)),
         (SplitAt(_, keys) | Split(keys), Ok(MetaReply::Ranges(done, shards))) => {
-            routing_table.inspect(|routing_table| routing_table.learn_encoded(shards));
-            keys.get(*done as usize..).filter(|_| *done > 0).map(|rest| SplitAt(None, rest.to_vec()))
+            if let Some(routing_table) = routing_table {
+                routing_table.learn_encoded(shards);
+            }
+            // The reply covers the first `done` keys, or all of them if that is 0.
+            if *done == 0 {
+                return None;
+            }
+            let remaining = keys.get(*done as usize..)?;
+            Some(SplitAt(None, remaining.to_vec()))
         }
         (MetaRequest::Merge(_, key), Ok(MetaReply::Shard(shard))) => {
             Some(MetaRequest::Merge(Some(*shard), key))
@@ -75,11 +86,11 @@ mod tests {
     }
 
     #[test]
-    fn a_split_learns_its_shards_page_by_page() {
+    fn paged_split_replies_fill_the_routing_table() {
         let routing_table = RoutingTable::blank();
         let shards = pre_split(&[NodeId(1)], 4, 1);
         let page = |done, range: std::ops::Range<usize>| {
-            Ok(MetaReply::Ranges(done, shards[range].iter().map(|it| it.encode().to_vec()).collect()))
+            Ok(MetaReply::Ranges(done, shards[range].iter().map(|shard| shard.encode().to_vec()).collect()))
         };
         let rest =
             next(MetaRequest::SplitAt(Some(7), keys(b"\x40\x80\xC0")), &page(1, 0..2), Some(&routing_table));
@@ -94,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn older_nodes_are_asked_to_split_in_their_own_way_once() {
+    fn split_falls_back_once_to_unversioned_request_for_older_nodes() {
         for answer in [Err(ControlError::Unsupported), Err(ControlError::Denied("no admin".into()))] {
             let older = MetaRequest::Split(keys(b"a"));
             assert_eq!(next(MetaRequest::SplitAt(None, keys(b"a")), &answer, None).as_ref(), Some(&older));

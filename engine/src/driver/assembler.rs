@@ -24,13 +24,13 @@ pub(super) struct ReceiveBuffer {
     pub(super) from: usize,
     /// Whether the buffer is a frame's body. If so, the driver may wait until it is full, because nothing can be
     /// processed earlier.
-    pub(super) whole: bool,
+    pub(super) is_frame_body: bool,
 }
 
 /// The receive state of one connection: its incomplete frames and its buffer.
 pub(super) struct Assembler {
-    plain: Partial,
-    cut: Partial,
+    uncut: PartialFrame,
+    cut: PartialFrame,
     /// The bytes still missing from the current piece of `cut`. They come before anything else in the stream.
     piece_left: usize,
     /// The shared receive buffer. It is empty while it is lent out.
@@ -40,58 +40,58 @@ pub(super) struct Assembler {
 
 /// A partly received frame.
 #[derive(Default)]
-struct Partial {
+struct PartialFrame {
     header: [u8; HEADER_LEN],
-    header_have: usize,
+    header_len: usize,
     /// Present once the header is complete and has been verified.
-    body: Option<Body>,
+    body: Option<PartialBody>,
 }
 
-struct Body {
+struct PartialBody {
     head: FrameHead,
     /// Empty while it is lent out.
     bytes: AlignedVec,
 }
 
-impl Body {
+impl PartialBody {
     fn missing(&self) -> usize {
         self.head.body_len() - self.bytes.len()
     }
 }
 
-impl Partial {
+impl PartialFrame {
     /// Consumes header bytes. Returns whether the header is complete.
     fn fill_header(&mut self, bytes: &mut &[u8]) -> bool {
-        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
-        self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
-        self.header_have = (self.header_have + taken.len()) % HEADER_LEN;
+        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_len).min(bytes.len()));
+        self.header[self.header_len..][..taken.len()].copy_from_slice(taken);
+        self.header_len = (self.header_len + taken.len()) % HEADER_LEN;
         *bytes = rest;
-        self.header_have == 0
+        self.header_len == 0
     }
 
     /// Allocates the body. The header has been verified, so a corrupt length cannot cause an allocation.
     fn begin_body(&mut self, head: FrameHead) {
-        self.body = Some(Body { head, bytes: AlignedVec::with_capacity(head.body_len()) });
+        self.body = Some(PartialBody { head, bytes: AlignedVec::with_capacity(head.body_len()) });
     }
 
     /// Consumes body bytes. Returns false if no body is being received.
     fn fill_body(
         &mut self,
         bytes: &mut &[u8],
-        each: &mut impl FnMut(FrameKind, Bytes),
+        on_frame: &mut impl FnMut(FrameKind, Bytes),
     ) -> Result<bool, CodecError> {
         let Some(body) = &mut self.body else { return Ok(false) };
         let (taken, rest) = bytes.split_at(body.missing().min(bytes.len()));
         body.bytes.extend_from_slice(taken);
         *bytes = rest;
-        self.finish_body(each)?;
+        self.finish_body(on_frame)?;
         Ok(true)
     }
 
-    fn finish_body(&mut self, each: &mut impl FnMut(FrameKind, Bytes)) -> Result<(), CodecError> {
-        if let Some(Body { head, bytes }) = self.body.take_if(|body| body.missing() == 0) {
+    fn finish_body(&mut self, on_frame: &mut impl FnMut(FrameKind, Bytes)) -> Result<(), CodecError> {
+        if let Some(PartialBody { head, bytes }) = self.body.take_if(|body| body.missing() == 0) {
             codec::check_body(&head, &bytes)?;
-            each(head.kind(), Bytes::from_owner(bytes));
+            on_frame(head.kind(), Bytes::from_owner(bytes));
         }
         Ok(())
     }
@@ -101,13 +101,13 @@ impl Assembler {
     pub(super) fn new(cipher: Option<Cipher>) -> Self {
         let mut buffer = AlignedVec::with_capacity(BUFFER_BYTES);
         buffer.resize(BUFFER_BYTES, 0);
-        Self { plain: Partial::default(), cut: Partial::default(), piece_left: 0, buffer, cipher }
+        Self { uncut: PartialFrame::default(), cut: PartialFrame::default(), piece_left: 0, buffer, cipher }
     }
 
     /// Returns the frame that the next bytes belong to, and the most that may be received directly into it.
-    fn current(&mut self) -> (&mut Partial, usize) {
+    fn current(&mut self) -> (&mut PartialFrame, usize) {
         match self.piece_left {
-            0 => (&mut self.plain, PIECE_BYTES),
+            0 => (&mut self.uncut, PIECE_BYTES),
             left => (&mut self.cut, left),
         }
     }
@@ -122,51 +122,57 @@ impl Assembler {
                 let mut buffer = std::mem::take(&mut body.bytes);
                 let from = buffer.len();
                 buffer.resize(from + len, 0);
-                return ReceiveBuffer { buffer, from, whole: true };
+                return ReceiveBuffer { buffer, from, is_frame_body: true };
             }
         }
-        ReceiveBuffer { buffer: std::mem::take(&mut self.buffer), from: 0, whole: false }
+        debug_assert_eq!(self.buffer.len(), BUFFER_BYTES, "the shared buffer is already lent out");
+        ReceiveBuffer { buffer: std::mem::take(&mut self.buffer), from: 0, is_frame_body: false }
     }
 
-    /// Takes back a lent buffer into which `got` bytes were received, and passes each completed frame to `each`.
+    /// Takes back a lent buffer into which `received` bytes were received, and passes each completed frame to
+    /// `on_frame`.
     ///
     /// # Errors
     /// Fails if the bytes are not a valid frame. The rest of the stream cannot be parsed after that.
     pub(super) fn take_back(
         &mut self,
         receive_buffer: ReceiveBuffer,
-        got: usize,
-        each: &mut impl FnMut(FrameKind, Bytes),
+        received: usize,
+        on_frame: &mut impl FnMut(FrameKind, Bytes),
     ) -> Result<(), FrameError> {
-        let ReceiveBuffer { mut buffer, from, whole } = receive_buffer;
-        if !whole {
+        let ReceiveBuffer { mut buffer, from, is_frame_body } = receive_buffer;
+        if !is_frame_body {
             let result = match self.cipher.clone() {
-                Some(cipher) => cipher.open(&buffer[..got], |opened| Ok(self.feed(opened, each)?)),
-                None => self.feed(&buffer[..got], each).map_err(FrameError::from),
+                Some(cipher) => cipher.open(&buffer[..received], |opened| Ok(self.feed(opened, on_frame)?)),
+                None => self.feed(&buffer[..received], on_frame).map_err(FrameError::from),
             };
             self.buffer = buffer;
             return result;
         }
 
         // The bytes went directly into a body. Trim it to what arrived, and the next `lend` asks for the rest.
-        buffer.resize(from + got, 0);
+        buffer.resize(from + received, 0);
         let (frame, _) = self.current();
-        frame.body.as_mut().expect("its memory was lent").bytes = buffer;
-        frame.finish_body(each)?;
-        self.piece_left = self.piece_left.saturating_sub(got);
+        frame.body.as_mut().expect("the buffer was lent from this frame's body").bytes = buffer;
+        frame.finish_body(on_frame)?;
+        self.piece_left = self.piece_left.saturating_sub(received);
         Ok(())
     }
 
-    fn feed(&mut self, mut bytes: &[u8], each: &mut impl FnMut(FrameKind, Bytes)) -> Result<(), CodecError> {
+    fn feed(
+        &mut self,
+        mut bytes: &[u8],
+        on_frame: &mut impl FnMut(FrameKind, Bytes),
+    ) -> Result<(), CodecError> {
         while !bytes.is_empty() {
             if self.piece_left > 0 {
                 let (piece, rest) = bytes.split_at(self.piece_left.min(bytes.len()));
-                self.feed_cut(piece, each)?;
+                self.feed_cut(piece, on_frame)?;
                 self.piece_left -= piece.len();
                 bytes = rest;
-            } else if !self.plain.fill_body(&mut bytes, each)? && self.plain.fill_header(&mut bytes) {
-                match codec::parse_peer_header(&self.plain.header)? {
-                    PeerHead::Frame(head) => self.plain.begin_body(head),
+            } else if !self.uncut.fill_body(&mut bytes, on_frame)? && self.uncut.fill_header(&mut bytes) {
+                match codec::parse_peer_header(&self.uncut.header)? {
+                    PeerHead::Frame(head) => self.uncut.begin_body(head),
                     PeerHead::Piece(len) => self.piece_left = len,
                 }
             }
@@ -177,10 +183,10 @@ impl Assembler {
     fn feed_cut(
         &mut self,
         mut piece: &[u8],
-        each: &mut impl FnMut(FrameKind, Bytes),
+        on_frame: &mut impl FnMut(FrameKind, Bytes),
     ) -> Result<(), CodecError> {
         while !piece.is_empty() {
-            if !self.cut.fill_body(&mut piece, each)? && self.cut.fill_header(&mut piece) {
+            if !self.cut.fill_body(&mut piece, on_frame)? && self.cut.fill_header(&mut piece) {
                 let head = codec::parse_header(&self.cut.header)?;
                 self.cut.begin_body(head);
             }
@@ -213,10 +219,12 @@ mod tests {
         while !stream.is_empty() {
             let mut receive_buffer = assembler.lend();
             let into = &mut receive_buffer.buffer[receive_buffer.from..];
-            let got = piece.min(into.len()).min(stream.len());
-            into[..got].copy_from_slice(&stream[..got]);
-            stream = &stream[got..];
-            if let Err(error) = assembler.take_back(receive_buffer, got, &mut |_, body| bodies.push(body)) {
+            let received = piece.min(into.len()).min(stream.len());
+            into[..received].copy_from_slice(&stream[..received]);
+            stream = &stream[received..];
+            if let Err(error) =
+                assembler.take_back(receive_buffer, received, &mut |_, body| bodies.push(body))
+            {
                 let FrameError::Codec(error) = error else { panic!("{error}") };
                 return Err(error);
             }
@@ -225,8 +233,8 @@ mod tests {
     }
 
     /// Returns the bytes that a send queue outputs for these frames.
-    fn sent(frames: &[OutFrame], cuts: bool) -> Vec<u8> {
-        let mut queue = SendQueue::new(usize::MAX, cuts, None);
+    fn sent(frames: &[OutFrame], supports_pieces: bool) -> Vec<u8> {
+        let mut queue = SendQueue::new(usize::MAX, supports_pieces, None);
         for frame in frames.iter() {
             assert!(queue.push(frame.clone(), false));
         }
@@ -240,12 +248,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_frames_come_out_however_the_stream_is_cut() {
+    fn frames_are_reassembled_for_any_receive_size() {
         let lens = [0, 7, 5000, 200_000, 1, 70_000, 64 << 10, 300, 3_000_000, 2 * PIECE_BYTES];
         let frames: Vec<_> = (0..).zip(lens).map(|(number, len)| frame(number, len)).collect();
         let flat: Vec<Vec<u8>> = frames.iter().map(|frame| frame.parts.concat()).collect();
         let expected: Vec<_> = flat.iter().map(|frame| &frame[HEADER_LEN..]).collect();
-        assert!(sent(&frames, false) == flat.concat(), "a released node knows no pieces");
+        assert!(sent(&frames, false) == flat.concat(), "frames for an older peer must not be cut");
         for stream in [flat.concat(), sent(&frames, true)] {
             for piece in [1, 31, 33, 4096, 60_000, usize::MAX] {
                 let bodies = assemble(&stream, piece).unwrap();
@@ -256,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_in_header_or_body_is_an_error() {
+    fn corrupt_frame_header_or_body_is_an_error() {
         let stream = sent(&[frame(1, 100), frame(2, 300_000)], true);
         for at in [0, 20, 40, 300, 350, stream.len() - 100_000] {
             let mut bad = stream.clone();

@@ -15,28 +15,28 @@ use floe_wal::disk::{DiskCall, DiskResult, OpId};
 use std::sync::Arc;
 
 /// A completed call.
-pub(super) struct Done {
+pub(super) struct CompletedCall {
     pub(super) op: OpId,
     pub(super) result: DiskResult,
 }
 
 /// The background threads of one core.
 pub(super) struct Background {
-    /// One per [`Kind`].
-    pools: [Arc<Pool>; Kind::ALL.len()],
+    /// One per [`CallClass`].
+    pools: [Arc<Pool>; CallClass::ALL.len()],
     shared: Arc<Shared>,
 }
 
 /// The state that a core shares with its background threads.
 struct Shared {
     disk: DiskExecutor,
-    done: SegQueue<Done>,
+    done: SegQueue<CompletedCall>,
     mailbox: Arc<Mailbox>,
 }
 
 /// A class of calls that has its own thread pool.
 #[derive(Clone, Copy)]
-enum Kind {
+enum CallClass {
     /// Directory operations and file reads.
     File,
     /// Creating WAL segments.
@@ -54,7 +54,7 @@ enum Kind {
     Read,
 }
 
-impl Kind {
+impl CallClass {
     const ALL: [Self; 7] =
         [Self::File, Self::Create, Self::Write, Self::Remove, Self::Save, Self::Long, Self::Read];
 
@@ -84,7 +84,7 @@ impl Kind {
 impl Background {
     /// Creates the thread pools. Completed calls wake the core through its mailbox.
     pub(super) fn new(name: &str, root: &DataPath, mailbox: &Arc<Mailbox>) -> Self {
-        let pools = Kind::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
+        let pools = CallClass::ALL.map(|kind| Pool::new(format!("{name}-io{}", kind as u8), kind.threads()));
         let disk = DiskExecutor::new(root);
         Self { pools, shared: Arc::new(Shared { disk, done: SegQueue::new(), mailbox: Arc::clone(mailbox) }) }
     }
@@ -101,15 +101,15 @@ impl Background {
     /// Submits a call.
     pub(super) fn start_call(&self, op: OpId, call: DiskCall) {
         let shared = Arc::clone(&self.shared);
-        self.pools[Kind::of(&call) as usize].run_anyway(move || {
+        self.pools[CallClass::of(&call) as usize].run_anyway(move || {
             let _guard = AbortOnPanic;
-            shared.done.push(Done { op, result: shared.disk.carry_out(call) });
+            shared.done.push(CompletedCall { op, result: shared.disk.carry_out(call) });
             shared.mailbox.wake();
         });
     }
 
     /// Returns the next completed call.
-    pub(super) fn take_done(&self) -> Option<Done> {
+    pub(super) fn take_done(&self) -> Option<CompletedCall> {
         self.shared.done.pop()
     }
 
@@ -154,9 +154,9 @@ mod tests {
     const PIECE: usize = 1 << 20;
 
     /// A snapshot whose save blocks until the test releases it.
-    struct Waits(Receiver<()>);
+    struct BlockingSnapshot(Receiver<()>);
 
-    impl Dump for Waits {
+    impl Dump for BlockingSnapshot {
         fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
             self.0.recv().map_err(io::Error::other)?;
             (0..2 * PIECE + 1).try_for_each(|_| out.write_all(&[7]))
@@ -175,15 +175,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_behind_flushes_and_no_flush_is_cut_short() {
+    fn blocked_saves_delay_no_other_calls_and_are_written_in_full() {
         let dir = tempfile::tempdir().unwrap();
         let mailbox = Arc::new(Mailbox::new(1));
         let background = Background::new("test", &DataPath::open_root(dir.path()).unwrap(), &mailbox);
         let op = |number| OpId { owner: OpOwner::Store, number };
-        let (goes_on, waits) = [channel(), channel(), channel()].into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
-        for (number, waits) in (0..).zip(waits) {
+        let (release, blocked) =
+            [channel(), channel(), channel()].into_iter().unzip::<_, _, Vec<_>, Vec<_>>();
+        for (number, blocked) in (0..).zip(blocked) {
             let path = format!("save{number}").into();
-            let data = Box::new(Waits(waits));
+            let data = Box::new(BlockingSnapshot(blocked));
             background.start_call(op(number), DiskCall::Save { path, data, is_long: number == 0 });
         }
         background.start_call(op(10), DiskCall::Create { path: "segment".into(), len: 3 * PIECE as u64 });
@@ -192,10 +193,10 @@ mod tests {
         background.start_call(op(11), DiskCall::Run { job, is_long: false });
         assert_eq!(next_done(&background), Some((11, Ok(DiskDone::Ran(JobDone::Done)))));
         // The other calls do not wait for the first, slow one.
-        let mut in_turns: Vec<_> = (0..).zip(goes_on).collect();
-        in_turns.rotate_left(1);
-        for (number, goes_on) in in_turns {
-            goes_on.send(()).unwrap();
+        let mut releases: Vec<_> = (0..).zip(release).collect();
+        releases.rotate_left(1);
+        for (number, release) in releases {
+            release.send(()).unwrap();
             let len = 2 * PIECE as u64 + 1;
             assert_eq!(next_done(&background), Some((number, Ok(DiskDone::Saved(len)))));
             let saved = fs::read(dir.path().join(format!("save{number}"))).unwrap();

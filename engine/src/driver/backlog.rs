@@ -36,11 +36,17 @@ impl Backlog {
             inputs.push(write);
         }
         self.room = room - count;
+        debug_assert!(
+            !self.writes.is_empty() || self.bytes == 0,
+            "an empty backlog has {} bytes",
+            self.bytes
+        );
     }
 
     /// Passes a new write to the worker if there is room, and otherwise queues it.
     pub(super) fn pass(&mut self, write: Input, bytes: usize, inputs: &mut Vec<Input>) {
         if self.room > 0 {
+            debug_assert!(self.writes.is_empty(), "a new write overtakes {} queued ones", self.writes.len());
             self.room -= 1;
             inputs.push(write);
         } else {

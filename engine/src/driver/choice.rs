@@ -37,16 +37,16 @@ pub(crate) fn with_chosen<T>(
 /// # Errors
 /// Fails if the named driver needs io_uring and that is unavailable.
 pub(super) fn choose(named: Option<DriverKind>) -> Result<DriverKind, ProbeError> {
-    let (driver, remark) = decide(named, cfg!(feature = "glommio"), probe::check)?;
-    if let Some(remark) = remark {
-        warn_once(&remark);
+    let (driver, warning) = decide(named, cfg!(feature = "glommio"), probe::check)?;
+    if let Some(warning) = warning {
+        warn_once(&warning);
     }
     Ok(driver)
 }
 
-fn warn_once(remark: &str) {
-    static SAID: Once = Once::new();
-    SAID.call_once(|| tracing::warn!("{remark}"));
+fn warn_once(warning: &str) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| tracing::warn!("{warning}"));
 }
 
 fn decide(
@@ -66,8 +66,8 @@ fn decide(
             check(probe::FOR_GLOMMIO).map(|()| (DriverKind::Glommio, None))
         }
         Some(named) => {
-            let remark = (named == DriverKind::Glommio).then(|| NO_GLOMMIO.into());
-            check(probe::FOR_RING).map(|()| (DriverKind::Ring, remark))
+            let warning = (named == DriverKind::Glommio).then(|| NO_GLOMMIO.into());
+            check(probe::FOR_RING).map(|()| (DriverKind::Ring, warning))
         }
     }
 }
@@ -78,10 +78,10 @@ mod tests {
     use DriverKind::{Epoll, Glommio, Ring};
 
     #[test]
-    fn only_a_node_that_names_no_driver_falls_back() {
+    fn only_auto_driver_falls_back_to_epoll() {
         let forbidden = |named| decide(named, true, |_| Err(ProbeError::Forbidden));
-        let (driver, remark) = forbidden(None).unwrap();
-        assert!(driver == Epoll && remark.unwrap().contains("allow io_uring_setup"));
+        let (driver, warning) = forbidden(None).unwrap();
+        assert!(driver == Epoll && warning.unwrap().contains("allow io_uring_setup"));
         assert_eq!(forbidden(Some(Epoll)), Ok((Epoll, None)));
         assert_eq!(
             [Ring, Glommio].map(|named| forbidden(Some(named))),
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_falls_back_if_only_some_of_its_rings_fit() {
+    fn auto_driver_falls_back_to_epoll_if_rings_exceed_locked_memory() {
         if probe::tests::is_skipped() {
             return;
         }
@@ -105,9 +105,9 @@ mod tests {
     }
 
     #[test]
-    fn a_build_without_glommio_takes_the_ring_and_says_so() {
+    fn build_without_glommio_uses_the_ring_and_warns() {
         assert_eq!(decide(Some(Glommio), true, |_| Ok(())), Ok((Glommio, None)));
-        let (driver, remark) = decide(Some(Glommio), false, |_| Ok(())).unwrap();
-        assert!(driver == Ring && remark.unwrap().contains("feature `glommio`"));
+        let (driver, warning) = decide(Some(Glommio), false, |_| Ok(())).unwrap();
+        assert!(driver == Ring && warning.unwrap().contains("feature `glommio`"));
     }
 }

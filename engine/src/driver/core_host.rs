@@ -7,13 +7,13 @@
 //! 2. Call [`CoreHost::collect`], which drains the mailbox and applies admission control.
 //! 3. Call [`CoreHost::turn`], which steps the worker.
 //! 4. Send the frames in `effects.sends` and start the calls in `effects.disk`.
-//! 5. Call [`CoreHost::carry_out`], which delivers responses, events and messages to other cores.
-//! 6. Unless [`CoreHost::must_go_on`] is true, call [`CoreHost::rest`] and sleep.
+//! 5. Call [`CoreHost::execute_effects`], which delivers responses, events and messages to other cores.
+//! 6. Unless [`CoreHost::has_pending_work`] is true, call [`CoreHost::end_turn`] and sleep.
 
 use super::background::Background;
 use super::backlog::Backlog;
-use super::pacer::Pacer;
-use super::requests::{Group, Requests};
+use super::pacer::WritePacer;
+use super::requests::{RequestGroup, Requests};
 use super::{CoreSetup, Hosted};
 use crate::mailbox::load_shedder::{AdmissionController, Arrival};
 use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner, core_stopped};
@@ -45,7 +45,7 @@ pub(super) struct Collected {
     /// A poller for remote clients. If the driver does not take it, it gets its own thread.
     pub(super) clients: Option<PollerLoan>,
     /// Whether all peer connections must be closed.
-    pub(super) leaves_peers: bool,
+    pub(super) disconnects_all: bool,
 }
 
 /// A core's worker, together with its mailbox, its waiting callers and admission control.
@@ -56,14 +56,14 @@ pub(super) struct CoreHost {
     task_runner: Option<TaskRunner>,
     admission: AdmissionController,
     backlog: Backlog,
-    pacer: Pacer,
+    pacer: WritePacer,
     /// A reusable buffer that is empty between turns.
     postings: Vec<Posting>,
     worker: Box<dyn Hosted>,
     /// The maximum number of requests taken from the mailbox in one turn.
     posts_max: usize,
     /// Pending status requests, each with the part of its response that has been collected.
-    asked: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
+    status_requests: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
     pub(super) inputs: Vec<Input>,
     pub(super) effects: Effects,
     me: CoreAddr,
@@ -95,11 +95,11 @@ impl CoreHost {
             task_runner: None,
             admission: AdmissionController::default(),
             backlog: Backlog::default(),
-            pacer: Pacer::new(CoreTuning::default().write_wait_ns_max),
+            pacer: WritePacer::new(CoreTuning::default().write_wait_ns_max),
             postings: Vec::new(),
             worker,
             posts_max: CoreTuning::default().turn_requests_max,
-            asked: VecDeque::new(),
+            status_requests: VecDeque::new(),
             inputs: Vec::new(),
             effects,
             me: setup.me,
@@ -130,7 +130,8 @@ impl CoreHost {
         while let Some(control) = self.mailbox.take_control() {
             match control {
                 Control::Post(post) => {
-                    if matches!(&post.request, Op::Leader(_, it) if matches!(**it, LeaderRequest::Cleanup(_)))
+                    if let Op::Leader(_, request) = &post.request
+                        && let LeaderRequest::Cleanup(_) = **request
                     {
                         self.pacer.on_cleanup(clock::now());
                     }
@@ -143,7 +144,7 @@ impl CoreHost {
                 Control::Accepted(_) if self.stores.is_older_copy() => {}
                 Control::Accepted(connection) => collected.accepted.push(connection),
                 Control::Serve(client_poller) => collected.clients = Some(client_poller),
-                Control::LeavePeers => collected.leaves_peers = true,
+                Control::LeavePeers => collected.disconnects_all = true,
                 Control::Connect => self.start_dialers(),
                 Control::Peers(peers) => {
                     let changed = self.peers.iter().filter(|known| !peers.contains(known));
@@ -153,7 +154,7 @@ impl CoreHost {
                     self.peers = peers;
                     self.start_dialers();
                 }
-                Control::Status(reply) => self.asked.push_back((reply, Vec::new())),
+                Control::Status(reply) => self.status_requests.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
                     self.posts_max = tuning.turn_requests_max;
                     self.pacer.wait_ns_max = tuning.write_wait_ns_max;
@@ -168,7 +169,7 @@ impl CoreHost {
             }
         }
 
-        self.look_at_replicas();
+        self.collect_statuses();
         let now = clock::now();
         if self.mailbox.is_full() {
             self.admission.on_bound_reached(now);
@@ -186,12 +187,12 @@ impl CoreHost {
 
     /// Returns the number of requests in flight. Those that wait for a lock are excluded, because they do not load
     /// the core and must not hold back others.
-    fn under_way(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.requests.len().saturating_sub(self.worker.blocked_requests())
     }
 
     fn writes_in_worker(&self) -> usize {
-        self.admission.in_worker(self.under_way(), self.backlog.len())
+        self.admission.in_worker(self.in_flight(), self.backlog.len())
     }
 
     /// Publishes this core's load to the other cores, and decides whether new writes stay in the mailbox.
@@ -200,13 +201,14 @@ impl CoreHost {
         self.mailbox.in_worker.store(in_worker, Ordering::Relaxed);
         let others = self.siblings.iter().filter(|other| !Arc::ptr_eq(other, &self.mailbox));
         self.pacer.maybe_count_others(now, || {
-            others.map(|it| it.in_worker.load(Ordering::Relaxed) + it.len()).sum()
+            others.map(|other| other.in_worker.load(Ordering::Relaxed) + other.len()).sum()
         });
         self.mailbox.hold_writes_until(self.pacer.decide(now, in_worker, self.mailbox.len()));
     }
 
     fn take_requests(&mut self, now: Nanos, count: usize) {
         let mut postings = std::mem::take(&mut self.postings);
+        debug_assert!(postings.is_empty(), "{} postings are left from the last turn", postings.len());
         self.mailbox.take(count, &mut postings);
         for posting in postings.drain(..) {
             self.on_posting(now, posting);
@@ -216,15 +218,15 @@ impl CoreHost {
 
     /// Continues the response to the oldest status request. Each turn adds only a part, so that heartbeats are not
     /// delayed by thousands of replicas.
-    fn look_at_replicas(&mut self) {
-        let Some((reply, mut statuses)) = self.asked.pop_front() else { return };
+    fn collect_statuses(&mut self) {
+        let Some((reply, mut statuses)) = self.status_requests.pop_front() else { return };
         let last = statuses.last().map(|status: &ShardStatus| status.shard);
         // If the core is not running, drop the sender without a response.
         let Some(mut next) = self.worker.statuses_after(last, STATUSES_MAX) else { return };
         let has_more = next.len() == STATUSES_MAX;
         statuses.append(&mut next);
         if has_more {
-            self.asked.push_front((reply, statuses));
+            self.status_requests.push_front((reply, statuses));
         } else {
             // The requester may have stopped waiting.
             let _ = reply.send(statuses);
@@ -249,7 +251,7 @@ impl CoreHost {
                 let park_until = writes.park_until;
                 let (recipient, requests) = writes.unpack();
                 self.admit(
-                    Group { recipient, first, changes_something: true, arrival },
+                    RequestGroup { recipient, first, changes_something: true, arrival },
                     park_until,
                     requests,
                 );
@@ -258,14 +260,18 @@ impl CoreHost {
     }
 
     fn admit_one(&mut self, Post { request, deadline, park_until, slot }: Post, arrival: Option<Arrival>) {
-        let group =
-            Group { recipient: slot, first: 0, changes_something: request.changes_something(), arrival };
+        let group = RequestGroup {
+            recipient: slot,
+            first: 0,
+            changes_something: request.changes_something(),
+            arrival,
+        };
         self.admit(group, park_until, [(request, deadline)].into_iter());
     }
 
     fn admit(
         &mut self,
-        group: Group,
+        group: RequestGroup,
         park_until: Nanos,
         requests: impl ExactSizeIterator<Item = (Op, Nanos)>,
     ) {
@@ -273,16 +279,17 @@ impl CoreHost {
             let is_write = matches!(request, Op::Write { .. });
             let bytes = request.size();
             let input = Input::Request { id, deadline, park_until, request };
-            match is_write {
-                true => self.backlog.pass(input, bytes, &mut self.inputs),
-                false => self.inputs.push(input),
+            if is_write {
+                self.backlog.pass(input, bytes, &mut self.inputs);
+            } else {
+                self.inputs.push(input);
             }
         }
     }
 
     /// Returns how many writes the worker may be given in the next turn.
     fn worker_room(&self) -> usize {
-        self.admission.worker_room(self.under_way(), self.backlog.len()).min(self.posts_max)
+        self.admission.worker_room(self.in_flight(), self.backlog.len()).min(self.posts_max)
     }
 
     /// Starts a dialer for every peer with a higher id that does not have one yet.
@@ -355,7 +362,7 @@ impl CoreHost {
     /// Steps the worker if it has input, pending work or an expired deadline. Returns whether it did.
     pub(super) fn turn(&mut self) -> bool {
         let now = clock::now();
-        self.rest(now);
+        self.end_turn(now);
         if self.inputs.is_empty() && !self.worker.has_work() && self.worker.deadline() > now {
             return false;
         }
@@ -367,7 +374,7 @@ impl CoreHost {
     }
 
     /// Ends the current turn, if there is one, and records its duration.
-    pub(super) fn rest(&mut self, now: Nanos) {
+    pub(super) fn end_turn(&mut self, now: Nanos) {
         if let Some(began) = self.turn_began.take() {
             self.metrics.turn_lengths.record(now.saturating_sub(began));
         }
@@ -398,7 +405,7 @@ impl CoreHost {
     }
 
     /// Carries out the effects that need neither a file nor a socket.
-    pub(super) fn carry_out(&mut self) {
+    pub(super) fn execute_effects(&mut self) {
         // Adjust the load shedder first, because a caller may send its next write as soon as it gets its response.
         let now = clock::now();
         self.adjust_admission(now);
@@ -411,7 +418,9 @@ impl CoreHost {
 
         self.pace(now);
         if let Some(run) = &self.task_runner {
-            self.effects.tasks.drain(..).for_each(&**run);
+            for task in self.effects.tasks.drain(..) {
+                run(task);
+            }
         }
 
         let from = self.me.core;
@@ -430,10 +439,10 @@ impl CoreHost {
     }
 
     /// Whether the next turn must start immediately.
-    pub(super) fn must_go_on(&self) -> bool {
+    pub(super) fn has_pending_work(&self) -> bool {
         self.stopped
             || !self.inputs.is_empty()
-            || !self.asked.is_empty()
+            || !self.status_requests.is_empty()
             || self.mailbox.has_due()
             || self.backlog.len() > 0 && self.worker_room() > 0
             || self.background.has_done()
@@ -450,9 +459,9 @@ impl CoreHost {
     pub(super) fn close(&mut self) {
         self.mailbox.close();
         self.dialers.clear();
-        let mut unbegun = Vec::new();
-        self.backlog.release(usize::MAX, &mut unbegun);
-        for write in unbegun {
+        let mut unstarted = Vec::new();
+        self.backlog.release(usize::MAX, &mut unstarted);
+        for write in unstarted {
             if let Input::Request { id, .. } = write {
                 self.requests.answer(id, Reply::Refused(core_stopped()));
             }

@@ -10,23 +10,23 @@ use std::io;
 use std::sync::Arc;
 
 /// A write fails after more than this many consecutive short writes that do not complete a block.
-pub(super) const STUCK_MAX: usize = 8;
+pub(super) const STALLED_WRITES_MAX: usize = 8;
 /// The size of the probe file.
 pub(super) const PROBE_LEN: usize = 2 * BLOCK;
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum DirectIoSupport {
     /// Direct writes work.
     Works,
     /// The file system rejects direct writes.
     Refused,
     /// The disk is full, so direct writes are assumed to work. A full disk must not prevent startup, because the
     /// WAL has spare segments.
-    TakenForGranted,
+    Assumed,
 }
 
-impl Verdict {
+impl DirectIoSupport {
     /// Whether the WAL should use direct writes.
     pub(super) fn is_direct(self) -> bool {
         self != Self::Refused
@@ -38,21 +38,21 @@ pub(super) fn probe_path(root: &DataPath, core: u16) -> DataPath {
     root.join(format!(".probe-c{core}"))
 }
 
-/// Writes the probe file, first buffered and then with direct I/O. The file stays until [`conclude`] is called.
-pub(super) fn probe(path: &DataPath) -> Result<Verdict, DiskError> {
+/// Writes the probe file, first buffered and then with direct I/O. The file stays until [`finish_probe`] is called.
+pub(super) fn probe(path: &DataPath) -> Result<DirectIoSupport, DiskError> {
     let verdict = match write(path) {
-        Ok(()) => Verdict::Works,
-        Err(error) if is_direct_refused(&error) => Verdict::Refused,
+        Ok(()) => DirectIoSupport::Works,
+        Err(error) if is_direct_refused(&error) => DirectIoSupport::Refused,
         Err(error) => {
             let error = disk_error("writing", path, &error);
             if error.kind != DiskErrorKind::Full {
                 return Err(error);
             }
             if is_refused_without_writing(path) {
-                return Ok(Verdict::Refused);
+                return Ok(DirectIoSupport::Refused);
             }
             throttled!(WARN, "the disk is full: assuming that it supports direct I/O", error = error.message);
-            Verdict::TakenForGranted
+            DirectIoSupport::Assumed
         }
     };
     Ok(verdict)
@@ -93,11 +93,12 @@ pub(super) fn open_segment(path: &DataPath) -> Result<Arc<File>, DiskError> {
 }
 
 /// Deletes the probe file, and logs a warning if writes will be slow.
-pub(super) fn conclude(root: &DataPath, path: &DataPath, is_direct: bool) -> Result<(), DiskError> {
+pub(super) fn finish_probe(root: &DataPath, path: &DataPath, is_direct: bool) -> Result<(), DiskError> {
     remove(path)?;
     if !is_direct {
         throttled!(
-            WARN, "the file system doesn't support O_DIRECT with 4 KiB blocks: writes are buffered and synced, which is slower",
+            WARN, "the file system doesn't support O_DIRECT with 4 KiB blocks: writes are buffered and synced, \
+                   which is slower",
             directory = %root
         );
     }
@@ -112,15 +113,16 @@ mod tests {
 
     /// A block device stands in for a file on it, because few file systems support such sectors.
     #[test]
-    fn direct_writes_are_not_used_on_sectors_that_are_larger_than_a_block() {
-        for (sector_bytes, expected) in [("4096", Verdict::Works), ("8192", Verdict::Refused)] {
+    fn direct_io_is_not_used_if_sectors_are_larger_than_a_block() {
+        for (sector_bytes, expected) in [("4096", DirectIoSupport::Works), ("8192", DirectIoSupport::Refused)]
+        {
             let image = tempfile::NamedTempFile::new().unwrap();
             image.as_file().set_len(1 << 20).unwrap();
             let attach = ["--find", "--show", "--sector-size", sector_bytes];
             let attached = Command::new("losetup").args(attach).arg(image.path()).output();
-            let Some(attached) = attached.ok().filter(|it| it.status.success()) else {
+            let Some(attached) = attached.ok().filter(|output| output.status.success()) else {
                 let is_required =
-                    std::env::var("CI").is_ok_and(|ci| ci == "true") && expected == Verdict::Works;
+                    std::env::var("CI").is_ok_and(|ci| ci == "true") && expected == DirectIoSupport::Works;
                 assert!(!is_required, "can't set up a loop device, which CI must be able to");
                 _ = writeln!(
                     io::stderr(),
@@ -133,7 +135,7 @@ mod tests {
             let path = DataPath::open_root("/".as_ref()).unwrap().join(&device[1..]);
             let found = (probe(&path), is_refused_without_writing(&path));
             Command::new("losetup").arg("--detach").arg(device).status().unwrap();
-            assert_eq!(found, (Ok(expected), expected == Verdict::Refused), "{sector_bytes}");
+            assert_eq!(found, (Ok(expected), expected == DirectIoSupport::Refused), "{sector_bytes}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! closes or fills its send buffer.
 
 use super::CoreSetup;
-use super::proactor::{self, Completion, DiskWrite, Proactor, Work};
+use super::proactor::{self, Completion, DiskWrite, IoOperation, Proactor};
 use crossbeam_queue::SegQueue;
 use floe_core::tuning::FRAMES_IN_FLIGHT_MAX;
 use floe_os::pool::Pool;
@@ -32,12 +32,12 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
     let name = format!("{}-log", setup.thread_name());
     let writers = Pool::new(name, FRAMES_IN_FLIGHT_MAX as usize);
     proactor::spawn(setup, || {
-        Poller::new(writers).map_err(|error| io::Error::other(format!("setting up epoll: {error}")))
+        EpollProactor::new(writers).map_err(|error| io::Error::other(format!("setting up epoll: {error}")))
     })
 }
 
 /// The epoll proactor: the descriptors that operations are waiting for, and the threads that write the WAL.
-struct Poller {
+struct EpollProactor {
     set: Epoll,
     watched: BTreeMap<u64, Watched>,
     /// The tokens whose operations have changed since the epoll set was last updated.
@@ -45,29 +45,29 @@ struct Poller {
     completed: Vec<Completion>,
     in_flight: usize,
     writers: Arc<Pool>,
-    written: Arc<Written>,
+    written: Arc<CompletedWrites>,
 }
 
 /// A descriptor and the operations that are waiting for it.
 struct Watched {
     /// Keeps the descriptor open until it has been removed from the epoll set.
     descriptor: Box<dyn AsFd>,
-    reads: Option<Work>,
-    sends: Option<Work>,
+    reads: Option<IoOperation>,
+    sends: Option<IoOperation>,
     /// The interest that is registered with epoll, or `None` if the descriptor is not in the set.
     in_set: Option<Interest>,
 }
 
 /// Completed WAL writes, and the eventfd that announces them.
-struct Written {
+struct CompletedWrites {
     writes: SegQueue<(DiskWrite, io::Result<usize>)>,
     event_fd: EventFd,
 }
 
-impl Poller {
+impl EpollProactor {
     fn new(writers: Arc<Pool>) -> io::Result<Self> {
         let set = Epoll::new()?;
-        let written = Written { writes: SegQueue::new(), event_fd: EventFd::new()? };
+        let written = CompletedWrites { writes: SegQueue::new(), event_fd: EventFd::new()? };
         set.add(written.event_fd.as_fd(), WRITTEN)?;
         let watched = BTreeMap::new();
         let changed = Vec::new();
@@ -117,14 +117,16 @@ impl Poller {
             // again.
             self.written.event_fd.silence();
             while let Some((write, result)) = self.written.writes.pop() {
-                self.completed.push(Completion { work: Work::Write(write), result, more: false });
+                self.completed.push(Completion { work: IoOperation::Write(write), result, more: false });
             }
         } else if let Some(watched) = self.watched.get_mut(&ready.token) {
             self.changed.push(ready.token);
             for (waiting, is_ready) in
                 [(&mut watched.reads, ready.is_readable), (&mut watched.sends, ready.is_writable)]
             {
-                if let Some(work) = waiting.take_if(|_| is_ready || ready.is_over) {
+                if (is_ready || ready.is_over)
+                    && let Some(work) = waiting.take()
+                {
                     *waiting = attempt(work, &mut self.completed);
                 }
             }
@@ -132,26 +134,31 @@ impl Poller {
     }
 }
 
-impl Proactor for Poller {
-    fn start(&mut self, work: Work) {
+impl Proactor for EpollProactor {
+    fn start(&mut self, work: IoOperation) {
         self.in_flight += 1;
         let (descriptor, is_send): (Box<dyn AsFd>, _) = match work {
-            Work::Write(write) => return self.write(write),
-            Work::Wake { ref event_fd, .. } => (Box::new(Arc::clone(event_fd)), false),
-            Work::Clients(ref poller_handle) => (Box::new(Arc::clone(poller_handle)), false),
-            Work::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
-            Work::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
+            IoOperation::Write(write) => return self.write(write),
+            IoOperation::Wake { ref event_fd, .. } => (Box::new(Arc::clone(event_fd)), false),
+            IoOperation::Clients(ref poller_handle) => (Box::new(Arc::clone(poller_handle)), false),
+            IoOperation::Receive { ref socket, .. } => (Box::new(Rc::clone(socket)), false),
+            IoOperation::Send { ref socket, .. } => (Box::new(Rc::clone(socket)), true),
         };
         if !is_send {
-            self.watch(descriptor).reads = Some(work);
+            let watched = self.watch(descriptor);
+            debug_assert!(watched.reads.is_none(), "a descriptor has at most one read in flight");
+            watched.reads = Some(work);
         } else if let Some(work) = attempt(work, &mut self.completed) {
-            self.watch(descriptor).sends = Some(work);
+            let watched = self.watch(descriptor);
+            debug_assert!(watched.sends.is_none(), "a socket has at most one send in flight");
+            watched.sends = Some(work);
         }
     }
 
     fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
         self.update_set()?;
-        let mut pause = pause.filter(|_| self.completed.is_empty()).unwrap_or_default();
+        // Do not sleep while completions are waiting to be taken.
+        let mut pause = if self.completed.is_empty() { pause.unwrap_or_default() } else { Duration::ZERO };
         // epoll's timeout is in whole milliseconds, so a shorter wait polls the epoll descriptor itself. A longer
         // wait ends up to a millisecond early, and the core then waits again for the remainder.
         if !pause.is_zero() && pause < MILLISECOND {
@@ -173,24 +180,26 @@ impl Proactor for Poller {
     }
 }
 
-impl Drop for Poller {
+impl Drop for EpollProactor {
     fn drop(&mut self) {
         self.writers.finish();
     }
 }
 
 /// Tries an operation without blocking. Returns the operation if it has to wait for its descriptor.
-fn attempt(mut work: Work, completed: &mut Vec<Completion>) -> Option<Work> {
+fn attempt(mut work: IoOperation, completed: &mut Vec<Completion>) -> Option<IoOperation> {
     let result = match &mut work {
-        Work::Wake { event_fd, count } => rustix::io::read(event_fd, &mut count[..]).map_err(io::Error::from),
-        Work::Clients(_) => Ok(0),
-        Work::Receive { socket, receive_buffer, .. } => {
+        IoOperation::Wake { event_fd, count } => {
+            rustix::io::read(event_fd, &mut count[..]).map_err(io::Error::from)
+        }
+        IoOperation::Clients(_) => Ok(0),
+        IoOperation::Receive { socket, receive_buffer, .. } => {
             let received =
                 recv(&**socket, &mut receive_buffer.buffer[receive_buffer.from..], RecvFlags::DONTWAIT);
             received.map(|(bytes, _)| bytes).map_err(io::Error::from)
         }
-        Work::Send { socket, parts, .. } => sys::send_parts(socket.as_fd(), parts.iter()),
-        Work::Write(_) => unreachable!("threads write the log"),
+        IoOperation::Send { socket, parts, .. } => sys::send_parts(socket.as_fd(), parts.iter()),
+        IoOperation::Write(_) => unreachable!("WAL writes go to the writer threads"),
     };
     if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
         return Some(work);

@@ -124,9 +124,9 @@ fn run(executor: LocalExecutor, setup: CoreSetup, background: Background) {
     executor.run(async move {
         // This guard is dropped after the core's loop, and then rejects the last requests in the mailbox.
         let _closing = CloseMailbox(Arc::clone(&mailbox));
-        be_watched(&mailbox).await;
+        register_waker(&mailbox).await;
         match core_loop::CoreLoop::new(setup, background).await {
-            Ok(pump) => pump.run().await,
+            Ok(core_loop) => core_loop.run().await,
             Err(error) => {
                 // The receiver may be gone if the node is shutting down.
                 let _ = events.send((me.core, Event::Failed(Failure::Disk(error.message))));
@@ -137,7 +137,7 @@ fn run(executor: LocalExecutor, setup: CoreSetup, background: Background) {
 
 /// Registers this task's waker with the mailbox. This has to happen before the first wait, because an executor can
 /// already stall at startup and the nudging thread needs a waker to wake it.
-async fn be_watched(mailbox: &Mailbox) {
+async fn register_waker(mailbox: &Mailbox) {
     poll_fn(|context| {
         mailbox.sleep(context.waker());
         Poll::Ready(())

@@ -42,46 +42,46 @@ pub(super) struct Opened {
 
 /// A core's live connections, by peer.
 pub(super) struct Links<L> {
-    open: BTreeMap<CoreAddr, Entry<L>>,
-    made: u64,
+    open: BTreeMap<CoreAddr, LinkEntry<L>>,
+    connections_opened: u64,
     send_queue_bytes_max: usize,
 }
 
-struct Entry<L> {
+struct LinkEntry<L> {
     id: ConnectionId,
     link: L,
     /// The number of frames that did not fit into the queue.
     dropped: u64,
     /// The queue size that was last reported to the worker.
-    told_bytes: usize,
+    reported_bytes: usize,
 }
 
 impl<L: Link> Links<L> {
     pub(super) fn new(send_queue_bytes_max: usize) -> Self {
-        Self { open: BTreeMap::new(), made: 0, send_queue_bytes_max }
+        Self { open: BTreeMap::new(), connections_opened: 0, send_queue_bytes_max }
     }
 
-    /// Adds new connections and reports changed queue sizes to the worker. If `leaves_peers` is set, then closes
+    /// Adds new connections and reports changed queue sizes to the worker. If `disconnects_all` is set, then closes
     /// all connections.
     pub(super) fn update(
         &mut self,
         host: &mut CoreHost,
         accepted: Vec<PeerSocket>,
-        leaves_peers: bool,
+        disconnects_all: bool,
         mut make: impl FnMut(Opened) -> io::Result<L>,
     ) {
         for PeerSocket { socket, cipher, peer, cores, version } in accepted {
             // An existing connection to this peer has either died unnoticed or belongs to the peer's previous
             // process.
             self.disconnect(host, peer, "replaced by a new connection");
-            self.made += 1;
-            let id = ConnectionId { peer, number: self.made };
+            self.connections_opened += 1;
+            let id = ConnectionId { peer, number: self.connections_opened };
             let has_pieces = ProtocolVersion(version).has(Feature::FramePieces);
             let queue = SendQueue::new(self.send_queue_bytes_max, has_pieces, cipher.clone());
             let opened = Opened { id, socket, queue, assembler: Assembler::new(cipher) };
             match sys::watch_connection(opened.socket.as_fd()).and_then(|()| make(opened)) {
                 Ok(link) => {
-                    self.open.insert(peer, Entry { id, link, dropped: 0, told_bytes: 0 });
+                    self.open.insert(peer, LinkEntry { id, link, dropped: 0, reported_bytes: 0 });
                     host.on_connected(peer, cores, version);
                 }
                 Err(error) => host.on_unusable(peer, &error),
@@ -91,12 +91,13 @@ impl<L: Link> Links<L> {
         for (&peer, entry) in &mut self.open {
             // Round down to whole MiB, so that only significant changes are reported.
             let bytes = entry.link.queued_bytes() >> 20 << 20;
-            if std::mem::replace(&mut entry.told_bytes, bytes) != bytes {
+            if entry.reported_bytes != bytes {
+                entry.reported_bytes = bytes;
                 host.inputs.insert(0, Input::SendQueue { peer, bytes });
             }
         }
 
-        while leaves_peers && let Some(&peer) = self.open.keys().next() {
+        while disconnects_all && let Some(&peer) = self.open.keys().next() {
             self.disconnect(host, peer, "this node runs on an older copy");
         }
     }
@@ -126,7 +127,7 @@ impl<L: Link> Links<L> {
     }
 
     /// Closes the connections that the worker asked to close.
-    pub(super) fn close_unwanted(&mut self, host: &mut CoreHost) {
+    pub(super) fn close_requested(&mut self, host: &mut CoreHost) {
         for (peer, reason) in std::mem::take(&mut host.effects.disconnects) {
             throttled!(WARN, "disconnecting", peer = peer.node.0, %reason);
             self.disconnect(host, peer, &reason.to_string());
@@ -156,7 +157,7 @@ impl<L: Link> Links<L> {
     }
 
     /// Whether any bytes are queued or being sent.
-    pub(super) fn have_queue(&self) -> bool {
+    pub(super) fn has_queued_bytes(&self) -> bool {
         self.open.values().any(|entry| entry.link.queued_bytes() > 0)
     }
 

@@ -10,12 +10,12 @@
 //! requests.
 //!
 //! On a node with many cores, each core may have few writes even though the node is busy. In that case a core takes
-//! no new writes until its previous batch has completed. So does a core under a medium load (`rounds.rs`).
+//! no new writes until its previous batch has completed. So does a core under a medium load (`batch_windows.rs`).
 //!
 //! Under a light load nothing waits, and reads, heartbeats and votes never do. Waiting only for the WAL write in
 //! flight would gain nothing, because appends from other leaders keep the WAL busy anyway.
 
-use super::rounds::Rounds;
+use super::batch_windows::BatchWindows;
 use floe_raft::Nanos;
 
 /// With at most this many writes in flight, latency matters more than batch size.
@@ -25,38 +25,39 @@ const UNPACED_MAX: usize = 64;
 const COUNT_EVERY_NS: Nanos = 1_000_000;
 
 /// Decides whether a core leaves new writes in its mailbox.
-pub(super) struct Pacer {
+pub(super) struct WritePacer {
     /// See [`CoreTuning::write_wait_ns_max`](floe_core::tuning::CoreTuning::write_wait_ns_max).
     pub(super) wait_ns_max: Nanos,
     /// When the core last took requests.
     taken_at: Nanos,
     /// The time until which new writes are held back, or `Nanos::MAX` if they are not.
     holds_until: Nanos,
-    rounds: Rounds,
-    /// The number of writes in flight or queued at the other cores. It is refreshed at `count_at`.
-    elsewhere: usize,
-    count_at: Nanos,
+    batch_windows: BatchWindows,
+    /// The number of writes in flight or queued at the other cores. It is refreshed at `recount_at`.
+    writes_at_other_cores: usize,
+    recount_at: Nanos,
 }
 
-impl Pacer {
+impl WritePacer {
     pub(super) fn new(wait_ns_max: Nanos) -> Self {
         Self {
             wait_ns_max,
             taken_at: 0,
             holds_until: Nanos::MAX,
-            rounds: Rounds::default(),
-            elsewhere: 0,
-            count_at: 0,
+            batch_windows: BatchWindows::default(),
+            writes_at_other_cores: 0,
+            recount_at: 0,
         }
     }
 
     /// Returns how many new writes must be queued before the core takes them, given how many are in the worker and
     /// how many are in the mailbox.
     pub(super) fn decide(&mut self, now: Nanos, in_worker: usize, in_mailbox: usize) -> usize {
-        let is_one_of_many = self.elsewhere > UNPACED_MAX && in_worker > 0 && in_mailbox <= UNPACED_MAX;
-        let has_many_in_flight = in_worker > in_mailbox.max(UNPACED_MAX) || is_one_of_many;
+        let is_node_busy =
+            self.writes_at_other_cores > UNPACED_MAX && in_worker > 0 && in_mailbox <= UNPACED_MAX;
+        let has_many_in_flight = in_worker > in_mailbox.max(UNPACED_MAX) || is_node_busy;
         let latest = self.taken_at + self.wait_ns_max;
-        let (count, until) = match self.rounds.hold(now, in_worker, in_mailbox, self.wait_ns_max) {
+        let (count, until) = match self.batch_windows.hold(now, in_worker, in_mailbox, self.wait_ns_max) {
             Some(hold) => (hold.count, hold.until),
             None if has_many_in_flight && now < latest => (usize::MAX, latest),
             None => (1, Nanos::MAX),
@@ -66,21 +67,21 @@ impl Pacer {
     }
 
     pub(super) fn maybe_count_others(&mut self, now: Nanos, count: impl FnOnce() -> usize) {
-        if now >= self.count_at {
-            self.elsewhere = count();
-            self.count_at = now + COUNT_EVERY_NS;
+        if now >= self.recount_at {
+            self.writes_at_other_cores = count();
+            self.recount_at = now + COUNT_EVERY_NS;
         }
     }
 
     /// Records that the core has taken requests, and now has `in_worker` writes in flight.
     pub(super) fn on_taken(&mut self, now: Nanos, in_worker: usize) {
         self.taken_at = now;
-        self.rounds.on_taken(now, in_worker);
+        self.batch_windows.on_taken(now, in_worker);
     }
 
     /// Records that this node has sent the cleanup of a transaction.
     pub(super) fn on_cleanup(&mut self, now: Nanos) {
-        self.rounds.on_cleanup(now, self.wait_ns_max);
+        self.batch_windows.on_cleanup(now, self.wait_ns_max);
     }
 
     /// Returns the latest time at which the core must decide again, or `Nanos::MAX` if new writes will wake it.
@@ -103,8 +104,8 @@ mod tests {
     use std::task::{Wake, Waker};
 
     #[test]
-    fn writes_wait_only_behind_many_and_only_until_they_are_as_many_or_the_time_is_over() {
-        let mut pacer = Pacer::new(10);
+    fn writes_are_held_until_they_match_those_in_flight_or_time_out() {
+        let mut pacer = WritePacer::new(10);
         pacer.on_taken(100, 1);
         assert_eq!(pacer.decide(109, 65, 64), usize::MAX);
         assert_eq!(pacer.deadline(), 110);
@@ -115,14 +116,17 @@ mod tests {
     }
 
     #[test]
-    fn on_a_busy_node_writes_wait_behind_few_and_a_lone_one_does_not() {
-        let mut pacer = Pacer::new(10);
+    fn busy_node_holds_writes_unless_the_core_has_none_in_flight() {
+        let mut pacer = WritePacer::new(10);
         pacer.maybe_count_others(0, || 65);
-        assert_eq!([(1, 64), (1, 65), (0, 1)].map(|it| pacer.decide(0, it.0, it.1)), [usize::MAX, 1, 1]);
+        assert_eq!(
+            [(1, 64), (1, 65), (0, 1)].map(|(in_worker, in_mailbox)| pacer.decide(0, in_worker, in_mailbox)),
+            [usize::MAX, 1, 1]
+        );
     }
 
     #[test]
-    fn writes_that_wait_let_the_core_sleep_and_any_other_request_wakes_it() {
+    fn held_writes_do_not_wake_the_core_but_other_requests_do() {
         struct Wakes(AtomicU32);
         impl Wake for Wakes {
             fn wake(self: Arc<Self>) {
@@ -134,16 +138,16 @@ mod tests {
         let waker = Waker::from(wakes.clone());
         let shard = ShardId(1);
         let post = |request| mailbox.post(Post { request, deadline: 0, park_until: 0, slot: Slot::new() });
-        for round in 0..2 {
+        for pass in 0..2 {
             mailbox.hold_writes_until(usize::MAX);
             assert!(mailbox.sleep(&waker));
             post(Op::Write { shard, command: Bytes::new() }).unwrap();
-            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round, true));
+            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (pass, true));
             mailbox.hold_writes_until(1);
             assert!(mailbox.has_due());
             mailbox.hold_writes_until(usize::MAX);
             post(Op::TransferLeadership { shard, to: NodeId(1) }).unwrap();
-            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (round + 1, false));
+            assert_eq!((wakes.0.load(Relaxed), mailbox.sleep(&waker)), (pass + 1, false));
             let mut taken = Vec::new();
             mailbox.take(9, &mut taken);
             assert_eq!(Vec::from_iter(taken.iter().map(|posting| posting.is_write())), [true, false]);

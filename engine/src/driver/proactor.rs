@@ -37,7 +37,7 @@ use std::time::Duration;
 /// A completion-based I/O interface, which performs a core's operations without blocking it.
 pub(super) trait Proactor {
     /// Takes ownership of an operation. It starts no later than the next [`Proactor::enter`].
-    fn start(&mut self, work: Work);
+    fn start(&mut self, work: IoOperation);
 
     /// Submits the pending operations. If `pause` is given, waits up to that long for a completion.
     ///
@@ -53,20 +53,20 @@ pub(super) trait Proactor {
 }
 
 /// One operation, with the buffers and descriptors that it needs. Sockets are in blocking mode.
-pub(super) enum Work {
+pub(super) enum IoOperation {
     /// Waits until the `EventFd` is signaled, and resets it by reading its count.
     Wake { event_fd: Arc<EventFd>, count: AlignedVec<8> },
     /// Waits until a client poller has work.
     Clients(Arc<PollerHandle>),
     /// Receives at least one byte. `wait` is a hint that the socket is probably empty.
-    Receive { of: ConnectionId, socket: Rc<OwnedFd>, receive_buffer: ReceiveBuffer, wait: bool },
+    Receive { connection_id: ConnectionId, socket: Rc<OwnedFd>, receive_buffer: ReceiveBuffer, wait: bool },
     /// Sends as much of the concatenated parts as the socket accepts at once, and at least one byte.
-    Send { of: ConnectionId, socket: Rc<OwnedFd>, parts: Vec<Bytes> },
+    Send { connection_id: ConnectionId, socket: Rc<OwnedFd>, parts: Vec<Bytes> },
     /// Writes the remainder of a WAL write.
     Write(DiskWrite),
 }
 
-impl Work {
+impl IoOperation {
     pub(super) fn wake(event_fd: &Arc<EventFd>) -> Self {
         let mut count = AlignedVec::new();
         count.resize(size_of::<u64>(), 0);
@@ -76,7 +76,7 @@ impl Work {
 
 /// A completed operation.
 pub(super) struct Completion {
-    pub(super) work: Work,
+    pub(super) work: IoOperation,
     /// The number of bytes transferred, or the error.
     pub(super) result: io::Result<usize>,
     /// After a receive, whether the socket is known to hold more data.

@@ -95,7 +95,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_missing_operation_is_refused_by_name() {
+    fn probe_names_the_missing_io_uring_operation() {
         if is_skipped() {
             return;
         }
@@ -103,7 +103,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_reason_names_its_knob() {
+    fn each_probe_error_names_the_setting_to_change() {
         let of = |code, disabled| explain(&io::Error::from_raw_os_error(code), disabled).to_string();
         assert!(of(libc::EPERM, Some(2)).contains("kernel.io_uring_disabled"));
         assert!(of(libc::EPERM, Some(0)).contains("seccomp"));

@@ -4,7 +4,7 @@
 //! Requests that arrived together share one entry, which has one bit per request. An id has this layout:
 //!
 //! ```text
-//! the entry's round (32 bits) | the entry's index | the request's offset in its group (OFFSET_BITS)
+//! the entry's generation (32 bits) | the entry's index | the request's offset in its group (OFFSET_BITS)
 //! ```
 
 use crate::mailbox::load_shedder::Arrival;
@@ -22,7 +22,7 @@ const OFFSET_BITS: u32 = WRITES_MAX.ilog2();
 const ENTRIES_MAX: usize = 1 << (u32::BITS - OFFSET_BITS);
 
 /// Requests whose responses go to consecutive positions of one recipient, starting at `first`.
-pub(super) struct Group {
+pub(super) struct RequestGroup {
     pub(super) recipient: Arc<dyn Recipient>,
     pub(super) first: u32,
     pub(super) changes_something: bool,
@@ -32,18 +32,18 @@ pub(super) struct Group {
 }
 
 #[derive(Default)]
-struct Entry {
+struct GroupEntry {
     /// A generation counter that is part of the id, so that a duplicate response to an old request cannot reach a
     /// new one.
-    round: u32,
+    generation: u32,
     /// One bit for each request that has no response yet.
     waiting: u64,
-    group: Option<Group>,
+    group: Option<RequestGroup>,
 }
 
 /// The waiting requests of one core. Dropping it, even during a panic, answers all of them.
 pub(super) struct Requests {
-    entries: Vec<Entry>,
+    entries: Vec<GroupEntry>,
     free: Vec<usize>,
     len: usize,
     len_max: usize,
@@ -55,28 +55,37 @@ impl Requests {
     }
 
     /// Adds a group of `count` requests, and returns their ids.
-    pub(super) fn insert(&mut self, group: Group, count: usize) -> impl Iterator<Item = RequestId> + use<> {
-        let counted = group.arrival.map_or(0, |_| count);
+    pub(super) fn insert(
+        &mut self,
+        group: RequestGroup,
+        count: usize,
+    ) -> impl Iterator<Item = RequestId> + use<> {
+        let counted = if group.arrival.is_some() { count } else { 0 };
         assert!((1..=WRITES_MAX).contains(&count) && counted <= self.room(), "{count} requests don't fit");
-        let at = self.free.pop().unwrap_or_else(|| {
-            self.entries.push(Entry::default());
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(GroupEntry::default());
             self.entries.len() - 1
         });
-        let entry = &mut self.entries[at];
+        let entry = &mut self.entries[index];
+        debug_assert_eq!(entry.waiting, 0, "entry {index} is reused while its requests are waiting");
         entry.group = Some(group);
         entry.waiting = u64::MAX >> (WRITES_MAX - count);
         self.len += counted;
-        let first = u64::from(entry.round) << u32::BITS | (at as u64) << OFFSET_BITS;
+        let first = u64::from(entry.generation) << u32::BITS | (index as u64) << OFFSET_BITS;
         (0..count as u64).map(move |offset| RequestId(first + offset))
     }
 
     /// Returns the entry index, the group and the offset of a request that is still waiting.
-    fn find(&self, RequestId(id): RequestId) -> Option<(usize, &Group, u32)> {
-        let at = (id as u32 >> OFFSET_BITS) as usize;
+    fn find(&self, RequestId(id): RequestId) -> Option<(usize, &RequestGroup, u32)> {
+        let index = (id as u32 >> OFFSET_BITS) as usize;
         let offset = id as u32 % WRITES_MAX as u32;
-        let entry = self.entries.get(at)?;
-        let waits = u64::from(entry.round) == id >> u32::BITS && entry.waiting >> offset & 1 == 1;
-        Some((at, entry.group.as_ref().filter(|_| waits)?, offset))
+        let entry = self.entries.get(index)?;
+        let is_same_generation = u64::from(entry.generation) == id >> u32::BITS;
+        let is_waiting = entry.waiting >> offset & 1 == 1;
+        if !is_same_generation || !is_waiting {
+            return None;
+        }
+        Some((index, entry.group.as_ref()?, offset))
     }
 
     /// Returns the admission record of a waiting request.
@@ -94,17 +103,17 @@ impl Requests {
         self.end(id, |recipient, place| Arc::clone(recipient).reroute(place, misrouted));
     }
 
-    fn end(&mut self, id: RequestId, tell: impl FnOnce(&Arc<dyn Recipient>, u32)) {
-        let Some((at, group, offset)) = self.find(id) else {
+    fn end(&mut self, id: RequestId, deliver: impl FnOnce(&Arc<dyn Recipient>, u32)) {
+        let Some((index, group, offset)) = self.find(id) else {
             return throttled!(ERROR, "response to a request that is not pending", id = id.0);
         };
-        tell(&group.recipient, group.first + offset);
+        deliver(&group.recipient, group.first + offset);
         self.len -= usize::from(group.arrival.is_some());
-        let entry = &mut self.entries[at];
+        let entry = &mut self.entries[index];
         entry.waiting &= !(1 << offset);
         if entry.waiting == 0 {
-            *entry = Entry { round: entry.round.wrapping_add(1), ..Entry::default() };
-            self.free.push(at);
+            *entry = GroupEntry { generation: entry.generation.wrapping_add(1), ..GroupEntry::default() };
+            self.free.push(index);
         }
     }
 
@@ -121,12 +130,13 @@ impl Requests {
 
 impl Drop for Requests {
     fn drop(&mut self) {
-        for Entry { waiting, group, .. } in self.entries.drain(..) {
+        for GroupEntry { waiting, group, .. } in self.entries.drain(..) {
             let Some(group) = group else { continue };
             // A write may already be in the Raft log, so its outcome is unknown. A read can simply be rejected.
-            let answer = match group.changes_something {
-                true => Reply::Unknown(UnknownReason::ShuttingDown),
-                false => Reply::Refused(core_stopped()),
+            let answer = if group.changes_something {
+                Reply::Unknown(UnknownReason::ShuttingDown)
+            } else {
+                Reply::Refused(core_stopped())
             };
             for offset in (0..u64::BITS).filter(|offset| waiting >> offset & 1 == 1) {
                 group.recipient.receive(group.first + offset, answer.clone());
@@ -142,47 +152,55 @@ mod tests {
     use parking_lot::Mutex;
 
     #[derive(Default)]
-    struct Told(Mutex<Vec<(u32, Reply)>>);
+    struct Recorder(Mutex<Vec<(u32, Reply)>>);
 
-    impl Recipient for Told {
+    impl Recipient for Recorder {
         fn receive(&self, place: u32, answer: Reply) {
             self.0.lock().push((place, answer));
         }
     }
 
-    fn group(told: &Arc<Told>, first: u32, changes_something: bool) -> Group {
-        Group { recipient: told.clone(), first, changes_something, arrival: Some(Arrival::default()) }
+    fn group(recorder: &Arc<Recorder>, first: u32, changes_something: bool) -> RequestGroup {
+        RequestGroup {
+            recipient: recorder.clone(),
+            first,
+            changes_something,
+            arrival: Some(Arrival::default()),
+        }
     }
 
     #[test]
-    fn nobody_waits_for_ever_for_a_core_that_is_gone() {
-        let told = Arc::default();
+    fn dropping_the_table_answers_all_waiting_requests() {
+        let recorder = Arc::default();
         let mut requests = Requests::new(WRITES_MAX + 1);
-        let writes = Vec::from_iter(requests.insert(group(&told, 100, true), WRITES_MAX));
-        assert_eq!(requests.insert(group(&told, 7, false), 1).count(), 1);
+        let writes = Vec::from_iter(requests.insert(group(&recorder, 100, true), WRITES_MAX));
+        assert_eq!(requests.insert(group(&recorder, 7, false), 1).count(), 1);
         assert_eq!(requests.room(), 0);
         for id in writes[1..WRITES_MAX - 1].iter() {
             requests.answer(*id, Reply::Done);
         }
-        told.0.lock().clear();
+        recorder.0.lock().clear();
         drop(requests);
         let unknown = Reply::Unknown(UnknownReason::ShuttingDown);
         let refused = Reply::Refused(Refusal::Unavailable { reason: "the core has stopped".into() });
-        assert_eq!(*told.0.lock(), [(100, unknown.clone()), (163, unknown), (7, refused)]);
+        assert_eq!(*recorder.0.lock(), [(100, unknown.clone()), (163, unknown), (7, refused)]);
     }
 
     #[test]
-    fn a_second_answer_reaches_neither_its_caller_nor_the_next_request() {
-        let told = Arc::default();
+    fn duplicate_response_is_dropped_even_after_its_entry_is_reused() {
+        let recorder = Arc::default();
         let mut requests = Requests::new(2);
-        let first = Vec::from_iter(requests.insert(group(&told, 0, true), 2));
+        let first = Vec::from_iter(requests.insert(group(&recorder, 0, true), 2));
         for id in [first[1], first[1], first[0]] {
             requests.answer(id, Reply::Done);
         }
-        let second = requests.insert(group(&told, 5, true), 1).next().unwrap();
+        let second = requests.insert(group(&recorder, 5, true), 1).next().unwrap();
         requests.answer(first[0], Reply::Done);
         assert_eq!(requests.len(), 1);
         requests.answer(second, Reply::Written { version: 7 });
-        assert_eq!(*told.0.lock(), [(1, Reply::Done), (0, Reply::Done), (5, Reply::Written { version: 7 })]);
+        assert_eq!(
+            *recorder.0.lock(),
+            [(1, Reply::Done), (0, Reply::Done), (5, Reply::Written { version: 7 })]
+        );
     }
 }

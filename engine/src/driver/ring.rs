@@ -9,7 +9,7 @@
 #![allow(unsafe_code)]
 
 use super::CoreSetup;
-use super::proactor::{self, Completion, Proactor, Work};
+use super::proactor::{self, Completion, IoOperation, Proactor};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{Builder, EnterFlags, IoUring, cqueue, opcode, squeue};
 use std::collections::VecDeque;
@@ -31,21 +31,21 @@ pub(super) fn spawn(setup: CoreSetup) -> io::Result<JoinHandle<()>> {
 /// A slot for an operation in flight.
 #[derive(Default)]
 struct OpSlot {
-    work: Option<Work>,
-    message: Box<Message>,
+    work: Option<IoOperation>,
+    message: Box<SendMessage>,
 }
 
 /// The `msghdr` and `iovec` array of a send, which must stay in place while the kernel uses them.
-struct Message {
-    slots: Vec<libc::iovec>,
+struct SendMessage {
+    iovecs: Vec<libc::iovec>,
     header: libc::msghdr,
 }
 
-impl Default for Message {
+impl Default for SendMessage {
     fn default() -> Self {
         // SAFETY: all-zero bytes are a valid msghdr: no name, no control data, null pointers.
         let header = unsafe { std::mem::zeroed() };
-        Self { slots: Vec::new(), header }
+        Self { iovecs: Vec::new(), header }
     }
 }
 
@@ -53,20 +53,20 @@ impl Default for Message {
 pub(super) struct Uring {
     ring: IoUring,
     /// The operations in flight. An operation's index is its `user_data`.
-    places: Vec<OpSlot>,
+    op_slots: Vec<OpSlot>,
     free: Vec<usize>,
     /// The indexes of the operations that are not in the submission queue yet.
     unsubmitted: VecDeque<usize>,
     /// Whether the kernel supports hints for receives, which Linux has done since 5.19. This is assumed if it
     /// supports deferred task work, which was added in 6.1.
-    takes_hints: bool,
+    supports_hints: bool,
     /// On Linux 6.15 and later, these flags keep the wait from being accounted as iowait.
     wait_flags: EnterFlags,
 }
 
 /// How the kernel delivers completions to the thread. Newer kernels offer cheaper ways.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Level {
+enum TaskRunMode {
     /// Only when the thread asks for them (Linux 6.1).
     Deferred,
     /// When the thread enters the kernel anyway (Linux 5.19).
@@ -75,7 +75,7 @@ enum Level {
     Plain,
 }
 
-impl Level {
+impl TaskRunMode {
     fn builder(self) -> Builder {
         let mut builder = IoUring::builder();
         if self != Self::Plain {
@@ -89,36 +89,36 @@ impl Level {
 }
 
 impl Uring {
-    /// Creates a ring for use by the calling thread only, at the best [`Level`] that the kernel supports.
+    /// Creates a ring for use by the calling thread only, at the best [`TaskRunMode`] that the kernel supports.
     pub(super) fn new() -> io::Result<Self> {
         let mut refused = None;
-        for level in [Level::Deferred, Level::Cooperative, Level::Plain] {
-            match level.builder().build(ENTRIES) {
+        for mode in [TaskRunMode::Deferred, TaskRunMode::Cooperative, TaskRunMode::Plain] {
+            match mode.builder().build(ENTRIES) {
                 Ok(ring) => {
-                    let places = Vec::new();
+                    let op_slots = Vec::new();
                     let free = Vec::new();
                     let unsubmitted = VecDeque::new();
-                    let takes_hints = level == Level::Deferred;
+                    let supports_hints = mode == TaskRunMode::Deferred;
                     let mut wait_flags = EnterFlags::empty();
                     wait_flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
-                    return Ok(Self { ring, places, free, unsubmitted, takes_hints, wait_flags });
+                    return Ok(Self { ring, op_slots, free, unsubmitted, supports_hints, wait_flags });
                 }
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refused = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.expect("three attempts were made, and each that didn't return has set it"))
+        Err(refused.expect("the kernel has rejected every mode"))
     }
 
     fn fill_queue(&mut self) {
         let mut queue = self.ring.submission();
         while !queue.is_full()
-            && let Some(at) = self.unsubmitted.pop_front()
+            && let Some(index) = self.unsubmitted.pop_front()
         {
-            let OpSlot { work, message } = &mut self.places[at];
-            let work = work.as_mut().expect("a place is freed only by a completion");
-            let entry = describe(work, message, self.takes_hints).user_data(at as u64);
-            // SAFETY: The memory that the entry points to is on the heap and is owned by `places[at]`, so it stays
+            let OpSlot { work, message } = &mut self.op_slots[index];
+            let work = work.as_mut().expect("a slot is freed only by a completion");
+            let entry = submission_entry(work, message, self.supports_hints).user_data(index as u64);
+            // SAFETY: The memory that the entry points to is on the heap and is owned by `op_slots[index]`, so it stays
             // in place until the completion is taken, or forever if the ring is dropped first. The descriptor stays
             // open for just as long.
             unsafe { queue.push(&entry) }.expect("the queue was not full");
@@ -127,23 +127,25 @@ impl Uring {
 }
 
 impl Proactor for Uring {
-    fn start(&mut self, work: Work) {
-        let at = self.free.pop().unwrap_or_else(|| {
-            self.places.push(OpSlot::default());
-            self.places.len() - 1
+    fn start(&mut self, work: IoOperation) {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.op_slots.push(OpSlot::default());
+            self.op_slots.len() - 1
         });
-        self.places[at].work = Some(work);
-        self.unsubmitted.push_back(at);
+        // Replacing an operation would free buffers that the kernel may still write to.
+        assert!(self.op_slots[index].work.is_none(), "slot {index} still has an operation in flight");
+        self.op_slots[index].work = Some(work);
+        self.unsubmitted.push_back(index);
     }
 
     fn in_flight(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.op_slots.len() - self.free.len()
     }
 
     fn enter(&mut self, pause: Option<Duration>) -> io::Result<()> {
         self.fill_queue();
         // Do not sleep while operations are still waiting for room in the submission queue.
-        let pause = pause.filter(|_| self.unsubmitted.is_empty());
+        let pause = if self.unsubmitted.is_empty() { pause } else { None };
         let submitter = self.ring.submitter();
         let result = match pause {
             None => submitter.submit(),
@@ -165,9 +167,9 @@ impl Proactor for Uring {
 
     fn take_completed(&mut self, into: &mut Vec<Completion>) {
         for entry in self.ring.completion() {
-            let at = entry.user_data() as usize;
-            let work = self.places[at].work.take().expect("one completion per operation");
-            self.free.push(at);
+            let index = entry.user_data() as usize;
+            let work = self.op_slots[index].work.take().expect("one completion per operation");
+            self.free.push(index);
             let result = match entry.result() {
                 error if error < 0 => Err(io::Error::from_raw_os_error(-error)),
                 count => Ok(count as usize),
@@ -184,47 +186,52 @@ impl Drop for Uring {
             tracing::error!(left, "a ring is closed with operations in flight; their memory is not freed");
             // The kernel may still write to these buffers, because it cancels only after the ring's descriptor is
             // closed.
-            std::mem::forget(std::mem::take(&mut self.places));
+            std::mem::forget(std::mem::take(&mut self.op_slots));
         }
     }
 }
 
 /// Builds the submission queue entry for an operation.
-fn describe(work: &mut Work, message: &mut Message, takes_hints: bool) -> squeue::Entry {
+fn submission_entry(
+    work: &mut IoOperation,
+    message: &mut SendMessage,
+    supports_hints: bool,
+) -> squeue::Entry {
     match work {
-        Work::Wake { event_fd, count } => {
+        IoOperation::Wake { event_fd, count } => {
             opcode::Read::new(Fd(event_fd.as_fd().as_raw_fd()), count.as_mut_ptr(), len(count.len())).build()
         }
-        Work::Clients(poller_handle) => {
+        IoOperation::Clients(poller_handle) => {
             opcode::PollAdd::new(Fd(poller_handle.as_fd().as_raw_fd()), libc::POLLIN as u32).build()
         }
-        Work::Receive { socket, receive_buffer, wait, .. } => {
+        IoOperation::Receive { socket, receive_buffer, wait, .. } => {
             let into = &mut receive_buffer.buffer[receive_buffer.from..];
-            let flags = if receive_buffer.whole { libc::MSG_WAITALL } else { 0 };
-            let hints = if *wait && takes_hints { POLL_FIRST } else { 0 };
+            let flags = if receive_buffer.is_frame_body { libc::MSG_WAITALL } else { 0 };
+            let hints = if *wait && supports_hints { POLL_FIRST } else { 0 };
             let receive = opcode::Recv::new(Fd(socket.as_raw_fd()), into.as_mut_ptr(), len(into.len()));
             receive.flags(flags).ioprio(hints).build()
         }
-        Work::Send { socket, parts, .. } => {
-            let Message { slots, header } = message;
-            slots.clear();
-            slots.extend(
+        IoOperation::Send { socket, parts, .. } => {
+            let SendMessage { iovecs, header } = message;
+            iovecs.clear();
+            iovecs.extend(
                 parts.iter().map(|part| libc::iovec {
                     iov_base: part.as_ptr().cast_mut().cast(),
                     iov_len: part.len(),
                 }),
             );
-            header.msg_iov = slots.as_mut_ptr();
-            header.msg_iovlen = slots.len() as _;
+            header.msg_iov = iovecs.as_mut_ptr();
+            header.msg_iovlen = iovecs.len() as _;
             let flags = libc::MSG_NOSIGNAL as u32;
             opcode::SendMsg::new(Fd(socket.as_raw_fd()), header).flags(flags).build()
         }
-        Work::Write(write) => {
+        IoOperation::Write(write) => {
             let (offset, rest) = write.rest();
             // `ASYNC` makes a kernel thread submit the write. Otherwise ext4 may block the core on its journal, to
             // update the file's timestamp or extents. It does so despite RWF_NOWAIT, and for as long as the disk
             // stalls. The detour adds 6 us to a 130 us synced write (measured with ext4 on virtio).
-            let file = write.file().descriptor().expect("only such files are opened for direct writes");
+            let file =
+                write.file().descriptor().expect("a file that is open for direct writes has a descriptor");
             opcode::Write::new(Fd(file.as_raw_fd()), rest.as_ptr(), len(rest.len()))
                 .offset(offset)
                 .build()
@@ -252,7 +259,7 @@ mod tests {
         }
         let mut ring = Uring::new().unwrap();
         let event_fd = Arc::new(EventFd::new().unwrap());
-        ring.start(Work::wake(&event_fd));
+        ring.start(IoOperation::wake(&event_fd));
         ring.enter(None).unwrap();
         event_fd.ring();
         let mut completed = Vec::new();
@@ -263,6 +270,6 @@ mod tests {
                 return;
             }
         }
-        panic!("100,000 turns, and the completion of a read that was ready before them has not come");
+        panic!("a ready read has not completed after 100,000 turns");
     }
 }

@@ -48,15 +48,15 @@ pub(super) struct SendQueue {
     /// The size limit, which applies to each of the two queues separately.
     bytes_max: usize,
     /// Whether the peer understands pieces. If not, an urgent frame has to wait for the end of a long one.
-    cuts: bool,
+    supports_pieces: bool,
     cipher: Option<Cipher>,
     /// TLS records that the socket has not accepted yet. For the two queues, their contents count as sent.
     sealed: Bytes,
 }
 
 impl SendQueue {
-    pub(super) fn new(bytes_max: usize, cuts: bool, cipher: Option<Cipher>) -> Self {
-        Self { bytes_max, cuts, cipher, ..Self::default() }
+    pub(super) fn new(bytes_max: usize, supports_pieces: bool, cipher: Option<Cipher>) -> Self {
+        Self { bytes_max, supports_pieces, cipher, ..Self::default() }
     }
 
     /// Queues a frame. Returns false if it would exceed its queue's limit, although an empty queue accepts any
@@ -66,7 +66,7 @@ impl SendQueue {
         if waiting > 0 && waiting + frame.len() > self.bytes_max {
             return false;
         }
-        if is_urgent || !self.cuts || frame.len() <= PIECE_BYTES {
+        if is_urgent || !self.supports_pieces || frame.len() <= PIECE_BYTES {
             self.push_parts(frame.parts, is_urgent);
         } else {
             for piece in codec::cut(frame) {
@@ -83,19 +83,19 @@ impl SendQueue {
     fn push_parts(&mut self, mut parts: Vec<Bytes>, is_urgent: bool) {
         parts.retain(|part| !part.is_empty());
         *self.bytes_of(is_urgent) += parts.iter().map(Bytes::len).sum::<usize>();
-        let line = if is_urgent { &mut self.urgent } else { &mut self.others };
+        let queue = if is_urgent { &mut self.urgent } else { &mut self.others };
         let count = parts.len();
         for (at, bytes) in parts.into_iter().enumerate() {
-            line.push_back(Part { bytes, is_urgent, is_last: at + 1 == count });
+            queue.push_back(Part { bytes, is_urgent, is_last: at + 1 == count });
         }
     }
 
-    /// Returns up to `most` parts to send next. The caller must then call [`SendQueue::on_sent`]. If the peer is no
-    /// longer trusted, the cipher fails and no parts are returned, and the resulting empty send closes the
+    /// Returns up to `parts_max` parts to send next. The caller must then call [`SendQueue::on_sent`]. If the peer
+    /// is no longer trusted, the cipher fails and no parts are returned, and the resulting empty send closes the
     /// connection.
-    pub(super) fn lend(&mut self, most: usize) -> impl Iterator<Item = Bytes> {
+    pub(super) fn lend(&mut self, parts_max: usize) -> impl Iterator<Item = Bytes> {
         match self.cipher.clone() {
-            None => self.pick(most),
+            None => self.pick(parts_max),
             Some(cipher) if self.sealed.is_empty() => self.seal(&cipher),
             Some(_) => {}
         }
@@ -105,26 +105,31 @@ impl SendQueue {
 
     fn seal(&mut self, cipher: &Cipher) {
         self.pick(SEALED_PARTS_MAX);
-        let sealed = cipher.seal(self.lent.iter().map(|part| &part.bytes[..]));
-        let taken;
-        (taken, self.sealed) =
-            sealed.inspect_err(|error| throttled!(WARN, "connection closed", %error)).unwrap_or_default();
-        self.advance(taken);
+        match cipher.seal(self.lent.iter().map(|part| &part.bytes[..])) {
+            Ok((plaintext_bytes, records)) => {
+                self.sealed = records;
+                self.advance(plaintext_bytes);
+            }
+            Err(error) => {
+                throttled!(WARN, "connection closed", %error);
+                self.advance(0);
+            }
+        }
     }
 
     /// Moves the next parts from the two queues to `lent`.
-    fn pick(&mut self, most: usize) {
+    fn pick(&mut self, parts_max: usize) {
         assert!(self.lent.is_empty(), "one send at a time");
         // Finish a partly sent frame or piece before anything else.
         let mut is_midway = self.is_midway;
-        while is_midway && self.lent.len() < most {
+        while is_midway && self.lent.len() < parts_max {
             let part = self.others.pop_front().expect("a piece ends with its last part");
             is_midway = !part.is_last;
             self.lent.push_back(part);
         }
-        for line in [&mut self.urgent, &mut self.others] {
-            let count = line.len().min(most - self.lent.len());
-            self.lent.extend(line.drain(..count));
+        for queue in [&mut self.urgent, &mut self.others] {
+            let count = queue.len().min(parts_max - self.lent.len());
+            self.lent.extend(queue.drain(..count));
         }
     }
 
@@ -137,23 +142,27 @@ impl SendQueue {
     fn advance(&mut self, mut sent: usize) {
         while sent > 0 {
             let part = self.lent.front_mut().expect("no more is sent than was lent");
-            let gone = sent.min(part.bytes.len());
-            part.bytes.advance(gone);
-            sent -= gone;
+            let consumed = sent.min(part.bytes.len());
+            part.bytes.advance(consumed);
+            sent -= consumed;
             let is_urgent = part.is_urgent;
-            let is_gone = part.bytes.is_empty();
+            let is_fully_sent = part.bytes.is_empty();
             // A partly sent urgent frame needs no flag, because it stays at the front of the queue that goes first.
-            self.is_midway = !(is_urgent || is_gone && part.is_last);
-            if is_gone {
+            self.is_midway = !(is_urgent || is_fully_sent && part.is_last);
+            if is_fully_sent {
                 self.lent.pop_front();
             }
-            *self.bytes_of(is_urgent) -= gone;
+            *self.bytes_of(is_urgent) -= consumed;
         }
         // Requeue the unsent parts, so that urgent frames that arrived in the meantime can overtake them.
         while let Some(part) = self.lent.pop_back() {
-            let line = if part.is_urgent { &mut self.urgent } else { &mut self.others };
-            line.push_front(part);
+            let queue = if part.is_urgent { &mut self.urgent } else { &mut self.others };
+            queue.push_front(part);
         }
+        debug_assert!(
+            !self.is_midway || !self.others.is_empty(),
+            "the rest of a partly sent frame is missing"
+        );
     }
 
     /// Whether nothing is queued or being sent.
@@ -176,11 +185,11 @@ mod tests {
         OutFrame { parts: vec![Bytes::from(head), Bytes::from(rest)] }
     }
 
-    /// Sends the given number of bytes, `most` parts at a time.
-    fn send(queue: &mut SendQueue, mut count: usize, most: usize) -> String {
+    /// Sends the given number of bytes, `parts_max` parts at a time.
+    fn send(queue: &mut SendQueue, mut count: usize, parts_max: usize) -> String {
         let mut stream = Vec::new();
         while count > 0 && !queue.is_empty() {
-            let lent = queue.lend(most).collect::<Vec<_>>().concat();
+            let lent = queue.lend(parts_max).collect::<Vec<_>>().concat();
             let sent = &lent[..lent.len().min(count)];
             queue.on_sent(sent.len());
             count -= sent.len();
@@ -190,30 +199,34 @@ mod tests {
     }
 
     #[test]
-    fn urgent_frames_overtake_others_but_break_into_none() {
-        for (sent_before, then) in
+    fn urgent_frames_overtake_queued_frames_but_never_interrupt_one() {
+        for (sent_before, expected) in
             [(0, "NOW,TOO,one,two,"), (1, "ne,NOW,TOO,two,"), (4, "NOW,TOO,two,"), (7, ",NOW,TOO,")]
         {
-            for most in [1, 2, 100] {
+            for parts_max in [1, 2, 100] {
                 let mut queue = SendQueue::new(1000, true, None);
                 assert!(queue.push(frame("one,"), false) && queue.push(frame("two,"), false));
-                send(&mut queue, sent_before, most);
+                send(&mut queue, sent_before, parts_max);
                 assert!(queue.push(frame("NOW,"), true));
                 // Queue another urgent frame during a send that makes no progress.
-                let _ = queue.lend(most);
+                let _ = queue.lend(parts_max);
                 assert!(queue.push(frame("TOO,"), true));
                 queue.on_sent(0);
-                assert_eq!(send(&mut queue, usize::MAX, most), then, "after {sent_before}, {most} at a time");
+                assert_eq!(
+                    send(&mut queue, usize::MAX, parts_max),
+                    expected,
+                    "after {sent_before}, {parts_max} at a time"
+                );
             }
         }
     }
 
     #[test]
-    fn what_fills_one_line_keeps_nothing_out_of_the_other() {
+    fn full_normal_queue_does_not_block_urgent_frames() {
         let mut queue = SendQueue::new(10, true, None);
-        assert!(queue.push(frame("longer than that"), false), "one always fits");
+        assert!(queue.push(frame("longer than that"), false), "an empty queue accepts any frame");
         let _ = queue.lend(100);
-        assert!(!queue.push(frame("no"), false), "what is being sent counts");
+        assert!(!queue.push(frame("no"), false), "bytes being sent count against the limit");
         assert!(queue.push(frame("yes"), true));
         queue.on_sent(16);
         assert!(queue.push(frame("yes"), false) && !queue.is_empty());

@@ -37,11 +37,11 @@ use std::time::Duration;
 const REPORT_EVERY_NS: u64 = 1_000_000_000;
 /// The default of [`Policy::split_load`] in a cluster that grows from one node.
 const SPLIT_LOAD: u32 = 10_000;
-const ASK_LIMIT: Duration = Duration::from_secs(3);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node's identity and its view of the cluster.
-pub(super) struct Entry {
+pub(super) struct NodeIdentity {
     pub cluster_state: Arc<ClusterState>,
     /// The node's TLS credentials. The certificate has been checked against the node's id.
     pub keyring: Option<Arc<Keyring>>,
@@ -49,14 +49,14 @@ pub(super) struct Entry {
 
 /// Determines the node's identity. For a joining node, this fills in `node`, `cluster` and `shards` in `settings`.
 /// `empty` is an empty state machine, which is used only to query its capabilities.
-pub(super) fn enter(
+pub(super) fn resolve_identity(
     settings: &mut Settings,
     opening: &Opening,
     dir: &DataPath,
     listener: Option<&TcpListener>,
     empty: &dyn StateMachine,
     keyring: Option<Arc<Keyring>>,
-) -> Result<Entry, OpenError> {
+) -> Result<NodeIdentity, OpenError> {
     let machine = empty.kind_name();
     let boundaries = settings.boundaries()?;
     let address = listener.map(|listener| address(settings, listener)).transpose()?;
@@ -75,21 +75,23 @@ pub(super) fn enter(
             None => {
                 let connector = Connector::of_node(keyring.clone());
                 let registry = join(config, opening, dir, &mut node_info, machine, &connector, bound)?;
-                place_in(copy.insert(registry), node_info.store)?
+                identity_in(copy.insert(registry), node_info.store)?
             }
         };
         config.shards = founding.shards;
         founding
     } else {
-        refuse_lone_founder(config, copy.as_ref())?;
+        check_not_lone_founder(config, copy.as_ref())?;
         if !boundaries.is_empty() {
             config.shards = boundaries.len() as u32 + 1;
         }
         Founding { boundaries, ..config.founding() }
     };
 
-    keyring.iter().try_for_each(|keyring| keyring.check_node(config.node))?;
-    let policy = first_policy(config, listener.is_some(), &founding);
+    if let Some(keyring) = &keyring {
+        keyring.check_node(config.node)?;
+    }
+    let policy = initial_policy(config, listener.is_some(), &founding);
     let setup = ClusterStateSetup {
         cluster: config.cluster,
         founding,
@@ -107,11 +109,11 @@ pub(super) fn enter(
 
     let cluster_state = ClusterState::new(setup, copy);
     cluster_notes::load_recovery(&cluster_state, dir).map_err(Failure::from)?;
-    Ok(Entry { cluster_state, keyring })
+    Ok(NodeIdentity { cluster_state, keyring })
 }
 
 /// The initial placement policy of a cluster that this node bootstraps.
-fn first_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
+fn initial_policy(config: &Config, listens: bool, founding: &Founding) -> Policy {
     let mut policy = Policy::new(Balance::Full, config.replication as u32);
     match config.listed().count() {
         0 if listens => policy.split_load = SPLIT_LOAD,
@@ -151,16 +153,17 @@ fn address(settings: &Settings, listener: &TcpListener) -> Result<String, OpenEr
 
 /// Rejects a single-founder configuration once other nodes have joined. If the directory were ever lost, that
 /// configuration would bootstrap a second cluster.
-fn refuse_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
+fn check_not_lone_founder(config: &Config, copy: Option<&Registry>) -> Result<(), Failure> {
     let other = copy.and_then(|copy| copy.members().find(|other| other.node_info.node != config.node.0));
-    match other.filter(|_| config.members.len() <= 1) {
-        None => Ok(()),
-        Some(other) => Err(Failure::Boot(format!(
+    let is_lone_founder = config.members.len() <= 1;
+    match other {
+        Some(other) if is_lone_founder => Err(Failure::Boot(format!(
             "other nodes have joined this one, so start it as they are started: with `--join {}`, or \
              `Config::joining`. With its current configuration, it would bootstrap a second cluster if it lost its \
              directory",
             other.node_info.address
         ))),
+        _ => Ok(()),
     }
 }
 
@@ -192,7 +195,7 @@ fn join(
     let fresh = node_info.clone();
     // Persist the store id before the first request, so that a retry after a crash does not register a second node.
     match notes::read(dir, JOIN).map_err(Failure::from)? {
-        Some(noted) => node_info.store = noted,
+        Some(saved) => node_info.store = saved,
         None => notes::write(dir, JOIN, &floe_core::placement::pack(&node_info.store)).map_err(unwritable)?,
     }
 
@@ -200,7 +203,7 @@ fn join(
     let meta_request = MetaRequest::Change(Change::Join(node_info.clone(), machine.into()));
     let began = clock::now();
 
-    let mut has_told = false;
+    let mut has_logged = false;
     loop {
         let mut reasons = Vec::new();
         let mut addresses = Vec::new();
@@ -212,12 +215,13 @@ fn join(
             addresses.extend(others.into_iter().map(|address| (seed, address)));
         }
         for (seed, address) in addresses {
-            match connector.ask_meta(&address, &meta_request, ASK_LIMIT) {
+            match connector.ask_meta(&address, &meta_request, REQUEST_TIMEOUT) {
                 Ok(MetaReply::Changed(registry)) => {
                     // A saved store id that has booted before belongs to a node whose data this directory lacks.
                     // Join as a new node instead of assuming that identity.
-                    let owner = registry.owner_of(node_info.store).filter(|_| node_info.store != fresh.store);
-                    if owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
+                    let is_saved_store_id = node_info.store != fresh.store;
+                    let owner = registry.owner_of(node_info.store);
+                    if is_saved_store_id && owner.is_some_and(|owner| owner.node_info.boot_epoch > 0) {
                         tracing::warn!(
                             "{} belongs to a node that has run before, so it is recreated",
                             JOIN.0
@@ -245,10 +249,11 @@ fn join(
         }
         let step = format!("waiting to join the cluster: {}", reasons.join("; "));
         opening.begin_step(&step);
-        if !std::mem::replace(&mut has_told, true) {
+        if !has_logged {
+            has_logged = true;
             tracing::info!("{step}");
         }
-        std::thread::sleep(ASK_AGAIN_AFTER);
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -261,7 +266,7 @@ pub(super) fn addresses_of(name: &str, bound: impl Into<Option<SocketAddr>>) -> 
 }
 
 /// Finds the node id assigned to `store`, the cluster id, and the cluster's bootstrap parameters.
-fn place_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
+fn identity_in(registry: &Registry, store: u128) -> Result<(NodeId, u128, Founding), OpenError> {
     let place =
         || Some((NodeId(registry.owner_of(store)?.node_info.node), registry.cluster, registry.founding()?));
     place().ok_or_else(|| OpenError::Join("the cluster's response is invalid".into()))

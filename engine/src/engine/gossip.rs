@@ -11,22 +11,22 @@ use std::collections::BTreeSet;
 use std::thread;
 
 /// The number of addresses contacted in parallel, so that a dead one does not delay the others.
-const ASKED_AT_ONCE: usize = 16;
-/// Lost nodes rarely return. They are contacted in every round for this many rounds, and then once per this many.
-const CALL_LOST_EVERY: usize = 30;
+const CONCURRENT_PEERS_MAX: usize = 16;
+/// Lost nodes rarely return. They are contacted in every pass for this many passes, and then once per this many.
+const CONTACT_LOST_EVERY: usize = 30;
 
 /// Tracks this node's progress in spreading its list of lost nodes.
 #[derive(Default)]
 pub(super) struct Gossip {
     losses: Losses,
     /// The nodes that have already been sent `losses`.
-    agree: BTreeSet<NodeId>,
-    rounds: usize,
+    informed: BTreeSet<NodeId>,
+    passes: usize,
 }
 
 impl Gossip {
-    /// Runs one round of exchanging lists. `seeds` resolves the join addresses, where a survivor may have moved.
-    pub fn round(
+    /// Runs one pass of exchanging lists. `seeds` resolves the join addresses, where a survivor may have moved.
+    pub fn run_pass(
         &mut self,
         connector: &Connector,
         cluster_state: &ClusterState,
@@ -38,23 +38,26 @@ impl Gossip {
             *self = Self { losses, ..Self::default() };
         }
 
-        self.rounds += 1;
-        let calls_lost = self.rounds < CALL_LOST_EVERY || self.rounds.is_multiple_of(CALL_LOST_EVERY);
-        let mut nodes = cluster_state.whom_to_compare_with(&self.agree);
-        nodes.retain(|node, _| calls_lost || !self.losses.nodes.contains(&node.0));
+        self.passes += 1;
+        let contacts_lost =
+            self.passes < CONTACT_LOST_EVERY || self.passes.is_multiple_of(CONTACT_LOST_EVERY);
+        let mut nodes = cluster_state.whom_to_compare_with(&self.informed);
+        if !contacts_lost {
+            nodes.retain(|node, _| !self.losses.nodes.contains(&node.0));
+        }
         if nodes.is_empty() {
             return;
         }
 
         let addresses = Vec::from_iter(BTreeSet::from_iter(nodes.into_values().chain(seeds())));
-        for some in addresses.chunks(ASKED_AT_ONCE) {
+        for batch in addresses.chunks(CONCURRENT_PEERS_MAX) {
             thread::scope(|scope| {
-                // Failures are retried in a later round.
-                let asked = Vec::from_iter(some.iter().flat_map(|address| {
+                // Failures are retried in a later pass.
+                let threads = Vec::from_iter(batch.iter().flat_map(|address| {
                     let thread = thread::Builder::new().name("floe-gossip".into());
                     thread.spawn_scoped(scope, || compare(connector, cluster_state, address))
                 }));
-                self.agree.extend(asked.into_iter().filter_map(|thread| thread.join().ok()?));
+                self.informed.extend(threads.into_iter().filter_map(|thread| thread.join().ok()?));
             });
         }
     }
@@ -79,7 +82,7 @@ mod tests {
     use floe_os::vfs::DataPath;
 
     #[test]
-    fn only_a_list_of_its_own_cluster_bars_a_node() {
+    fn lost_node_list_blocks_startup_only_if_it_is_from_the_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
         open().unwrap().client().cluster().wait().unwrap();

@@ -1,7 +1,7 @@
-//! Builds the state that a node's cores share, and the setup that each core starts with. `Parts` exists only while
+//! Builds the state that a node's cores share, and the setup that each core starts with. `NodeParts` exists only while
 //! `Engine` is opening.
 
-use super::entry::Entry;
+use super::entry::NodeIdentity;
 use super::random;
 use crate::config::{Config, DriverKind, Settings, Store};
 use crate::dispatch::SinkPort;
@@ -27,7 +27,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
 /// The state shared by the cores of a node.
-pub(super) struct Parts {
+pub(super) struct NodeParts {
     pub dir: DataPath,
     pub mailboxes: Vec<Arc<Mailbox>>,
     pub metrics: Vec<Arc<CoreMetrics>>,
@@ -38,19 +38,19 @@ pub(super) struct Parts {
     node_budgets: Arc<NodeBudgets>,
     dial_pool: Arc<DialPool>,
     machines: MachineFactory,
-    pub entry: Entry,
+    pub entry: NodeIdentity,
     pub disk: Arc<DiskSpace>,
     tuning: CoreTuning,
     pub checkpoints: Arc<CheckpointFiles>,
 }
 
-impl Parts {
+impl NodeParts {
     pub fn new(
         settings: &Settings,
         dir: &DataPath,
         machines: MachineFactory,
         stores: PeerStores,
-        entry: Entry,
+        entry: NodeIdentity,
     ) -> Self {
         let config = &settings.config;
         let descriptors = entry.cluster_state.setup.founding.descriptors();
@@ -77,7 +77,7 @@ impl Parts {
     }
 
     /// Creates the handle through which callers' threads access the node.
-    pub fn access(&self, config: &Config, driver: DriverKind) -> Arc<NodeHandle> {
+    pub fn node_handle(&self, config: &Config, driver: DriverKind) -> Arc<NodeHandle> {
         Arc::new(NodeHandle {
             mailboxes: self.mailboxes.clone(),
             cores: config.cores,

@@ -28,7 +28,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum interval between shard maps sent to remote clients of protocol 5 or older while shards are
 /// splitting.
 const ANNOUNCE_EVERY_NS: u64 = 1_000_000_000;
@@ -59,13 +59,13 @@ impl RegistryWatcher {
         thread("swap").spawn(move || {
             let mut unchecked = seeds.clone();
             let mut gossip = Gossip::default();
-            for round in (0..).take_while(|&round| round == 0 || goes_on(&swapping, SWAP_EVERY)) {
-                gossip.round(&connector, &shared, || resolve(&seeds, bound));
+            for pass in (0..).take_while(|&pass| pass == 0 || keeps_running(&swapping, SWAP_EVERY)) {
+                gossip.run_pass(&connector, &shared, || resolve(&seeds, bound));
                 if shared.why_lost().is_none() {
-                    swap(&connector, &shared, &seeds, bound, round);
+                    swap(&connector, &shared, &seeds, bound, pass);
                 }
                 // Check the remaining seeds with exponential backoff.
-                if (round + 1).is_power_of_two() {
+                if (pass + 1).is_power_of_two() {
                     unchecked.retain(|seed| !check_seed(&connector, &shared, seed, bound));
                 }
             }
@@ -87,35 +87,35 @@ impl Drop for RegistryWatcher {
 }
 
 /// Sleeps for `pause`. Returns false, without waiting further, once the watcher has been dropped.
-fn goes_on(until_dropped: &Receiver<()>, pause: Duration) -> bool {
+fn keeps_running(until_dropped: &Receiver<()>, pause: Duration) -> bool {
     until_dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
 }
 
 fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until_dropped: &Receiver<()>) {
-    let mut told = None;
+    let mut announced_members = None;
     let mut learned = 0;
-    let mut told_at = 0;
+    let mut announced_at = 0;
     let mut notes = ClusterNotes::default();
     loop {
         let members = cluster_state.members();
         let has_split =
-            gateway.routing_table().learned() > learned && clock::now() >= told_at + ANNOUNCE_EVERY_NS;
-        if told.as_ref() != Some(&members) {
+            gateway.routing_table().learned() > learned && clock::now() >= announced_at + ANNOUNCE_EVERY_NS;
+        if announced_members.as_ref() != Some(&members) {
             gateway.announce(&members);
-            told = Some(members);
+            announced_members = Some(members);
         } else if has_split {
             learned = gateway.routing_table().learned();
-            told_at = clock::now();
+            announced_at = clock::now();
             gateway.announce_map();
         }
 
         // Save after the wait even when stopping, so that the latest state reaches the disk.
-        let goes_on = goes_on(until_dropped, LOOK_EVERY);
+        let keeps_running = keeps_running(until_dropped, POLL_INTERVAL);
         notes.maybe_save(cluster_state, dir);
         if cluster_state.why_lost().is_some() {
             gateway.dismiss_clients();
         }
-        if !goes_on {
+        if !keeps_running {
             return;
         }
     }
@@ -143,15 +143,15 @@ fn resolve(seeds: &[String], bound: SocketAddr) -> Vec<String> {
     seeds.iter().flat_map(|seed| addresses_of(seed, bound)).collect()
 }
 
-/// Exchanges addresses and registry copies with the nodes that are due to be contacted in this round.
+/// Exchanges addresses and registry copies with the nodes that are due to be contacted in this pass.
 fn swap(
     connector: &Connector,
     cluster_state: &ClusterState,
     seeds: &[String],
     bound: SocketAddr,
-    round: usize,
+    pass: usize,
 ) {
-    for address in cluster_state.whom_to_ask(round, (!seeds.is_empty()).then_some(|| resolve(seeds, bound))) {
+    for address in cluster_state.whom_to_ask(pass, (!seeds.is_empty()).then_some(|| resolve(seeds, bound))) {
         let (node_infos, copy) = cluster_state.show();
         if let Ok(MetaReply::Swap(node_infos, copy)) =
             connector.ask_meta(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)

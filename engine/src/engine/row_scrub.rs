@@ -21,7 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 const WAKE_EVERY: Duration = Duration::from_secs(1);
 /// How many times per period the node looks for shards that are due.
-const LOOKS: u32 = 1000;
+const POLLS_PER_PERIOD: u32 = 1000;
 /// The minimum check rate. A slower check would hold its views for too long.
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
 
@@ -46,19 +46,24 @@ impl RowScrub {
 
     fn run(&self, until_dropped: &Receiver<()>) {
         let time_of_day = || UNIX_EPOCH.elapsed().unwrap_or_default();
-        let mut looked_at = time_of_day();
+        let mut polled_at = time_of_day();
         while until_dropped.recv_timeout(WAKE_EVERY) == Err(RecvTimeoutError::Timeout) {
             let now = time_of_day();
             let period = self.tuner.settings().scrub_period;
-            if now.abs_diff(looked_at) < period / LOOKS || period.as_nanos() >= u64::MAX.into() {
+            if now.abs_diff(polled_at) < period / POLLS_PER_PERIOD || period.as_nanos() >= u64::MAX.into() {
                 continue;
             }
 
             let Some(cluster) = self.cluster_state.status(clock::now()) else { continue };
-            let since = std::mem::replace(&mut looked_at, now);
-            let due = self.led(&cluster).into_iter().filter(|&shard| has_turn(shard, period, since..now));
+            let since = std::mem::replace(&mut polled_at, now);
+            let due =
+                self.led_shards(&cluster).into_iter().filter(|&shard| is_due(shard, period, since..now));
             let bytes = cluster.node(self.node.0).map_or(0, |node| node.bytes);
-            for shard in due.take_while(|_| until_dropped.try_recv() == Err(TryRecvError::Empty)) {
+            for shard in due {
+                let is_stopping = until_dropped.try_recv() != Err(TryRecvError::Empty);
+                if is_stopping {
+                    break;
+                }
                 // Read fast enough to cover all of the node's data in half a period.
                 self.check(shard, (2 * bytes / period.as_secs()).max(BYTES_PER_SECOND_MIN));
             }
@@ -66,40 +71,53 @@ impl RowScrub {
     }
 
     /// The shards that this node is responsible for checking.
-    fn led(&self, cluster: &ClusterStatus) -> Vec<ShardId> {
+    fn led_shards(&self, cluster: &ClusterStatus) -> Vec<ShardId> {
         if !cluster.version.has(ClusterFeature::ConsistencyChecks) || cluster.nodes.len() < 2 {
             return Vec::new();
         }
-        let leaders = self.cores.iter().flat_map(|core| core.leaders.lock().clone());
+        let mut shards = Vec::new();
         // A custom state machine's views may not support scans, so in that case only the meta shard is checked.
         let is_built_in = self.cluster_state.check_machine().is_ok();
-        let leaders =
-            leaders.filter(|_| is_built_in).chain([(ShardId::META, Some(NodeId(cluster.meta_leader)))]);
-        leaders.filter(|(_, leader)| *leader == Some(self.node)).map(|(shard, _)| shard).collect()
+        if is_built_in {
+            for core in &self.cores {
+                let leaders = core.leaders.lock().clone();
+                let led_here = leaders.into_iter().filter(|(_, leader)| *leader == Some(self.node));
+                shards.extend(led_here.map(|(shard, _)| shard));
+            }
+        }
+        if NodeId(cluster.meta_leader) == self.node {
+            shards.push(ShardId::META);
+        }
+        shards
     }
 
     fn check(&self, shard: ShardId, bytes_per_second: u64) {
         let options = CheckOptions { shards: vec![shard], repair: true, bytes_per_second };
-        match self.client.admin().check_blocking(&options, |_| {}) {
-            Err(error) => throttled!(INFO, "the scrub skips a shard this time", shard = shard.0, %error),
-            Ok(report) => report.findings.iter().for_each(|finding| match finding.kind {
-                FindingKind::Unchecked => throttled!(
-                    INFO, "the scrub could not check a replica", shard = shard.0, %finding
-                ),
-                FindingKind::Minority | FindingKind::NoMajority => throttled!(
-                    ERROR, "the scrub found a replica that differs", shard = shard.0, %finding
-                ),
-            }),
+        let report = match self.client.admin().check_blocking(&options, |_| {}) {
+            Ok(report) => report,
+            Err(error) => {
+                return throttled!(INFO, "the scrub skips a shard this time", shard = shard.0, %error);
+            }
+        };
+        for finding in &report.findings {
+            match finding.kind {
+                FindingKind::Unchecked => {
+                    throttled!(INFO, "the scrub could not check a replica", shard = shard.0, %finding);
+                }
+                FindingKind::Minority | FindingKind::NoMajority => {
+                    throttled!(ERROR, "the scrub found a replica that differs", shard = shard.0, %finding);
+                }
+            }
         }
     }
 }
 
 /// Whether the shard's scheduled time falls within `times`, which are measured from the Unix epoch.
-fn has_turn(shard: ShardId, period: Duration, times: Range<Duration>) -> bool {
+fn is_due(shard: ShardId, period: Duration, times: Range<Duration>) -> bool {
     // Fibonacci hashing spreads consecutive ids evenly over the period, for any number of shards.
     let offset = (u128::from(shard.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)) * period.as_millis()) >> 64;
-    let turns_until = |time: Duration| (time.as_millis() + offset) / period.as_millis();
-    turns_until(times.start) < turns_until(times.end)
+    let checks_until = |time: Duration| (time.as_millis() + offset) / period.as_millis();
+    checks_until(times.start) < checks_until(times.end)
 }
 
 #[cfg(test)]
@@ -107,12 +125,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_shard_has_one_turn_in_a_period_and_turns_are_spread() {
+    fn each_shard_is_checked_once_per_period_at_evenly_spread_times() {
         let hours = Duration::from_hours;
         let mut all = Vec::new();
         for hour in 500_000..500_168 {
             let due = Vec::from_iter(
-                (0..1680).filter(|&it| has_turn(ShardId(it), hours(168), hours(hour)..hours(hour + 1))),
+                (0..1680).filter(|&shard| is_due(ShardId(shard), hours(168), hours(hour)..hours(hour + 1))),
             );
             assert!((7..=13).contains(&due.len()), "{due:?}");
             all.extend(due);

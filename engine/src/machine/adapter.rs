@@ -1,8 +1,8 @@
 //! [`Adapter`] implements the full [`StateMachine`] interface, which replicas call, on top of an application's
 //! [`Machine`].
 //!
-//! The optional traits are captured as function pointers in `Kind` when the application enables them, so that one
-//! adapter type works for every combination.
+//! The optional traits are captured as function pointers in `MachineKind` when the application enables them, so
+//! that one adapter type works for every combination.
 
 use super::files::{FileStore, ShardFiles};
 use super::{Machine, Split};
@@ -23,7 +23,7 @@ const REASON_CHARS_MAX: usize = 1024;
 pub(super) type Make<M> = Arc<dyn Fn(ShardId) -> M + Send + Sync>;
 
 /// The factory and the optional capabilities, shared by all machines of a node.
-pub(super) struct Kind<M> {
+pub(super) struct MachineKind<M> {
     pub(super) make: Make<M>,
     pub(super) split: Option<SplitMethods<M>>,
     pub(super) merge: Option<fn(&mut M, &KeyRange, M)>,
@@ -46,7 +46,7 @@ impl<M: Split> SplitMethods<M> {
 
 /// One replica's machine, plus the extra state needed to implement [`StateMachine`].
 pub(super) struct Adapter<M> {
-    kind: Arc<Kind<M>>,
+    kind: Arc<MachineKind<M>>,
     shard: ShardId,
     machine: M,
     files: Option<ShardFiles<M>>,
@@ -59,7 +59,7 @@ pub(super) struct Adapter<M> {
 }
 
 impl<M: Machine> Adapter<M> {
-    pub(super) fn new(kind: &Arc<Kind<M>>, shard: ShardId, machine: M) -> Self {
+    pub(super) fn new(kind: &Arc<MachineKind<M>>, shard: ShardId, machine: M) -> Self {
         let files = kind.files.as_ref().map(|store| ShardFiles::new(store, &kind.make, shard));
         let outcome = Ok(Bytes::new());
         let snapshot_bytes = Arc::default();
@@ -81,7 +81,8 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
-        self.keys(payload).iter().all(|key| range.contains(key)).then_some(()).ok_or(BadPayload::OutOfRange)
+        let is_in_range = self.keys(payload).iter().all(|key| range.contains(key));
+        if is_in_range { Ok(()) } else { Err(BadPayload::OutOfRange) }
     }
 
     fn only_deletes(&self, payload: &[u8]) -> bool {
@@ -141,7 +142,7 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        Box::new(Measured { snapshot: self.machine.snapshot(), bytes: self.snapshot_bytes.clone() })
+        Box::new(MeasuredSnapshot { snapshot: self.machine.snapshot(), bytes: self.snapshot_bytes.clone() })
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
@@ -239,39 +240,45 @@ impl<M: Machine> StateMachine for Adapter<M> {
     }
 
     fn unstage(&mut self) {
-        self.files.iter_mut().for_each(ShardFiles::unstage);
+        if let Some(files) = &mut self.files {
+            files.unstage();
+        }
     }
 
     fn installed(&mut self) {
-        self.files.iter_mut().for_each(ShardFiles::installed);
+        if let Some(files) = &mut self.files {
+            files.installed();
+        }
     }
 
     fn destroy(&mut self) {
-        self.files.iter_mut().for_each(ShardFiles::destroy);
+        if let Some(files) = &mut self.files {
+            files.destroy();
+        }
     }
 }
 
 /// Wraps a snapshot to record its size once it has been written.
-struct Measured {
+struct MeasuredSnapshot {
     snapshot: Box<dyn Dump>,
     bytes: Arc<AtomicU64>,
 }
 
-impl Dump for Measured {
+impl Dump for MeasuredSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let mut counting = Counting { out, bytes: 0 };
+        let mut counting = CountingWriter { out, bytes: 0 };
         self.snapshot.write(&mut counting)?;
         self.bytes.store(counting.bytes, Ordering::Relaxed);
         Ok(())
     }
 }
 
-struct Counting<'a> {
+struct CountingWriter<'a> {
     out: &'a mut dyn Write,
     bytes: u64,
 }
 
-impl Write for Counting<'_> {
+impl Write for CountingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write(bytes).inspect(|&written| self.bytes += written as u64)
     }

@@ -89,8 +89,14 @@ struct History {
 
 impl History {
     fn named(root: &Arc<Root>, shard: ShardId, name: String, is_kept: bool) -> Arc<Self> {
-        let (bytes, flushed) = Default::default();
-        Arc::new(Self { root: root.open(), shard, name, is_kept: is_kept.into(), bytes, flushed })
+        Arc::new(Self {
+            root: root.open(),
+            shard,
+            name,
+            is_kept: is_kept.into(),
+            bytes: AtomicU64::new(0),
+            flushed: Mutex::new(None),
+        })
     }
 
     fn begin(root: &Arc<Root>, shard: ShardId, is_kept: bool) -> Arc<Self> {
@@ -157,7 +163,7 @@ impl History {
         }
     }
 
-    fn explain(&self, error: impl std::fmt::Display) -> String {
+    fn with_path(&self, error: impl std::fmt::Display) -> String {
         format!("{}: {error}", self.path().display())
     }
 }
@@ -209,7 +215,7 @@ pub(super) struct ShardFiles<M> {
     /// Histories superseded by a leader's snapshot. They are kept until that snapshot is installed, because the WAL
     /// still refers to one of them.
     replaced: Vec<Arc<History>>,
-    incoming: Option<Arc<Incoming<M>>>,
+    incoming: Option<Arc<IncomingSnapshot<M>>>,
     /// The log position and the encoded session table of the flush that was opened at startup.
     pub(super) opened: Option<(DumpHead, Bytes)>,
 }
@@ -245,7 +251,9 @@ impl<M: Machine> ShardFiles<M> {
     /// staged or, at startup, one on disk.
     pub(super) fn restore(&mut self, name: &[u8]) -> Result<M> {
         self.opened = None;
-        if let Some(incoming) = self.incoming.take().filter(|it| it.history.name.as_bytes() == name) {
+        if let Some(incoming) =
+            self.incoming.take().filter(|incoming| incoming.history.name.as_bytes() == name)
+        {
             let machine = incoming.machine.lock().take().ok_or("the snapshot isn't staged yet")?;
             incoming.history.keep(true);
             self.replaced.push(std::mem::replace(&mut self.history, incoming.history.clone()));
@@ -256,7 +264,7 @@ impl<M: Machine> ShardFiles<M> {
             return Err("it was written without `Machines::with_files`, and that choice is final".into());
         }
         self.history = History::named(&self.store.root, self.shard, parse_name(name)?.into(), true);
-        self.open().map_err(|error| self.history.explain(error).into())
+        self.open().map_err(|error| self.history.with_path(error).into())
     }
 
     fn open(&mut self) -> Result<M> {
@@ -276,8 +284,8 @@ impl<M: Machine> ShardFiles<M> {
         let make = self.make.clone();
         let shard = self.shard;
         let history = History::begin(&store.root, shard, false);
-        let incoming = Arc::new(Incoming { store, make, shard, history, machine: Mutex::new(None) });
-        Box::new(Staging(self.incoming.insert(incoming).clone()))
+        let incoming = Arc::new(IncomingSnapshot { store, make, shard, history, machine: Mutex::new(None) });
+        Box::new(SnapshotStaging(self.incoming.insert(incoming).clone()))
     }
 
     pub(super) fn unstage(&mut self) {
@@ -318,7 +326,7 @@ impl Dump for Flush {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let Self { history, name, head, results, write } = *self;
         history.commit(&name, &head, &results, write).map_err(|error| {
-            let failed = |error| FlushError::Failed(history.explain(error));
+            let failed = |error| FlushError::Failed(history.with_path(error));
             io::Error::other(error.downcast().map_or_else(failed, |error| *error))
         })?;
         *history.flushed.lock() = Some(history.path().join(name));
@@ -328,7 +336,7 @@ impl Dump for Flush {
 }
 
 /// A snapshot from the leader that is being received into a new history.
-struct Incoming<M> {
+struct IncomingSnapshot<M> {
     store: Arc<FileStore<M>>,
     make: Make<M>,
     shard: ShardId,
@@ -337,7 +345,7 @@ struct Incoming<M> {
     machine: Mutex<Option<M>>,
 }
 
-impl<M: Machine> Incoming<M> {
+impl<M: Machine> IncomingSnapshot<M> {
     fn append(&self, chunk: &[u8]) -> Result<()> {
         let dir = self.history.dir()?;
         dir.create_dir_all()?;
@@ -369,19 +377,19 @@ impl<M: Machine> Incoming<M> {
     }
 }
 
-struct Staging<M>(Arc<Incoming<M>>);
+struct SnapshotStaging<M>(Arc<IncomingSnapshot<M>>);
 
-impl<M: Machine> Stage for Staging<M> {
+impl<M: Machine> Stage for SnapshotStaging<M> {
     fn take(&mut self, part: Bytes) -> Job {
         let incoming = self.0.clone();
         Box::new(move || {
-            incoming.append(&part).map(|()| JobDone::Done).map_err(|error| incoming.history.explain(error))
+            incoming.append(&part).map(|()| JobDone::Done).map_err(|error| incoming.history.with_path(error))
         })
     }
 
     fn finish(&mut self, head: &DumpHead) -> Job {
         let incoming = self.0.clone();
         let head = head.clone();
-        Box::new(move || incoming.import(&head).map_err(|error| incoming.history.explain(error)))
+        Box::new(move || incoming.import(&head).map_err(|error| incoming.history.with_path(error)))
     }
 }

@@ -19,12 +19,12 @@ const NAMING_BYTES_MAX: u64 = 64 << 20;
 pub(crate) enum FilesError {
     #[error(
         "this directory's state machine keeps its state in files, and was opened without them. Call \
-         `Machines::with_files` with the same directory as before. Nothing is damaged"
+         `Machines::with_files` with the same directory as before. No data was lost"
     )]
     OpenedWithoutFiles,
     #[error("{MARKER} can't be removed: {0}")]
     RemoveMarker(io::Error),
-    #[error("dump can't be read: {0}")]
+    #[error("the snapshot directory `dump` can't be read: {0}")]
     ListSnapshots(io::Error),
 }
 
@@ -35,25 +35,29 @@ pub(crate) enum FilesError {
 pub(crate) fn check_files(dir: &DataPath, has_files: bool) -> Result<(), FilesError> {
     let marker = dir.join(MARKER);
     let sync = |()| dir.sync();
-    match (has_files, marker.exists()) {
-        (true, false) | (false, true) => Ok(()),
-        (true, true) => marker.remove_file().and_then(sync).map_err(FilesError::RemoveMarker),
-        _ if names_history(&dir.join("dump")).map_err(FilesError::ListSnapshots)? => {
-            Err(FilesError::OpenedWithoutFiles)
+    let has_marker = marker.exists();
+    if has_files {
+        if has_marker {
+            marker.remove_file().and_then(sync).map_err(FilesError::RemoveMarker)?;
         }
-        _ => {
-            // Ignore errors, because a node must be able to start on a full disk. The next start repeats the check.
-            _ = marker.write(&[]).and_then(sync);
-            Ok(())
-        }
+        return Ok(());
     }
+    if has_marker {
+        return Ok(());
+    }
+    if names_history(&dir.join("dump")).map_err(FilesError::ListSnapshots)? {
+        return Err(FilesError::OpenedWithoutFiles);
+    }
+    // Ignore errors, because a node must be able to start on a full disk. The next start repeats the check.
+    _ = marker.write(&[]).and_then(sync);
+    Ok(())
 }
 
 /// Whether any snapshot names a history. Unreadable snapshots are skipped, because only recovery knows whether they
 /// are needed.
 fn names_history(snapshots: &DataPath) -> io::Result<bool> {
     let paths = if_found(snapshots.list())?.unwrap_or_default();
-    let short = paths.iter().filter(|path| path.stat().is_ok_and(|it| it.len < NAMING_BYTES_MAX));
+    let short = paths.iter().filter(|path| path.stat().is_ok_and(|stat| stat.len < NAMING_BYTES_MAX));
     let mut opened = short.filter_map(|path| open_dump(&path.read().ok()?.into()).ok());
     Ok(opened.any(|(_, body)| is_history_name(&body)))
 }

@@ -30,7 +30,7 @@ enum CompletionState {
     Empty,
     Awaited(Waker),
     /// A thread is blocked on the block's condition variable.
-    Blocks,
+    ThreadBlocked,
     Written(u64),
     Value(Option<Versioned>),
     Other(Box<Reply>),
@@ -48,7 +48,7 @@ impl CompletionState {
     }
 
     fn is_open(&self) -> bool {
-        matches!(self, Self::Empty | Self::Awaited(_) | Self::Blocks)
+        matches!(self, Self::Empty | Self::Awaited(_) | Self::ThreadBlocked)
     }
 
     fn take_answer(&mut self) -> Option<Reply> {
@@ -80,6 +80,7 @@ impl Completions {
         answers: impl Iterator<Item = (u32, PlainAnswer)>,
         wakers: &mut Vec<Waker>,
     ) {
+        debug_assert!(wakers.is_empty(), "{} wakers are left from an earlier call", wakers.len());
         let mut places = self.places.lock();
         let mut has_blocked = false;
         for (place, answer) in answers {
@@ -91,7 +92,7 @@ impl Completions {
                 };
                 match std::mem::replace(place, answered) {
                     CompletionState::Awaited(waker) => wakers.push(waker),
-                    CompletionState::Blocks => has_blocked = true,
+                    CompletionState::ThreadBlocked => has_blocked = true,
                     _ => {}
                 }
             }
@@ -101,7 +102,9 @@ impl Completions {
         if has_blocked {
             self.arrived.notify_all();
         }
-        wakers.drain(..).for_each(Waker::wake);
+        for waker in wakers.drain(..) {
+            waker.wake();
+        }
     }
 }
 
@@ -116,7 +119,7 @@ impl Recipient for Completions {
         drop(places);
         match before {
             CompletionState::Awaited(waker) => waker.wake(),
-            CompletionState::Blocks => drop(self.arrived.notify_all()),
+            CompletionState::ThreadBlocked => drop(self.arrived.notify_all()),
             _ => {}
         }
     }
@@ -131,12 +134,12 @@ impl Recipient for Completions {
 
 /// Allocates places sequentially, starting a new block when the current one is used up.
 #[derive(Default)]
-pub(crate) struct Places {
+pub(crate) struct CompletionAllocator {
     block: Option<Arc<Completions>>,
     used: u32,
 }
 
-impl Places {
+impl CompletionAllocator {
     /// Allocates the place for one call. `rerouter` is called only when a new block is created.
     pub(crate) fn next(
         &mut self,
@@ -205,7 +208,7 @@ impl Completion {
             if left == 0 {
                 return Reply::Unknown(UnknownReason::DeadlinePassed);
             }
-            before.get_or_insert_with(|| std::mem::replace(place, CompletionState::Blocks));
+            before.get_or_insert_with(|| std::mem::replace(place, CompletionState::ThreadBlocked));
             self.block.arrived.wait_for(&mut places, Duration::from_nanos(left));
         }
     }
@@ -232,12 +235,12 @@ mod tests {
     use std::task::Wake;
 
     fn calls(count: usize, deadline: Nanos) -> Vec<Completion> {
-        let mut places = Places::default();
+        let mut places = CompletionAllocator::default();
         (0..count).map(|_| places.next(deadline, || Weak::<NodeHandle>::new())).collect()
     }
 
     #[test]
-    fn each_call_gets_its_own_first_answer_in_any_order() {
+    fn each_call_receives_only_its_first_response_in_any_order() {
         let calls = calls(3 * PLACES + 1, Nanos::MAX);
         let places = Vec::from_iter(calls.iter().map(|call| (call.block.clone(), call.place)));
         std::thread::scope(|scope| {
@@ -252,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_gives_up_after_the_deadline_and_a_grace() {
+    fn blocking_wait_times_out_after_deadline_plus_grace_period() {
         let deadline = clock::now();
         assert_eq!(calls(1, deadline).remove(0).wait(), Reply::Unknown(UnknownReason::DeadlinePassed));
         assert!(clock::now() >= deadline + GRACE_NS);
     }
 
     #[test]
-    fn a_block_keeps_no_value_of_a_dropped_call() {
+    fn block_releases_the_value_of_a_dropped_call() {
         let mut calls = calls(2, Nanos::MAX);
         let value = Bytes::from(vec![1; 9]);
         let block = calls[0].block.clone();
@@ -271,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_ends_with_its_waker_may_hold_a_call_of_the_same_block() {
+    fn dropping_a_waker_that_owns_a_call_of_the_same_block_does_not_deadlock() {
         struct Task(#[expect(dead_code, reason = "it is only dropped")] Completion);
         impl Wake for Task {
             fn wake(self: Arc<Self>) {}

@@ -16,24 +16,24 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 const MS: Nanos = 1_000_000;
 /// The budget value that means no write is rejected.
-const OPEN: i64 = i64::MAX;
+const UNLIMITED: i64 = i64::MAX;
 /// The target latency of a write under overload, unless the disk or the network is slow.
-const DELAY_NS: Nanos = 10 * MS;
+const TARGET_LATENCY_NS: Nanos = 10 * MS;
 /// With a slow disk or network, the target latency is this multiple of the fastest write observed.
-const TIMES_FASTEST: u64 = 4;
+const FASTEST_WRITE_MULTIPLE: u64 = 4;
 /// The minimum queue limit. A shorter queue would make batches inefficient.
 const LIMIT_MIN: u64 = if cfg!(test) { 2 } else { 768 };
 /// The maximum bytes of writes in the driver's backlog, between a core's mailbox and its worker.
 pub const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 /// Even without overload, the worker is given at most this multiple of the queue limit. Further writes wait in the
 /// driver's backlog.
-const WORKER_TIMES_LIMIT: u64 = 5;
+const WORKER_LIMIT_MULTIPLE: u64 = 5;
 /// The window over which the core's throughput is measured.
 const WINDOW_NS: Nanos = 100 * MS;
 /// The core counts as overloaded while more than one write is rejected per this many completed writes.
 const ANSWERS_PER_REFUSAL: u64 = 16;
 /// Shedding stops this long after the overload has ended.
-const CALM_NS: Nanos = 1_000 * MS;
+const COOLDOWN_NS: Nanos = 1_000 * MS;
 
 /// The callers' side of admission control. It rejects writes once the budget for the current turn is used up.
 pub struct LoadShedder {
@@ -45,7 +45,7 @@ pub struct LoadShedder {
 
 impl LoadShedder {
     pub(super) fn new() -> Self {
-        Self { room: AtomicI64::new(OPEN), refused: AtomicU64::new(0) }
+        Self { room: AtomicI64::new(UNLIMITED), refused: AtomicU64::new(0) }
     }
 
     /// Whether a write must be rejected now. If so, the rejection is counted.
@@ -59,7 +59,7 @@ impl LoadShedder {
 
     /// Admits a write, if the budget allows it.
     pub(super) fn enter(&self) -> bool {
-        let take = |room| (1..OPEN).contains(&room).then(|| room - 1);
+        let take = |room| (1..UNLIMITED).contains(&room).then(|| room - 1);
         self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.refuses()
     }
 }
@@ -88,7 +88,7 @@ pub struct AdmissionController {
     passed: u64,
     fastest_write_ns: Option<Nanos>,
     /// The time at which shedding stops.
-    open_at: Nanos,
+    shed_until: Nanos,
     window_began: Nanos,
     written: u64,
     refused: u64,
@@ -109,6 +109,12 @@ impl AdmissionController {
         if !arrival.is_write {
             return;
         }
+        debug_assert!(
+            arrival.writes <= self.arrived,
+            "write {} of {} completed",
+            arrival.writes,
+            self.arrived
+        );
         let took_ns = now - arrival.at;
         self.passed = self.passed.max(arrival.writes);
         self.fastest_write_ns = Some(self.fastest_write_ns.map_or(took_ns, |fastest| fastest.min(took_ns)));
@@ -117,39 +123,45 @@ impl AdmissionController {
 
     /// Starts or extends shedding, because the core had to reject a request when its queues were full.
     pub fn on_bound_reached(&mut self, now: Nanos) {
-        self.open_at = now + CALM_NS;
+        self.shed_until = now + COOLDOWN_NS;
     }
 
-    /// The number of writes in the worker, given `under_way` requests in flight, of which `held` are in the
+    /// The number of writes in the worker, given `in_flight` requests in flight, of which `in_backlog` are in the
     /// backlog.
-    pub fn in_worker(&self, under_way: usize, held: usize) -> usize {
-        under_way.min((self.arrived - self.passed) as usize).saturating_sub(held)
+    pub fn in_worker(&self, in_flight: usize, in_backlog: usize) -> usize {
+        in_flight.min((self.arrived - self.passed) as usize).saturating_sub(in_backlog)
     }
 
     /// How many more writes the worker may be given.
-    pub fn worker_room(&self, under_way: usize, held: usize) -> usize {
-        let in_worker = self.in_worker(under_way, held);
-        ((WORKER_TIMES_LIMIT * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
+    pub fn worker_room(&self, in_flight: usize, in_backlog: usize) -> usize {
+        let in_worker = self.in_worker(in_flight, in_backlog);
+        ((WORKER_LIMIT_MULTIPLE * self.limit.max(LIMIT_MIN)) as usize).saturating_sub(in_worker)
     }
 
     /// Updates the load shedder's budget after a turn. Returns the number of writes rejected since the last call.
-    pub fn adjust(&mut self, load_shedder: &LoadShedder, now: Nanos, in_mailbox: usize, held: usize) -> u64 {
+    pub fn adjust(
+        &mut self,
+        load_shedder: &LoadShedder,
+        now: Nanos,
+        in_mailbox: usize,
+        in_backlog: usize,
+    ) -> u64 {
         let refused =
             if load_shedder.refused.load(Relaxed) > 0 { load_shedder.refused.swap(0, Relaxed) } else { 0 };
         self.refused += refused;
 
         let window = now - self.window_began;
         if window >= WINDOW_NS {
-            let delay = DELAY_NS.max(TIMES_FASTEST * self.fastest_write_ns.unwrap_or(0));
+            let delay = TARGET_LATENCY_NS.max(FASTEST_WRITE_MULTIPLE * self.fastest_write_ns.unwrap_or(0));
             // By Little's law, the queue limit is throughput times target latency. It decays slowly, so that one
             // slow window does not shrink the batches of the following ones.
             self.limit = (self.written.saturating_mul(delay) / window).max(self.limit / 8 * 7);
             if self.refused * ANSWERS_PER_REFUSAL > self.written {
-                self.open_at = now + CALM_NS;
+                self.shed_until = now + COOLDOWN_NS;
             }
             if self.written == 0 {
                 // Nothing completed, so the writes in the worker may all be for a stuck shard. Stop counting them.
-                self.passed = self.arrived - held as u64;
+                self.passed = self.arrived - in_backlog as u64;
             }
             self.window_began = now;
             self.written = 0;
@@ -157,7 +169,8 @@ impl AdmissionController {
         }
 
         let queued = self.arrived - self.passed + in_mailbox as u64;
-        let room = if now < self.open_at { self.limit.max(LIMIT_MIN) as i64 - queued as i64 } else { OPEN };
+        let room =
+            if now < self.shed_until { self.limit.max(LIMIT_MIN) as i64 - queued as i64 } else { UNLIMITED };
         if load_shedder.room.load(Relaxed) != room {
             load_shedder.room.store(room, Relaxed);
         }
@@ -177,78 +190,89 @@ mod tests {
     /// A simulated core behind a real load shedder. It completes at most `CAPACITY` writes per millisecond.
     struct Core {
         load_shedder: LoadShedder,
-        keeper: AdmissionController,
+        controller: AdmissionController,
         queue: VecDeque<Arrival>,
         /// The minimum latency of a write.
         floor_ns: Nanos,
         now: Nanos,
     }
 
+    /// What happened during [`Core::run`].
+    struct Totals {
+        completed: usize,
+        rejected: u64,
+        latency_max_ns: Nanos,
+    }
+
     impl Core {
         fn new(floor_ns: Nanos) -> Self {
             Self {
                 load_shedder: LoadShedder::new(),
-                keeper: AdmissionController::default(),
+                controller: AdmissionController::default(),
                 queue: VecDeque::new(),
                 floor_ns,
                 now: 0,
             }
         }
 
-        /// Returns the numbers of completed and rejected writes, and the highest latency.
-        fn run(&mut self, ms: usize, offered_per_ms: usize) -> (usize, u64, Nanos) {
+        /// Offers writes at a constant rate for `ms` milliseconds.
+        fn run(&mut self, ms: usize, offered_per_ms: usize) -> Totals {
             let mut done = 0;
             let mut refused = 0;
             let mut slowest = 0;
             for _ in 0..ms {
-                for _ in (0..offered_per_ms).filter(|_| self.load_shedder.enter()) {
-                    match self.queue.len() < BOUND {
-                        true => self.queue.push_back(self.keeper.on_requests(self.now, 1)),
-                        false => self.keeper.on_bound_reached(self.now),
+                for _ in 0..offered_per_ms {
+                    if !self.load_shedder.enter() {
+                        continue;
+                    }
+                    if self.queue.len() < BOUND {
+                        self.queue.push_back(self.controller.on_requests(self.now, 1));
+                    } else {
+                        self.controller.on_bound_reached(self.now);
                     }
                 }
                 self.now += MS;
-                let ripe = self.queue.partition_point(|since| since.at + self.floor_ns <= self.now);
-                for since in self.queue.drain(..ripe.min(CAPACITY)) {
-                    self.keeper.on_written(self.now, since);
+                let ready = self.queue.partition_point(|arrival| arrival.at + self.floor_ns <= self.now);
+                for arrival in self.queue.drain(..ready.min(CAPACITY)) {
+                    self.controller.on_written(self.now, arrival);
                     done += 1;
-                    slowest = slowest.max(self.now - since.at);
+                    slowest = slowest.max(self.now - arrival.at);
                 }
-                refused += self.keeper.adjust(&self.load_shedder, self.now, 0, 0);
+                refused += self.controller.adjust(&self.load_shedder, self.now, 0, 0);
             }
-            (done, refused, slowest)
+            Totals { completed: done, rejected: refused, latency_max_ns: slowest }
         }
     }
 
     #[test]
-    fn an_overloaded_core_does_all_it_can_behind_a_short_queue() {
+    fn overloaded_core_keeps_full_throughput_and_target_latency() {
         for floor_ns in [MS, 50 * MS] {
             let mut core = Core::new(floor_ns);
             core.run(2_000, 10 * CAPACITY);
-            let (done, _, slowest) = core.run(3_000, 10 * CAPACITY);
+            let Totals { completed: done, latency_max_ns: slowest, .. } = core.run(3_000, 10 * CAPACITY);
             assert_eq!(done, 3_000 * CAPACITY, "with writes of {floor_ns} ns");
-            assert!(slowest <= DELAY_NS.max(TIMES_FASTEST * floor_ns), "{slowest} ns");
+            assert!(slowest <= TARGET_LATENCY_NS.max(FASTEST_WRITE_MULTIPLE * floor_ns), "{slowest} ns");
         }
     }
 
     #[test]
-    fn writes_that_are_stuck_keep_no_others_out() {
+    fn stuck_writes_do_not_cause_others_to_be_shed() {
         let mut core = Core::new(MS);
         core.run(2_000, 10 * CAPACITY);
         core.queue.clear();
         while core.load_shedder.enter() {
-            core.keeper.on_requests(core.now, 1);
+            core.controller.on_requests(core.now, 1);
         }
         core.run(300, CAPACITY);
-        assert_eq!(core.run(100, CAPACITY).0, 100 * CAPACITY);
+        assert_eq!(core.run(100, CAPACITY).completed, 100 * CAPACITY);
     }
 
     #[test]
-    fn a_burst_within_the_bounds_is_taken_whole_before_and_after_an_overload() {
+    fn burst_within_limits_is_fully_admitted_before_and_after_overload() {
         let mut core = Core::new(MS);
         for _ in 0..2 {
-            assert_eq!(core.run(6, 10_000).1, 0);
-            assert!(core.run(1_000, 10 * CAPACITY).1 > 0);
+            assert_eq!(core.run(6, 10_000).rejected, 0);
+            assert!(core.run(1_000, 10 * CAPACITY).rejected > 0);
             core.run(1_500, CAPACITY / 2);
         }
     }

@@ -59,6 +59,7 @@ impl Writes {
 
     /// Adds a write whose command `append` encodes at the end of the buffer.
     pub(super) fn push_with(&mut self, shard: ShardId, deadline: Nanos, append: impl FnOnce(&mut Vec<u8>)) {
+        debug_assert!(self.writes.len() < WRITES_MAX, "a batch already has {} writes", self.writes.len());
         self.commands.resize(self.commands.len().next_multiple_of(ALIGNMENT), 0);
         append(&mut self.commands);
         self.writes.push(Write { shard, deadline, end: self.commands.len() });

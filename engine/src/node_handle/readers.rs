@@ -43,11 +43,11 @@ pub(crate) struct Readers {
 #[derive(Default)]
 struct Reads {
     /// The number of queued or running reads, including those whose deadline has passed.
-    under_way: usize,
+    in_flight: usize,
     /// The reads whose callers are still waiting, keyed by deadline and sequence number.
     awaited: BTreeMap<(Nanos, u64), Arc<Slot>>,
     last_number: u64,
-    is_watched: bool,
+    has_watchdog: bool,
 }
 
 /// A permit for one in-flight read. Dropping it releases the permit, even if the view panics.
@@ -62,8 +62,8 @@ struct ReadPermit {
 impl Drop for ReadPermit {
     fn drop(&mut self) {
         let mut reads = self.readers.reads.lock();
-        reads.under_way -= 1;
-        let slot = self.is_settled.then(|| reads.awaited.remove(&self.key));
+        reads.in_flight -= 1;
+        let slot = if self.is_settled { reads.awaited.remove(&self.key) } else { None };
         drop(reads);
         drop(slot);
     }
@@ -93,24 +93,26 @@ impl Readers {
         state: StateView,
         mailbox: &Arc<Mailbox>,
     ) -> Result<(), Refusal> {
-        let place = self.enter(&post)?;
+        let permit = self.acquire_permit(&post)?;
         let mailbox = mailbox.clone();
-        let key = place.key;
-        self.threads.run(move || place.read(post, state, &mailbox)).or_else(|reason| self.refuse(key, reason))
+        let key = permit.key;
+        self.threads
+            .run(move || permit.read(post, state, &mailbox))
+            .or_else(|reason| self.refuse(key, reason))
     }
 
-    fn enter(self: &Arc<Self>, post: &Post) -> Result<ReadPermit, Refusal> {
+    fn acquire_permit(self: &Arc<Self>, post: &Post) -> Result<ReadPermit, Refusal> {
         let mut reads = self.reads.lock();
-        if reads.under_way >= self.reads_max {
+        if reads.in_flight >= self.reads_max {
             return Err(Refusal::Busy(BusyReason::Requests));
         }
-        if !reads.is_watched {
+        if !reads.has_watchdog {
             let readers = self.clone();
             self.watchdog.run(move || readers.watch()).map_err(|reason| Refusal::Unavailable { reason })?;
-            reads.is_watched = true;
+            reads.has_watchdog = true;
         }
 
-        reads.under_way += 1;
+        reads.in_flight += 1;
         reads.last_number += 1;
         let key = (post.deadline, reads.last_number);
         reads.awaited.insert(key, post.slot.clone());
@@ -120,7 +122,7 @@ impl Readers {
     /// Rejects a read that no thread will run, unless it has already been answered.
     fn refuse(&self, key: (Nanos, u64), reason: String) -> Result<(), Refusal> {
         let slot = self.reads.lock().awaited.remove(&key);
-        slot.map_or(Ok(()), |_| Err(Refusal::Unavailable { reason }))
+        if slot.is_some() { Err(Refusal::Unavailable { reason }) } else { Ok(()) }
     }
 
     /// The watchdog's loop. It fails reads at their deadlines, and exits when no caller is waiting.
@@ -130,13 +132,13 @@ impl Readers {
             let mut reads = self.reads.lock();
             let in_time = reads.awaited.split_off(&(clock::now(), 0));
             let late = std::mem::replace(&mut reads.awaited, in_time);
-            let goes_on = !reads.awaited.is_empty();
-            reads.is_watched = goes_on;
+            let keeps_running = !reads.awaited.is_empty();
+            reads.has_watchdog = keeps_running;
             drop(reads);
             for slot in late.into_values() {
                 slot.answer(Reply::Refused(Refusal::DeadlinePassed));
             }
-            if !goes_on {
+            if !keeps_running {
                 return;
             }
         }
@@ -155,7 +157,7 @@ impl Readers {
 
 impl ReadPermit {
     fn read(mut self, post: Post, state: StateView, mailbox: &Mailbox) {
-        let Op::Read { query, .. } = &post.request else { unreachable!("only a read has a state") };
+        let Op::Read { query, .. } = &post.request else { unreachable!("only a read is given a view") };
         let views = &self.readers.cells.views;
         let answer = match query {
             _ if clock::now() >= post.deadline => Ok(Reply::Refused(Refusal::DeadlinePassed)),
@@ -188,7 +190,7 @@ mod tests {
     use floe_shard::{KeyRange, NodeId, QueryResult, ShardId, View};
     use std::sync::{Barrier, RwLock};
 
-    const GUARD_NS: Nanos = 30_000_000_000;
+    const HANG_TIMEOUT_NS: Nanos = 30_000_000_000;
     const NOTHING: Reply = Reply::Value(None);
 
     /// A view whose gets run this function and find nothing.
@@ -230,41 +232,41 @@ mod tests {
     }
 
     fn answer(slot: &Arc<Slot>) -> Reply {
-        slot.wait(clock::now() + GUARD_NS)
+        slot.wait(clock::now() + HANG_TIMEOUT_NS)
     }
 
     #[test]
-    fn many_reads_are_at_the_disk_at_once() {
+    fn disk_reads_run_concurrently() {
         let all_read = Barrier::new(THREADS_MAX);
         let node = Node::new(1000, move || {
             all_read.wait();
             Ok(())
         });
-        let slots = Vec::from_iter((0..4 * THREADS_MAX).map(|_| node.get(GUARD_NS).unwrap()));
+        let slots = Vec::from_iter((0..4 * THREADS_MAX).map(|_| node.get(HANG_TIMEOUT_NS).unwrap()));
         assert!(slots.iter().all(|slot| answer(slot) == NOTHING));
     }
 
     #[test]
-    fn while_the_disk_hangs_reads_end_at_their_deadlines_and_are_bounded() {
+    fn reads_on_a_hung_disk_time_out_and_are_limited_in_number() {
         static DISK: RwLock<()> = RwLock::new(());
         let hanging = DISK.write().unwrap();
         let node = Node::new(THREADS_MAX + 2, || DISK.read().map(drop).map_err(|error| error.to_string()));
-        let long_reads = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * GUARD_NS).unwrap()));
+        let long_reads = Vec::from_iter((0..THREADS_MAX).map(|_| node.get(2 * HANG_TIMEOUT_NS).unwrap()));
         for _ in 0..2 {
             assert_eq!(answer(&node.get(1_000_000).unwrap()), Reply::Refused(Refusal::DeadlinePassed));
         }
-        assert_eq!(node.get(GUARD_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
+        assert_eq!(node.get(HANG_TIMEOUT_NS).err(), Some(Refusal::Busy(BusyReason::Requests)));
         drop(hanging);
         assert!(long_reads.iter().all(|slot| answer(slot) == NOTHING));
-        assert_eq!(answer(&node.get(GUARD_NS).unwrap()), NOTHING);
+        assert_eq!(answer(&node.get(HANG_TIMEOUT_NS).unwrap()), NOTHING);
         node.readers.close();
-        assert!(matches!(node.get(GUARD_NS), Err(Refusal::Unavailable { .. })));
+        assert!(matches!(node.get(HANG_TIMEOUT_NS), Err(Refusal::Unavailable { .. })));
     }
 
     #[test]
-    fn a_read_that_fails_goes_to_the_core() {
+    fn failed_read_is_forwarded_to_the_core() {
         let node = Node::new(1, || Err("damaged".into()));
-        let slot = node.get(GUARD_NS).unwrap();
+        let slot = node.get(HANG_TIMEOUT_NS).unwrap();
         node.readers.threads.finish();
         assert!(Arc::ptr_eq(&node.mailbox.take_post().unwrap().slot, &slot));
     }

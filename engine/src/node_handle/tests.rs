@@ -21,7 +21,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 /// A timeout that only a hung node reaches.
-const GUARD: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const BURSTS: usize = 16;
 
 /// A TCP proxy in front of the node, which lets the test cut connections.
@@ -84,7 +84,7 @@ fn free_address(seed: u64) -> String {
 type Outcome = Result<(), WriteError>;
 type IsKind = fn(&Outcome) -> bool;
 
-struct Run {
+struct Scenario {
     random: Random,
     config: Config,
     engine: Engine,
@@ -92,9 +92,9 @@ struct Run {
     relays: [Relay; 2],
     remote: [Client; 2],
     /// The calls in flight, each with the number of its counter.
-    open: Vec<(usize, Call<crate::Receipt, WriteError>)>,
-    begun: usize,
-    told: BTreeMap<usize, Outcome>,
+    in_flight_calls: Vec<(usize, Call<crate::Receipt, WriteError>)>,
+    calls_started: usize,
+    outcomes: BTreeMap<usize, Outcome>,
 }
 
 fn connect(relays: &[Relay; 2]) -> Client {
@@ -105,7 +105,7 @@ fn counter(number: usize) -> String {
     format!("counter {number:06}")
 }
 
-impl Run {
+impl Scenario {
     fn new(seed: u64, dir: &Path) -> Self {
         let mut random = Random::new(seed);
         let listen = free_address(seed);
@@ -115,43 +115,59 @@ impl Run {
         config.cores = 1;
         config.shards = 1;
         config.replication = 1;
-        config.timeout = GUARD;
+        config.timeout = HANG_TIMEOUT;
         config.wal.segment_bytes_min = 256 << 10;
         config.wal.segment_bytes_max = 256 << 10;
         config.requests_max = *random.pick(&[24, 200, 1_000]);
         let engine = Engine::open(config.clone()).unwrap();
         engine.client().put_blocking("large", vec![7; 40 << 10]).unwrap();
         let remote = [(); 2].map(|()| connect(&relays));
-        Self { random, config, engine, relays, remote, open: Vec::new(), begun: 0, told: BTreeMap::new() }
+        Self {
+            random,
+            config,
+            engine,
+            relays,
+            remote,
+            in_flight_calls: Vec::new(),
+            calls_started: 0,
+            outcomes: BTreeMap::new(),
+        }
     }
 
     fn begin_calls(&mut self) {
-        let client =
-            self.random.pick(&[&self.engine.client(), &self.remote[0], &self.remote[1]]).with_timeout(GUARD);
+        let client = self
+            .random
+            .pick(&[&self.engine.client(), &self.remote[0], &self.remote[1]])
+            .with_timeout(HANG_TIMEOUT);
         let client = if self.random.one_in(2) { client.exactly_once() } else { client };
         let padding = vec![0; *self.random.pick(&[0, 0, 2_000])];
         for _ in 0..self.random.between(1, 150) {
             if self.random.one_in(4) {
                 drop(client.get("large"));
             }
-            let hurried = self.random.one_in(8).then(|| Duration::from_micros(self.random.below(5_000)));
+            let short_timeout =
+                self.random.one_in(8).then(|| Duration::from_micros(self.random.below(5_000)));
             let mut batch = WriteBatch::new();
-            batch.add(counter(self.begun), 1).put("padding", &padding);
-            self.open
-                .push((self.begun, client.with_timeout(hurried.unwrap_or(GUARD)).write_with_sums(&batch)));
-            self.begun += 1;
+            batch.add(counter(self.calls_started), 1).put("padding", &padding);
+            self.in_flight_calls.push((
+                self.calls_started,
+                client.with_timeout(short_timeout.unwrap_or(HANG_TIMEOUT)).write_with_sums(&batch),
+            ));
+            self.calls_started += 1;
         }
     }
 
     fn end_calls(&mut self, count: usize) {
-        self.told.extend(self.open.drain(..count).map(|(number, call)| (number, call.wait().map(drop))));
+        self.outcomes.extend(
+            self.in_flight_calls.drain(..count).map(|(number, call)| (number, call.wait().map(drop))),
+        );
     }
 
     fn burst(&mut self) {
         for _ in 0..3 {
             self.begin_calls();
         }
-        let some = self.random.index(self.open.len());
+        let some = self.random.index(self.in_flight_calls.len());
         self.end_calls(some);
         self.begin_calls();
         match self.random.below(10) {
@@ -165,48 +181,51 @@ impl Run {
             _ => {}
         }
         self.begin_calls();
-        self.end_calls(self.open.len());
+        self.end_calls(self.in_flight_calls.len());
     }
 
     /// Checks every counter against its caller's outcome, and returns the outcomes. It first restarts the node.
     /// Stopping finishes the writes in flight, so none can be applied after the counters are read.
-    fn judge(self, seed: u64) -> Vec<Outcome> {
+    fn check_counters(self, seed: u64) -> Vec<Outcome> {
         drop(self.remote);
         self.engine.stop();
         let engine = Engine::open(self.config).unwrap();
-        for (number, told) in &self.told {
+        for (number, outcomes) in &self.outcomes {
             let held = engine.client().get_blocking(counter(*number)).unwrap();
-            let agrees = match (told, held.as_deref()) {
+            let agrees = match (outcomes, held.as_deref()) {
                 (Ok(()), held) => held == Some(b"1"),
                 (Err(_), None) => true,
                 (Err(error), Some(held)) => !error.is_surely_not_done() && held == b"1",
             };
-            assert!(agrees, "seed {seed}: counter {number} holds {held:?}, and its caller was told {told:?}");
+            assert!(
+                agrees,
+                "seed {seed}: counter {number} holds {held:?}, and its caller was told {outcomes:?}"
+            );
         }
-        self.told.into_values().collect()
+        self.outcomes.into_values().collect()
     }
 }
 
 /// Runs at least six seeds, and continues until every kind of outcome has occurred.
 #[test]
-fn a_write_that_is_refused_is_not_applied() {
+fn rejected_write_is_never_applied() {
     let kinds: [(&str, IsKind); 6] = [
         ("done", Result::is_ok),
-        ("too many requests", |told| matches!(told, Err(WriteError::Busy(BusyReason::Requests)))),
-        ("too many bytes", |told| matches!(told, Err(WriteError::Busy(BusyReason::Transport)))),
-        ("timed out", |told| matches!(told, Err(WriteError::TimedOut))),
-        ("unavailable", |told| matches!(told, Err(WriteError::Unavailable(_)))),
-        ("unknown", |told| matches!(told, Err(WriteError::OutcomeUnknown(_)))),
+        ("too many requests", |outcomes| matches!(outcomes, Err(WriteError::Busy(BusyReason::Requests)))),
+        ("too many bytes", |outcomes| matches!(outcomes, Err(WriteError::Busy(BusyReason::Transport)))),
+        ("timed out", |outcomes| matches!(outcomes, Err(WriteError::TimedOut))),
+        ("unavailable", |outcomes| matches!(outcomes, Err(WriteError::Unavailable(_)))),
+        ("unknown", |outcomes| matches!(outcomes, Err(WriteError::OutcomeUnknown(_)))),
     ];
     let mut unseen = kinds.to_vec();
     for seed in 0..40 {
         let dir = tempfile::tempdir().unwrap();
-        let mut run = Run::new(seed, dir.path());
+        let mut run = Scenario::new(seed, dir.path());
         for _ in 0..BURSTS {
             run.burst();
         }
-        let told = run.judge(seed);
-        unseen.retain(|(_, is_it)| !told.iter().any(is_it));
+        let outcomes = run.check_counters(seed);
+        unseen.retain(|(_, is_kind)| !outcomes.iter().any(is_kind));
         if seed >= 5 && unseen.is_empty() {
             return;
         }

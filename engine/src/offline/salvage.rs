@@ -155,7 +155,9 @@ fn blocking_shards(
         let state = replicas.get(&recorded.shard).map_or(recorded, |replica| replica.state);
         let is_alone = match last_change(state) {
             Some(members) => is_only_member(state, &members),
-            None => Descriptor::decode(&state.descriptor).is_ok_and(|it| it.replicas.len() == 1),
+            None => {
+                Descriptor::decode(&state.descriptor).is_ok_and(|descriptor| descriptor.replicas.len() == 1)
+            }
         };
         if !is_alone {
             return Err(SalvageError::CorruptReplicatedSnapshot(state.shard.0));
@@ -218,10 +220,15 @@ fn salvage_replica(
 
     let corruption =
         floe_store::salvage(dir, &body, may_drop && is_only_copy).map_err(SalvageError::Tables)?;
-    Ok(match (is_only_copy, may_drop) {
-        _ if corruption.errors.is_empty() => None,
-        (false, _) => Some(Salvaged::Replicated(corruption)),
-        (true, false) => Some(Salvaged::OnlyCopy(corruption)),
-        (true, true) => Some(Salvaged::Dropped(corruption)),
-    })
+    if corruption.errors.is_empty() {
+        return Ok(None);
+    }
+    let salvaged = if !is_only_copy {
+        Salvaged::Replicated(corruption)
+    } else if may_drop {
+        Salvaged::Dropped(corruption)
+    } else {
+        Salvaged::OnlyCopy(corruption)
+    };
+    Ok(Some(salvaged))
 }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The epoll token of the `EventFd` that wakes the poller. Sessions use their numbers as tokens.
-const BELL: u64 = u64::MAX;
+const WAKE_TOKEN: u64 = u64::MAX;
 /// The maximum number of bytes read per turn, divided equally among the clients that are ready.
 const TURN_BYTES_MAX: usize = 1 << 20;
 
@@ -47,16 +47,16 @@ struct ClientConnection {
 pub struct PollerHandle {
     pub(super) sockets: Epoll,
     event_fd: EventFd,
-    news: Mutex<News>,
+    inbox: Mutex<PollerInbox>,
 }
 
 #[derive(Default)]
-struct News {
+struct PollerInbox {
     arrived: Vec<ClientConnection>,
     /// The numbers of the sessions that have something to send.
     due: Vec<u64>,
     /// Whether the poller will check `due` without another wake-up.
-    is_noticed: bool,
+    will_check_due: bool,
     is_closed: bool,
 }
 
@@ -64,8 +64,8 @@ impl PollerHandle {
     /// Creates a client poller.
     pub(crate) fn open() -> io::Result<(Arc<Self>, PollerLoan)> {
         let poller_handle =
-            Arc::new(Self { sockets: Epoll::new()?, event_fd: EventFd::new()?, news: Mutex::default() });
-        poller_handle.sockets.add(poller_handle.event_fd.as_fd(), BELL)?;
+            Arc::new(Self { sockets: Epoll::new()?, event_fd: EventFd::new()?, inbox: Mutex::default() });
+        poller_handle.sockets.add(poller_handle.event_fd.as_fd(), WAKE_TOKEN)?;
         let client_poller = ClientPoller {
             poller_handle: Arc::clone(&poller_handle),
             clients: BTreeMap::new(),
@@ -76,12 +76,12 @@ impl PollerHandle {
 
     /// Adds a session to the poller. The session must have been created with this handle.
     pub(crate) fn enter(&self, session: Arc<Session>, on_frame: OnFrame) -> io::Result<()> {
-        let mut news = self.news.lock();
-        if news.is_closed {
+        let mut inbox = self.inbox.lock();
+        if inbox.is_closed {
             return Err(io::Error::other("the node serves no more clients"));
         }
         self.sockets.add(session.socket.as_fd(), session.number)?;
-        news.arrived.push(ClientConnection {
+        inbox.arrived.push(ClientConnection {
             reader: FrameReader::new(session.cipher.clone()),
             session,
             on_frame,
@@ -90,12 +90,12 @@ impl PollerHandle {
     }
 
     /// Notifies the poller that a session has something to send.
-    pub(super) fn call(&self, number: u64) {
-        let mut news = self.news.lock();
-        news.due.push(number);
-        let was_noticed = std::mem::replace(&mut news.is_noticed, true);
-        drop(news);
-        if !was_noticed {
+    pub(super) fn notify(&self, number: u64) {
+        let mut inbox = self.inbox.lock();
+        inbox.due.push(number);
+        let was_woken = std::mem::replace(&mut inbox.will_check_due, true);
+        drop(inbox);
+        if !was_woken {
             self.ring();
         }
     }
@@ -107,12 +107,12 @@ impl PollerHandle {
 
     /// Stops the poller's dedicated thread, which ends all of its sessions.
     pub(crate) fn close(&self) {
-        self.news.lock().is_closed = true;
+        self.inbox.lock().is_closed = true;
         self.ring();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.news.lock().is_closed
+        self.inbox.lock().is_closed
     }
 }
 
@@ -133,8 +133,8 @@ pub struct ClientPoller {
 impl ClientPoller {
     /// Suppresses the wake-ups that new responses would cause. The caller must call [`ClientPoller::send`] before
     /// it sleeps.
-    pub fn attend(&self) {
-        self.poller_handle.news.lock().is_noticed = true;
+    pub fn suppress_wakeups(&self) {
+        self.poller_handle.inbox.lock().will_check_due = true;
     }
 
     /// Reads and dispatches what clients have sent. If `waits` is true, it first blocks until there is something to
@@ -143,9 +143,9 @@ impl ClientPoller {
         let all = self.poller_handle.sockets.ready(if waits { Duration::MAX } else { Duration::ZERO });
         let part = TURN_BYTES_MAX / all.len().max(1);
         let began = clock::now();
-        self.seat_arrived();
+        self.adopt_new_sessions();
         for ready in all {
-            if ready.token == BELL {
+            if ready.token == WAKE_TOKEN {
                 self.poller_handle.event_fd.silence();
             } else if ready.is_over {
                 self.clients.remove(&ready.token);
@@ -160,19 +160,19 @@ impl ClientPoller {
 
     /// Sends the responses that have been queued.
     pub fn send(&mut self) {
-        let mut news = self.poller_handle.news.lock();
-        news.is_noticed = false;
-        let due = std::mem::take(&mut news.due);
-        drop(news);
-        self.seat_arrived();
+        let mut inbox = self.poller_handle.inbox.lock();
+        inbox.will_check_due = false;
+        let due = std::mem::take(&mut inbox.due);
+        drop(inbox);
+        self.adopt_new_sessions();
         for client in due.iter().filter_map(|number| self.clients.get(number)) {
             client.session.send();
         }
     }
 
     /// Takes ownership of newly added sessions.
-    fn seat_arrived(&mut self) {
-        let arrived = std::mem::take(&mut self.poller_handle.news.lock().arrived);
+    fn adopt_new_sessions(&mut self) {
+        let arrived = std::mem::take(&mut self.poller_handle.inbox.lock().arrived);
         self.clients.extend(arrived.into_iter().map(|client| (client.session.number, client)));
     }
 
@@ -187,7 +187,7 @@ impl ClientPoller {
 impl Drop for ClientPoller {
     fn drop(&mut self) {
         self.poller_handle.close();
-        self.seat_arrived();
+        self.adopt_new_sessions();
     }
 }
 
@@ -199,7 +199,9 @@ impl ClientConnection {
         self.session.record_heard(began);
         for _ in 0..bytes_max / buffer.len() {
             let read = self.reader.read(&self.session.socket, buffer, &mut frames);
-            let reason = match (frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began)), read) {
+            // Frames that precede a read error are still handled.
+            let handled = frames.drain(..).try_for_each(|frame| (self.on_frame)(frame, began));
+            let reason = match (handled, read) {
                 (Ok(()), Ok(got)) if got == buffer.len() && self.session.takes_more() => continue,
                 (Ok(()), Ok(_)) => return,
                 (Ok(()), Err(FrameError::Closed | FrameError::Io(_))) => return self.session.close(),
@@ -225,7 +227,7 @@ pub struct PollerLoan(Option<ClientPoller>);
 impl PollerLoan {
     /// The client poller.
     pub fn client_poller(&mut self) -> &mut ClientPoller {
-        self.0.as_mut().expect("it is taken only when the loan is dropped")
+        self.0.as_mut().expect("the poller is taken only when the loan is dropped")
     }
 }
 

@@ -57,7 +57,7 @@ pub enum FrameError {
 pub(crate) struct FrameReader {
     cipher: Option<Cipher>,
     header: [u8; HEADER_LEN],
-    header_have: usize,
+    header_len: usize,
     /// Present once the header is complete. The buffer grows as bytes arrive, so a header cannot force a large
     /// allocation just by announcing a long body.
     body: Option<(FrameHead, FrameKind, AlignedVec)>,
@@ -122,10 +122,10 @@ impl FrameReader {
 
     /// Consumes header bytes, and returns the rest of `bytes`.
     fn feed_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
-        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_have).min(bytes.len()));
-        self.header[self.header_have..][..taken.len()].copy_from_slice(taken);
-        self.header_have = (self.header_have + taken.len()) % HEADER_LEN;
-        if self.header_have == 0 {
+        let (taken, rest) = bytes.split_at((HEADER_LEN - self.header_len).min(bytes.len()));
+        self.header[self.header_len..][..taken.len()].copy_from_slice(taken);
+        self.header_len = (self.header_len + taken.len()) % HEADER_LEN;
+        if self.header_len == 0 {
             let (head, kind) = codec::parse_client_header(&self.header)?;
             self.body = Some((head, kind, AlignedVec::with_capacity(head.body_len().min(BUFFER_BYTES))));
         }
@@ -189,7 +189,7 @@ impl FrameWriter {
         if !messages.is_empty() {
             self.parts.extend(codec::encode(&PeerBatch { messages, ..PeerBatch::default() }).parts);
         }
-        for frame in TransactionMessage::group(transactions).map(|it| it.encode()).chain(encoded) {
+        for frame in TransactionMessage::group(transactions).map(|message| message.encode()).chain(encoded) {
             match frame {
                 Some(bytes) => self.parts.push_back(bytes.into()),
                 None => throttled!(ERROR, "the response to a client's request doesn't fit into a frame"),
@@ -201,10 +201,10 @@ impl FrameWriter {
     /// drops the frames and shuts the connection down, so the reader sees the data that has already arrived and
     /// then end-of-file.
     pub(crate) fn write(&mut self, socket: &TcpStream) -> bool {
-        let mut has_moved = false;
+        let mut has_sent = false;
         while !self.is_empty() {
             match self.send_some(socket) {
-                Ok(()) => has_moved = true,
+                Ok(()) => has_sent = true,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => break,
                 Err(error) => {
                     tracing::debug!(%error, "a connection between a client and a node was lost");
@@ -214,7 +214,7 @@ impl FrameWriter {
                 }
             }
         }
-        has_moved
+        has_sent
     }
 
     fn send_some(&mut self, socket: &TcpStream) -> io::Result<()> {
@@ -222,9 +222,9 @@ impl FrameWriter {
             return sys::send_parts(socket.as_fd(), self.parts.iter()).map(|sent| self.advance(sent));
         };
         if self.sealed.is_empty() {
-            let taken;
-            (taken, self.sealed) =
+            let (taken, records) =
                 cipher.seal(self.parts.iter().map(|part| &part[..])).map_err(io::Error::other)?;
+            self.sealed = records;
             self.advance(taken);
         }
         sys::send_parts(socket.as_fd(), [&self.sealed].into_iter()).map(|sent| self.sealed.advance(sent))
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_whole_however_their_bytes_are_cut() {
+    fn frame_reader_reassembles_frames_for_any_read_size() {
         let question = |known| codec::encode_info(&Info::AskMap { known }).unwrap();
         let bytes = [question(1), question(2), question(3)].concat();
         for piece in 1..=bytes.len() {

@@ -19,9 +19,9 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 /// Why a CA file was rejected. Each message is a sentence fragment that is meant to follow the file's name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CaFileError {
-    #[error("has a damaged certificate")]
+    #[error("has a corrupt certificate")]
     CorruptCertificate,
-    #[error("has a damaged list of revoked certificates")]
+    #[error("has a corrupt list of revoked certificates")]
     CorruptList,
     #[error("has two lists of revoked certificates of \"{issuer}\": keep the newer one")]
     DuplicateList { issuer: String },
@@ -38,7 +38,7 @@ pub(crate) enum CaFileError {
     )]
     AmbiguousIssuer { issuer: String },
     #[error(
-        "has a list of revoked certificates that its CA \"{issuer}\" hasn't signed: it is damaged, or comes from \
+        "has a list of revoked certificates that its CA \"{issuer}\" hasn't signed: it is corrupt, or comes from \
          another CA with that name"
     )]
     BadSignature { issuer: String },
@@ -67,9 +67,10 @@ impl CaFile {
         lists: Vec<CertificateRevocationListDer<'static>>,
     ) -> Result<Self, CaFileError> {
         let cas: Result<Vec<_>, _> =
-            certificates.iter().map(|it| parse_x509_certificate(it).map(|it| it.1)).collect();
+            certificates.iter().map(|der| parse_x509_certificate(der).map(|(_, ca)| ca)).collect();
         let cas = cas.map_err(|_| CaFileError::CorruptCertificate)?;
-        let parsed: Result<Vec<_>, _> = lists.iter().map(|it| parse_x509_crl(it).map(|it| it.1)).collect();
+        let parsed: Result<Vec<_>, _> =
+            lists.iter().map(|der| parse_x509_crl(der).map(|(_, list)| list)).collect();
         let parsed = parsed.map_err(|_| CaFileError::CorruptList)?;
 
         // rustls would ignore a second CRL from the same issuer, so reject it.
@@ -90,7 +91,11 @@ impl CaFile {
         let mut trusted = Vec::new();
         let mut revoked = Vec::new();
         for (bytes, is_revoked) in certificates.iter().zip(find_revoked(&cas, &parsed)) {
-            if is_revoked { &mut revoked } else { &mut trusted }.push(bytes.clone());
+            if is_revoked {
+                revoked.push(bytes.clone());
+            } else {
+                trusted.push(bytes.clone());
+            }
         }
         if trusted.is_empty() {
             return Err(CaFileError::AllRevoked);
@@ -106,7 +111,7 @@ impl CaFile {
         let mut below = chain.first();
         // Walk up the issuers. The loop needs a bound, because a root is its own issuer.
         for _ in 0..chain.len() + trusted.len() {
-            let Some(name) = below.map(|it| it.issuer().as_raw()) else { break };
+            let Some(name) = below.map(|certificate| certificate.issuer().as_raw()) else { break };
             let issuers = trusted.iter().chain(&chain).filter(|ca| ca.subject().as_raw() == name);
             below = issuers.max_by_key(|ca| ca.validity().not_after);
             above.extend(below);
@@ -133,7 +138,7 @@ impl RevocationList {
 }
 
 fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
-    all.iter().filter_map(|it| Some(parse_x509_certificate(it).ok()?.1)).collect()
+    all.iter().filter_map(|der| Some(parse_x509_certificate(der).ok()?.1)).collect()
 }
 
 /// Whether a CRL was signed with this CA's key, regardless of the issuer name in the CRL.
@@ -141,7 +146,9 @@ fn has_signed(ca: &X509Certificate<'_>, list: &CertificateRevocationList<'_>) ->
     let key = &ca.public_key().subject_public_key.data;
     let signed = list.tbs_cert_list.as_ref();
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
-    algorithms.iter().any(|it| it.verify_signature(key, signed, &list.signature_value.data).is_ok())
+    algorithms
+        .iter()
+        .any(|algorithm| algorithm.verify_signature(key, signed, &list.signature_value.data).is_ok())
 }
 
 /// Fails unless a CRL's issuer name and signature refer to the same CA. That CA may be absent from the file,
@@ -171,7 +178,7 @@ fn check_issuer(
 fn find_revoked(cas: &[X509Certificate<'_>], lists: &[CertificateRevocationList<'_>]) -> Vec<bool> {
     let is_listed = |ca: &X509Certificate<'_>| {
         let of_issuer = lists.iter().filter(|list| list.issuer().as_raw() == ca.issuer().as_raw());
-        of_issuer.flat_map(|list| list.iter_revoked_certificates()).any(|it| *it.serial() == ca.serial)
+        of_issuer.flat_map(|list| list.iter_revoked_certificates()).any(|entry| *entry.serial() == ca.serial)
     };
     let mut revoked = Vec::from_iter(cas.iter().map(is_listed));
     let is_orphan = |at: usize, revoked: &[bool]| {

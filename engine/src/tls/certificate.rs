@@ -83,7 +83,7 @@ impl Certificate {
 
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, TlsError> {
         let (_, parsed) = x509_parser::parse_x509_certificate(bytes)
-            .map_err(|_| TlsError("the certificate is damaged".into()))?;
+            .map_err(|_| TlsError("the certificate is corrupt".into()))?;
         let subject = parsed.subject();
         let name = texts(subject.iter_common_name())?;
         let units = texts(subject.iter_organizational_unit())?;

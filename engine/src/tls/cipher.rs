@@ -24,7 +24,7 @@ pub struct Cipher(Arc<Mutex<State>>);
 struct State {
     tls: Connection,
     /// Why the other end is no longer trusted.
-    barred: Option<TlsError>,
+    distrust_reason: Option<TlsError>,
 }
 
 /// A weak reference to a cipher, which does not outlive its connection.
@@ -33,7 +33,7 @@ pub(super) struct WeakCipher(Weak<Mutex<State>>);
 impl Cipher {
     pub(super) fn new(mut tls: Connection) -> Self {
         tls.set_buffer_limit(None);
-        Self(Arc::new(Mutex::new(State { tls, barred: None })))
+        Self(Arc::new(Mutex::new(State { tls, distrust_reason: None })))
     }
 
     /// Encrypts a prefix of `parts`, of at most 64 KiB. Returns the number of bytes consumed and the TLS records,
@@ -86,15 +86,15 @@ impl Cipher {
     }
 
     /// Returns the other end's certificate chain, and whether that end is the TLS server.
-    pub(super) fn other_end(&self) -> (Vec<CertificateDer<'static>>, bool) {
+    pub(super) fn peer_chain(&self) -> (Vec<CertificateDer<'static>>, bool) {
         let tls = &self.0.lock().tls;
         (tls.peer_certificates().unwrap_or_default().to_vec(), matches!(tls, Connection::Client(_)))
     }
 
     /// Makes all further encryption and decryption fail, which closes the connection on its next traffic in either
     /// direction.
-    pub(super) fn bar(&self, why: TlsError) {
-        self.0.lock().barred = Some(why);
+    pub(super) fn distrust(&self, why: TlsError) {
+        self.0.lock().distrust_reason = Some(why);
     }
 
     /// Fails if the other end is no longer trusted.
@@ -119,13 +119,13 @@ impl WeakCipher {
 
 impl State {
     fn check(&self) -> Result<(), TlsError> {
-        self.barred.clone().map_or(Ok(()), Err)
+        self.distrust_reason.clone().map_or(Ok(()), Err)
     }
 
     fn records(&mut self, payload_bytes: usize) -> Bytes {
         let mut records = Vec::with_capacity(payload_bytes + OVERHEAD_BYTES);
         while self.tls.wants_write() {
-            self.tls.write_tls(&mut records).expect("a vector takes all bytes");
+            self.tls.write_tls(&mut records).expect("writing to a vector cannot fail");
         }
         records.into()
     }

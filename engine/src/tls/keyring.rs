@@ -9,7 +9,7 @@
 //! outcome of writes unknown.
 
 use super::cipher::WeakCipher;
-use super::loaded::{Loaded, node_name};
+use super::loaded::{LoadedCredentials, node_name};
 use super::{Certificate, Cipher, Holder, Right, Role, Tls, TlsError, TlsStatus, date, reasons};
 use floe_os::clock::wall_s;
 use floe_shard::{KeyRange, NodeId};
@@ -38,7 +38,7 @@ pub struct Keyring {
 }
 
 struct State {
-    loaded: Loaded,
+    loaded: LoadedCredentials,
     /// The files' metadata from just before they were loaded, so that a change during loading is noticed later.
     stamps: Stamps,
     /// Why the current files on disk are not in use.
@@ -56,7 +56,9 @@ struct State {
 type Stamps = [Option<(u64, u64, i64, i64)>; 3];
 
 fn stamps_of(files: &Tls) -> Stamps {
-    let stamp = |about: std::fs::Metadata| (about.ino(), about.len(), about.ctime(), about.ctime_nsec());
+    let stamp = |metadata: std::fs::Metadata| {
+        (metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
+    };
     [&files.ca, &files.cert, &files.key].map(|path| std::fs::metadata(path).ok().map(stamp))
 }
 
@@ -65,7 +67,7 @@ impl Keyring {
     /// different CA than the client does.
     pub(crate) fn of_client(files: &Tls) -> Result<Self, TlsError> {
         let stamps = stamps_of(files);
-        let loaded = Loaded::read(files)?;
+        let loaded = LoadedCredentials::read(files)?;
         let state = State {
             loaded,
             stamps,
@@ -85,17 +87,17 @@ impl Keyring {
         let mut keyring = Self { is_required, default_role, ..Self::of_client(files)? };
         let holder = keyring.state.get_mut().loaded.own.holder.clone();
         let Holder::Node(node) = holder else {
-            return Err(
-                keyring.about_own(format!("belongs to {holder}: a node needs one from `floe cert node`"))
-            );
+            return Err(keyring.own_certificate_error(format!(
+                "belongs to {holder}: a node needs one from `floe cert node`"
+            )));
         };
         keyring.node = Some(node);
         let checked = check_own(&keyring.state.get_mut().loaded);
-        checked.map_err(|error| keyring.about_own(reasons::of_certificate(&error)))?;
+        checked.map_err(|error| keyring.own_certificate_error(reasons::of_certificate(&error)))?;
         Ok(keyring)
     }
 
-    fn about_own(&self, what: String) -> TlsError {
+    fn own_certificate_error(&self, what: String) -> TlsError {
         TlsError(format!("the certificate {} {what}", self.files.cert.display()))
     }
 
@@ -107,7 +109,7 @@ impl Keyring {
     /// Fails if the certificate belongs to a different node.
     pub(crate) fn check_node(&self, node: NodeId) -> Result<(), TlsError> {
         match self.node.filter(|&named| named != node) {
-            Some(NodeId(named)) => Err(self.about_own(format!(
+            Some(NodeId(named)) => Err(self.own_certificate_error(format!(
                 "belongs to node {named}, but this is node {0}: create its own with `floe cert node {0}`",
                 node.0
             ))),
@@ -148,11 +150,11 @@ impl Keyring {
     /// Returns the other end's certificate after a handshake, and registers the connection to be verified again
     /// whenever the files change.
     pub(crate) fn admit(&self, cipher: &Cipher) -> Result<Certificate, TlsError> {
-        let (chain, accepts) = cipher.other_end();
+        let (chain, is_server) = cipher.peer_chain();
         let now = UnixTime::now();
         let mut state = self.state.lock();
         // Verify again, because the files may have changed during the handshake.
-        state.loaded.trust.check(&chain, accepts, now).map_err(|error| reasons::of_connection(&error))?;
+        state.loaded.trust.check(&chain, is_server, now).map_err(|error| reasons::of_connection(&error))?;
         state.admitted.retain(|(cipher, _)| !cipher.is_gone());
         state.admitted.push((cipher.downgrade(), now));
 
@@ -193,10 +195,12 @@ impl Keyring {
             state.remind_at_s = wall_s() + REMIND_EVERY_S;
             tracing::warn!(
                 "{}",
-                self.about_own(format!("is valid until {}: renew it", date(status.expires_at)))
+                self.own_certificate_error(format!("is valid until {}: renew it", date(status.expires_at)))
             );
         }
-        if let Some(until) = status.trust.ca_expires_at().filter(|_| status.trust.ca_expires_soon()) {
+        if let Some(until) = status.trust.ca_expires_at()
+            && status.trust.ca_expires_soon()
+        {
             state.remind_at_s = wall_s() + REMIND_EVERY_S;
             let name = &status.trust.ca_name;
             let until = date(until);
@@ -207,15 +211,16 @@ impl Keyring {
     }
 
     fn reload(&self, state: &mut State, stamps: Stamps) -> Result<(), TlsError> {
-        let loaded = Loaded::read(&self.files)?;
-        state.refused = self.judge_own(&loaded, &state.loaded)?;
+        let loaded = LoadedCredentials::read(&self.files)?;
+        state.refused = self.check_new_certificate(&loaded, &state.loaded)?;
 
         // Verify each connection as of its handshake, so that revocation closes it but expiry does not.
         state.admitted.retain(|(cipher, at)| {
             let Some(cipher) = cipher.upgrade() else { return false };
-            let (chain, accepts) = cipher.other_end();
-            let checked = loaded.trust.check(&chain, accepts, *at);
-            checked.map_err(|error| cipher.bar(reasons::of_connection(&error))).is_ok()
+            let (chain, is_server) = cipher.peer_chain();
+            let Err(error) = loaded.trust.check(&chain, is_server, *at) else { return true };
+            cipher.distrust(reasons::of_connection(&error));
+            false
         });
 
         let Certificate { serial, expires_at, .. } = &loaded.own;
@@ -230,20 +235,27 @@ impl Keyring {
     /// Fails if the new files would cut this node off by mistake. A new CA file is accepted even if the unchanged
     /// certificate has expired or is revoked by it, because the file may revoke others too. In that case the reason
     /// is returned as `Some`.
-    fn judge_own(&self, new: &Loaded, old: &Loaded) -> Result<Option<TlsError>, TlsError> {
+    fn check_new_certificate(
+        &self,
+        new: &LoadedCredentials,
+        old: &LoadedCredentials,
+    ) -> Result<Option<TlsError>, TlsError> {
         let Some(node) = self.node else { return Ok(None) };
         if new.own.holder != Holder::Node(node) {
-            return Err(self.about_own(format!("belongs to {}, but this is node {}", new.own.holder, node.0)));
+            return Err(self.own_certificate_error(format!(
+                "belongs to {}, but this is node {}",
+                new.own.holder, node.0
+            )));
         }
         let Err(error) = check_own(new) else { return Ok(None) };
-        let is_over = matches!(
+        let is_revoked_or_expired = matches!(
             error,
             rustls::Error::InvalidCertificate(
                 CertificateError::Revoked | CertificateError::ExpiredContext { .. }
             )
         );
-        let said = self.about_own(reasons::of_certificate(&error));
-        if is_over && new.chain == old.chain { Ok(Some(said)) } else { Err(said) }
+        let message = self.own_certificate_error(reasons::of_certificate(&error));
+        if is_revoked_or_expired && new.chain == old.chain { Ok(Some(message)) } else { Err(message) }
     }
 
     /// Returns this end's TLS status, without the count of plaintext clients.
@@ -269,10 +281,11 @@ impl State {
 }
 
 /// Verifies a node's own certificate as both a server and a client certificate, because nodes accept and dial.
-fn check_own(loaded: &Loaded) -> Result<(), rustls::Error> {
-    [true, false]
-        .into_iter()
-        .try_for_each(|accepts| loaded.trust.check(&loaded.chain, accepts, UnixTime::now()))
+fn check_own(loaded: &LoadedCredentials) -> Result<(), rustls::Error> {
+    for is_server in [true, false] {
+        loaded.trust.check(&loaded.chain, is_server, UnixTime::now())?;
+    }
+    Ok(())
 }
 
 impl fmt::Debug for Keyring {

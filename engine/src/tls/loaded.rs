@@ -1,4 +1,4 @@
-//! [`Loaded`]: one version of the CA, certificate and key files, converted into rustls configurations.
+//! [`LoadedCredentials`]: one version of the CA, certificate and key files, converted into rustls configurations.
 
 use super::ca_file::CaFile;
 use super::pem::Pem;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 /// The rustls configurations built from one version of the CA, certificate and key files.
-pub(super) struct Loaded {
+pub(super) struct LoadedCredentials {
     /// This end's certificate. Its expiry is set to the earliest expiry in its chain.
     pub own: Certificate,
     pub chain: Vec<CertificateDer<'static>>,
@@ -30,17 +30,17 @@ pub(super) struct Loaded {
 
 /// The certificate verifiers that are built from the CA file.
 pub(super) struct Trust {
-    of_dialers: Arc<dyn ClientCertVerifier>,
-    of_acceptors: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
     revoked_cas: Vec<CertificateDer<'static>>,
 }
 
 /// Returns the server name that a dialing end expects.
 pub(super) fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("it is a DNS name")
+    ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name")
 }
 
-impl Loaded {
+impl LoadedCredentials {
     pub fn read(files: &Tls) -> Result<Self, TlsError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let file = Pem::read("CA file", &files.ca)?;
@@ -52,7 +52,7 @@ impl Loaded {
         let mut dialing = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(VERSIONS)
             .expect("the provider has TLS 1.3")
-            .with_webpki_verifier(trust.of_acceptors.clone())
+            .with_webpki_verifier(trust.server_verifier.clone())
             .with_client_cert_resolver(key.clone());
         dialing.resumption = Resumption::disabled();
         let accepting = |verifier| {
@@ -70,7 +70,7 @@ impl Loaded {
             trust_status: cas.status(&chain),
             chain,
             dialing: Arc::new(dialing),
-            accepting: accepting(trust.of_dialers.clone()),
+            accepting: accepting(trust.client_verifier.clone()),
             accepting_anybody: accepting(WebPkiClientVerifier::no_client_auth()),
             trust,
         })
@@ -92,7 +92,7 @@ fn read_own(files: &Tls) -> Result<(Certificate, CertifiedKey), TlsError> {
         rustls::Error::InconsistentKeys(_) => {
             key_file.fault(format!("isn't the key of {}", files.cert.display()))
         }
-        other => file.fault(format!("is damaged, or not of X.509 version 3 ({other})")),
+        other => file.fault(format!("is corrupt, or not of X.509 version 3 ({other})")),
     })?;
     Ok((Certificate { expires_at, ..parsed[0].clone() }, key))
 }
@@ -103,46 +103,51 @@ impl Trust {
         for certificate in &cas.trusted {
             roots
                 .add(certificate.clone())
-                .map_err(|error| file.fault(format!("has a damaged certificate: {error}")))?;
+                .map_err(|error| file.fault(format!("has a corrupt certificate: {error}")))?;
         }
         let roots = Arc::new(roots);
         let lists = cas.lists.clone();
         let fail =
             |error| file.fault(format!("has a list of revoked certificates that can't be used: {error}"));
-        let of_dialers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(lists.clone())
             .allow_unknown_revocation_status()
             .build();
-        let of_acceptors = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(lists)
             .allow_unknown_revocation_status()
             .build();
         Ok(Self {
-            of_dialers: of_dialers.map_err(fail)?,
-            of_acceptors: of_acceptors.map_err(fail)?,
+            client_verifier: client_verifier.map_err(fail)?,
+            server_verifier: server_verifier.map_err(fail)?,
             revoked_cas: cas.revoked.clone(),
         })
     }
 
-    /// Verifies a chain as a handshake at time `at` would. It is a server's chain if `accepts` is set, and
+    /// Verifies a chain as a handshake at time `at` would. It is a server's chain if `is_server` is set, and
     /// otherwise a client's.
     pub fn check(
         &self,
         chain: &[CertificateDer<'_>],
-        accepts: bool,
+        is_server: bool,
         at: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let (own, between) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let verify = |between: &[CertificateDer<'_>]| match accepts {
-            true => self.of_acceptors.verify_server_cert(own, between, &node_name(), &[], at).map(drop),
-            false => self.of_dialers.verify_client_cert(own, between, at).map(drop),
+        let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let verify = |intermediates: &[CertificateDer<'_>]| {
+            if is_server {
+                self.server_verifier.verify_server_cert(own, intermediates, &node_name(), &[], at).map(drop)
+            } else {
+                self.client_verifier.verify_client_cert(own, intermediates, at).map(drop)
+            }
         };
+        let Err(error) = verify(intermediates) else { return Ok(()) };
+        if self.revoked_cas.is_empty() {
+            return Err(error);
+        }
         // Retry with the revoked CAs as intermediates, so that a certificate from one of them is reported as
         // revoked even if its chain omits that CA. The retry only improves the error and never turns it into
         // success.
-        verify(between).map_err(|error| match self.revoked_cas.is_empty() {
-            true => error,
-            false => verify(&[between, &self.revoked_cas].concat()).err().unwrap_or(error),
-        })
+        let retried = verify(&[intermediates, &self.revoked_cas].concat());
+        Err(retried.err().unwrap_or(error))
     }
 }

@@ -40,11 +40,11 @@ impl<'a> Pem<'a> {
         }
         let fail = |error| TlsError(format!("can't read the {what} {}: {error}", path.display()));
         // Reject pipes, which would block and could not be read again on a reload.
-        let about = std::fs::metadata(path).map_err(fail)?;
-        if !about.is_file() || about.len() > FILE_BYTES_MAX {
+        let metadata = std::fs::metadata(path).map_err(fail)?;
+        if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
             return Err(fail(std::io::Error::other("it must be a plain file of 16 MiB at most")));
         }
-        let mut bytes = Zeroizing::new(vec![0; about.len() as usize]);
+        let mut bytes = Zeroizing::new(vec![0; metadata.len() as usize]);
         File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(fail)?;
         Ok(Self { path, bytes })
     }
@@ -84,17 +84,17 @@ impl<'a> Pem<'a> {
         }
 
         let is_other_list =
-            |label: &str| label != REVOKED && ["CRL", "PKCS", "CMS"].iter().any(|it| label.contains(it));
+            |label: &str| label != REVOKED && ["CRL", "PKCS", "CMS"].iter().any(|word| label.contains(word));
         if self.sections()?.iter().any(|(label, _)| is_other_list(label)) {
             return refuse("a section for lists or bundles with another label");
         }
 
-        let between = self.bytes.utf8_chunks().flat_map(|chunk| {
+        let intermediates = self.bytes.utf8_chunks().flat_map(|chunk| {
             let mut parts = chunk.valid().split(BEGIN);
             parts.next().into_iter().chain(parts.filter_map(|part| Some(part.split_once(END)?.1)))
         });
-        let mut words =
-            between.flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c)));
+        let mut words = intermediates
+            .flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c)));
         // These are the prefixes of Base64-encoded DER and of a Base64-encoded PEM file.
         if words
             .any(|word| word.len() >= BASE64_LINE_MIN && (word.starts_with("MI") || word.starts_with("LS0t")))
@@ -108,7 +108,7 @@ impl<'a> Pem<'a> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(body.len()));
         bytes.extend(body.bytes().filter(|byte| !byte.is_ascii_whitespace()));
         let decoded = Base64::decode_in_place(&mut bytes).map(<[u8]>::len);
-        bytes.truncate(decoded.map_err(|_| self.fault("has a section that isn't Base64: is it damaged?"))?);
+        bytes.truncate(decoded.map_err(|_| self.fault("has a section that isn't Base64: is it corrupt?"))?);
         Ok(bytes)
     }
 
@@ -120,8 +120,11 @@ impl<'a> Pem<'a> {
 
     /// Returns the certificates, and fails if there are none.
     pub(crate) fn certificates<T: From<Vec<u8>>>(&self) -> Result<Vec<T>, TlsError> {
-        let all = Some(self.all(CERTIFICATE)?).filter(|all| !all.is_empty());
-        all.ok_or_else(|| self.fault("has no certificate: it needs PEM, as `floe cert` writes it"))
+        let certificates = self.all(CERTIFICATE)?;
+        if certificates.is_empty() {
+            return Err(self.fault("has no certificate: it needs PEM, as `floe cert` writes it"));
+        }
+        Ok(certificates)
     }
 
     /// Calls `take` with the first private key, and zeroes the decoded bytes afterwards.

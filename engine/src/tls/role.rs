@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_holds_within_its_prefix_and_includes_the_lesser_ones() {
+    fn right_applies_within_its_prefix_and_includes_lower_rights() {
         let role: Role = r"read:a/, write:b\x2c,admin:\xff".parse().unwrap();
         let most = |key: &[u8]| {
             [Right::Admin, Right::Write, Right::Read].into_iter().find(|&right| role.allows_key(right, key))
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_of_the_hand_is_no_role() {
+    fn malformed_role_is_rejected() {
         for text in ["", "raed", "Admin", "read:", "read,", r"write:a\", "node", "none,admin"] {
             assert!(text.parse::<Role>().unwrap_err().to_string().contains("is not a valid role"), "{text}");
         }

@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 const SOON_S: i64 = 14 * 24 * 3600;
 /// A CA triggers a warning in the last `1 / CA_LAST_PART` of its lifetime, because replacing it takes far longer
 /// than renewing a certificate.
-const CA_LAST_PART: i64 = 10;
+const CA_WARNING_DIVISOR: i64 = 10;
 
 /// The state of a node's TLS: its certificate, its CA and its revocation lists.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl TrustStatus {
 
     /// Whether the CA is in the last tenth of its lifetime, or has expired.
     pub fn ca_expires_soon(&self) -> bool {
-        self.ca_valid.is_some_and(|(from, until)| wall_s() > until - (until - from) / CA_LAST_PART)
+        self.ca_valid.is_some_and(|(from, until)| wall_s() > until - (until - from) / CA_WARNING_DIVISOR)
     }
 }
 

@@ -45,34 +45,38 @@ fn pass(from: &Cipher, to: &Cipher, mut bytes: &[u8], piece: usize) -> Result<Ve
 
 /// Runs a handshake, and returns the ciphers of the dialer and of the acceptor.
 fn connect(dialer: &Keyring, acceptor: &Keyring) -> Result<(Cipher, Cipher), TlsError> {
-    let near = dialer.dialing()?;
-    let far = acceptor.accepting()?;
-    while far.is_handshaking() {
-        pass(&near, &far, &[], 100)?;
-        pass(&far, &near, &[], 100)?;
+    let dialer_end = dialer.dialing()?;
+    let acceptor_end = acceptor.accepting()?;
+    while acceptor_end.is_handshaking() {
+        pass(&dialer_end, &acceptor_end, &[], 100)?;
+        pass(&acceptor_end, &dialer_end, &[], 100)?;
     }
-    dialer.admit(&near)?;
-    acceptor.admit(&far)?;
-    Ok((near, far))
+    dialer.admit(&dialer_end)?;
+    acceptor.admit(&acceptor_end)?;
+    Ok((dialer_end, acceptor_end))
 }
 
 #[test]
-fn bytes_come_whole_however_records_are_cut_and_a_changed_bit_is_noticed() {
+fn fragmented_records_decrypt_intact_and_tampering_is_detected() {
     let (_dir, _authority, files) = certified();
     let keyring = node(&files).unwrap();
-    let (near, far) = connect(&keyring, &keyring).unwrap();
+    let (dialer_end, acceptor_end) = connect(&keyring, &keyring).unwrap();
     let bytes = Vec::from_iter((0..200_000_u32).map(|at| (at % 251) as u8));
     for piece in [3, 4097, 16 << 10, usize::MAX] {
-        assert!(pass(&near, &far, &bytes, piece).unwrap() == bytes, "pieces of {piece}");
+        assert!(pass(&dialer_end, &acceptor_end, &bytes, piece).unwrap() == bytes, "pieces of {piece}");
     }
-    let mut sealed = near.seal([&b"a secret"[..]].into_iter()).unwrap().1.to_vec();
+    let mut sealed = dialer_end.seal([&b"a secret"[..]].into_iter()).unwrap().1.to_vec();
     assert!(!sealed.windows(6).any(|window| window == b"secret"));
     sealed[8] ^= 1;
-    assert!(far.open(&sealed, |_| -> Result<(), TlsError> { panic!("it was believed") }).is_err());
+    assert!(
+        acceptor_end
+            .open(&sealed, |_| -> Result<(), TlsError> { panic!("a tampered record was decrypted") })
+            .is_err()
+    );
 }
 
 #[test]
-fn files_are_read_as_editors_and_other_tools_leave_them() {
+fn pem_files_load_despite_formatting_by_editors_and_other_tools() {
     let (dir, _authority, files) = certified();
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| fs::read_to_string(file).unwrap());
     let changes: [fn(&str) -> String; 5] = [
@@ -96,7 +100,7 @@ fn files_are_read_as_editors_and_other_tools_leave_them() {
 }
 
 #[test]
-fn mistakes_in_the_files_are_named() {
+fn each_mistake_in_tls_files_gets_a_specific_error() {
     let (dir, authority, files) = certified();
     let Tls { ca, cert, key } = &files;
     let other = authority.issue(&client("app"), &[], YEAR_S).unwrap();
@@ -105,7 +109,7 @@ fn mistakes_in_the_files_are_named() {
     let text = fs::read_to_string(key).unwrap();
     let locked = dir.path().join("locked.key");
     fs::write(&locked, text.replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
-    for (files, names) in [
+    for (files, expected) in [
         (Tls::new(ca, cert, "nowhere.key"), "can't read the key nowhere.key"),
         (Tls::new(dir.path(), cert, key), "must be a plain file"),
         (Tls::new(ca, key, cert), "node-1.key has no certificate"),
@@ -117,8 +121,11 @@ fn mistakes_in_the_files_are_named() {
         (other.clone(), "belongs to client \"app\": a node needs"),
         (expired, "node-2.crt has expired on 2"),
     ] {
-        let said = node(&files).unwrap_err().0;
-        assert!(said.contains(names) && !said.contains(text.lines().nth(1).unwrap()), "{names}: {said}");
+        let message = node(&files).unwrap_err().0;
+        assert!(
+            message.contains(expected) && !message.contains(text.lines().nth(1).unwrap()),
+            "{expected}: {message}"
+        );
     }
     authority.revoke(&[vec![7]]).unwrap();
     fs::write(ca, fs::read_to_string(ca).unwrap().repeat(2)).unwrap();
@@ -126,7 +133,7 @@ fn mistakes_in_the_files_are_named() {
 }
 
 #[test]
-fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
+fn corrupt_tls_file_causes_no_panic_and_errors_never_quote_the_key() {
     let (_dir, authority, files) = certified();
     authority.revoke(&[vec![7]]).unwrap();
     let key = fs::read_to_string(&files.key).unwrap();
@@ -138,9 +145,9 @@ fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
             let with = |byte: u8| [&whole[..at], &[byte], &whole[at + 1..]].concat();
             for damaged in [whole[..at].to_vec(), with(b'A'), with(0xFF)] {
                 fs::write(file, damaged).unwrap();
-                let said = node(&files).err().map(String::from);
-                assert!(!said.as_ref().is_some_and(|said| said.contains(secret)), "{said:?}");
-                refused += usize::from(said.is_some());
+                let message = node(&files).err().map(String::from);
+                assert!(!message.as_ref().is_some_and(|message| message.contains(secret)), "{message:?}");
+                refused += usize::from(message.is_some());
             }
         }
         fs::write(file, whole).unwrap();
@@ -149,7 +156,7 @@ fn a_damaged_file_causes_no_panic_and_is_never_quoted() {
 }
 
 #[test]
-fn a_node_takes_new_files_only_if_it_can_work_with_them() {
+fn node_keeps_previous_tls_files_if_new_ones_are_unusable() {
     let (_dir, authority, files) = certified();
     let keyring = node(&files).unwrap();
     let first = keyring.status().serial;
@@ -157,18 +164,18 @@ fn a_node_takes_new_files_only_if_it_can_work_with_them() {
     let issue = |holder: &Holder| authority.issue(holder, &[], YEAR_S).unwrap();
     let second = issue(&Holder::Node(NodeId(2)));
     let app = issue(&client("app"));
-    for (from, names) in [
+    for (from, expected) in [
         ([&second.cert, &app.key], "isn't the key of"),
         ([&second.cert, &second.key], "belongs to node 2, but this is node 1"),
         ([&app.cert, &app.key], "belongs to client"),
         ([&foreign.cert, &foreign.key], "was issued by a CA that"),
     ] {
-        from.into_iter()
-            .zip([&files.cert, &files.key])
-            .for_each(|(from, to)| _ = fs::copy(from, to).unwrap());
+        let [cert, key] = from;
+        fs::copy(cert, &files.cert).unwrap();
+        fs::copy(key, &files.key).unwrap();
         keyring.refresh();
         let status = keyring.status();
-        assert!(status.serial == first && status.unusable.as_ref().unwrap().contains(names), "{status:?}");
+        assert!(status.serial == first && status.unusable.as_ref().unwrap().contains(expected), "{status:?}");
         connect(&keyring, &keyring).unwrap();
     }
     authority.issue(&NODE, &[], DAY_S).unwrap();
@@ -178,7 +185,7 @@ fn a_node_takes_new_files_only_if_it_can_work_with_them() {
 }
 
 #[test]
-fn a_revocation_ends_the_connections_of_that_certificate_and_no_others() {
+fn revocation_closes_only_the_connections_of_that_certificate() {
     let (_dir, authority, files) = certified();
     let keyring = node(&files).unwrap();
     let [gone, kept] = ["gone", "kept"].map(|name| authority.issue(&client(name), &[], YEAR_S).unwrap());
@@ -189,14 +196,14 @@ fn a_revocation_ends_the_connections_of_that_certificate_and_no_others() {
     assert_eq!(authority.revoke(&[authority.serial_of(&files.cert).unwrap()]), Ok(2));
     keyring.refresh();
     assert!(keyring.status().refused.unwrap().contains("node-1.crt was revoked"));
-    let [(near, far), (other, its_far)] = &connections;
-    assert!(pass(near, far, b"in", 100).unwrap_err().0.contains("was revoked"));
-    assert!(pass(far, near, b"out", 100).is_err());
-    assert_eq!(pass(other, its_far, b"in", 100).unwrap(), b"in");
+    let [(dialer_end, acceptor_end), (other, other_acceptor_end)] = &connections;
+    assert!(pass(dialer_end, acceptor_end, b"in", 100).unwrap_err().0.contains("was revoked"));
+    assert!(pass(acceptor_end, dialer_end, b"out", 100).is_err());
+    assert_eq!(pass(other, other_acceptor_end, b"in", 100).unwrap(), b"in");
 }
 
 #[test]
-fn a_ca_is_replaced_by_way_of_a_file_with_both() {
+fn ca_can_be_rotated_through_a_file_with_old_and_new_ca() {
     let (_old, _, old) = certified();
     let (_new, authority, new) = certified();
     let before = node(&old).unwrap();
@@ -206,15 +213,15 @@ fn a_ca_is_replaced_by_way_of_a_file_with_both() {
     }
     authority.revoke(&[vec![7]]).unwrap();
     let after = node(&new).unwrap();
-    let (near, far) = connect(&before, &after).unwrap();
+    let (dialer_end, acceptor_end) = connect(&before, &after).unwrap();
     let text = fs::read_to_string(&new.ca).unwrap();
     fs::write(&new.ca, &text[text.rfind("-----BEGIN CERTIFICATE").unwrap()..]).unwrap();
     after.refresh();
-    assert!(pass(&near, &far, b"in", 100).unwrap_err().0.contains("was issued by a CA that"));
+    assert!(pass(&dialer_end, &acceptor_end, b"in", 100).unwrap_err().0.contains("was issued by a CA that"));
 }
 
 #[test]
-fn a_ca_is_near_its_end_in_the_last_tenth_of_its_lifetime() {
+fn ca_expires_soon_in_the_last_tenth_of_its_lifetime() {
     // A CA's validity starts an hour before its creation.
     for (lasts_s, is_near) in [(YEAR_S, false), (DAY_S, false), (200, true)] {
         let dir = tempfile::tempdir().unwrap();
@@ -225,7 +232,7 @@ fn a_ca_is_near_its_end_in_the_last_tenth_of_its_lifetime() {
 }
 
 #[test]
-fn a_list_in_a_form_that_is_not_read_is_refused() {
+fn revocation_list_in_unsupported_encoding_is_rejected() {
     let (_dir, authority, files) = certified();
     let keyring = node(&files).unwrap();
     let bare = fs::read(&files.ca).unwrap();
@@ -233,7 +240,7 @@ fn a_list_in_a_form_that_is_not_read_is_refused() {
     let der: Vec<u8> = pem::Pem::read("", &files.ca).unwrap().all(pem::REVOKED).unwrap().remove(0);
     let text = pem::section(pem::REVOKED, &der).to_string();
     let lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with('-')));
-    for (list, names) in [
+    for (list, expected) in [
         (der, "binary data such as DER"),
         (lines.join("\n").into(), "Base64 outside of a section"),
         (lines.concat().into(), "Base64 outside of a section"),
@@ -243,7 +250,7 @@ fn a_list_in_a_form_that_is_not_read_is_refused() {
     ] {
         fs::write(&files.ca, [&bare[..], &list].concat()).unwrap();
         keyring.refresh();
-        assert!(keyring.status().unusable.unwrap().contains(names), "{names}");
-        assert!(authority.revoke(&[vec![8]]).unwrap_err().contains(names), "{names}");
+        assert!(keyring.status().unusable.unwrap().contains(expected), "{expected}");
+        assert!(authority.revoke(&[vec![8]]).unwrap_err().contains(expected), "{expected}");
     }
 }

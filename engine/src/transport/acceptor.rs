@@ -2,7 +2,7 @@
 //! thread for each incoming hello. The accept thread also reloads the TLS files.
 
 use super::channel::{Channel, ChannelError};
-use super::handshakes::{PendingHandshakes, SEATS, Seat};
+use super::handshakes::{HandshakeSlot, PendingHandshakes, SLOTS_MAX};
 use super::{
     HELLO_TIMEOUT, Hello, HelloError, HelloIdentity, HelloKind, HelloReply, PeerStores, RefusalCode,
     STACK_BYTES, is_closed_by_peer,
@@ -123,7 +123,9 @@ impl Drop for Acceptor {
 fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
     let mut refresh_at = Instant::now();
     while !shared.stop.load(Ordering::Acquire) {
-        if let Some(keyring) = shared.keyring.as_ref().filter(|_| Instant::now() >= refresh_at) {
+        if let Some(keyring) = &shared.keyring
+            && Instant::now() >= refresh_at
+        {
             keyring.refresh();
             refresh_at = Instant::now() + REFRESH_EVERY;
         }
@@ -137,7 +139,7 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
             }
         }
         match listener.accept() {
-            Ok((socket, from)) => maybe_greet(Arc::new(socket), from, shared),
+            Ok((socket, from)) => maybe_start_handshake(Arc::new(socket), from, shared),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 // The connection stays in the listen backlog, so sleep instead of spinning.
@@ -151,13 +153,13 @@ fn accept_loop(listener: &TcpListener, shared: &Arc<AcceptorState>) {
 }
 
 /// Starts a thread for the connection's hello, unless too many handshakes are pending.
-fn maybe_greet(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
-    let Some(seat) = shared.handshakes.enter(&socket, from.ip()) else {
-        return throttled!(WARN, "connection closed: too many handshakes are pending", %from, limit = SEATS);
+fn maybe_start_handshake(socket: Arc<TcpStream>, from: SocketAddr, shared: &Arc<AcceptorState>) {
+    let Some(slot) = shared.handshakes.enter(&socket, from.ip()) else {
+        return throttled!(WARN, "connection closed: too many handshakes are pending", %from, limit = SLOTS_MAX);
     };
     let thread = std::thread::Builder::new().name("floe-hello".into()).stack_size(STACK_BYTES).spawn({
         let shared = Arc::clone(shared);
-        move || match greet(socket, &seat, &shared) {
+        move || match exchange_hellos(socket, &slot, &shared) {
             Ok(()) => {}
             // An early close is not worth a warning. It comes from a command that exited early, a port check, or
             // the eviction of a pending handshake.
@@ -186,7 +188,8 @@ enum HandshakeError {
     #[error("{0} has no `[tls]` in its settings, but the other end speaks TLS")]
     TlsNotConfigured(NodeId),
     #[error(
-        "{0} takes only TLS: a command needs --ca, --cert and --key, a program `Client::connect_with`, a node `[tls]`"
+        "{0} takes only TLS: a command needs --ca, --cert and --key, an application `Client::connect_with`, \
+         a node `[tls]`"
     )]
     TlsRequired(NodeId),
     #[error("the certificate of {holder} can't speak as node {node}")]
@@ -197,9 +200,9 @@ enum HandshakeError {
     #[error("{node} core {core} ({kind:?}) refused: {text}")]
     Rejected { node: NodeId, core: u16, kind: HelloKind, text: String },
     #[error("reading the final handshake message: {0}")]
-    NoLastWord(ChannelError),
+    NoFinalVerdict(ChannelError),
     #[error("the final handshake message of {0} is not a verdict")]
-    InvalidLastWord(NodeId),
+    InvalidFinalVerdict(NodeId),
     /// The dialer has rejected this node's hello in its last word.
     #[error("{node} core {core} refuses ({code:?}): {text}")]
     RejectedByPeer { node: NodeId, core: u16, code: RefusalCode, text: String },
@@ -213,7 +216,11 @@ enum HandshakeError {
 }
 
 /// Exchanges hellos. Hands a peer's connection to the core that it asks for, and a client's to the gateway.
-fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<(), HandshakeError> {
+fn exchange_hellos(
+    socket: Arc<TcpStream>,
+    slot: &HandshakeSlot,
+    shared: &AcceptorState,
+) -> Result<(), HandshakeError> {
     let mut channel = Channel::new(socket).map_err(ChannelError::Io)?;
     let holder = shared.maybe_shake_hands(&mut channel)?;
     let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
@@ -222,10 +229,10 @@ fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<
         hello = hello.with_postscript(&channel.read(HELLO_TIMEOUT)?)?;
     }
 
-    seat.keep();
+    slot.keep();
     // Authenticate the sender first, because evaluating a hello can have lasting effects.
     let permit = shared.permit(&hello, holder).map_err(|error| (hello.code_for_tls(), error.to_string()));
-    let (own, permit) = match permit.and_then(|permit| Ok((shared.judge(&hello)?, permit))) {
+    let (own, permit) = match permit.and_then(|permit| Ok((shared.check_hello(&hello)?, permit))) {
         Ok(taken) => taken,
         Err((code, text)) => {
             shared.maybe_leave_peers();
@@ -238,15 +245,17 @@ fn greet(socket: Arc<TcpStream>, seat: &Seat, shared: &AcceptorState) -> Result<
 
     channel.write(&HelloReply::Accepted(own).encode())?;
     if own.has_last_word(&hello) {
-        shared.hear_last_word(&hello, &mut channel)?;
+        shared.read_final_verdict(&hello, &mut channel)?;
     }
 
     if hello.kind == HelloKind::Client {
-        let served = shared.gateway.as_ref().map(|gateway| gateway.serve(channel, &hello, permit));
-        return served.unwrap_or(Ok(())).map_err(HandshakeError::Admit);
+        if let Some(gateway) = &shared.gateway {
+            gateway.serve(channel, &hello, permit)?;
+        }
+        return Ok(());
     }
 
-    // `judge_directories` withheld the boot epoch only to hear the last word, so there is no connection.
+    // `check_directories` withheld the boot epoch only to hear the last word, so there is no connection.
     if own.boot_epoch != shared.own.boot_epoch {
         return Err(HandshakeError::UnknownStart(hello.node));
     }
@@ -270,11 +279,11 @@ impl AcceptorState {
             channel.linger();
             return Err(error);
         };
-        let shaken = channel.shake_hands(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
-        if matches!(shaken, Err(ChannelError::Tls(_))) {
+        let handshake = channel.shake_hands(keyring, keyring.accepting().map_err(ChannelError::Tls)?);
+        if matches!(handshake, Err(ChannelError::Tls(_))) {
             channel.linger();
         }
-        Ok(Some(shaken?.holder))
+        Ok(Some(handshake?.holder))
     }
 
     /// Returns the sender's permissions according to its certificate. `None` means unrestricted, because no
@@ -293,7 +302,7 @@ impl AcceptorState {
 
     /// Validates a hello. Returns this node's hello if the sender is accepted, and otherwise the reason for
     /// rejecting it.
-    fn judge(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
+    fn check_hello(&self, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
         let refuse = |code, text: String| Err((code, text));
         let own = Hello { origin: self.stores.origin(), ..self.own.hello(hello.target_core, hello.core) };
         let is_client = hello.kind == HelloKind::Client;
@@ -352,18 +361,18 @@ impl AcceptorState {
         if mailbox.is_closed() {
             return refuse(RefusalCode::NotReady, format!("{} is stopping", own.node));
         }
-        self.judge_directories(self.stores.introduce(own, hello.node), hello)
+        self.check_directories(self.stores.introduce(own, hello.node), hello)
     }
 
-    /// The last part of [`Self::judge`], which compares what the two nodes know about each other's data
+    /// The last part of [`Self::check_hello`], which compares what the two nodes know about each other's data
     /// directories.
     ///
     /// A hello from an older build does not name its target. If it reports a boot that this node does not know of,
     /// that boot may belong to a node that had this address before, so it does not prove that this node's directory
     /// is stale. This node then claims no boot epoch and lets the dialer decide in its last word. That says "an
     /// older copy" if this node was the target, and "another node" if not. No connection results in either case.
-    fn judge_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
-        if hello.target != own.node && self.stores.would_give_up(&own, hello) {
+    fn check_directories(&self, own: Hello, hello: &Hello) -> Result<Hello, (RefusalCode, String)> {
+        if hello.target != own.node && self.stores.would_mark_stale(&own, hello) {
             return Ok(Hello { boot_epoch: 0, ..own });
         }
         self.stores.judge(&own, hello)?;
@@ -371,11 +380,11 @@ impl AcceptorState {
     }
 
     /// Reads the dialer's *last word*, which accepts or rejects this node's hello.
-    fn hear_last_word(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
-        let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoLastWord)?;
+    fn read_final_verdict(&self, hello: &Hello, channel: &mut Channel) -> Result<(), HandshakeError> {
+        let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
         match HelloReply::parse(&bytes)? {
             HelloReply::Accepted(_) => Ok(()),
-            HelloReply::GoOn => Err(HandshakeError::InvalidLastWord(hello.node)),
+            HelloReply::GoOn => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
             HelloReply::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);
                 self.maybe_leave_peers();

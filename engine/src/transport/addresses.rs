@@ -39,13 +39,13 @@ pub(super) fn try_all<T: Send + 'static>(
     drop(report);
     outcomes.into_iter().find_map(take).ok_or_else(|| {
         let none = || unresolved(io::Error::new(ErrorKind::NotFound, "the name has no address"));
-        errors.into_iter().max_by_key(weight).unwrap_or_else(none)
+        errors.into_iter().max_by_key(informativeness).unwrap_or_else(none)
     })
 }
 
 /// Ranks errors by how informative they are. A rejection by the intended node beats one by the wrong node, which
 /// beats no answer.
-fn weight(error: &DialError) -> u8 {
+fn informativeness(error: &DialError) -> u8 {
     use RefusalCode::{Misfit, OwnNode, WrongCluster};
     match error {
         DialError::Io(..) => 0,
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_hide_neither_the_node_that_was_meant_nor_its_refusal() {
+    fn wrong_addresses_mask_neither_the_intended_node_nor_its_rejection() {
         let attempt = |address: SocketAddr| match address.port() {
             1 => Err(DialError::Refused(RefusalCode::Misfit, String::new())),
             2 => Err(DialError::Refused(RefusalCode::OtherStore, String::new())),

@@ -150,7 +150,7 @@ impl Channel {
     }
 
     /// Removes the timeouts and returns the socket and cipher, ready for frames.
-    pub(crate) fn hand_over(self) -> io::Result<(TcpStream, Option<Cipher>)> {
+    pub(crate) fn into_parts(self) -> io::Result<(TcpStream, Option<Cipher>)> {
         if !self.opened.is_empty() {
             return Err(io::Error::other("a record contains more than a hello"));
         }

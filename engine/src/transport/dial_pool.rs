@@ -4,7 +4,7 @@
 //! one attempt at a time until it has answered, and peers take turns. One thread stays alive while any core has a
 //! [`Dialer`], so reconnecting never depends on being able to start a thread.
 
-use super::dialer::{Complaints, DialError, DialSetup};
+use super::dialer::{DialError, DialSetup, FailureLog};
 use super::{RefusalCode, STACK_BYTES};
 use crate::mailbox::{Control, PeerSocket};
 use floe_core::features::{Feature, ProtocolVersion};
@@ -45,7 +45,7 @@ struct State {
     dialers: u64,
     threads: usize,
     /// The number of threads that are not making an attempt.
-    free: usize,
+    idle_threads: usize,
 }
 
 #[derive(Default)]
@@ -54,10 +54,10 @@ struct Peer {
     targets: BTreeMap<TargetId, Target>,
     /// The time of the next attempt for each target that is neither connected nor being dialed.
     due: BTreeMap<TargetId, Instant>,
-    under_way: usize,
+    in_flight: usize,
     has_answered: bool,
     tried_at: Option<Instant>,
-    complaints: Complaints,
+    failure_log: FailureLog,
 }
 
 type TargetId = (u64, u16);
@@ -93,7 +93,7 @@ impl DialPool {
             .stack_size(STACK_BYTES)
             .spawn(move || pool.serve())?;
         state.threads += 1;
-        state.free += 1;
+        state.idle_threads += 1;
         Ok(())
     }
 
@@ -110,24 +110,32 @@ impl DialPool {
             match next.min() {
                 Some((due, .., node, id)) if due == now => self.attempt(node, id, &mut state),
                 // Exit if another thread is free or nothing is left to dial.
-                _ if state.free > 1 || state.peers.values().all(|peer| peer.targets.is_empty()) => break,
+                _ if state.idle_threads > 1 || state.peers.values().all(|peer| peer.targets.is_empty()) => {
+                    break;
+                }
                 Some((due, ..)) => _ = self.changed.wait_until(&mut state, due),
                 None => self.changed.wait(&mut state),
             }
         }
         state.threads -= 1;
-        state.free -= 1;
+        state.idle_threads -= 1;
     }
 
     fn attempt(self: &Arc<Self>, node: NodeId, id: TargetId, state: &mut MutexGuard<'_, State>) {
         let setup = state.peers.entry(node).or_default().begin(id);
-        state.free -= 1;
-        if state.free == 0 && state.threads < THREADS_MAX {
+        state.idle_threads -= 1;
+        if state.idle_threads == 0 && state.threads < THREADS_MAX {
             // If this fails, the other attempts merely wait longer.
             _ = self.add_thread(state);
         }
         let result = MutexGuard::unlocked(state, || setup.connect(id.1));
-        state.free += 1;
+        state.idle_threads += 1;
+        debug_assert!(
+            state.idle_threads <= state.threads,
+            "{} of {} threads are idle",
+            state.idle_threads,
+            state.threads
+        );
         state.peers.entry(node).or_default().end(id, &setup, result);
         self.changed.notify_all();
     }
@@ -135,8 +143,10 @@ impl DialPool {
 
 impl Peer {
     fn next(&self) -> Option<(TargetId, Instant)> {
-        let due = (self.has_answered || self.under_way == 0).then_some(&self.due)?;
-        due.iter().map(|(id, at)| (*id, *at)).min_by_key(|(_, at)| *at)
+        if !self.has_answered && self.in_flight > 0 {
+            return None;
+        }
+        self.due.iter().map(|(id, at)| (*id, *at)).min_by_key(|(_, at)| *at)
     }
 
     fn want(&mut self, id: TargetId, setup: &Arc<DialSetup>) {
@@ -147,8 +157,13 @@ impl Peer {
     }
 
     fn begin(&mut self, id: TargetId) -> Arc<DialSetup> {
+        debug_assert!(
+            self.has_answered || self.in_flight == 0,
+            "a silent peer already has {} attempts",
+            self.in_flight
+        );
         self.due.remove(&id);
-        self.under_way += 1;
+        self.in_flight += 1;
         self.tried_at = Some(Instant::now());
         Arc::clone(&self.targets[&id].setup)
     }
@@ -159,7 +174,7 @@ impl Peer {
         setup: &Arc<DialSetup>,
         result: Result<PeerSocket, DialError>,
     ) {
-        self.under_way -= 1;
+        self.in_flight -= 1;
         self.has_answered = !matches!(result, Err(DialError::Io(..)));
         let Some(target) = self.targets.get_mut(&id) else { return };
         match result {
@@ -174,11 +189,13 @@ impl Peer {
                 } else {
                     self.targets.remove(&id);
                 }
-                self.complaints = Complaints::default();
+                self.failure_log = FailureLog::default();
                 // The reply reveals how many cores the peer has, and therefore which other connections are needed.
-                (0..cores)
-                    .filter(|other| is_needed(*other))
-                    .for_each(|other| self.want((number, other), setup));
+                for other in 0..cores {
+                    if is_needed(other) {
+                        self.want((number, other), setup);
+                    }
+                }
             }
             // The peer has fewer cores. Dial core 0, which always exists, to learn how many.
             Err(DialError::Refused(RefusalCode::NoSuchCore, _)) if core != 0 => {
@@ -186,7 +203,7 @@ impl Peer {
                 self.want((number, 0), setup);
             }
             Err(error) => {
-                if let Some(reason) = self.complaints.add(&error, Instant::now()) {
+                if let Some(reason) = self.failure_log.add(&error, Instant::now()) {
                     let DialSetup { peer, address, core, .. } = &**setup;
                     tracing::warn!(peer = peer.0, address, core, reason, "no connection; will retry");
                 }
@@ -221,7 +238,7 @@ impl Dialer {
     pub fn lost(&self, core: u16) {
         self.change(|peer| {
             let id = (self.number, core);
-            if let Some(target) = peer.targets.get_mut(&id).filter(|it| it.connected_at.is_some()) {
+            if let Some(target) = peer.targets.get_mut(&id).filter(|target| target.connected_at.is_some()) {
                 peer.due.insert(id, target.next_try());
                 peer.has_answered = false;
             }

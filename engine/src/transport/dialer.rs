@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may be unreachable before a warning is logged, because nodes normally start and stop at
 /// different times.
-const AWAY_AFTER: Duration = Duration::from_secs(5);
+const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// The parameters for connecting one core to one peer.
 pub struct DialSetup {
@@ -38,26 +38,26 @@ pub struct DialSetup {
 
 /// Decides which failed attempts are logged.
 #[derive(Default)]
-pub(super) struct Complaints {
+pub(super) struct FailureLog {
     /// When the current series of failures began.
     since: Option<Instant>,
     /// The last message that was logged, so that it is not repeated.
-    said: String,
+    last_warning: String,
 }
 
-impl Complaints {
+impl FailureLog {
     /// Returns the message to log for this error, if any.
     pub(super) fn add(&mut self, error: &DialError, now: Instant) -> Option<&str> {
         let since = *self.since.get_or_insert(now);
-        if matches!(error, DialError::Io(..)) && now < since + AWAY_AFTER {
+        if matches!(error, DialError::Io(..)) && now < since + WARN_AFTER {
             return None;
         }
         let text = error.to_string();
-        if self.said == text {
+        if self.last_warning == text {
             return None;
         }
-        self.said = text;
-        Some(&self.said)
+        self.last_warning = text;
+        Some(&self.last_warning)
     }
 }
 
@@ -101,15 +101,15 @@ impl DialSetup {
             stores.refused(peer, *code, text);
         }
 
-        let taken = connected.and_then(|(channel, hello)| {
+        let connection = connected.and_then(|(channel, hello)| {
             let verdict = self.check(&own, &hello).and_then(|()| stores.record(&hello));
             if own.has_last_word(&hello) {
-                let word = match &verdict {
+                let final_message = match &verdict {
                     Ok(()) => HelloReply::Accepted(own),
                     Err((code, text)) => HelloReply::Refused { code: *code, text: text.clone() },
                 };
                 channel
-                    .write(&word.encode())
+                    .write(&final_message.encode())
                     .map_err(DialError::during("sending the final handshake message"))?;
             }
             verdict.map_err(|(_, text)| DialError::Wrong(text))?;
@@ -120,7 +120,7 @@ impl DialSetup {
         if stores.is_older_copy() {
             self.mailbox.control(Control::LeavePeers);
         }
-        taken
+        connection
     }
 
     fn check(&self, own: &Hello, hello: &Hello) -> Result<(), Objection> {
@@ -155,17 +155,22 @@ pub(crate) fn connect(
 ) -> Result<(Channel, Hello), DialError> {
     let own = *own;
     let keyring = keyring.cloned();
-    addresses::try_all(address, move |address| greet(address, &own, keyring.as_deref()))
+    addresses::try_all(address, move |address| exchange_hellos(address, &own, keyring.as_deref()))
 }
 
-fn greet(address: SocketAddr, own: &Hello, keyring: Option<&Keyring>) -> Result<(Channel, Hello), DialError> {
+fn exchange_hellos(
+    address: SocketAddr,
+    own: &Hello,
+    keyring: Option<&Keyring>,
+) -> Result<(Channel, Hello), DialError> {
     let (mut channel, holder) = match keyring {
         Some(keyring) => open_with_tls(address, keyring)?,
         None => (open(address)?, None),
     };
-    let mut reply = say(&mut channel, &Hello { has_postscript: own.target.0 != 0, ..*own }.encode())?;
+    let mut reply =
+        send_hello_part(&mut channel, &Hello { has_postscript: own.target.0 != 0, ..*own }.encode())?;
     if reply == HelloReply::GoOn {
-        reply = say(&mut channel, &own.postscript())?;
+        reply = send_hello_part(&mut channel, &own.postscript())?;
     }
     match reply {
         HelloReply::GoOn => Err(DialError::Wrong("the other end asks for more than a hello has".into())),
@@ -182,7 +187,7 @@ fn greet(address: SocketAddr, own: &Hello, keyring: Option<&Keyring>) -> Result<
 }
 
 /// Sends one part of a hello and waits for the reply.
-fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
+fn send_hello_part(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
     channel.write(part).map_err(DialError::during("sending a hello"))?;
     let bytes =
         channel.read(HELLO_TIMEOUT).map_err(DialError::during("waiting for the answer to a hello"))?;
@@ -193,12 +198,12 @@ fn say(channel: &mut Channel, part: &[u8]) -> Result<HelloReply, DialError> {
 /// no TLS and TLS is not required, reconnects in plaintext and returns no holder.
 fn open_with_tls(address: SocketAddr, keyring: &Keyring) -> Result<(Channel, Option<Holder>), DialError> {
     let mut channel = open(address)?;
-    let shaken =
+    let handshake =
         keyring.dialing().map_err(ChannelError::Tls).and_then(|cipher| channel.shake_hands(keyring, cipher));
     // An older build responds to a handshake by closing the connection.
     let is_closed =
         |error: &io::Error| matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
-    match shaken {
+    match handshake {
         Ok(Certificate { holder: holder @ Holder::Node(_), .. }) => Ok((channel, Some(holder))),
         Ok(Certificate { holder, .. }) => {
             Err(DialError::Tls(format!("{holder} answers there, which is not a node")))
@@ -224,16 +229,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_is_away_is_worth_a_warning_only_if_it_stays_away() {
+    fn unreachable_peer_is_logged_once_and_only_after_a_delay() {
         let begun = Instant::now();
         let refused = || DialError::Io("connecting", ErrorKind::ConnectionRefused.into());
-        let mut complaints = Complaints::default();
-        assert_eq!(complaints.add(&refused(), begun), None);
-        assert_eq!(complaints.add(&refused(), begun + AWAY_AFTER / 2), None, "it may just be starting");
-        let said = complaints.add(&refused(), begun + AWAY_AFTER);
-        assert!(said.is_some_and(|said| said.contains("refused")), "{said:?}");
-        assert_eq!(complaints.add(&refused(), begun + 2 * AWAY_AFTER), None, "once is enough");
+        let mut failure_log = FailureLog::default();
+        assert_eq!(failure_log.add(&refused(), begun), None);
+        assert_eq!(
+            failure_log.add(&refused(), begun + WARN_AFTER / 2),
+            None,
+            "the peer may just be starting"
+        );
+        let last_warning = failure_log.add(&refused(), begun + WARN_AFTER);
+        assert!(
+            last_warning.is_some_and(|last_warning| last_warning.contains("refused")),
+            "{last_warning:?}"
+        );
+        assert_eq!(failure_log.add(&refused(), begun + 2 * WARN_AFTER), None, "a warning is not repeated");
         let wrong = DialError::Wrong("n7 answers at this address".into());
-        assert!(Complaints::default().add(&wrong, begun).is_some(), "that doesn't mend itself");
+        assert!(FailureLog::default().add(&wrong, begun).is_some(), "a wrong node is reported at once");
     }
 }

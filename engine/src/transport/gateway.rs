@@ -58,11 +58,11 @@ const SPARE_SESSIONS: usize = 8;
 /// Threads per core for work that would take a core too long: lookups, and the gets that do not fit into its turn.
 const HELPERS_PER_CORE: usize = 4;
 /// The number of threads that answer questions about the node.
-const CLERKS: usize = 4;
+const STATUS_THREADS: usize = 4;
 /// How long shutdown waits for the last responses to be sent.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for clients to disconnect voluntarily. Clients of older builds do not.
-const LEAVE_LIMIT: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_POLL: Duration = Duration::from_millis(5);
 
 /// The server for a node's remote clients, which owns all their sessions.
@@ -77,12 +77,12 @@ pub struct Gateway {
     tuner: Arc<Tuner>,
     keyring: Option<Arc<Keyring>>,
     /// Whether commands are batches of a built-in store, whose keys the gateway can inspect.
-    takes_batches: bool,
+    commands_are_batches: bool,
     sessions: Mutex<Sessions>,
     /// Threads for work that takes time but never blocks.
     helpers: Arc<Pool>,
     /// Threads that answer questions about the node, which may block.
-    clerks: Arc<Pool>,
+    status_threads: Arc<Pool>,
     /// Threads that read rows for consistency checks.
     checkers: Arc<Pool>,
 }
@@ -106,7 +106,7 @@ struct Sessions {
 }
 
 /// The gateway's state for one client, owned by the client's poller. Dropping it unregisters the session.
-struct Visit {
+struct ClientContext {
     gateway: Arc<Gateway>,
     session: Arc<Session>,
     is_spare: bool,
@@ -116,9 +116,9 @@ struct Visit {
     permit: Option<Permit>,
 }
 
-impl Visit {
+impl ClientContext {
     /// Whether the session may access rows. A spare session is promoted as soon as the node is below its limit.
-    fn may_have_rows(&mut self) -> bool {
+    fn may_access_rows(&mut self) -> bool {
         if self.is_spare
             && let mut sessions = self.gateway.sessions.lock()
             && sessions.full.len() < self.gateway.tuner.clients_max()
@@ -131,7 +131,7 @@ impl Visit {
     }
 }
 
-impl Drop for Visit {
+impl Drop for ClientContext {
     fn drop(&mut self) {
         let mut sessions = self.gateway.sessions.lock();
         sessions.mapped.remove(&self.session.number);
@@ -152,7 +152,7 @@ impl Gateway {
         keyring: Option<Arc<Keyring>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            takes_batches: is_built_in(&shared.cluster_state.setup.machine),
+            commands_are_batches: is_built_in(&shared.cluster_state.setup.machine),
             node: own.node,
             boot_epoch: own.boot_epoch,
             started: clock::now(),
@@ -165,7 +165,7 @@ impl Gateway {
             sessions: Mutex::default(),
             helpers: Pool::new("floe-helper", HELPERS_PER_CORE * usize::from(own.cores)),
             checkers: Pool::new("floe-check", 1 + usize::from(own.cores)),
-            clerks: Pool::new("floe-clerk", CLERKS),
+            status_threads: Pool::new("floe-clerk", STATUS_THREADS),
         })
     }
 
@@ -205,7 +205,7 @@ impl Gateway {
         hello: &Hello,
         permit: Option<Permit>,
     ) -> Result<(), AdmitError> {
-        let (socket, cipher) = channel.hand_over()?;
+        let (socket, cipher) = channel.into_parts()?;
         sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true))?;
 
         let mut sessions = self.sessions.lock();
@@ -234,7 +234,7 @@ impl Gateway {
         list.insert(session.number, Arc::clone(&session));
         drop(sessions);
 
-        let mut visit = Visit {
+        let mut visit = ClientContext {
             gateway: Arc::clone(self),
             session: Arc::clone(&session),
             is_spare,
@@ -274,16 +274,16 @@ impl Gateway {
         for session in self.all_sessions().iter() {
             session.say_farewell();
         }
-        self.await_end(LEAVE_LIMIT);
+        self.await_end(DISCONNECT_TIMEOUT);
         for session in self.all_sessions().iter() {
             session.close();
         }
-        self.await_end(CLOSE_LIMIT);
+        self.await_end(CLOSE_TIMEOUT);
         for poller_handle in self.sessions.lock().pollers.values() {
             poller_handle.close();
         }
         self.helpers.close();
-        self.clerks.close();
+        self.status_threads.close();
         self.checkers.close();
         self.stores.close();
     }
@@ -305,7 +305,7 @@ impl Gateway {
             Info::AskStatus => listing::status_frame(self.status()),
             Info::ForgetStore { node } => {
                 let refusal =
-                    self.forget_store(NodeId(node)).err().map(|it| it.to_string()).unwrap_or_default();
+                    self.forget_store(NodeId(node)).err().map(|error| error.to_string()).unwrap_or_default();
                 encode_info(&Info::Forgotten { refusal })
             }
             _ => return Err(SessionError::NodeMessage),
@@ -323,12 +323,12 @@ impl Gateway {
         if let Some(core) = status.cores.iter().position(|core| !core.runs) {
             return Err(ForgetError::CoreStopped { node: self.node.0, core });
         }
-        let counts_it =
+        let has_member =
             |replica: &&ReplicaStatus| replica.voters.iter().chain(&replica.others).any(|&n| n == node.0);
-        if let Some(replica) = status.shards.iter().find(counts_it) {
+        if let Some(replica) = status.shards.iter().find(has_member) {
             return Err(ForgetError::StillMember { node: self.node.0, lost: node.0, shard: replica.shard });
         }
-        self.free_number(node)?;
+        self.free_node_id(node)?;
         self.stores.forget(node).map_err(|error| ForgetError::Write { node: self.node.0, error })
     }
 }

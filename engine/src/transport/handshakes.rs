@@ -12,7 +12,7 @@ use std::net::{IpAddr, Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) const SEATS: usize = 64;
+pub(super) const SLOTS_MAX: usize = 64;
 /// A connection keeps its slot for at least this long, so that the connections of a burst do not evict each other.
 /// New ones wait in the listen backlog meanwhile.
 const GRACE: Duration = Duration::from_millis(50);
@@ -29,31 +29,31 @@ struct PendingHandshake {
     from: IpAddr,
     since: Instant,
     /// The socket, for evicting the connection. It is `None` once the connection has sent its hello or was evicted.
-    stranger: Option<Arc<TcpStream>>,
+    evictable_socket: Option<Arc<TcpStream>>,
 }
 
 /// A connection's slot. Dropping it frees the slot.
-pub(super) struct Seat {
+pub(super) struct HandshakeSlot {
     handshakes: Arc<PendingHandshakes>,
     number: u64,
 }
 
 impl PendingHandshakes {
     /// Assigns a slot to a new connection. Returns `None` if none becomes free within a short time.
-    pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<Seat> {
+    pub(super) fn enter(self: &Arc<Self>, socket: &Arc<TcpStream>, from: IpAddr) -> Option<HandshakeSlot> {
         let mut pending = self.pending.lock();
-        let is_full = |pending: &mut BTreeMap<u64, PendingHandshake>| pending.len() >= SEATS;
+        let is_full = |pending: &mut BTreeMap<u64, PendingHandshake>| pending.len() >= SLOTS_MAX;
         if is_full(&mut pending)
-            && let Some(number) = least_welcome(&pending)
+            && let Some(number) = eviction_victim(&pending)
         {
             let due = pending[&number].since + GRACE;
             if self.left.wait_while_until(&mut pending, is_full, due).timed_out()
-                && let Some(stranger) =
-                    pending.get_mut(&number).and_then(|handshake| handshake.stranger.take())
+                && let Some(evictable_socket) =
+                    pending.get_mut(&number).and_then(|handshake| handshake.evictable_socket.take())
             {
                 // The shutdown makes the victim's thread exit and free its slot. An error means that the connection
                 // is already closed.
-                let _ = stranger.shutdown(Shutdown::Both);
+                let _ = evictable_socket.shutdown(Shutdown::Both);
             }
         }
 
@@ -64,28 +64,32 @@ impl PendingHandshakes {
         let number = pending.last_key_value().map_or(0, |(last, _)| last + 1);
         pending.insert(
             number,
-            PendingHandshake { from, since: Instant::now(), stranger: Some(Arc::clone(socket)) },
+            PendingHandshake { from, since: Instant::now(), evictable_socket: Some(Arc::clone(socket)) },
         );
-        Some(Seat { handshakes: Arc::clone(self), number })
+        Some(HandshakeSlot { handshakes: Arc::clone(self), number })
     }
 }
 
-fn least_welcome(pending: &BTreeMap<u64, PendingHandshake>) -> Option<u64> {
-    let strangers = || pending.iter().filter(|(_, handshake)| handshake.stranger.is_some());
-    let seats_of = |from| strangers().filter(|(_, handshake)| handshake.from == from).count();
-    strangers()
-        .max_by_key(|(number, handshake)| (seats_of(handshake.from), Reverse(**number)))
+fn eviction_victim(pending: &BTreeMap<u64, PendingHandshake>) -> Option<u64> {
+    let evictable = || pending.iter().filter(|(_, handshake)| handshake.evictable_socket.is_some());
+    let slots_of = |from| evictable().filter(|(_, handshake)| handshake.from == from).count();
+    evictable()
+        .max_by_key(|(number, handshake)| (slots_of(handshake.from), Reverse(**number)))
         .map(|(number, _)| *number)
 }
 
-impl Seat {
+impl HandshakeSlot {
     /// Protects the connection from eviction, once it has sent its hello.
     pub(super) fn keep(&self) {
-        self.handshakes.pending.lock().entry(self.number).and_modify(|handshake| handshake.stranger = None);
+        self.handshakes
+            .pending
+            .lock()
+            .entry(self.number)
+            .and_modify(|handshake| handshake.evictable_socket = None);
     }
 }
 
-impl Drop for Seat {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         self.handshakes.pending.lock().remove(&self.number);
         self.handshakes.left.notify_one();
@@ -98,15 +102,15 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn the_oldest_stranger_of_the_address_with_the_most_seats_goes_first() {
+    fn oldest_handshake_of_the_address_with_most_slots_is_evicted_first() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = Arc::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
         let handshakes = Arc::<PendingHandshakes>::default();
-        let seats = [1, 2, 2, 2].map(|host| handshakes.enter(&socket, [127, 0, 0, host].into()).unwrap());
+        let slots = [1, 2, 2, 2].map(|host| handshakes.enter(&socket, [127, 0, 0, host].into()).unwrap());
         for next in [1, 2, 0, 3] {
-            assert_eq!(least_welcome(&handshakes.pending.lock()), Some(seats[next].number));
-            seats[next].keep();
+            assert_eq!(eviction_victim(&handshakes.pending.lock()), Some(slots[next].number));
+            slots[next].keep();
         }
-        assert_eq!(least_welcome(&handshakes.pending.lock()), None);
+        assert_eq!(eviction_victim(&handshakes.pending.lock()), None);
     }
 }

@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a hello waits for a newer copy of the registry.
-const NEWS_LIMIT: Duration = Duration::from_millis(300);
+const REGISTRY_REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The durable record of the data directory ids and boots of a node's peers.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub struct PeerStores {
     /// without waiting for a lock that is held during disk I/O.
     is_older_copy: AtomicBool,
     /// The record as it was read at startup, if it already marked this directory as stale.
-    barred: Option<PeerIncarnations>,
+    stale_record: Option<PeerIncarnations>,
     /// Set when the node has stopped, because another process may own the directory from then on.
     is_closed: AtomicBool,
     /// A random number that identifies this process's boot.
@@ -80,7 +80,7 @@ impl PeerStores {
         Ok(Self {
             dir: dir.clone(),
             is_older_copy: AtomicBool::new(incarnations.is_older_copy()),
-            barred: incarnations.is_older_copy().then(|| incarnations.clone()),
+            stale_record: incarnations.is_older_copy().then(|| incarnations.clone()),
             incarnations: Mutex::new(incarnations),
             is_closed: AtomicBool::new(false),
             // Each `RandomState` is seeded differently, including across processes.
@@ -98,7 +98,9 @@ impl PeerStores {
     pub(crate) fn with_cluster_state(mut self, cluster_state: Arc<ClusterState>) -> Self {
         if self.incarnations.get_mut().knows_store_of(NodeId(cluster_state.setup.node_info.node)) {
             tracing::warn!("{FILE} belongs to another node, so it is recreated");
-            (self.incarnations, self.is_older_copy, self.barred) = Default::default();
+            self.incarnations = Mutex::default();
+            self.is_older_copy = AtomicBool::new(false);
+            self.stale_record = None;
         }
         cluster_state.locked().is_older_copy = self.is_older_copy();
         Self { cluster_state: Some(cluster_state), ..self }
@@ -111,11 +113,11 @@ impl PeerStores {
     /// Fails like [`PeerStores::open`], or if the file cannot be written.
     pub(crate) fn recheck(dir: &DataPath) -> Result<bool, PeerStoresError> {
         let mut incarnations = Self::open_in(dir)?.incarnations.into_inner();
-        let was_barred = incarnations.recheck();
-        if was_barred {
+        let was_stale = incarnations.recheck();
+        if was_stale {
             peers::write(dir, &incarnations).map_err(PeerStoresError::Write)?;
         }
-        Ok(was_barred)
+        Ok(was_stale)
     }
 
     /// Returns the identity of this node's cluster, or 0 if it is not known yet.
@@ -139,24 +141,24 @@ impl PeerStores {
         self.record_of(node, |record| record.is_some()).is_some()
     }
 
-    /// Returns a node's record in the registry. If `is_welcome` rejects it, the local copy may be outdated, so this
+    /// Returns a node's record in the registry. If `is_acceptable` rejects it, the local copy may be outdated, so this
     /// first asks the placement driver for a newer one and waits briefly.
     fn record_of(
         &self,
         node: NodeId,
-        is_welcome: impl Fn(Option<&NodeRecord>) -> bool,
+        is_acceptable: impl Fn(Option<&NodeRecord>) -> bool,
     ) -> Option<NodeRecord> {
         let cluster_state =
             self.cluster_state.as_ref().filter(|cluster_state| cluster_state.registry().is_some())?;
         let heard_at = || cluster_state.locked().status.as_ref().map(|(at, _)| *at);
         let before = heard_at();
-        let until = Instant::now() + NEWS_LIMIT;
-        while !is_welcome(cluster_state.record_of(node).as_ref())
+        let until = Instant::now() + REGISTRY_REFRESH_TIMEOUT;
+        while !is_acceptable(cluster_state.record_of(node).as_ref())
             && heard_at() == before
             && Instant::now() < until
         {
             cluster_state.locked().wants_news = true;
-            std::thread::sleep(NEWS_LIMIT / 10);
+            std::thread::sleep(REGISTRY_REFRESH_TIMEOUT / 10);
         }
         cluster_state.record_of(node)
     }
@@ -181,7 +183,7 @@ impl PeerStores {
     }
 
     /// Whether [`PeerStores::judge`] would newly conclude that this node runs on a stale copy.
-    pub(super) fn would_give_up(&self, own: &Hello, peer: &Hello) -> bool {
+    pub(super) fn would_mark_stale(&self, own: &Hello, peer: &Hello) -> bool {
         let incarnations = self.incarnations.lock();
         !incarnations.is_older_copy()
             && matches!(incarnations.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
@@ -202,7 +204,7 @@ impl PeerStores {
         }
         let verdict = self.incarnations.lock().judge(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
-            self.give_up(text);
+            self.mark_stale(text);
         }
         verdict?;
 
@@ -255,7 +257,7 @@ impl PeerStores {
     /// Records that a peer has rejected this node.
     pub fn refused(&self, by: NodeId, code: RefusalCode, text: &str) {
         match code {
-            RefusalCode::OlderCopy => self.give_up(text),
+            RefusalCode::OlderCopy => self.mark_stale(text),
             RefusalCode::OtherStore | RefusalCode::UnknownNode => {
                 drop(self.refusals.lock().insert(by, text.to_owned()))
             }
@@ -270,7 +272,7 @@ impl PeerStores {
             return Some(why);
         }
         if self.is_older_copy() {
-            return Some(self.barred.as_ref().unwrap_or(&PeerIncarnations::default()).verdict(own).1);
+            return Some(self.stale_record.as_ref().unwrap_or(&PeerIncarnations::default()).verdict(own).1);
         }
         self.refusals.lock().values().next().cloned()
     }
@@ -281,7 +283,7 @@ impl PeerStores {
     }
 
     /// Marks this node's directory as a stale copy. The mark is persisted, because the node must never forget it.
-    fn give_up(&self, text: &str) {
+    fn mark_stale(&self, text: &str) {
         if !self.is_older_copy.swap(true, Ordering::Relaxed) {
             tracing::error!("{text}");
         }
@@ -350,66 +352,85 @@ mod tests {
     }
 
     /// Checks a peer, and records it if it is accepted.
-    fn take(stores: &PeerStores, node: u64, store: u128) -> Option<RefusalCode> {
+    fn try_connect(stores: &PeerStores, node: u64, store: u128) -> Option<RefusalCode> {
         let peer = hello(node, store);
         stores.judge(&hello(9, 900), &peer).and_then(|()| stores.record(&peer)).err().map(|(code, _)| code)
     }
 
     #[test]
-    fn a_peer_with_another_store_is_refused_and_a_restart_forgets_nothing() {
+    fn peer_with_different_directory_id_is_rejected_even_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!([take(&stores, 1, 100), take(&stores, 2, 200), take(&stores, 1, 100)], [None; 3]);
+        assert_eq!(
+            [try_connect(&stores, 1, 100), try_connect(&stores, 2, 200), try_connect(&stores, 1, 100)],
+            [None; 3]
+        );
         for stores in [stores, PeerStores::open(dir.path()).unwrap()] {
-            assert_eq!(take(&stores, 1, 101), Some(RefusalCode::OtherStore));
-            assert_eq!(take(&stores, 3, 200), Some(RefusalCode::DuplicateStore));
-            assert_eq!(take(&stores, 3, 900), Some(RefusalCode::DuplicateStore), "it is our own");
-            assert_eq!([take(&stores, 1, 100), take(&stores, 2, 200)], [None; 2], "nothing is changed");
+            assert_eq!(try_connect(&stores, 1, 101), Some(RefusalCode::OtherStore));
+            assert_eq!(try_connect(&stores, 3, 200), Some(RefusalCode::DuplicateStore));
+            assert_eq!(
+                try_connect(&stores, 3, 900),
+                Some(RefusalCode::DuplicateStore),
+                "that is this node's own directory id"
+            );
+            assert_eq!(
+                [try_connect(&stores, 1, 100), try_connect(&stores, 2, 200)],
+                [None; 2],
+                "rejections leave the record unchanged"
+            );
         }
     }
 
     #[test]
-    fn a_store_that_is_forgotten_may_be_replaced_once_and_no_other_one_is() {
+    fn only_a_forgotten_directory_id_can_be_replaced_and_only_once() {
         let dir = tempfile::tempdir().unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!([take(&stores, 1, 100), take(&stores, 2, 200)], [None; 2]);
+        assert_eq!([try_connect(&stores, 1, 100), try_connect(&stores, 2, 200)], [None; 2]);
         stores.forget(NodeId(1)).unwrap();
         stores.forget(NodeId(7)).unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!(take(&stores, 2, 201), Some(RefusalCode::OtherStore));
-        assert_eq!(take(&stores, 1, 101), None);
-        assert_eq!(take(&stores, 1, 100), Some(RefusalCode::OtherStore), "that is the one before");
+        assert_eq!(try_connect(&stores, 2, 201), Some(RefusalCode::OtherStore));
+        assert_eq!(try_connect(&stores, 1, 101), None);
+        assert_eq!(
+            try_connect(&stores, 1, 100),
+            Some(RefusalCode::OtherStore),
+            "the replaced directory is rejected"
+        );
     }
 
     #[test]
-    fn a_forgotten_store_is_recorded_again_only_if_the_peer_still_runs_on_it() {
+    fn forgotten_directory_id_is_recorded_again_only_if_peer_still_runs_on_it() {
         let boot_epoch = hello(1, 100).boot_epoch;
         for (store, restarts, refusal) in
             [(100, 0, Some(RefusalCode::OtherStore)), (100, 1, None), (101, 0, None)]
         {
             let dir = tempfile::tempdir().unwrap();
             let stores = PeerStores::open(dir.path()).unwrap();
-            assert_eq!(take(&stores, 1, 100), None);
+            assert_eq!(try_connect(&stores, 1, 100), None);
             stores.forget(NodeId(1)).unwrap();
             stores.record_again(NodeId(1), store, boot_epoch + restarts).unwrap();
-            assert_eq!(take(&PeerStores::open(dir.path()).unwrap(), 1, 101), refusal);
+            assert_eq!(try_connect(&PeerStores::open(dir.path()).unwrap(), 1, 101), refusal);
         }
     }
 
     #[test]
-    fn who_cant_be_recorded_is_refused_and_heard_again() {
+    fn peer_is_rejected_until_the_record_can_be_written() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
         let stores = PeerStores::open_in(&DataPath::open_root(dir.path()).unwrap().join("gone")).unwrap();
-        assert_eq!(stores.introduce(hello(9, 900), NodeId(1)).start, 0, "what isn't noted is told to nobody");
-        assert_eq!(take(&stores, 1, 100), Some(RefusalCode::NotReady));
+        assert_eq!(
+            stores.introduce(hello(9, 900), NodeId(1)).start,
+            0,
+            "an unrecorded boot is not announced"
+        );
+        assert_eq!(try_connect(&stores, 1, 100), Some(RefusalCode::NotReady));
         fs::create_dir(&gone).unwrap();
-        assert_eq!(take(&stores, 1, 100), None);
+        assert_eq!(try_connect(&stores, 1, 100), None);
         assert_eq!(stores.introduce(hello(9, 900), NodeId(1)).start, stores.start);
     }
 
     #[test]
-    fn the_file_is_written_once_per_start_of_either_end() {
+    fn peers_file_is_written_once_per_boot_and_not_per_connection() {
         let dir = tempfile::tempdir().unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
         let mut peer = Hello { start: 5, ..hello(1, 100) };
@@ -422,11 +443,11 @@ mod tests {
         for _ in 0..100 {
             connect(&peer);
         }
-        assert!(!dir.path().join(FILE).exists(), "another connection is no news");
+        assert!(!dir.path().join(FILE).exists(), "a reconnect does not rewrite the file");
         peer.start = 6;
         peer.boot_epoch = 2;
         connect(&peer);
-        assert!(dir.path().join(FILE).exists(), "another start is");
+        assert!(dir.path().join(FILE).exists(), "a peer's restart rewrites the file");
     }
 
     /// Version 1 of the file, in which node 1 has directory id 100 and node 2 has directory id 200.
@@ -434,7 +455,7 @@ mod tests {
                              000000000000c80000000000000000000000000000002bc21b3a";
 
     #[test]
-    fn a_list_of_version_1_opens_and_learns_the_starts() {
+    fn version_1_peers_file_opens_and_records_later_boots() {
         let dir = tempfile::tempdir().unwrap();
         let bytes: Vec<u8> = (0..VERSION_1.len())
             .step_by(2)
@@ -442,19 +463,22 @@ mod tests {
             .collect();
         fs::write(dir.path().join(FILE), bytes).unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        assert_eq!(take(&stores, 1, 101), Some(RefusalCode::OtherStore));
-        let told = |boot_epoch, start| Hello { boot_epoch, start, ..hello(1, 100) };
+        assert_eq!(try_connect(&stores, 1, 101), Some(RefusalCode::OtherStore));
+        let hello_of_boot = |boot_epoch, start| Hello { boot_epoch, start, ..hello(1, 100) };
         let own = hello(9, 900);
-        stores.judge(&own, &told(7, 70)).and_then(|()| stores.record(&told(7, 70))).unwrap();
+        stores
+            .judge(&own, &hello_of_boot(7, 70))
+            .and_then(|()| stores.record(&hello_of_boot(7, 70)))
+            .unwrap();
         let stores = PeerStores::open(dir.path()).unwrap();
-        for older in [told(6, 60), told(7, 71)] {
+        for older in [hello_of_boot(6, 60), hello_of_boot(7, 71)] {
             assert_eq!(stores.judge(&own, &older).unwrap_err().0, RefusalCode::OlderCopy);
         }
-        assert_eq!(take(&stores, 2, 200), None);
+        assert_eq!(try_connect(&stores, 2, 200), None);
     }
 
     #[test]
-    fn who_was_told_that_it_is_an_older_copy_says_so_at_each_start() {
+    fn stale_copy_mark_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         PeerStores::open(dir.path()).unwrap().refused(NodeId(1), RefusalCode::OlderCopy, "");
         let why = PeerStores::open(dir.path()).unwrap().exclusion(NodeId(9)).unwrap();
@@ -462,22 +486,22 @@ mod tests {
     }
 
     #[test]
-    fn who_has_stopped_leaves_the_list_to_the_next_process() {
+    fn stopped_node_no_longer_writes_the_peers_file() {
         let dir = tempfile::tempdir().unwrap();
         let [before, after] = [(); 2].map(|()| PeerStores::open(dir.path()).unwrap());
         before.close();
         after.introduce(hello(9, 900), NodeId(1));
-        assert_eq!(take(&before, 1, 100), Some(RefusalCode::NotReady));
+        assert_eq!(try_connect(&before, 1, 100), Some(RefusalCode::NotReady));
         before.refused(NodeId(1), RefusalCode::OlderCopy, "");
         let next = PeerStores::open(dir.path()).unwrap();
         assert!(next.incarnations.lock().knows(after.start) && !next.is_older_copy());
     }
 
     #[test]
-    fn a_damaged_list_is_made_anew_and_that_of_a_later_release_is_refused_by_name() {
+    fn corrupt_peers_file_is_recreated_and_newer_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), &PeerIncarnations::default().encode()[1..]).unwrap();
-        assert_eq!(take(&PeerStores::open(dir.path()).unwrap(), 1, 100), None);
+        assert_eq!(try_connect(&PeerStores::open(dir.path()).unwrap(), 1, 100), None);
         let later = [&MAGIC[..], &[9; 8]].concat();
         fs::write(
             dir.path().join(FILE),

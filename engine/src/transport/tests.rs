@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Instant;
 
-const GUARD: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn identity(node: u64, cores: u16) -> HelloIdentity {
     HelloIdentity {
@@ -44,24 +44,24 @@ fn acceptor(cores: u16, known: &[u64]) -> (Accepting, Vec<Arc<Mailbox>>) {
     (Accepting { acceptor: started.unwrap(), stores_of_1, _dirs: dirs }, mailboxes)
 }
 
-fn say(to: SocketAddr, bytes: &[u8]) -> TcpStream {
+fn send_raw(to: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(to).unwrap();
     socket.write_all(bytes).unwrap();
     socket
 }
 
 fn ask(to: SocketAddr, hello: &Hello) -> HelloReply {
-    let socket = say(to, &hello.encode());
-    HelloReply::parse(&Channel::new(Arc::new(socket)).unwrap().read(GUARD).unwrap()).unwrap()
+    let socket = send_raw(to, &hello.encode());
+    HelloReply::parse(&Channel::new(Arc::new(socket)).unwrap().read(HANG_TIMEOUT).unwrap()).unwrap()
 }
 
 fn await_accepted(mailbox: &Mailbox) -> PeerSocket {
-    let until = Instant::now() + GUARD;
+    let until = Instant::now() + HANG_TIMEOUT;
     loop {
         if let Some(Control::Accepted(connection)) = mailbox.take_control() {
             return connection;
         }
-        assert!(Instant::now() < until, "no connection was handed over");
+        assert!(Instant::now() < until, "no connection reached the core");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -72,7 +72,7 @@ fn noise(seed: &mut u64) -> u8 {
 }
 
 #[test]
-fn hellos_and_replies_come_back_exactly_and_damage_is_noticed() {
+fn hellos_and_replies_round_trip_and_detect_bit_flips() {
     let hello = identity(7, 4).hello(3, 1);
     let bytes = hello.encode();
     assert_eq!(Hello::parse(&bytes), Ok(hello));
@@ -98,7 +98,7 @@ fn hellos_and_replies_come_back_exactly_and_damage_is_noticed() {
 }
 
 #[test]
-fn random_bytes_with_a_right_checksum_never_make_a_parser_panic() {
+fn hello_parsers_do_not_panic_on_random_bytes_with_valid_checksum() {
     let mut seed = 5;
     for _ in 0..20_000 {
         let mut hello: [u8; HELLO_LEN] = std::array::from_fn(|_| noise(&mut seed));
@@ -116,15 +116,15 @@ fn random_bytes_with_a_right_checksum_never_make_a_parser_panic() {
 }
 
 #[test]
-fn silent_cut_and_nonsense_connections_leave_the_acceptor_serving() {
+fn acceptor_keeps_serving_after_silent_truncated_and_garbage_hellos() {
     let (acceptor, mailboxes) = acceptor(1, &[1]);
     let hello = identity(1, 1).hello(0, 0);
     let mut seed = 77;
-    let mut held: Vec<TcpStream> = (0..20).map(|_| say(acceptor.address(), b"")).collect();
-    for round in 0..20 {
+    let mut held: Vec<TcpStream> = (0..20).map(|_| send_raw(acceptor.address(), b"")).collect();
+    for attempt in 0..20 {
         let junk: Vec<u8> = (0..HELLO_LEN).map(|_| noise(&mut seed)).collect();
-        held.push(say(acceptor.address(), &junk));
-        drop(say(acceptor.address(), &hello.encode()[..round * 4]));
+        held.push(send_raw(acceptor.address(), &junk));
+        drop(send_raw(acceptor.address(), &hello.encode()[..attempt * 4]));
     }
     let reply = ask(acceptor.address(), &hello);
     let HelloReply::Accepted(own) = reply else { panic!("{reply:?}") };
@@ -135,7 +135,7 @@ fn silent_cut_and_nonsense_connections_leave_the_acceptor_serving() {
 }
 
 #[test]
-fn every_reason_to_refuse_is_named() {
+fn each_invalid_hello_is_rejected_with_its_own_code() {
     let (acceptor, mailboxes) = acceptor(2, &[1, 2, 10]);
     let good = identity(1, 2).hello(0, 0);
     let refused = |hello: Hello| match ask(acceptor.address(), &hello) {
@@ -182,15 +182,15 @@ fn dial_knowing(
 }
 
 #[test]
-fn a_dialer_takes_no_peer_that_has_another_store_than_before() {
+fn dialer_rejects_peer_whose_directory_id_has_changed() {
     let (acceptor, mailboxes) = acceptor(1, &[1]);
     let elsewhere = tempfile::tempdir().unwrap();
     let stores = PeerStores::open(elsewhere.path()).unwrap();
     stores.record(&Hello { store_uuid: 77, ..identity(9, 1).hello(0, 0) }).unwrap();
     let (dialer, refusing) = dial_knowing(Arc::new(stores), &acceptor, 0, 1);
     std::thread::sleep(Duration::from_millis(100));
-    assert!(refusing.take_control().is_none(), "its directory isn't the one before");
-    assert!(mailboxes[0].take_control().is_none(), "who connects has the last word");
+    assert!(refusing.take_control().is_none(), "the dialer rejects the changed directory");
+    assert!(mailboxes[0].take_control().is_none(), "the acceptor follows the dialer's rejection");
     drop(dialer);
     let (_other, taking) = dial(&acceptor, 0, 1);
     await_accepted(&taking);
@@ -204,7 +204,7 @@ fn cores_of(mailbox: &Mailbox, count: usize) -> Vec<u16> {
 }
 
 #[test]
-fn a_core_connects_to_those_that_can_own_its_shards() {
+fn core_connects_only_to_peer_cores_that_can_share_its_shards() {
     let (acceptor, mailboxes) = acceptor(3, &[1]);
     let (_like, to_like) = dial(&acceptor, 2, 3);
     assert_eq!(cores_of(&to_like, 1), [2]);
@@ -221,7 +221,7 @@ fn a_core_connects_to_those_that_can_own_its_shards() {
 }
 
 #[test]
-fn a_peer_that_hangs_takes_one_thread_of_the_pool_for_all_cores() {
+fn hung_peer_does_not_exhaust_the_dial_pool() {
     let (acceptor, _mailboxes) = acceptor(1, &[1]);
     let hung = TcpListener::bind("127.0.0.1:0").unwrap();
     let pool = Arc::<DialPool>::default();
@@ -235,14 +235,14 @@ fn a_peer_that_hangs_takes_one_thread_of_the_pool_for_all_cores() {
     };
     let _waiting = Vec::from_iter((0..64).map(|core| dial(8, hung.local_addr().unwrap().to_string(), core)));
     let _first = hung.accept().unwrap();
-    let _sound = dial(9, acceptor.address().to_string(), 0);
+    let _healthy = dial(9, acceptor.address().to_string(), 0);
     await_accepted(&mailbox);
     hung.set_nonblocking(true).unwrap();
     assert!(Vec::from_iter(hung.incoming().map_while(Result::ok)).len() < 5);
 }
 
 #[test]
-fn a_lost_connection_is_made_again() {
+fn dialer_reconnects_after_lost_connection() {
     let (acceptor, _mailboxes) = acceptor(1, &[1]);
     let (dialer, mailbox) = dial(&acceptor, 0, 1);
     for _ in 0..3 {
@@ -253,7 +253,7 @@ fn a_lost_connection_is_made_again() {
 }
 
 #[test]
-fn a_client_has_no_node_id_and_a_core_has_one() {
+fn hello_must_have_a_node_id_for_a_core_and_none_for_a_client() {
     let client = Hello::of_client(7);
     assert_eq!(Hello::parse(&client.encode()), Ok(client));
     let core = identity(1, 1).hello(0, 0);
@@ -270,7 +270,7 @@ fn a_client_has_no_node_id_and_a_core_has_one() {
 /// A peer claims to know a start of this node that the node has no record of. That proves the directory to be an
 /// older copy only if the peer meant to dial this node, and not one that used to have its address.
 #[test]
-fn only_a_peer_that_means_this_node_shows_it_to_be_an_older_copy() {
+fn only_a_hello_addressed_to_this_node_marks_it_as_a_stale_copy() {
     let dir = tempfile::tempdir().unwrap();
     let stores = Arc::new(PeerStores::open(dir.path()).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -281,25 +281,25 @@ fn only_a_peer_that_means_this_node_shows_it_to_be_an_older_copy() {
     let acceptor = acceptor.unwrap();
     let peer = Hello { start: 5, ..identity(1, 1).hello(0, 0) };
     stores.record(&peer).unwrap();
-    let say = |target| {
+    let send_raw = |target| {
         let hello = Hello { known: 77, target: NodeId(target), ..peer };
         connect(&acceptor.address().to_string(), &hello, None)
     };
-    assert!(matches!(say(8), Err(DialError::Refused(RefusalCode::Misfit, _))));
+    assert!(matches!(send_raw(8), Err(DialError::Refused(RefusalCode::Misfit, _))));
     // An older build names no target in its hello. Only the last message of its handshake shows whether it meant this
     // node.
     for (verdict, is_copy) in [(RefusalCode::Misfit, false), (RefusalCode::OlderCopy, true)] {
-        let (channel, answered) = say(0).unwrap();
-        assert_eq!(answered.boot_epoch, 0, "who has met this node before refuses it");
+        let (channel, answered) = send_raw(0).unwrap();
+        assert_eq!(answered.boot_epoch, 0, "the boot epoch is withheld");
         channel.write(&HelloReply::Refused { code: verdict, text: String::new() }.encode()).unwrap();
-        let (mut socket, _) = channel.hand_over().unwrap();
+        let (mut socket, _) = channel.into_parts().unwrap();
         assert_eq!(std::io::Read::read(&mut socket, &mut [0]).unwrap(), 0);
         assert_eq!(stores.is_older_copy(), is_copy);
     }
 }
 
 #[test]
-fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
+fn hello_postscript_round_trips_and_detects_bit_flips() {
     let plain = Hello { has_postscript: true, ..identity(7, 4).hello(3, 1) };
     let hello = Hello { origin: u128::MAX - 1, target: NodeId(9), ..plain };
     assert_eq!(Hello::parse(&hello.encode()), Ok(plain));
@@ -312,11 +312,15 @@ fn a_postscript_comes_back_exactly_and_damage_is_noticed() {
 }
 
 #[test]
-fn a_port_is_freed_though_a_copy_of_its_socket_lives() {
+fn stopped_acceptor_frees_its_port_despite_a_duplicated_socket() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let copy = listener.try_clone().unwrap();
     let stores = Arc::new(PeerStores::open(dir.path()).unwrap());
     Acceptor::start(listener, identity(9, 1), Vec::new(), Vec::new(), None, stores, None).unwrap().stop();
-    assert_eq!(copy.accept().unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "it still listens");
+    assert_eq!(
+        copy.accept().unwrap_err().kind(),
+        std::io::ErrorKind::InvalidInput,
+        "the socket must no longer listen"
+    );
 }

@@ -10,7 +10,7 @@ const BURST: u64 = 9_000;
 struct Steady {
     begins: Receiver<()>,
     held: VecDeque<RequestId>,
-    tells_held: std::sync::mpsc::Sender<usize>,
+    held_sender: std::sync::mpsc::Sender<usize>,
     version: u64,
 }
 
@@ -24,12 +24,14 @@ impl Script for Steady {
             let Input::Request { id, .. } = input else { continue };
             self.held.push_back(id);
         }
-        self.tells_held.send(self.held.len()).unwrap();
+        self.held_sender.send(self.held.len()).unwrap();
         for id in self.held.drain(..self.held.len().min(100)) {
             self.version += 1;
             effects.answers.push((id, Reply::Written { version: self.version }));
         }
-        effects.events.extend((self.version == BURST).then_some(Event::Stopped));
+        if self.version == BURST {
+            effects.events.push(Event::Stopped);
+        }
     }
 
     fn has_work(&self) -> bool {
@@ -37,11 +39,11 @@ impl Script for Steady {
     }
 }
 
-pub fn a_burst_reaches_the_worker_in_parts_and_in_order(driver: DriverKind) {
+pub fn write_burst_reaches_the_worker_in_bounded_batches_and_in_order(driver: DriverKind) {
     let dir = tempfile::tempdir().unwrap();
     let (begin, begins) = channel();
-    let (tells_held, held) = channel();
-    let script = Steady { begins, held: VecDeque::new(), tells_held, version: 0 };
+    let (held_sender, held) = channel();
+    let script = Steady { begins, held: VecDeque::new(), held_sender, version: 0 };
     let mut node = start(dir.path(), Options { requests_max: 10_000, ..Options::of(driver) }, script);
     let slots: Vec<_> = (0..BURST).map(|_| node.post(write_request(b"w"))).collect();
     begin.send(()).unwrap();

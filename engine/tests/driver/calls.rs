@@ -125,7 +125,7 @@ pub fn disk_steps() -> Vec<Step> {
 
 /// The benchmark that compares the WAL with raft-engine does its I/O through `LogDisk`.
 #[test]
-fn a_log_disk_carries_out_calls_without_a_core() {
+fn log_disk_executes_calls_without_a_core() {
     if crate::is_skipped() {
         return;
     }
@@ -134,7 +134,7 @@ fn a_log_disk_carries_out_calls_without_a_core() {
     for (calls, is_right) in disk_steps() {
         let mut missing = calls.len();
         let mut calls = Vec::from_iter((0..).map(op).zip(calls));
-        let until = std::time::Instant::now() + super::GUARD;
+        let until = std::time::Instant::now() + super::HANG_TIMEOUT;
         while missing > 0 {
             assert!(std::time::Instant::now() < until, "{missing} calls have no result");
             for (_, result) in disk.turn(&mut calls).unwrap() {

@@ -15,16 +15,16 @@ impl Script for Panicking {
 
 const CHILD: &str = "FLOE_TEST_PANICKING_CHILD";
 
-pub fn a_panic_on_a_core_ends_the_process_with_a_report(driver: DriverKind) {
+pub fn core_panic_aborts_the_process_with_a_report(driver: DriverKind) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if std::env::var_os(CHILD).is_some() {
         let node = start(dir.path(), Options::of(driver), Panicking);
         node.post(write_request(b"x")).wait(Nanos::MAX);
-        std::thread::sleep(GUARD);
+        std::thread::sleep(HANG_TIMEOUT);
         return;
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let name = format!("{driver:?}::a_panic_on_a_core_ends_the_process_with_a_report").to_lowercase();
+    let name = format!("{driver:?}::core_panic_aborts_the_process_with_a_report").to_lowercase();
     child.args(["--exact", &name, "--nocapture"]);
     let output = child.env(CHILD, "1").output().unwrap();
     let report = String::from_utf8_lossy(&output.stderr);

@@ -26,7 +26,7 @@ impl Script for Slow {
     }
 }
 
-pub fn turns_are_counted_by_their_length_and_sleep_is_none_of_them(driver: DriverKind) {
+pub fn turn_length_histogram_excludes_sleep(driver: DriverKind) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(dir.path(), Options::of(driver), Slow { turns: 0 });
     let begun = Instant::now();

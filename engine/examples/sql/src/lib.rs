@@ -137,7 +137,7 @@ impl Storage {
                 let filled = self.fill_index(table_name, name);
                 // If the backfill fails, try to drop the incomplete index.
                 filled
-                    .inspect_err(|_| drop(self.transact(|it| it.drop_index(table_name, name))))
+                    .inspect_err(|_| drop(self.transact(|storage| storage.drop_index(table_name, name))))
                     .map(|()| created)
             }
             _ => self.transact(run),
@@ -146,15 +146,21 @@ impl Storage {
 
     /// Calls `run` with `transaction` as the open transaction of a single statement.
     fn within<T>(&mut self, transaction: floe::Transaction, run: impl FnOnce(&mut Self) -> T) -> T {
-        (self.open, self.is_single, self.functions) = (Some(transaction), true, OnceCell::new());
+        self.open = Some(transaction);
+        self.is_single = true;
+        self.functions = OnceCell::new();
         let result = run(self);
-        (self.open, self.is_single) = (None, false);
+        self.open = None;
+        self.is_single = false;
         result
     }
 
     /// Calls `run` in a new transaction and commits it, retrying after conflicts.
     fn transact<T>(&mut self, run: impl Fn(&mut Self) -> Result<T>) -> Result<T> {
-        let result = self.client.clone().transact_blocking(|it| self.within(it, &run).map_err(Failed));
+        let result = self
+            .client
+            .clone()
+            .transact_blocking(|transaction| self.within(transaction, &run).map_err(Failed));
         result.map_err(|Failed(error)| error)
     }
 
@@ -174,7 +180,8 @@ impl Storage {
     /// Rewrites the rows in a range together with all their index entries. Returns the last row's key, or `None` if
     /// the range is empty.
     fn rewrite(&self, table: &str, options: ScanOptions) -> Result<Option<Key>> {
-        let (schema, mut last) = (self.schema(table)?, None);
+        let schema = self.schema(table)?;
+        let mut last = None;
         for (row, values, _) in self.scan::<StoredRow>(options)? {
             self.put_row(&schema, last.insert(row), &values, &[])?;
         }
@@ -229,15 +236,20 @@ impl Storage {
         }
         let keys = rows.map(|row| row_key(&schema.table_name, row)).collect::<Result<Vec<_>>>()?;
         let stored = self.writer()?.get_many_blocking(keys).map_err(failed)?;
-        stored.into_iter().map(|it| it.map_or(Ok(Vec::new()), |it| Ok(decode::<StoredRow>(&it)?.2))).collect()
+        stored
+            .into_iter()
+            .map(|row| row.map_or(Ok(Vec::new()), |bytes| Ok(decode::<StoredRow>(&bytes)?.2)))
+            .collect()
     }
 
     /// Writes a row and updates its index entries. `former` lists the entries that the row had before, so only the
     /// differences are written.
     fn put_row(&self, schema: &Schema, row: &Key, values: &[Value], former: &[Vec<u8>]) -> Result<()> {
-        let (table, transaction) = (&schema.table_name, self.writer()?);
+        let table = &schema.table_name;
+        let transaction = self.writer()?;
         let columns = Vec::from_iter(schema.column_defs.iter().flatten().map(|column| column.name.clone()));
-        let (at, mut entries) = (row_key(table, row)?, Vec::new());
+        let at = row_key(table, row)?;
+        let mut entries = Vec::new();
         for SchemaIndex { name, expr, .. } in &schema.indexes {
             let context = RowContext::RefVecData { columns: &columns, values };
             let value = Value::try_from(evaluate_stateless(Some(context), &plan_scalar_expr(expr.clone()))?)?;
@@ -245,11 +257,12 @@ impl Storage {
                 .push(key(&entries_of(table, name), &[&value.to_cmp_be_bytes()?, &row.to_cmp_be_bytes()?]));
         }
 
-        former.iter().filter(|it| !entries.contains(it)).for_each(|entry| transaction.delete(entry));
-        entries
-            .iter()
-            .filter(|it| !former.contains(it))
-            .try_for_each(|entry| self.put(entry.clone(), &at))?;
+        for entry in former.iter().filter(|entry| !entries.contains(entry)) {
+            transaction.delete(entry);
+        }
+        for entry in entries.iter().filter(|entry| !former.contains(entry)) {
+            self.put(entry.clone(), &at)?;
+        }
         self.put(at, &(row, values, entries))
     }
 }
@@ -306,8 +319,11 @@ impl StoreMut for Storage {
 
     fn delete_data(&mut self, table: &str, rows: Vec<Key>) -> Result<()> {
         let schema = self.schema(table)?;
-        let (entries, transaction) = (self.entries(&schema, rows.iter())?, self.writer()?);
-        entries.into_iter().flatten().for_each(|entry| transaction.delete(entry));
+        let entries = self.entries(&schema, rows.iter())?;
+        let transaction = self.writer()?;
+        for entry in entries.into_iter().flatten() {
+            transaction.delete(entry);
+        }
         rows.iter().try_for_each(|row| row_key(table, row).map(|at| transaction.delete(at)))
     }
 }
@@ -348,13 +364,15 @@ impl IndexMut for Storage {
         if schema.indexes.iter().any(|other| other.name == index) {
             return Err(IndexError::IndexNameAlreadyExists(index.into()).into());
         }
-        let (expr, created) = (column.expr.clone(), Utc::now().naive_utc());
+        let expr = column.expr.clone();
+        let created = Utc::now().naive_utc();
         schema.indexes.push(SchemaIndex { name: index.into(), expr, order: SchemaIndexOrd::Both, created });
         self.insert_schema(&schema)?;
         // A single statement backfills afterwards, in `fill_index`. An explicit transaction has to do it all now.
-        match self.is_single {
-            true => self.put(unfilled(table, index), &(table, index)),
-            false => self.rewrite(table, ScanOptions::prefix(rows_of(table))).map(drop),
+        if self.is_single {
+            self.put(unfilled(table, index), &(table, index))
+        } else {
+            self.rewrite(table, ScanOptions::prefix(rows_of(table))).map(drop)
         }
     }
 
@@ -374,7 +392,8 @@ impl Transaction for Storage {
             Some(_) if is_autocommit => Ok(false),
             Some(_) => Err(failed("a transaction is open already")),
             None => {
-                (self.open, self.functions) = (Some(self.client.begin()), OnceCell::new());
+                self.open = Some(self.client.begin());
+                self.functions = OnceCell::new();
                 Ok(is_autocommit)
             }
         }
@@ -406,7 +425,7 @@ impl CustomFunction for Storage {
         Ok(self
             .fetch_all_functions()?
             .into_iter()
-            .find(|it| it.func_name.to_uppercase() == name.to_uppercase()))
+            .find(|function| function.func_name.to_uppercase() == name.to_uppercase()))
     }
 
     fn fetch_all_functions(&self) -> Result<Vec<&Function>> {
@@ -439,7 +458,7 @@ impl Planner for Storage {
         let schemas = &mut planner::fetch_schema_map(self, &statement)?;
         // Hide the indexes that are still being backfilled.
         for (table, index) in self.scan::<(String, String)>(ScanOptions::prefix(UNFILLED))? {
-            schemas.entry(table).and_modify(|schema| schema.indexes.retain(|it| it.name != index));
+            schemas.entry(table).and_modify(|schema| schema.indexes.retain(|other| other.name != index));
         }
 
         planner::validate(schemas, &statement)?;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 /// The client's timeout. It is generous because a statement on a large table may need a second attempt, and other
 /// statements wait for it.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 const USAGE: &str = "usage: floe-sql DIR                  one node
        floe-sql DIR ADDRESS          the first node of a cluster, which listens at HOST:PORT
        floe-sql DIR ADDRESS OTHER    a node that joins the one at OTHER";
@@ -26,9 +26,7 @@ fn main() -> ExitCode {
         .ok_or(USAGE.to_owned())
         .and_then(|builder| builder.open().map_err(|error| error.to_string()))
     {
-        Ok(engine) => {
-            ExitCode::from(u8::from(!prompt(Storage::new(&engine.client().with_timeout(PATIENCE)))))
-        }
+        Ok(engine) => ExitCode::from(u8::from(!prompt(Storage::new(&engine.client().with_timeout(TIMEOUT))))),
         Err(why) => {
             eprintln!("{why}");
             ExitCode::from(2)
@@ -39,7 +37,8 @@ fn main() -> ExitCode {
 /// Reads SQL from standard input, and runs it whenever a line ends with `;` and at the end of the input. Returns
 /// whether all statements succeeded.
 fn prompt(mut storage: Storage) -> bool {
-    let (mut sql, mut is_sound) = (String::new(), true);
+    let mut sql = String::new();
+    let mut all_succeeded = true;
     loop {
         if stdin().is_terminal() {
             eprint!("{}", if sql.is_empty() { "sql> " } else { "   > " });
@@ -49,10 +48,13 @@ fn prompt(mut storage: Storage) -> bool {
         };
         if bytes == 0 || sql.trim_end().ends_with(';') {
             let results = storage.run(&std::mem::take(&mut sql)).inspect_err(|error| eprintln!("{error}"));
-            is_sound &= results.map(|results| results.into_iter().for_each(print)).is_ok();
+            all_succeeded &= results.is_ok();
+            for result in results.unwrap_or_default() {
+                print(result);
+            }
         }
         if bytes == 0 {
-            return is_sound;
+            return all_succeeded;
         }
     }
 }
@@ -60,5 +62,7 @@ fn prompt(mut storage: Storage) -> bool {
 fn print(result: Payload) {
     let Payload::Select { labels, rows } = result else { return println!("{result:?}") };
     println!("{}", labels.join("\t"));
-    rows.iter().for_each(|row| println!("{}", Vec::from_iter(row.iter().map(String::from)).join("\t")));
+    for row in &rows {
+        println!("{}", Vec::from_iter(row.iter().map(String::from)).join("\t"));
+    }
 }

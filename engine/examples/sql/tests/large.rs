@@ -9,7 +9,8 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 fn timed(storage: &mut Storage, sql: &str) -> i64 {
-    let (began, result) = (Instant::now(), storage.run(sql).unwrap().remove(0));
+    let began = Instant::now();
+    let result = storage.run(sql).unwrap().remove(0);
     println!("{:.2?}: {sql}", began.elapsed());
     match result {
         Payload::Select { rows, .. } if let Value::I64(number) = rows[0][0] => number,
@@ -19,9 +20,10 @@ fn timed(storage: &mut Storage, sql: &str) -> i64 {
 }
 
 #[test]
-fn queries_an_index_and_an_update_end_beside_writers() {
-    let rows: i64 = std::env::var("ROWS").map_or(12_000, |it| it.parse().unwrap());
-    let cluster = Cluster::start_with(3, |_, it| it.set("cores", 1).boundaries(["index/", "rows/"])).unwrap();
+fn queries_index_backfill_and_update_finish_despite_concurrent_writers() {
+    let rows: i64 = std::env::var("ROWS").map_or(12_000, |rows| rows.parse().unwrap());
+    let cluster =
+        Cluster::start_with(3, |_, builder| builder.set("cores", 1).boundaries(["index/", "rows/"])).unwrap();
     let clients = [1, 2, 3].map(|node| cluster.client(node).with_timeout(Duration::from_secs(120)));
     let db = &mut Storage::new(&clients[0]);
     db.run("CREATE TABLE t (id INT PRIMARY KEY, kind INT, n INT)").unwrap();
@@ -33,9 +35,11 @@ fn queries_an_index_and_an_update_end_beside_writers() {
         db.commit().unwrap();
     }
     let writers = [1, 2].map(|at| {
-        let (client, (running, stop)) = (clients[at].clone(), channel::<()>());
+        let client = clients[at].clone();
+        let (running, stop) = channel::<()>();
         let insert = move || {
-            let (mut db, mut count) = (Storage::new(&client), 0);
+            let mut db = Storage::new(&client);
+            let mut count = 0;
             while stop.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout) {
                 db.run(&format!("INSERT INTO t VALUES ({}, 7, 0)", rows + 2 * count + at as i64)).unwrap();
                 count += 1;

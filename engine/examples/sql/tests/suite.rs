@@ -27,8 +27,10 @@ impl Tester<Storage> for OnThreeNodes {
 /// statements, so there must be no spurious elections.
 fn start() -> Cluster {
     let patient = [("shards", "1"), ("election_timeout_max", "4s"), ("election_timeout_min", "2s")];
-    Cluster::start_with(3, |_, builder| patient.iter().fold(builder, |it, (name, value)| it.set(name, value)))
-        .unwrap()
+    Cluster::start_with(3, |_, builder| {
+        patient.iter().fold(builder, |builder, (name, value)| builder.set(name, value))
+    })
+    .unwrap()
 }
 
 fn split(storage: &Storage, client: &Client) {
@@ -49,7 +51,7 @@ fn spread_leaders(client: &Client) {
         let leader = NodeId((shard.0 - 1) % 3 + 1);
         assert!(
             (0..100).any(|_| client.transfer_leadership_blocking(shard, leader).is_ok()),
-            "{shard} stays"
+            "the leadership of {shard} cannot be transferred"
         );
     }
 }
@@ -66,7 +68,7 @@ generate_metadata_table_tests!(test, OnThreeNodes);
 generate_metadata_index_tests!(test, OnThreeNodes);
 
 #[test]
-fn connections_on_three_nodes_keep_a_value_unique_and_a_sum_through_an_index_right() {
+fn concurrent_connections_preserve_unique_constraint_and_indexed_sum() {
     let cluster = start();
     let mut first = Storage::new(&cluster.client(1));
     first
@@ -87,7 +89,7 @@ fn connections_on_three_nodes_keep_a_value_unique_and_a_sum_through_an_index_rig
                     let inserted =
                         storage.run(&format!("INSERT INTO t VALUES ({}, {name}, 0)", 100 * node + name));
                     assert!(
-                        inserted.as_ref().err().is_none_or(|it| it.to_string().contains("unique")),
+                        inserted.as_ref().err().is_none_or(|error| error.to_string().contains("unique")),
                         "{inserted:?}"
                     );
                     storage.run("UPDATE t SET n = n + 2 * id - 3 WHERE id < 3").unwrap();

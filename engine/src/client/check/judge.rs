@@ -51,18 +51,21 @@ pub(super) fn judge(
                 (FindingKind::Unchecked, format!("not compared: {why}"))
             }
             (Some(own @ Contents::Opaque), _) => {
-                (FindingKind::Unchecked, format!("not compared: it {}", told(own)))
+                (FindingKind::Unchecked, format!("not compared: it {}", describe(own)))
             }
-            (Some(own), Some((_, right))) if own == right => {
+            (Some(own), Some((_, agreed))) if own == agreed => {
                 judged.verdicts.push((node, Verdict::Agrees));
                 continue;
             }
-            (Some(own), Some((_, right))) => {
-                let reason =
-                    format!("at index {index} a majority {}, and this replica {}", told(right), told(own));
-                judged
-                    .verdicts
-                    .push((node, if repairs { Verdict::Replace } else { Verdict::Differs }(reason.clone())));
+            (Some(own), Some((_, agreed))) => {
+                let reason = format!(
+                    "at index {index} a majority {}, and this replica {}",
+                    describe(agreed),
+                    describe(own)
+                );
+                let verdict =
+                    if repairs { Verdict::Replace(reason.clone()) } else { Verdict::Differs(reason.clone()) };
+                judged.verdicts.push((node, verdict));
                 (FindingKind::Minority, reason)
             }
             // All replicas that responded agree, but they are too few for a majority. The missing ones are
@@ -71,7 +74,7 @@ pub(super) fn judge(
             (Some(own), None) => {
                 let reason = format!(
                     "at index {index} no majority agrees, so nothing is replaced. This replica {}",
-                    told(own)
+                    describe(own)
                 );
                 judged.verdicts.push((node, Verdict::Differs(reason.clone())));
                 (FindingKind::NoMajority, reason)
@@ -82,7 +85,7 @@ pub(super) fn judge(
     judged
 }
 
-fn told(contents: &Contents) -> String {
+fn describe(contents: &Contents) -> String {
     match contents {
         Contents::Rows(rows, sum) => format!("has {rows} rows with the sum {sum:016x}"),
         Contents::Unreadable(why) => format!("can't read its rows: {why}"),
@@ -100,36 +103,37 @@ mod tests {
     /// checksum, `x` is unreadable, `l` is at a later index, and `-` has not responded.
     fn replaced(replicas: &str) -> Vec<u64> {
         let voters = Vec::from_iter(1..=replicas.len() as u64);
-        let sums =
-            Vec::from_iter((1..).zip(replicas.chars()).filter(|(_, it)| *it != '-').map(|(node, it)| {
-                let contents = if it == 'x' {
+        let sums = Vec::from_iter((1..).zip(replicas.chars()).filter(|(_, symbol)| *symbol != '-').map(
+            |(node, symbol)| {
+                let contents = if symbol == 'x' {
                     Contents::Unreadable(String::new())
                 } else {
-                    Contents::Rows(1, it.into())
+                    Contents::Rows(1, symbol.into())
                 };
                 (
                     node,
                     ReplicaSum {
                         shard: 1,
-                        index: 7 + u64::from(it == 'l'),
+                        index: 7 + u64::from(symbol == 'l'),
                         voters: voters.clone(),
                         contents,
                     },
                 )
-            }));
+            },
+        ));
         let judged =
             judge(1, &voters, sums.iter().map(|(node, sum)| (*node, sum)).collect(), &BTreeMap::new(), true);
-        assert_eq!(judged.findings.is_empty(), replicas.chars().all(|it| it == '1'), "{replicas}");
+        assert_eq!(judged.findings.is_empty(), replicas.chars().all(|symbol| symbol == '1'), "{replicas}");
         judged
             .verdicts
             .into_iter()
-            .filter(|(_, it)| matches!(it, Verdict::Replace(_)))
+            .filter(|(_, verdict)| matches!(verdict, Verdict::Replace(_)))
             .map(|(node, _)| node)
             .collect()
     }
 
     #[test]
-    fn only_a_majority_of_all_voters_at_one_index_has_a_replica_replaced() {
+    fn replica_is_replaced_only_if_a_majority_of_voters_agrees_at_one_index() {
         for replicas in ["1", "111", "x", "12", "123", "12-", "1xx", "11l", "1ll", "112--", "1122", "---"] {
             assert_eq!(replaced(replicas), [0; 0], "{replicas}");
         }

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 /// The timeout for one step. A step normally takes a quarter of a second, and the other nodes wait up to a minute
 /// for their next one.
-const ASK_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The nodes of a cluster, during one pass over its shards.
-pub(super) struct Nodes<'a> {
+pub(super) struct CheckedNodes<'a> {
     client: &'a Client,
     addresses: BTreeMap<u64, String>,
     /// The id of the current batch.
@@ -23,9 +23,10 @@ pub(super) struct Nodes<'a> {
     pub failed: BTreeMap<u64, String>,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> CheckedNodes<'a> {
     pub fn new(client: &'a Client) -> Result<Self, ClusterError> {
-        let addresses = client.cluster().wait()?.nodes.into_iter().map(|it| (it.node, it.address)).collect();
+        let addresses =
+            client.cluster().wait()?.nodes.into_iter().map(|node| (node.node, node.address)).collect();
         Ok(Self { client, addresses, check: 0, failed: BTreeMap::new() })
     }
 
@@ -52,7 +53,7 @@ impl<'a> Nodes<'a> {
                 &self.addresses[&node],
                 self.check,
                 step,
-                ASK_LIMIT,
+                REQUEST_TIMEOUT,
             ),
         };
         // A node that has just joined has no address yet, and is left for the next pass.
@@ -66,7 +67,9 @@ impl<'a> Nodes<'a> {
             let threads = threads
                 .map_err(|error| ClusterError::Unanswered(format!("can't start a thread: {error}")))?;
             Ok::<_, ClusterError>(Vec::from_iter(
-                threads.into_iter().map(|it| it.join().unwrap_or_else(|it| std::panic::resume_unwind(it))),
+                threads
+                    .into_iter()
+                    .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
             ))
         })?;
         let mut replies = BTreeMap::new();

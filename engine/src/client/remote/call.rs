@@ -1,7 +1,7 @@
 //! A remote client's pending calls, and the delivery of their results.
 //!
-//! Results are collected as `Done` values while the request table is locked, and `deliver` wakes the callers after
-//! the lock is released.
+//! Results are collected as `CallResult` values while the request table is locked, and `deliver` wakes the callers
+//! after the lock is released.
 
 use crate::mailbox::Recipient;
 use crate::mailbox::completions::Completions;
@@ -34,7 +34,7 @@ pub(super) struct PlainCall {
 }
 
 /// A result that is ready to be delivered once no lock is held.
-pub(super) enum Done {
+pub(super) enum CallResult {
     Succeeded(Arc<Completions>, u32, PlainAnswer),
     /// Any other result of a plain call.
     Ended(Arc<Completions>, u32, Box<Reply>),
@@ -91,24 +91,24 @@ impl Call {
     }
 
     /// Whether this is a plain call, and the response is a success of the matching kind.
-    pub(super) fn succeeds_by(&self, answer: &PlainAnswer) -> bool {
+    pub(super) fn is_matching_success(&self, answer: &PlainAnswer) -> bool {
         let Self::Plain(call) = self else { return false };
         matches!(call.request, PlainRequest::Get { .. }) == matches!(answer, PlainAnswer::Value(_))
     }
 
     /// Completes the call with a response. A plain call with an outdated route is handed back for rerouting, and
     /// keeps its `deadline`.
-    pub(super) fn end(self, answer: Reply, deadline: Nanos) -> Done {
+    pub(super) fn end(self, answer: Reply, deadline: Nanos) -> CallResult {
         match (self, answer) {
             (
                 Self::Plain(PlainCall { request, payload, block, place }),
                 Reply::Refused(refusal @ (Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. })),
             ) => {
                 let request = request.with(payload.into()).into();
-                Done::Misrouted(block, place, Box::new(Misrouted { request, deadline, refusal }))
+                CallResult::Misrouted(block, place, Box::new(Misrouted { request, deadline, refusal }))
             }
-            (Self::Plain(call), answer) => Done::Ended(call.block, call.place, Box::new(answer)),
-            (Self::Op(_, slot), answer) => Done::Answer(slot, Box::new(answer)),
+            (Self::Plain(call), answer) => CallResult::Ended(call.block, call.place, Box::new(answer)),
+            (Self::Op(_, slot), answer) => CallResult::Answer(slot, Box::new(answer)),
         }
     }
 }
@@ -132,24 +132,26 @@ impl SpareBuffers {
 }
 
 /// Delivers results and wakes the callers. No lock may be held.
-pub(super) fn deliver(all: impl IntoIterator<Item = Done>) {
+pub(super) fn deliver(all: impl IntoIterator<Item = CallResult>) {
     let mut all = all.into_iter().peekable();
     let mut wakers = Vec::new();
     while let Some(done) = all.next() {
         match done {
-            Done::Succeeded(block, place, answer) => {
+            CallResult::Succeeded(block, place, answer) => {
                 // Consecutive successes for the same block are delivered in one call.
-                let is_same =
-                    |next: &Done| matches!(next, Done::Succeeded(of, ..) if Arc::ptr_eq(of, &block));
+                let is_same = |next: &CallResult| match next {
+                    CallResult::Succeeded(next_block, ..) => Arc::ptr_eq(next_block, &block),
+                    _ => false,
+                };
                 let others = std::iter::from_fn(|| match all.next_if(is_same)? {
-                    Done::Succeeded(_, place, answer) => Some((place, answer)),
+                    CallResult::Succeeded(_, place, answer) => Some((place, answer)),
                     _ => None,
                 });
                 block.receive_all([(place, answer)].into_iter().chain(others), &mut wakers);
             }
-            Done::Ended(block, place, answer) => block.receive(place, *answer),
-            Done::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
-            Done::Answer(slot, answer) => slot.answer(*answer),
+            CallResult::Ended(block, place, answer) => block.receive(place, *answer),
+            CallResult::Misrouted(block, place, misrouted) => block.reroute(place, *misrouted),
+            CallResult::Answer(slot, answer) => slot.answer(*answer),
         }
     }
 }

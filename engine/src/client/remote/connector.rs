@@ -2,9 +2,9 @@
 
 use super::Remote;
 use super::error::{ConnectError, LinkError, failure_at, no_answer};
-use super::identity::Expected;
-use super::link::Conversation;
-use crate::client::cluster::misfit;
+use super::identity::ExpectedIdentity;
+use super::link::BlockingConnection;
+use crate::client::cluster::mismatched_response;
 use crate::client::{Backend, Client};
 use crate::config::DriverKind;
 use crate::error::ClusterError;
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub struct Connector {
     pub(crate) keyring: Option<Arc<Keyring>>,
-    pub(super) expected: Expected,
+    pub(super) expected: ExpectedIdentity,
     pub(super) lanes: usize,
 }
 
@@ -82,7 +82,9 @@ impl Connector {
     /// # Errors
     /// The node cannot be reached, or does not respond within `limit`.
     pub fn ask_status(&self, endpoint: &str, limit: Duration) -> Result<NodeStatus, ConnectError> {
-        self.converse(endpoint, limit).and_then(Conversation::status).map_err(failure_at(endpoint))
+        self.connect_blocking(endpoint, limit)
+            .and_then(BlockingConnection::status)
+            .map_err(failure_at(endpoint))
     }
 
     /// Asks one node for the members and the shards of its cluster. The response comes in pages, and `limit`
@@ -91,7 +93,7 @@ impl Connector {
     /// # Errors
     /// The same as for [`Connector::ask_status`].
     pub fn ask_map(&self, endpoint: &str, limit: Duration) -> Result<MapInfo, ConnectError> {
-        self.converse(endpoint, limit).and_then(Conversation::map).map_err(failure_at(endpoint))
+        self.connect_blocking(endpoint, limit).and_then(BlockingConnection::map).map_err(failure_at(endpoint))
     }
 
     /// Asks one node for its TLS status. Returns `None` if it does not use TLS.
@@ -183,7 +185,7 @@ impl Connector {
     /// # Errors
     /// The same as for [`Connector::ask_status`].
     pub fn ask_release(&self, endpoint: &str, limit: Duration) -> Result<ClusterVersion, ConnectError> {
-        Ok(self.converse(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
+        Ok(self.connect_blocking(endpoint, limit).map_err(failure_at(endpoint))?.hello.release())
     }
 
     /// Asks one node which I/O driver it uses. Returns `None` for a node of an older build.
@@ -217,7 +219,7 @@ impl Connector {
     /// The node cannot be reached, does not respond within `limit`, or rejects the request. The message says why.
     pub fn ask_to_forget_store(&self, endpoint: &str, node: NodeId, limit: Duration) -> Result<(), String> {
         let question = Info::ForgetStore { node: node.0 };
-        let reply = self.converse(endpoint, limit).and_then(|mut node| node.ask(&question));
+        let reply = self.connect_blocking(endpoint, limit).and_then(|mut node| node.ask(&question));
         match reply.map_err(|error| error.to_string())? {
             Info::Forgotten { refusal } if refusal.is_empty() => Ok(()),
             Info::Forgotten { refusal } => Err(refusal),
@@ -234,7 +236,8 @@ impl Connector {
         admitted: &str,
         limit: Duration,
     ) -> Result<(), ClusterError> {
-        let hello = self.converse(admitted, limit).map_err(failure_at(admitted)).map_err(unanswered)?.hello;
+        let hello =
+            self.connect_blocking(admitted, limit).map_err(failure_at(admitted)).map_err(unanswered)?.hello;
         let request = ControlRequest::RecordStore {
             node: hello.node.0,
             store: hello.store_uuid,
@@ -242,7 +245,7 @@ impl Connector {
         };
         match self.ask_node(endpoint, request, limit).map_err(unanswered)? {
             Ok(ControlReply::RecordStore) | Err(ControlError::Unsupported) => Ok(()),
-            Ok(_) => Err(misfit()),
+            Ok(_) => Err(mismatched_response()),
             Err(error) => Err(error.into()),
         }
     }
@@ -280,7 +283,7 @@ impl Connector {
         let request = ControlRequest::Meta(meta_request.clone());
         match self.ask_node(endpoint, request, limit).map_err(unanswered)?? {
             ControlReply::Meta(reply) => Ok(reply),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -294,7 +297,7 @@ impl Connector {
     ) -> Result<CheckReply, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Check(id, step), limit).map_err(unanswered)?? {
             ControlReply::Check(reply) => Ok(reply),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -307,7 +310,7 @@ impl Connector {
     ) -> Result<Compacted, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Compact(order), limit).map_err(unanswered)?? {
             ControlReply::Compact(reply) => Ok(reply),
-            _ => Err(misfit()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -364,7 +367,7 @@ fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingS
                            upgrade it, or change its configuration and restart it";
     match reply {
         Ok(ControlReply::Tune(settings)) => settings.map_err(ClusterError::Refused),
-        Ok(_) => Err(misfit()),
+        Ok(_) => Err(mismatched_response()),
         Err(ControlError::Unsupported) => Err(ClusterError::Refused(TOO_OLD.into())),
         Err(error) => Err(error.into()),
     }

@@ -81,7 +81,7 @@ impl LinkError {
     }
 
     /// Whether the node is running but rejects this client, because it is full or because TLS failed.
-    pub(super) fn is_turned_away(&self) -> bool {
+    pub(super) fn is_rejection(&self) -> bool {
         matches!(
             self,
             Self::Dial(DialError::Refused(RefusalCode::ManyClients, _) | DialError::Tls(_))
@@ -138,12 +138,15 @@ impl ConnectError {
 }
 
 fn advice(failures: &[(String, String)]) -> &'static str {
-    let any = |is_so: fn(&str) -> bool| failures.iter().any(|(_, reason)| is_so(reason));
-    match () {
-        () if any(is_full) => "disconnect other clients, or raise `clients_max` in the nodes' configurations",
-        () if any(is_about_lost_node) => "specify a surviving node",
-        () if any(is_about_tls) => "see the node's log for details",
-        () => "check that `floe node` runs there and serves on this address",
+    let any = |matches: fn(&str) -> bool| failures.iter().any(|(_, reason)| matches(reason));
+    if any(is_full) {
+        "disconnect other clients, or raise `clients_max` in the nodes' configurations"
+    } else if any(is_about_lost_node) {
+        "specify a surviving node"
+    } else if any(is_about_tls) {
+        "see the node's log for details"
+    } else {
+        "check that `floe node` runs there and serves on this address"
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 
 /// The cluster and the node that a [`Connector`] requires. By default it accepts any.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Expected {
+pub(super) struct ExpectedIdentity {
     /// `None` accepts any cluster. Otherwise the cell holds the required origin once a node has reported one.
     origin: Option<Arc<OnceLock<u128>>>,
     node: Option<NodeId>,
@@ -83,9 +83,10 @@ impl Connector {
     ///
     /// A node that does not know its origin yet may be bootstrapping another cluster, so it must not receive reads
     /// or writes. It may also have lost its data directory, so administrative requests are allowed.
-    pub(super) fn recognise(&self, hello: &Hello, for_rows: bool) -> Result<(), LinkError> {
+    pub(super) fn verify_identity(&self, hello: &Hello, for_rows: bool) -> Result<(), LinkError> {
         let node = hello.node.0;
-        if let Some(kept) = self.expected.origin.as_ref().filter(|_| hello.origin != 0)
+        if hello.origin != 0
+            && let Some(kept) = &self.expected.origin
             && *kept.get_or_init(|| hello.origin) != hello.origin
         {
             return Err(LinkError::WrongOrigin { node, origin: hello.origin });
@@ -102,7 +103,7 @@ impl Connector {
 
 /// The result of choosing a cluster from a client's endpoints.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(super) enum ClusterChoice {
     /// Endpoints that have not responded yet could still change the result.
     Open,
     /// The cluster with this origin was chosen. It is 0 if no node has reported an origin.
@@ -112,7 +113,7 @@ pub(super) enum Choice {
 }
 
 /// Chooses a cluster from the `origins` that endpoints have reported, given that `untried` more may still respond.
-pub(super) fn choose(origins: &[u128], untried: usize) -> Choice {
+pub(super) fn choose(origins: &[u128], untried: usize) -> ClusterChoice {
     let mut votes = BTreeMap::<u128, usize>::new();
     for origin in origins.iter() {
         *votes.entry(*origin).or_default() += 1;
@@ -121,10 +122,13 @@ pub(super) fn choose(origins: &[u128], untried: usize) -> Choice {
     let mut votes = Vec::from_iter(votes);
     votes.sort_by_key(|(_, count)| Reverse(*count));
     let (origin, most) = votes.first().copied().unwrap_or((0, abstentions));
-    match votes.get(1).map_or(0, |(_, count)| *count) {
-        second if most > second + untried => Choice::Made(origin),
-        _ if untried > 0 => Choice::Open,
-        _ => Choice::Tied,
+    let runner_up = votes.get(1).map_or(0, |(_, count)| *count);
+    if most > runner_up + untried {
+        ClusterChoice::Made(origin)
+    } else if untried > 0 {
+        ClusterChoice::Open
+    } else {
+        ClusterChoice::Tied
     }
 }
 
@@ -133,16 +137,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_of_most_endpoints_is_chosen_as_soon_as_no_other_can_have_more() {
+    fn cluster_with_most_endpoints_is_chosen_once_it_cannot_be_overtaken() {
         for (origins, untried, choice) in [
-            (&[7][..], 0, Choice::Made(7)),
-            (&[7], 2, Choice::Open),
-            (&[7, 7], 1, Choice::Made(7)),
-            (&[8, 7], 1, Choice::Open),
-            (&[8, 7], 0, Choice::Tied),
-            (&[8, 7, 7], 0, Choice::Made(7)),
-            (&[0, 0], 1, Choice::Made(0)),
-            (&[0, 0, 7], 0, Choice::Made(7)),
+            (&[7][..], 0, ClusterChoice::Made(7)),
+            (&[7], 2, ClusterChoice::Open),
+            (&[7, 7], 1, ClusterChoice::Made(7)),
+            (&[8, 7], 1, ClusterChoice::Open),
+            (&[8, 7], 0, ClusterChoice::Tied),
+            (&[8, 7, 7], 0, ClusterChoice::Made(7)),
+            (&[0, 0], 1, ClusterChoice::Made(0)),
+            (&[0, 0, 7], 0, ClusterChoice::Made(7)),
         ] {
             assert_eq!(choose(origins, untried), choice, "{origins:?} and {untried} more");
         }

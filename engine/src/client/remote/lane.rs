@@ -6,7 +6,7 @@ use super::io_thread::IoThread;
 use super::pool::SILENT_AFTER_NS;
 use super::routes::RequestTable;
 use super::usage::Tally;
-use super::{ConnectError, Connector, Inner};
+use super::{ConnectError, Connector, LaneShared};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_os::clock;
 use floe_os::sys::poll::EventFd;
@@ -19,10 +19,10 @@ use std::thread;
 use std::time::Duration;
 
 /// How long [`ClientLane::connect`] waits for the first node to respond.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Dropping a lane stops its thread, closes its connections and fails its pending calls.
-pub(super) struct ClientLane(pub(super) Arc<Inner>);
+pub(super) struct ClientLane(pub(super) Arc<LaneShared>);
 
 impl ClientLane {
     /// Connects, and returns when a node has reported the first ranges.
@@ -39,14 +39,14 @@ impl ClientLane {
         for endpoint in endpoints.iter() {
             table.links.add_endpoint(endpoint.as_ref().into());
         }
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(LaneShared {
             table: Mutex::new(table),
             event_fd: EventFd::new().map_err(ConnectError::Thread)?,
             changed: Condvar::new(),
             routing_table,
             for_rows,
             connector,
-            discord: OnceLock::new(),
+            conflicting_clusters: OnceLock::new(),
         });
         // From here on, an error drops `lane`, which ends the thread.
         let lane = Self(inner);
@@ -56,7 +56,7 @@ impl ClientLane {
         let began = clock::now();
         if lane.await_map(began + SILENT_AFTER_NS).is_err() {
             lane.dial_all_addresses();
-            lane.await_map(began + CONNECT_LIMIT.as_nanos() as Nanos)?;
+            lane.await_map(began + CONNECT_TIMEOUT.as_nanos() as Nanos)?;
         }
         Ok(lane)
     }
@@ -66,7 +66,7 @@ impl ClientLane {
     fn dial_all_addresses(&self) {
         let table = self.0.table.lock();
         let silent =
-            Vec::from_iter(table.links.iter().filter(|link| link.is_up()).map(|it| it.address.clone()));
+            Vec::from_iter(table.links.iter().filter(|link| link.is_up()).map(|link| link.address.clone()));
         drop(table);
         let resolved = silent.iter().filter_map(|name| name.to_socket_addrs().ok());
         for address in resolved.filter(|all| all.len() > 1).flatten() {
@@ -78,7 +78,7 @@ impl ClientLane {
     fn await_map(&self, until: Nanos) -> Result<(), ConnectError> {
         let mut table = self.0.table.lock();
         while !table.has_ranges {
-            if let Some(clusters) = self.0.discord.get() {
+            if let Some(clusters) = self.0.conflicting_clusters.get() {
                 return Err(ConnectError::SeveralClusters(clusters.clone()));
             }
             let left = until.saturating_sub(clock::now());

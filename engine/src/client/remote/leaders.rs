@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_of_any_id_has_its_leader() {
+    fn leader_cache_works_for_small_and_large_shard_ids() {
         let mut leaders = Leaders::default();
         for shard in [7, 0, LISTED_MAX - 1, LISTED_MAX, u64::MAX].map(ShardId) {
             assert_eq!(leaders.get(shard), None);

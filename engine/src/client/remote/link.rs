@@ -1,5 +1,5 @@
-//! Connects to a single node, and exchanges blocking requests with it over a dedicated connection (`Conversation`).
-//! Administrative queries use this instead of a client's I/O thread.
+//! Connects to a single node, and exchanges blocking requests with it over a dedicated connection
+//! (`BlockingConnection`). Administrative queries use this instead of a client's I/O thread.
 
 use super::Connector;
 use super::error::{ConnectError, LinkError, failure_at};
@@ -21,10 +21,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// The minimum timeout for a response.
-const LIMIT_MIN: Duration = Duration::from_millis(10);
+const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
 impl Connector {
-    /// Connects and exchanges hellos. The caller must still [`recognise`](Self::recognise) the node.
+    /// Connects and exchanges hellos. The caller must still [`verify_identity`](Self::verify_identity) the node.
     pub(super) fn dial(
         &self,
         address: &str,
@@ -47,19 +47,25 @@ impl Connector {
         request: ControlRequest,
         limit: Duration,
     ) -> Result<Result<ControlReply, ControlError>, ConnectError> {
-        self.converse(endpoint, limit).and_then(|node| node.request(request)).map_err(failure_at(endpoint))
+        self.connect_blocking(endpoint, limit)
+            .and_then(|node| node.request(request))
+            .map_err(failure_at(endpoint))
     }
 
     /// Opens a connection for requests to one node. `limit` is the timeout for each response.
-    pub(super) fn converse(&self, endpoint: &str, limit: Duration) -> Result<Conversation, LinkError> {
+    pub(super) fn connect_blocking(
+        &self,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<BlockingConnection, LinkError> {
         let (channel, hello) = self.dial(endpoint, 0, false)?;
-        self.recognise(&hello, false)?;
-        Ok(Conversation::over(channel, hello, limit)?)
+        self.verify_identity(&hello, false)?;
+        Ok(BlockingConnection::over(channel, hello, limit)?)
     }
 }
 
 /// A dedicated, blocking connection to one node.
-pub(super) struct Conversation {
+pub(super) struct BlockingConnection {
     limit: Duration,
     pub(super) hello: Hello,
     socket: TcpStream,
@@ -70,11 +76,11 @@ pub(super) struct Conversation {
     frames: Vec<Frame>,
 }
 
-impl Conversation {
+impl BlockingConnection {
     pub(super) fn over(channel: Channel, hello: Hello, limit: Duration) -> io::Result<Self> {
-        let (socket, cipher) = channel.hand_over()?;
-        socket.set_read_timeout(Some(limit.max(LIMIT_MIN)))?;
-        socket.set_write_timeout(Some(limit.max(LIMIT_MIN)))?;
+        let (socket, cipher) = channel.into_parts()?;
+        socket.set_read_timeout(Some(limit.max(TIMEOUT_MIN)))?;
+        socket.set_write_timeout(Some(limit.max(TIMEOUT_MIN)))?;
         let reader = FrameReader::new(cipher.clone());
         let buffer = vec![0; BUFFER_BYTES];
         let frames = Vec::new();

@@ -68,9 +68,10 @@ impl Lookups {
     pub(super) fn on_page(&mut self, span: &KeyRange) -> Vec<Arc<Slot>> {
         let mut done = Vec::new();
         for waiter in self.take(|waiter| waiter.position.lies_in(span)) {
-            match waiter.is_sweep && !span.end.is_empty() {
-                true => self.push(Waiter { position: Position::At(span.end.clone()), ..waiter }),
-                false => done.push(waiter.slot),
+            if waiter.is_sweep && !span.end.is_empty() {
+                self.push(Waiter { position: Position::At(span.end.clone()), ..waiter });
+            } else {
+                done.push(waiter.slot);
             }
         }
         done
@@ -84,6 +85,11 @@ impl Lookups {
         let taken: VecDeque<_>;
         (taken, self.waiting) = std::mem::take(&mut self.waiting).into_iter().partition(is_over);
         self.bytes -= taken.iter().map(|waiter| waiter.bytes).sum::<usize>();
+        debug_assert!(
+            !self.waiting.is_empty() || self.bytes == 0,
+            "{} bytes are counted for no call",
+            self.bytes
+        );
         taken
     }
 }

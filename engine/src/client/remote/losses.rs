@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 
 use super::Connector;
 use super::error::LinkError;
-use super::link::Conversation;
+use super::link::BlockingConnection;
 use crate::transport::{self, Hello};
 use floe_core::placement::recovery::Losses;
 use floe_core::protocol::control::{ControlReply, ControlRequest};
 
-const ASK_LIMIT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The list of lost nodes for each cluster that has had a recovery, keyed by origin.
 pub(super) type KnownLosses = Arc<Mutex<BTreeMap<u128, Losses>>>;
@@ -40,7 +40,7 @@ impl Connector {
         } else if hello.recovered_at == own.recovered_at {
             return Some((hello.node, own));
         }
-        let node = Conversation::over(channel, hello, ASK_LIMIT).ok()?;
+        let node = BlockingConnection::over(channel, hello, REQUEST_TIMEOUT).ok()?;
         match node.request(ControlRequest::Losses(own.into())) {
             Ok(Ok(ControlReply::Losses(losses))) => Some((hello.node, *losses)),
             _ => None,

@@ -10,20 +10,22 @@ use floe_core::protocol::control::listing::{Page, span_of};
 use floe_shard::{Descriptor, KeyRange, ShardMap};
 
 /// How many times the listing may step back because a page no longer lines up with the earlier ones.
-const SETBACKS_MAX: usize = 64;
+const REWINDS_MAX: usize = 64;
 
 /// The shards collected so far, from the first key on, without gaps or overlaps.
 #[derive(Default)]
 pub(super) struct MapPages {
     /// Each shard, with the node that leads it.
     pub(super) shards: Vec<(Descriptor, u64)>,
-    setbacks: usize,
+    rewinds: usize,
 }
 
 impl MapPages {
     /// The key at which the next page must start, or `None` if the map is complete.
     pub(super) fn next_key(&self) -> Option<Bytes> {
-        Some(self.end()).filter(|end| !end.is_empty() || self.shards.is_empty())
+        let end = self.end();
+        let is_complete = !self.shards.is_empty() && end.is_empty();
+        if is_complete { None } else { Some(end) }
     }
 
     fn end(&self) -> Bytes {
@@ -43,8 +45,8 @@ impl MapPages {
         }
         // The page starts inside a shard of an earlier page, so that shard has changed too. It was removed above,
         // and is fetched again.
-        self.setbacks += 1;
-        if self.setbacks > SETBACKS_MAX {
+        self.rewinds += 1;
+        if self.rewinds > REWINDS_MAX {
             return Err(LinkError::MapUnstable);
         }
         Ok(())
@@ -65,10 +67,10 @@ pub(super) fn map_of(info: &MapInfo, known: u64) -> Result<Option<ShardMap>, Lin
         return Ok(None);
     }
     let shards = info.shards.iter().map(|bytes| Descriptor::decode(bytes)).collect::<Result<Vec<_>, _>>()?;
-    match span_of(&shards) == Some(KeyRange::all()) {
-        true => Ok(Some(ShardMap::new(shards))),
-        false => Err(LinkError::MapIncomplete),
+    if span_of(&shards) != Some(KeyRange::all()) {
+        return Err(LinkError::MapIncomplete);
     }
+    Ok(Some(ShardMap::new(shards)))
 }
 
 #[cfg(test)]
@@ -90,18 +92,19 @@ mod tests {
         }
         let shards = Vec::from_iter(map.shards.into_iter().map(|(shard, _)| shard));
         assert_eq!(span_of(&shards), Some(KeyRange::all()));
-        Ok(Vec::from_iter(shards[1..].iter().map(|it| str::from_utf8(&it.range.start).unwrap())).join(" "))
+        Ok(Vec::from_iter(shards[1..].iter().map(|shard| str::from_utf8(&shard.range.start).unwrap()))
+            .join(" "))
     }
 
     #[test]
-    fn shards_may_merge_and_split_between_two_pages() {
+    fn map_listing_follows_splits_and_merges_between_pages() {
         for later in ["b d f h", "b d e f h", "b f h", "h", "b c f h", "a"] {
             assert_eq!(list(|page| if page == 0 { "b d f h" } else { later }).unwrap(), later);
         }
     }
 
     #[test]
-    fn pages_that_never_fit_end_the_listing() {
+    fn map_listing_fails_if_pages_never_line_up() {
         assert!(matches!(list(|page| ["b d f", "a"][page % 2]), Err(LinkError::MapUnstable)));
     }
 }

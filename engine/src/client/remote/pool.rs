@@ -34,7 +34,7 @@ pub(super) struct Link {
     pub(super) address: String,
     /// The node at the other end or, without a connection, the one that is expected there.
     pub(super) node: Option<NodeId>,
-    pub(super) state: State,
+    pub(super) state: LinkState,
     is_endpoint: bool,
     /// The link does not lead to a member of the cluster.
     is_gone: bool,
@@ -47,24 +47,24 @@ pub(super) struct Link {
     /// The ids of the requests that wait to be sent.
     pub(super) queue: VecDeque<u64>,
     /// Whether the next frame should carry a heartbeat.
-    pub(super) asks: bool,
+    pub(super) is_heartbeat_due: bool,
     /// When the unanswered heartbeat was sent, if there is one.
-    pub(super) asked_at: Option<Nanos>,
-    pub(super) asked_last: Nanos,
+    pub(super) heartbeat_sent_at: Option<Nanos>,
+    pub(super) last_heartbeat_at: Nanos,
     /// The round-trip times of the last two heartbeats. The shorter one is used.
     round_trips: [Option<Nanos>; 2],
     /// The shards of the first requests sent since the last heartbeat. The next heartbeat asks for their leaders.
     pub(super) used: Vec<ShardId>,
     pub(super) page: PageState,
     /// When bytes were last sent or received, including those of an incomplete frame.
-    pub(super) moved_at: Nanos,
+    pub(super) last_traffic_at: Nanos,
     /// If set, the I/O thread must close the connection for this reason.
-    pub(super) given_up: Option<LinkError>,
+    pub(super) close_reason: Option<LinkError>,
 }
 
 /// The connection state of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum LinkState {
     /// No connection is needed.
     #[default]
     Idle,
@@ -94,7 +94,7 @@ impl Link {
     }
 
     pub(super) fn is_up(&self) -> bool {
-        self.state == State::Up
+        self.state == LinkState::Up
     }
 
     /// Whether the link is up and its node understands a feature.
@@ -105,17 +105,18 @@ impl Link {
     /// Whether a heartbeat has been unanswered for longer than `limit` with no traffic at all. While bytes are
     /// moving, the response may simply be queued behind a large one on a slow link.
     pub(super) fn is_silent(&self, now: Nanos, limit: Nanos) -> bool {
-        self.asked_at.is_some_and(|at| now.saturating_sub(at.max(self.moved_at)) > limit)
+        self.heartbeat_sent_at
+            .is_some_and(|sent_at| now.saturating_sub(sent_at.max(self.last_traffic_at)) > limit)
     }
 
     /// Whether the link can take a request.
-    pub(super) fn works(&self, now: Nanos) -> bool {
-        self.is_up() && self.given_up.is_none() && !self.is_silent(now, SILENT_AFTER_NS)
+    pub(super) fn is_usable(&self, now: Nanos) -> bool {
+        self.is_up() && self.close_reason.is_none() && !self.is_silent(now, SILENT_AFTER_NS)
     }
 
-    pub(super) fn on_heartbeat_answer(&mut self, now: Nanos) {
-        if let Some(at) = self.asked_at.take() {
-            self.round_trips = [self.round_trips[1], Some(now.saturating_sub(at))];
+    pub(super) fn on_heartbeat_response(&mut self, now: Nanos) {
+        if let Some(sent_at) = self.heartbeat_sent_at.take() {
+            self.round_trips = [self.round_trips[1], Some(now.saturating_sub(sent_at))];
         }
     }
 
@@ -125,16 +126,16 @@ impl Link {
 
     /// Whether anything is waiting to be sent.
     pub(super) fn has_frame(&self) -> bool {
-        self.asks || self.page == PageState::Due || !self.queue.is_empty()
+        self.is_heartbeat_due || self.page == PageState::Due || !self.queue.is_empty()
     }
 
     fn is_forgotten(&self) -> bool {
-        self.is_gone && !self.is_endpoint && self.state == State::Idle
+        self.is_gone && !self.is_endpoint && self.state == LinkState::Idle
     }
 
     fn want(&mut self) {
-        if self.state == State::Idle && !self.is_forgotten() {
-            self.state = State::Wanted;
+        if self.state == LinkState::Idle && !self.is_forgotten() {
+            self.state = LinkState::Wanted;
         }
     }
 }
@@ -146,7 +147,7 @@ pub(super) struct Pool {
     members: Members,
     wants_all: bool,
     /// A round-robin counter, for requests that any node can serve.
-    turn: usize,
+    rotation: usize,
 }
 
 impl Deref for Pool {
@@ -165,24 +166,24 @@ impl DerefMut for Pool {
 
 impl Pool {
     pub(super) fn add_endpoint(&mut self, address: String) {
-        self.links.push(Link { address, is_endpoint: true, state: State::Wanted, ..Link::default() });
+        self.links.push(Link { address, is_endpoint: true, state: LinkState::Wanted, ..Link::default() });
     }
 
-    pub(super) fn up(&mut self, at: usize, node: NodeId, protocol: ProtocolVersion) {
-        let link = &mut self.links[at];
+    pub(super) fn up(&mut self, index: usize, node: NodeId, protocol: ProtocolVersion) {
+        let link = &mut self.links[index];
         link.node = Some(node);
-        link.state = State::Up;
+        link.state = LinkState::Up;
         link.protocol = protocol;
         link.failure = None;
-        link.asks = true;
-        link.asked_at = None;
+        link.is_heartbeat_due = true;
+        link.heartbeat_sent_at = None;
         self.match_members();
     }
 
-    pub(super) fn down(&mut self, at: usize, reason: LinkError) {
-        let Link { address, node, is_endpoint, failure_count, .. } = std::mem::take(&mut self.links[at]);
+    pub(super) fn down(&mut self, index: usize, reason: LinkError) {
+        let Link { address, node, is_endpoint, failure_count, .. } = std::mem::take(&mut self.links[index]);
         let failure_count = failure_count.saturating_add(1);
-        self.links[at] =
+        self.links[index] =
             Link { address, node, is_endpoint, failure: Some(reason), failure_count, ..Link::default() };
         self.match_members();
     }
@@ -210,9 +211,14 @@ impl Pool {
     /// Determines for each link which member it leads to, if any.
     fn match_members(&mut self) {
         let members = &self.members.nodes;
-        for link in self.links.iter_mut().filter(|_| !members.is_empty()) {
+        if members.is_empty() {
+            return;
+        }
+        for link in &mut self.links {
             let listed = members.iter().find(|(_, address)| *address == link.address);
-            if let Some((node, _)) = listed.filter(|_| !link.is_up()) {
+            if !link.is_up()
+                && let Some((node, _)) = listed
+            {
                 link.node = Some(NodeId(*node));
             }
             let is_member = |node: NodeId| members.iter().any(|(id, _)| *id == node.0);
@@ -222,9 +228,10 @@ impl Pool {
     }
 
     /// The connections to nodes that have left the cluster. They are listed only once a member is connected.
-    pub(super) fn spare(&self) -> Vec<usize> {
-        let is_spare = |at: &usize| self.links[*at].is_up() && self.links[*at].is_gone && self.has_member();
-        (0..self.links.len()).filter(is_spare).collect()
+    pub(super) fn departed(&self) -> Vec<usize> {
+        let is_departed =
+            |index: &usize| self.links[*index].is_up() && self.links[*index].is_gone && self.has_member();
+        (0..self.links.len()).filter(is_departed).collect()
     }
 
     fn has_member(&self) -> bool {
@@ -236,33 +243,43 @@ impl Pool {
     pub(super) fn choose(&mut self, now: Nanos, best: Option<NodeId>, avoid: Option<usize>) -> Option<usize> {
         let is_best = |link: &Link| best.is_some() && link.node == best;
         let links = &self.links;
-        let working = || (0..links.len()).filter(|at| links[*at].works(now) && avoid != Some(*at));
-        if let Some(at) = working().find(|at| is_best(&links[*at])) {
-            return Some(at);
+        let working =
+            || (0..links.len()).filter(|index| links[*index].is_usable(now) && avoid != Some(*index));
+        if let Some(index) = working().find(|index| is_best(&links[*index])) {
+            return Some(index);
         }
 
         // Prefer members, in rotation, then nodes that have left, and finally the link that the request should
         // avoid.
-        self.turn = self.turn.wrapping_add(1);
-        let members = || working().filter(|at| !links[*at].is_gone);
-        let member = members().nth(self.turn % members().count().max(1));
-        let chosen = member.or_else(|| working().next()).or(avoid.filter(|at| links[*at].works(now)));
+        self.rotation = self.rotation.wrapping_add(1);
+        let members = || working().filter(|index| !links[*index].is_gone);
+        let member = members().nth(self.rotation % members().count().max(1));
+        let chosen =
+            member.or_else(|| working().next()).or(avoid.filter(|index| links[*index].is_usable(now)));
         self.wants_all |= member.is_none();
-        self.links.iter_mut().filter(|link| is_best(link) && !link.is_gone).for_each(Link::want);
+        for link in &mut self.links {
+            if is_best(link) && !link.is_gone {
+                link.want();
+            }
+        }
         chosen
     }
 
     /// Returns the nearest replica if the leader is far away and the replica's round trip is less than half as
     /// long. Connects to all replicas in order to measure them.
-    pub(super) fn much_nearer(&mut self, leader: NodeId, replicas: &[ReplicaPlace]) -> Option<NodeId> {
+    pub(super) fn much_nearer_replica(
+        &mut self,
+        leader: NodeId,
+        replicas: &[ReplicaPlace],
+    ) -> Option<NodeId> {
         let far = self.links.iter().filter(|link| link.node == Some(leader)).find_map(Link::round_trip);
         let mut shortest = far.filter(|ns| *ns > FAR_NS)? / 2;
         let mut nearest = None;
-        for link in self
-            .links
-            .iter_mut()
-            .filter(|link| !link.is_gone && replicas.iter().any(|it| link.node == Some(it.node)))
-        {
+        for link in &mut self.links {
+            let has_replica = replicas.iter().any(|replica| link.node == Some(replica.node));
+            if link.is_gone || !has_replica {
+                continue;
+            }
             link.want();
             if let Some(ns) = link.round_trip().filter(|ns| *ns < shortest) {
                 shortest = ns;
@@ -280,21 +297,27 @@ impl Pool {
     /// Requests a connection to the next member in rotation, which may know a leader that the connected ones do
     /// not.
     pub(super) fn want_another(&mut self) {
-        let at = self.turn % self.links.len().max(1);
-        self.links.get_mut(at).filter(|link| !link.is_gone).into_iter().for_each(Link::want);
+        let index = self.rotation % self.links.len().max(1);
+        if let Some(link) = self.links.get_mut(index)
+            && !link.is_gone
+        {
+            link.want();
+        }
     }
 
-    /// Updates which links are [`State::Wanted`]. A node never gets a second connection under another address.
-    pub(super) fn settle(&mut self) {
+    /// Updates which links are [`LinkState::Wanted`]. A node never gets a second connection under another address.
+    pub(super) fn update_wanted(&mut self) {
         if std::mem::take(&mut self.wants_all) || !self.has_member() {
-            self.links.iter_mut().for_each(Link::want);
+            for link in &mut self.links {
+                link.want();
+            }
         }
-        for at in 0..self.links.len() {
-            let link = &self.links[at];
-            if link.state == State::Wanted
+        for index in 0..self.links.len() {
+            let link = &self.links[index];
+            if link.state == LinkState::Wanted
                 && self.links.iter().any(|other| other.is_up() && other.node == link.node)
             {
-                self.links[at].state = State::Idle;
+                self.links[index].state = LinkState::Idle;
             }
         }
     }
@@ -331,21 +354,21 @@ mod tests {
 
     /// Simulates failed attempts to connect the wanted links.
     fn dialed(pool: &mut Pool) -> Vec<String> {
-        pool.settle();
-        let wanted = Vec::from_iter((0..pool.len()).filter(|at| pool[*at].state == State::Wanted));
-        for at in &wanted {
-            pool.down(*at, LinkError::Silent);
+        pool.update_wanted();
+        let wanted = Vec::from_iter((0..pool.len()).filter(|index| pool[*index].state == LinkState::Wanted));
+        for index in &wanted {
+            pool.down(*index, LinkError::Silent);
         }
-        wanted.iter().map(|at| pool[*at].address.clone()).collect()
+        wanted.iter().map(|index| pool[*index].address.clone()).collect()
     }
 
     #[test]
-    fn a_node_is_dialed_when_a_request_would_go_there_or_no_other_one_serves() {
+    fn node_is_dialed_only_when_a_request_needs_it_or_no_link_is_usable() {
         let mut pool = pool();
         assert_eq!((pool.choose(0, Some(NodeId(1)), None), dialed(&mut pool).len()), (Some(0), 0));
         assert_eq!(pool.choose(0, Some(NodeId(3)), None), Some(0), "the request doesn't wait");
         assert_eq!(dialed(&mut pool), ["n3"]);
-        assert!(dialed(&mut pool).is_empty(), "nothing needs it any more");
+        assert!(dialed(&mut pool).is_empty(), "a failed node is not redialed without a request");
         assert_eq!(pool.choose(0, Some(NodeId(1)), Some(0)), Some(0));
         assert_eq!(dialed(&mut pool), ["n2", "n3", "n4"]);
         pool.down(0, LinkError::Silent);
@@ -353,21 +376,21 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_have_left_are_forgotten_and_an_older_list_brings_none_back() {
+    fn departed_nodes_are_forgotten_and_stale_member_list_is_ignored() {
         let mut pool = pool();
         for version in 2..100 {
             pool.on_members(members(version, &[version + 1, version + 2, version + 3]));
             pool.on_members(members(1, &[1, 2, 3, 4]));
         }
-        assert_eq!((pool.len(), pool.spare().len()), (5, 0), "the last connection stays");
+        assert_eq!((pool.len(), pool.departed().len()), (5, 0), "the last connection stays");
         let mut left = dialed(&mut pool);
         left.sort();
         assert_eq!(left, ["n100", "n101", "n102"]);
-        let at = pool.iter().position(|link| link.address == "n100").unwrap();
-        pool.up(at, NodeId(100), ProtocolVersion::NEWEST);
+        let index = pool.iter().position(|link| link.address == "n100").unwrap();
+        pool.up(index, NodeId(100), ProtocolVersion::NEWEST);
         assert_eq!(
-            (pool.spare(), pool.choose(0, None, None), pool.choose(0, None, None)),
-            (vec![0], Some(at), Some(at))
+            (pool.departed(), pool.choose(0, None, None), pool.choose(0, None, None)),
+            (vec![0], Some(index), Some(index))
         );
     }
 }

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use super::Connector;
-use crate::client::cluster::misfit;
+use crate::client::cluster::mismatched_response;
 use crate::error::ClusterError;
 use floe_core::key_text::escape;
 use floe_core::placement::recovery::{
@@ -18,9 +18,9 @@ use floe_core::protocol::control::{ControlError, ControlReply, ControlRequest};
 use floe_os::clock;
 
 /// The timeout for one request to a survivor, and for the probe that checks whether a lost node is still running.
-const ASK_LIMIT: Duration = Duration::from_secs(20);
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(25);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const SURVEY_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// A recovery gives up if no shard makes progress for this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ impl Connector {
         endpoints: &[impl AsRef<str>],
         options: &RecoveryOptions,
     ) -> Result<RecoveryPlan, ClusterError> {
-        Run::begin(self, endpoints, options).map(|(_, plan)| plan)
+        RecoveryRun::begin(self, endpoints, options).map(|(_, plan)| plan)
     }
 
     /// Restores availability to the shards, including the meta shard, whose majority was on the lost nodes.
@@ -67,17 +67,17 @@ impl Connector {
         options: &RecoveryOptions,
         mut on_progress: impl FnMut(&RecoveryPlan),
     ) -> Result<RecoveryPlan, ClusterError> {
-        let (mut run, mut left) = Run::begin(self, endpoints, options)?;
+        let (mut run, mut left) = RecoveryRun::begin(self, endpoints, options)?;
         let mut carries_out = None;
-        let mut got_on_at = clock::now();
+        let mut progressed_at = clock::now();
         let mut why = String::new();
         while !left.is_empty() || left.is_begun {
             let surveys = run.survey_all(carries_out.take())?;
             let before = std::mem::replace(&mut left, run.recoverer.assess(&surveys).map_err(rejected)?);
             on_progress(&left);
             if before.shards != left.shards {
-                got_on_at = clock::now();
-            } else if Duration::from_nanos(clock::now() - got_on_at) > TIMEOUT {
+                progressed_at = clock::now();
+            } else if Duration::from_nanos(clock::now() - progressed_at) > TIMEOUT {
                 return Err(ClusterError::Refused(format!(
                     "the recovery is making no progress: {why}. Fix that, and run it again"
                 )));
@@ -85,9 +85,9 @@ impl Connector {
             match run.recoverer.next(&surveys).map_err(rejected)? {
                 RecoveryStep::Store(plan) => {
                     let request = RecoveryRequest::Store(plan);
-                    run.survivors
-                        .iter()
-                        .try_for_each(|(node, it)| run.ask(it, &request).map(drop).map_err(silent(*node)))?;
+                    for (&node, address) in &run.survivors {
+                        run.ask(address, &request).map_err(unreachable_survivor(node))?;
+                    }
                 }
                 RecoveryStep::CarryOut(number) => carries_out = Some(number),
                 RecoveryStep::Wait(reason) => {
@@ -101,7 +101,7 @@ impl Connector {
     }
 }
 
-struct Run<'a> {
+struct RecoveryRun<'a> {
     connector: &'a Connector,
     recoverer: Recoverer,
     /// The surviving nodes, with their addresses.
@@ -114,7 +114,7 @@ fn rejected(error: RecoveryError) -> ClusterError {
     ClusterError::Refused(error.to_string())
 }
 
-fn silent(node: u64) -> impl Fn(ClusterError) -> ClusterError {
+fn unreachable_survivor(node: u64) -> impl Fn(ClusterError) -> ClusterError {
     move |error| match error {
         ClusterError::Unanswered(why) => {
             ClusterError::Refused(format!("node {node} doesn't answer: start it, or name it as lost. {why}"))
@@ -123,7 +123,7 @@ fn silent(node: u64) -> impl Fn(ClusterError) -> ClusterError {
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> RecoveryRun<'a> {
     fn begin(
         connector: &'a Connector,
         endpoints: &[impl AsRef<str>],
@@ -137,14 +137,16 @@ impl<'a> Run<'a> {
         };
         let refused = ClusterError::Refused;
         let mut failure = "no endpoint is given".to_owned();
-        let node_at = |address: &str| connector.converse(address, PROBE_LIMIT).map(|it| it.hello.node.0);
-        let runs = |node, address: &str| {
+        let node_at = |address: &str| {
+            connector.connect_blocking(address, PROBE_TIMEOUT).map(|conversation| conversation.hello.node.0)
+        };
+        let still_running = |node, address: &str| {
             refused(format!("node {node} answers at {address}: a lost node must be off"))
         };
 
         for address in endpoints.iter().map(AsRef::as_ref) {
             match node_at(address) {
-                Ok(node) if options.lost.contains(&node) => return Err(runs(node, address)),
+                Ok(node) if options.lost.contains(&node) => return Err(still_running(node, address)),
                 Ok(node) => drop(run.survivors.insert(node, address.into())),
                 Err(reason) => failure = reason.to_string(),
             }
@@ -155,10 +157,11 @@ impl<'a> Run<'a> {
             &surveys.first().ok_or_else(|| refused(format!("no survivor answers: {failure}")))?.members;
         // A lost node that is still running could keep accepting writes, so probe the addresses that the survivors
         // know too.
-        if let Some((node, address)) =
-            members.iter().find(|(node, it)| options.lost.contains(node) && node_at(it).ok() == Some(*node))
+        if let Some((node, address)) = members
+            .iter()
+            .find(|(node, address)| options.lost.contains(node) && node_at(address).ok() == Some(*node))
         {
-            return Err(runs(*node, address));
+            return Err(still_running(*node, address));
         }
 
         let plan = run.recoverer.assess(&surveys).map_err(rejected)?;
@@ -174,10 +177,11 @@ impl<'a> Run<'a> {
 
     /// Surveys the known survivors, and then any others that they know of.
     fn survey_all(&mut self, carries_out: Option<u64>) -> Result<Vec<Survey>, ClusterError> {
-        let known = self.survivors.clone().into_iter().map(|(node, it)| self.survey(node, it, carries_out));
+        let known =
+            self.survivors.clone().into_iter().map(|(node, address)| self.survey(node, address, carries_out));
         let mut surveys = known.collect::<Result<Vec<_>, _>>()?;
         while let Some((node, addresses)) = self.recoverer.unsurveyed(&surveys).pop_first() {
-            let mut survey = Err(misfit());
+            let mut survey = Err(mismatched_response());
             for address in addresses {
                 survey = survey.or_else(|_| self.survey(node, address, None));
             }
@@ -198,15 +202,16 @@ impl<'a> Run<'a> {
             let request =
                 RecoveryRequest::Survey(SurveyPage { round, carries_out, skipped: replicas.len() as u64 });
             let RecoveryReply::Survey(mut page, is_last) =
-                self.ask(&address, &request).map_err(silent(node))?
+                self.ask(&address, &request).map_err(unreachable_survivor(node))?
             else {
-                return Err(misfit());
+                return Err(mismatched_response());
             };
             replicas.append(&mut page.replicas);
             if is_last {
                 let origin = page.registry.as_ref().map_or(self.origin, |registry| registry.origin);
-                if page.node != node || ![0, origin].contains(&self.origin) {
-                    return Err(silent(node)(ClusterError::Unanswered(format!(
+                let is_other_cluster = self.origin != 0 && self.origin != origin;
+                if page.node != node || is_other_cluster {
+                    return Err(unreachable_survivor(node)(ClusterError::Unanswered(format!(
                         "Another node or cluster is at {address}"
                     ))));
                 }
@@ -219,12 +224,13 @@ impl<'a> Run<'a> {
 
     fn ask(&self, address: &str, request: &RecoveryRequest) -> Result<RecoveryReply, ClusterError> {
         let began = clock::now();
-        while Duration::from_nanos(clock::now() - began) < ASK_LIMIT {
-            let reply = self.connector.ask_node(address, ControlRequest::Recover(request.clone()), ASK_LIMIT);
+        while Duration::from_nanos(clock::now() - began) < REQUEST_TIMEOUT {
+            let reply =
+                self.connector.ask_node(address, ControlRequest::Recover(request.clone()), REQUEST_TIMEOUT);
             match reply.map_err(unanswered)? {
-                Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(ASK_AGAIN_AFTER),
+                Ok(ControlReply::Recover(RecoveryReply::NotYet)) => sleep(RETRY_INTERVAL),
                 Ok(ControlReply::Recover(reply)) => return Ok(reply),
-                Ok(_) => return Err(misfit()),
+                Ok(_) => return Err(mismatched_response()),
                 Err(ControlError::Unsupported) => {
                     return Err(ClusterError::Refused(format!(
                         "the node at {address} runs an older release: upgrade it first"

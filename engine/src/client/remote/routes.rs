@@ -12,14 +12,14 @@
 //! If a node rejects a request because it cannot serve it, the request had no effect. It is then parked, and
 //! retried at the next tick, on another connection if there is one.
 
-use super::call::{Call, Done, SpareBuffers};
+use super::call::{Call, CallResult, SpareBuffers};
 use super::error::LinkError;
 use super::leaders::Leaders;
 use super::lookups::{Lookups, Waiter};
 use super::pool::{PageState, Pool, SILENT_AFTER_NS};
 use super::slab::Slab;
 use super::usage::Usage;
-use crate::mailbox::completions::Places;
+use crate::mailbox::completions::CompletionAllocator;
 use crate::session::frames::Outgoing;
 use bytes::Bytes;
 use floe_core::compat::{texts, v5};
@@ -47,7 +47,7 @@ const TICK_MIN_NS: Nanos = 10 * MS;
 const TICK_MAX_NS: Nanos = 250 * MS;
 /// The heartbeat interval of each connection while calls are pending. The response shows that the node is alive,
 /// and reports the current leaders.
-const ASK_EVERY_NS: Nanos = 500 * MS;
+const HEARTBEAT_INTERVAL_NS: Nanos = 500 * MS;
 /// After this long without a response to a heartbeat, the connection is closed.
 const DEAD_AFTER_NS: Nanos = 10_000 * MS;
 /// How long the client waits beyond the deadline of a sent request. The node responds at the deadline itself, and
@@ -66,7 +66,7 @@ pub(super) enum SendState {
 }
 
 /// A request that has not been answered yet.
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     call: Call,
     deadline: Nanos,
     state: SendState,
@@ -76,13 +76,25 @@ pub(super) struct Pending {
     refusal: Option<Box<Refusal>>,
 }
 
+impl PendingRequest {
+    /// Parks the request, so that its next attempt prefers another link. The caller must set `has_parked`.
+    fn park_avoiding(&mut self, link_id: usize) {
+        self.state = SendState::Parked;
+        self.avoid = Some(link_id);
+    }
+    /// Whether this is a write that has been sent. It must never be resent.
+    fn may_have_been_applied(&self) -> bool {
+        matches!(self.state, SendState::Sent(_)) && self.call.changes_something()
+    }
+}
+
 /// A lane's pending requests, connections and cached leaders.
 #[derive(Default)]
 pub(super) struct RequestTable {
-    pub(super) requests: Slab<Pending>,
+    pub(super) requests: Slab<PendingRequest>,
     pub(super) usage: Usage,
     /// The completion blocks that receive the results of plain calls.
-    pub(super) places: Places,
+    pub(super) places: CompletionAllocator,
     pub(super) spare_buffers: SpareBuffers,
     pub(super) lookups: Lookups,
     pub(super) links: Pool,
@@ -97,7 +109,7 @@ pub(super) struct RequestTable {
     /// Each shard's replicas at the time of its lookup. A node that no longer has its replica forwards the request.
     replicas: BTreeMap<ShardId, Arc<[ReplicaPlace]>>,
     /// The last complete map that an older node has sent.
-    pub(super) told: Arc<ShardMap>,
+    pub(super) last_full_map: Arc<ShardMap>,
     /// The version of that map, or 0 if there is none.
     pub(super) version: u64,
     /// The time of the last tick.
@@ -113,30 +125,40 @@ impl RequestTable {
     pub(super) fn start(&mut self, call: Call, deadline: Nanos) {
         self.usage.add(&call);
         self.earliest = if self.requests.is_empty() { deadline } else { self.earliest.min(deadline) };
-        let id = self.requests.insert(Pending {
+        let id = self.requests.insert(PendingRequest {
             call,
             deadline,
             state: SendState::Parked,
             avoid: None,
             refusal: None,
         });
+        debug_assert_eq!(
+            self.usage.calls(),
+            self.requests.len(),
+            "every pending call counts against a budget"
+        );
         self.route(id);
     }
 
     #[inline]
-    fn remove(&mut self, id: u64) -> Option<Pending> {
+    fn remove(&mut self, id: u64) -> Option<PendingRequest> {
         let pending = self.requests.remove(id)?;
         self.usage.remove(&pending.call);
         Some(pending)
     }
 
-    fn end(&mut self, id: u64, answer: Reply) -> Option<Done> {
+    fn end(&mut self, id: u64, answer: Reply) -> Option<CallResult> {
         self.remove(id).map(|pending| pending.call.end(answer, pending.deadline))
     }
 
     /// Queues a request on the most suitable connection, or parks it if there is none.
     fn route(&mut self, id: u64) {
         let Some(pending) = self.requests.get_mut(id) else { return };
+        debug_assert!(
+            !pending.may_have_been_applied(),
+            "write {id} is routed again in state {:?}",
+            pending.state
+        );
         // A plain request names no view, and nodes of every protocol version understand it.
         let request = if let Call::Op(request, _) = &pending.call { Some(request) } else { None };
         let view = request.and_then(|request| request.view());
@@ -147,7 +169,7 @@ impl RequestTable {
             let leader = self.leaders.get(shard?)?;
             let may_go_nearer = pending.call.is_stale_read() && pending.avoid.is_none();
             let replicas = if may_go_nearer { self.replicas.get(&shard?) } else { None };
-            replicas.and_then(|all| self.links.much_nearer(leader, all)).or(Some(leader))
+            replicas.and_then(|all| self.links.much_nearer_replica(leader, all)).or(Some(leader))
         });
 
         let mut target = self.links.choose(self.now, best, pending.avoid);
@@ -156,37 +178,38 @@ impl RequestTable {
         }
 
         // If the chosen node is too old for this request, park it and look for a newer node.
-        if let Some(at) = target
-            && let Some(node) = self.links[at].node
-            && let Some(Err(why)) = request.map(|op| check_protocol(op, node, self.links[at].protocol))
+        if let Some(link_id) = target
+            && let Some(node) = self.links[link_id].node
+            && let Some(Err(why)) = request.map(|op| check_protocol(op, node, self.links[link_id].protocol))
         {
             let refusal = Refusal::Unavailable { reason: why.to_string() };
             pending.refusal = Some(Box::new(refusal));
-            pending.avoid = Some(at);
+            pending.avoid = Some(link_id);
             target = None;
             self.links.want_all();
         }
 
         pending.state = SendState::Parked;
         self.has_parked |= target.is_none();
-        if let Some(at) = target {
-            pending.state = SendState::Queued(at);
-            self.links[at].queue.push_back(id);
+        if let Some(link_id) = target {
+            pending.state = SendState::Queued(link_id);
+            self.links[link_id].queue.push_back(id);
         }
     }
 
     /// Takes the requests for a connection's next frame. From now on they count as sent.
-    pub(super) fn take_requests(&mut self, at: usize, now: Nanos) -> Outgoing {
-        let link = &mut self.links[at];
+    pub(super) fn take_requests(&mut self, link_id: usize, now: Nanos) -> Outgoing {
+        let link = &mut self.links[link_id];
         let mut out = Outgoing::new(link.protocol);
         let count = link.queue.len().min(FRAME_REQUESTS_MAX);
         for id in link.queue.drain(..count) {
             // Skip a request that has expired or has been moved since it was queued.
-            let Some(pending) = self.requests.get_mut(id).filter(|it| it.state == SendState::Queued(at))
+            let Some(pending) =
+                self.requests.get_mut(id).filter(|pending| pending.state == SendState::Queued(link_id))
             else {
                 continue;
             };
-            pending.state = SendState::Sent(at);
+            pending.state = SendState::Sent(link_id);
             if let Some(shard) = pending.call.shard()
                 && link.used.len() < LEADERS_MAX
                 && link.used.last() != Some(&shard)
@@ -234,21 +257,23 @@ impl RequestTable {
     }
 
     /// Takes the frames for a connection's heartbeat and range lookup, if they are due.
-    pub(super) fn take_questions(&mut self, at: usize, map: &ShardMap) -> Vec<Option<Vec<u8>>> {
-        let link = &mut self.links[at];
+    pub(super) fn take_lookup_frames(&mut self, link_id: usize, map: &ShardMap) -> Vec<Option<Vec<u8>>> {
+        let link = &mut self.links[link_id];
         let mut lookups = Vec::new();
-        if std::mem::take(&mut link.asks) {
+        if std::mem::take(&mut link.is_heartbeat_due) {
             let used = BTreeSet::from_iter(link.used.drain(..)).into_iter();
             let known = used.filter_map(|shard| Some((shard.0, map.get(shard)?.epoch.range)));
             lookups.extend([Lookup::Members, Lookup::Leaders(known.collect())]);
         }
         if link.page == PageState::Due {
             let first = || (!self.has_ranges).then(|| (Lookup::ranges_from(b""), Position::At(Bytes::new())));
-            link.page =
-                self.lookups.next(map).or_else(first).map_or(PageState::None, |(lookup, position)| {
+            link.page = match self.lookups.next(map).or_else(first) {
+                Some((lookup, position)) => {
                     lookups.push(lookup);
                     PageState::Awaited(position)
-                });
+                }
+                None => PageState::None,
+            };
         }
         // An older node answers all these lookups with its whole map.
         if !link.has(Feature::PagedListings) && !lookups.is_empty() {
@@ -267,19 +292,19 @@ impl RequestTable {
     fn maybe_ask_for_page(&mut self) {
         let now = self.now;
         if self.lookups.is_empty()
-            || self.links.iter().any(|link| link.works(now) && link.page != PageState::None)
+            || self.links.iter().any(|link| link.is_usable(now) && link.page != PageState::None)
         {
             return;
         }
-        if let Some(at) = self.links.choose(now, None, None) {
-            self.links[at].page = PageState::Due;
+        if let Some(link_id) = self.links.choose(now, None, None) {
+            self.links[link_id].page = PageState::Due;
         }
     }
 
-    pub(super) fn up(&mut self, at: usize, node: NodeId, protocol: ProtocolVersion) {
-        self.links.up(at, node, protocol);
+    pub(super) fn up(&mut self, link_id: usize, node: NodeId, protocol: ProtocolVersion) {
+        self.links.up(link_id, node, protocol);
         if !self.has_ranges {
-            self.links[at].page = PageState::Due;
+            self.links[link_id].page = PageState::Due;
         }
         self.maybe_ask_for_page();
         self.route_parked();
@@ -287,39 +312,39 @@ impl RequestTable {
 
     /// Handles a lost connection. Unsent requests and reads are routed elsewhere. Writes that were sent fail with
     /// an unknown outcome.
-    pub(super) fn down(&mut self, at: usize, reason: LinkError) -> Vec<Done> {
-        self.links.down(at, reason);
+    pub(super) fn down(&mut self, link_id: usize, reason: LinkError) -> Vec<CallResult> {
+        self.links.down(link_id, reason);
         self.maybe_ask_for_page();
-        self.on_link(at).into_iter().filter_map(|id| self.lose(id, at)).collect()
+        self.on_link(link_id).into_iter().filter_map(|id| self.lose(id, link_id)).collect()
     }
 
     /// Handles a node's farewell. The node has answered every request that it accepted, so the remaining ones were
     /// not executed and can go to other nodes, even if they are writes.
-    fn stops(&mut self, at: usize) {
-        self.links[at].given_up = Some(LinkError::Stopping);
-        self.links[at].queue.clear();
-        for id in self.on_link(at) {
-            let pending = self.requests.get_mut(id).expect("listed right above");
-            pending.state = SendState::Parked;
-            pending.avoid = Some(at);
+    fn on_farewell(&mut self, link_id: usize) {
+        self.links[link_id].close_reason = Some(LinkError::Stopping);
+        self.links[link_id].queue.clear();
+        for id in self.on_link(link_id) {
+            let pending = self.requests.get_mut(id).expect("`on_link` lists only pending requests");
+            pending.park_avoiding(link_id);
             self.has_parked = true;
         }
     }
 
-    fn lose(&mut self, id: u64, at: usize) -> Option<Done> {
+    fn lose(&mut self, id: u64, link_id: usize) -> Option<CallResult> {
         let pending = self.requests.get_mut(id)?;
-        if pending.state == SendState::Sent(at) && pending.call.changes_something() {
+        if pending.state == SendState::Sent(link_id) && pending.call.changes_something() {
             return self.end(id, Reply::Unknown(UnknownReason::Disconnected));
         }
-        pending.avoid = Some(at);
+        pending.avoid = Some(link_id);
         self.route(id);
         None
     }
 
     /// The requests that are queued on a link or were sent on it.
-    fn on_link(&self, at: usize) -> Vec<u64> {
-        self.requests
-            .ids_of(|pending| pending.state == SendState::Queued(at) || pending.state == SendState::Sent(at))
+    fn on_link(&self, link_id: usize) -> Vec<u64> {
+        self.requests.ids_of(|pending| {
+            pending.state == SendState::Queued(link_id) || pending.state == SendState::Sent(link_id)
+        })
     }
 
     fn route_parked(&mut self) {
@@ -332,7 +357,7 @@ impl RequestTable {
     }
 
     /// Processes the responses in a frame, and returns the results for the callers.
-    pub(super) fn on_answers(&mut self, at: usize, messages: Vec<ClientMessage>) -> Vec<Done> {
+    pub(super) fn on_answers(&mut self, link_id: usize, messages: Vec<ClientMessage>) -> Vec<CallResult> {
         let mut done = Vec::with_capacity(messages.len());
         let mut messages = messages.into_iter();
         while let Some(message) = messages.next() {
@@ -340,38 +365,42 @@ impl RequestTable {
                 self.requests.prefetch(*id);
             }
             match message {
-                ClientMessage::Answer { id, answer } if self.is_success(at, id, &answer) => {
-                    if let Some(Pending { call: Call::Plain(call), .. }) = self.remove(id) {
+                ClientMessage::Answer { id, answer } if self.is_success(link_id, id, &answer) => {
+                    if let Some(PendingRequest { call: Call::Plain(call), .. }) = self.remove(id) {
                         self.spare_buffers.give_back(call.payload);
-                        done.push(Done::Succeeded(call.block, call.place, answer));
+                        done.push(CallResult::Succeeded(call.block, call.place, answer));
                     }
                 }
-                other => done.extend(other.into_message().and_then(|message| self.on_message(at, message))),
+                other => {
+                    done.extend(other.into_message().and_then(|message| self.on_message(link_id, message)))
+                }
             }
         }
         done
     }
 
     /// Whether this is a successful response to a plain call that was last sent on this connection.
-    fn is_success(&self, at: usize, id: u64, answer: &PlainAnswer) -> bool {
-        self.requests.get(id).is_some_and(|it| it.state == SendState::Sent(at) && it.call.succeeds_by(answer))
+    fn is_success(&self, link_id: usize, id: u64, answer: &PlainAnswer) -> bool {
+        self.requests.get(id).is_some_and(|pending| {
+            pending.state == SendState::Sent(link_id) && pending.call.is_matching_success(answer)
+        })
     }
 
-    fn on_message(&mut self, at: usize, message: PeerMessage) -> Option<Done> {
+    fn on_message(&mut self, link_id: usize, message: PeerMessage) -> Option<CallResult> {
         let is_meta = |id| self.requests.get(id).is_some_and(|pending| pending.call.class() == OpClass::Meta);
-        if !self.links[at].has(Feature::ControlFrames)
+        if !self.links[link_id].has(Feature::ControlFrames)
             && let Some(control) = v5::decode(&message, is_meta)
         {
-            return self.on_control(at, control);
+            return self.on_control(link_id, control);
         }
         let PeerMessage::Answer { id, answer } = message else { return None };
-        self.on_answer(at, id, answer.into())
+        self.on_answer(link_id, id, answer.into())
     }
 
     /// Processes a farewell or the response to a meta request, and returns the result for the caller.
-    pub(super) fn on_control(&mut self, at: usize, message: ControlMessage) -> Option<Done> {
+    pub(super) fn on_control(&mut self, link_id: usize, message: ControlMessage) -> Option<CallResult> {
         if message == ControlMessage::Farewell {
-            self.stops(at);
+            self.on_farewell(link_id);
         }
         let ControlMessage::Reply(id, reply) = message else { return None };
         let reply = reply.and_then(|reply| match reply {
@@ -379,26 +408,31 @@ impl RequestTable {
             _ => Err(ControlError::Unanswered(LinkError::UnexpectedResponse.to_string())),
         });
         self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Meta)?;
-        self.on_answer(at, id, reply.into())
+        self.on_answer(link_id, id, reply.into())
     }
 
     /// Processes the response to a transaction request, and returns the result for the caller.
-    pub(super) fn on_transaction(&mut self, at: usize, message: TransactionMessage) -> Option<Done> {
+    pub(super) fn on_transaction(
+        &mut self,
+        link_id: usize,
+        message: TransactionMessage,
+    ) -> Option<CallResult> {
         let TransactionMessage::Reply(id, result) = message else { return None };
         self.requests.get(id).filter(|pending| pending.call.class() == OpClass::Coordination)?;
-        self.on_answer(at, id, result.into())
+        self.on_answer(link_id, id, result.into())
     }
 
     /// Processes a response. Returns the result for the caller, or `None` if the response is stale or the request
     /// will be retried elsewhere.
-    fn on_answer(&mut self, at: usize, id: u64, answer: Reply) -> Option<Done> {
-        let pending = self.requests.get_mut(id).filter(|pending| pending.state == SendState::Sent(at))?;
+    fn on_answer(&mut self, link_id: usize, id: u64, answer: Reply) -> Option<CallResult> {
+        let pending =
+            self.requests.get_mut(id).filter(|pending| pending.state == SendState::Sent(link_id))?;
         let answer = match texts::decode_refusal(answer) {
             answer if !pending.call.accepts(&answer) => bad_answer(pending),
             Reply::Refused(
                 refusal @ (Refusal::Unavailable { .. } | Refusal::NotLeader { .. } | Refusal::Stopped),
             ) => {
-                pending.avoid = Some(at);
+                pending.avoid = Some(link_id);
                 // `NotLeader` is not remembered. If no node finds a leader, the request fails with a timeout.
                 pending.refusal = match refusal {
                     // `Stopped` would tell the caller that retrying is useless, which is true only for a client
@@ -417,20 +451,16 @@ impl RequestTable {
             // A nearby replica was too stale, so retry once elsewhere, which is normally the leader.
             Reply::Refused(Refusal::TooStale { .. })
                 if pending.avoid.is_none()
-                    && pending
-                        .call
-                        .shard()
-                        .and_then(|it| self.leaders.get(it))
-                        .is_some_and(|it| Some(it) != self.links[at].node) =>
+                    && let Some(shard) = pending.call.shard()
+                    && let Some(leader) = self.leaders.get(shard)
+                    && Some(leader) != self.links[link_id].node =>
             {
-                pending.avoid = Some(at);
-                pending.state = SendState::Parked;
+                pending.park_avoiding(link_id);
                 self.has_parked = true;
                 return None;
             }
             Reply::Unknown(_) if !pending.call.changes_something() => {
-                pending.avoid = Some(at);
-                pending.state = SendState::Parked;
+                pending.park_avoiding(link_id);
                 self.has_parked = true;
                 return None;
             }
@@ -438,7 +468,7 @@ impl RequestTable {
         };
         // An older node has no range lookups, so fetch its whole map with the next heartbeat.
         if let Reply::Refused(Refusal::WrongEpoch { .. } | Refusal::OutOfRange { .. }) = answer {
-            self.links[at].asks |= !self.links[at].has(Feature::PagedListings);
+            self.links[link_id].is_heartbeat_due |= !self.links[link_id].has(Feature::PagedListings);
         }
         self.end(id, answer)
     }
@@ -449,29 +479,35 @@ impl RequestTable {
 
     /// When [`RequestTable::tick`] is due.
     pub(super) fn tick_at(&self) -> Nanos {
-        match () {
-            () if self.is_idle() => Nanos::MAX,
-            () if self.has_parked || !self.lookups.is_empty() => self.now + TICK_MIN_NS,
-            () => self.earliest.clamp(self.now + TICK_MIN_NS, self.now + TICK_MAX_NS),
+        if self.is_idle() {
+            return Nanos::MAX;
         }
+        if self.has_parked || !self.lookups.is_empty() {
+            return self.now + TICK_MIN_NS;
+        }
+        self.earliest.clamp(self.now + TICK_MIN_NS, self.now + TICK_MAX_NS)
     }
 
     /// Advances the time: sends heartbeats, detects silent nodes and retries parked requests. Returns the requests
     /// that have timed out.
-    pub(super) fn tick(&mut self, now: Nanos) -> Vec<Done> {
+    pub(super) fn tick(&mut self, now: Nanos) -> Vec<CallResult> {
         self.now = now;
         let busy = !self.is_idle();
         for link in self.links.iter_mut() {
-            if busy && link.is_up() && link.asked_at.is_none() && now >= link.asked_last + ASK_EVERY_NS {
-                link.asks = true;
-                link.asked_at = Some(now);
-                link.asked_last = now;
+            if busy
+                && link.is_up()
+                && link.heartbeat_sent_at.is_none()
+                && now >= link.last_heartbeat_at + HEARTBEAT_INTERVAL_NS
+            {
+                link.is_heartbeat_due = true;
+                link.heartbeat_sent_at = Some(now);
+                link.last_heartbeat_at = now;
             }
             if link.is_silent(now, DEAD_AFTER_NS) {
-                link.given_up = Some(LinkError::Silent);
+                link.close_reason = Some(LinkError::Silent);
             }
         }
-        self.leave_silent(now);
+        self.reroute_from_silent_links(now);
         self.route_parked();
         self.maybe_ask_for_page();
         let mut late = self.expire(now);
@@ -481,35 +517,34 @@ impl RequestTable {
 
     /// Takes reads and unsent requests away from silent nodes. Sent writes stay, because they must not be resent
     /// and the node may still answer.
-    fn leave_silent(&mut self, now: Nanos) {
-        for at in 0..self.links.len() {
-            if !self.links[at].is_silent(now, SILENT_AFTER_NS) {
+    fn reroute_from_silent_links(&mut self, now: Nanos) {
+        for link_id in 0..self.links.len() {
+            if !self.links[link_id].is_silent(now, SILENT_AFTER_NS) {
                 continue;
             }
-            self.links[at].queue.clear();
-            for id in self.on_link(at) {
-                let pending = self.requests.get_mut(id).expect("listed right above");
-                if pending.state == SendState::Queued(at) || !pending.call.changes_something() {
-                    pending.state = SendState::Parked;
-                    pending.avoid = Some(at);
+            self.links[link_id].queue.clear();
+            for id in self.on_link(link_id) {
+                let pending = self.requests.get_mut(id).expect("`on_link` lists only pending requests");
+                if pending.state == SendState::Queued(link_id) || !pending.call.changes_something() {
+                    pending.park_avoiding(link_id);
                     self.has_parked = true;
                 }
             }
         }
     }
 
-    fn expire(&mut self, now: Nanos) -> Vec<Done> {
+    fn expire(&mut self, now: Nanos) -> Vec<CallResult> {
         if self.requests.is_empty() || now < self.earliest {
             return Vec::new();
         }
-        let is_late = |pending: &Pending| {
+        let is_late = |pending: &PendingRequest| {
             let grace = if matches!(pending.state, SendState::Sent(_)) { GRACE_NS } else { 0 };
             pending.deadline.saturating_add(grace) <= now
         };
         let late = self.requests.ids_of(is_late);
-        let turned_away = self.turned_away().map(Box::new);
+        let client_rejection = self.client_rejection().map(Box::new);
         let late = late.into_iter().filter_map(|id| self.remove(id)).map(|mut pending| {
-            pending.refusal = pending.refusal.or_else(|| turned_away.clone());
+            pending.refusal = pending.refusal.or_else(|| client_rejection.clone());
             unanswered(pending)
         });
         let late = late.collect();
@@ -518,28 +553,28 @@ impl RequestTable {
     }
 
     /// Fails the calls whose range lookup has timed out. Their requests were never sent, so they had no effect.
-    fn expire_lookups(&mut self, now: Nanos) -> Vec<Done> {
+    fn expire_lookups(&mut self, now: Nanos) -> Vec<CallResult> {
         let late = self.lookups.take(|waiter| waiter.deadline <= now).into_iter();
         late.map(|waiter| {
-            let refusal = self.turned_away().unwrap_or(Refusal::DeadlinePassed);
-            Done::Answer(waiter.slot, Box::new(Reply::Refused(refusal)))
+            let refusal = self.client_rejection().unwrap_or(Refusal::DeadlinePassed);
+            CallResult::Answer(waiter.slot, Box::new(Reply::Refused(refusal)))
         })
         .collect()
     }
 
     /// If no node is connected, and one has rejected the client because it is full or TLS failed, returns that
     /// reason.
-    fn turned_away(&self) -> Option<Refusal> {
+    fn client_rejection(&self) -> Option<Refusal> {
         if self.links.iter().any(|link| link.is_up()) {
             return None;
         }
         let mut failures = self.links.iter().filter_map(|link| link.failure.as_ref());
-        let reason = failures.find(|it| it.is_turned_away())?.to_string();
+        let reason = failures.find(|failure| failure.is_rejection())?.to_string();
         Some(Refusal::Unavailable { reason })
     }
 
     /// Fails all pending requests, because the client is being dropped.
-    pub(super) fn take_all(&mut self) -> Vec<Done> {
+    pub(super) fn take_all(&mut self) -> Vec<CallResult> {
         let ids = self.requests.ids_of(|_| true);
         let mut all = self.expire_lookups(Nanos::MAX);
         all.extend(ids.into_iter().filter_map(|id| self.remove(id)).map(unanswered));
@@ -549,20 +584,20 @@ impl RequestTable {
     /// Updates the members, and closes the unused connections to nodes that have left.
     pub(super) fn on_members(&mut self, members: Members) {
         self.links.on_members(members);
-        for at in self.links.spare() {
-            if self.on_link(at).is_empty() {
-                self.links[at].given_up = Some(LinkError::Left);
+        for link_id in self.links.departed() {
+            if self.on_link(link_id).is_empty() {
+                self.links[link_id].close_reason = Some(LinkError::Left);
             }
         }
     }
 
     /// Processes the response to a heartbeat. It overrides the cached leaders, because this node has been receiving
     /// the requests for these shards.
-    pub(super) fn on_leaders(&mut self, at: usize, leaders: &[(u64, u64)], now: Nanos) {
-        self.links[at].on_heartbeat_answer(now);
+    pub(super) fn on_leaders(&mut self, link_id: usize, leaders: &[(u64, u64)], now: Nanos) {
+        self.links[link_id].on_heartbeat_response(now);
         for &(shard, leader) in leaders {
             // A node that knows no leader is informative only if it was believed to be the leader itself.
-            if leader > 0 || self.leaders.get(ShardId(shard)) == self.links[at].node {
+            if leader > 0 || self.leaders.get(ShardId(shard)) == self.links[link_id].node {
                 self.leaders.set(ShardId(shard), leader);
             }
         }
@@ -590,11 +625,11 @@ impl RequestTable {
     /// The node was asked for different ranges.
     pub(super) fn on_ranges(
         &mut self,
-        at: usize,
+        link_id: usize,
         span: &KeyRange,
         map: &ShardMap,
-    ) -> Result<Vec<Done>, LinkError> {
-        if let PageState::Awaited(position) = std::mem::take(&mut self.links[at].page) {
+    ) -> Result<Vec<CallResult>, LinkError> {
+        if let PageState::Awaited(position) = std::mem::take(&mut self.links[link_id].page) {
             if !position.lies_in(span) {
                 return Err(LinkError::WrongRanges);
             }
@@ -605,20 +640,20 @@ impl RequestTable {
         self.has_ranges = true;
         let done = self.lookups.on_page(span);
         self.maybe_ask_for_page();
-        Ok(done.into_iter().map(|slot| Done::Answer(slot, Box::new(Reply::Done))).collect())
+        Ok(done.into_iter().map(|slot| CallResult::Answer(slot, Box::new(Reply::Done))).collect())
     }
 
     /// Records the members and the leaders of `map`, as an older node has reported them. A node is trusted most
     /// about the shards that it leads itself.
-    pub(super) fn learn(&mut self, at: usize, info: MapInfo, map: &ShardMap) {
-        self.links[at].asked_at = None;
-        let teller = self.links[at].node;
+    pub(super) fn learn(&mut self, link_id: usize, info: MapInfo, map: &ShardMap) {
+        self.links[link_id].heartbeat_sent_at = None;
+        let sender = self.links[link_id].node;
         let leaders = info.leaders.iter().map(|&node| (node > 0).then_some(NodeId(node)));
         for (descriptor, leader) in map.iter().zip(leaders) {
             let known = self.leaders.get(descriptor.shard);
-            let is_in_reach = self.links.iter().any(|link| link.is_up() && link.node == known);
+            let is_reachable = self.links.iter().any(|link| link.is_up() && link.node == known);
             if let Some(leader) = leader
-                && (Some(leader) == teller || !is_in_reach || known == teller)
+                && (Some(leader) == sender || !is_reachable || known == sender)
             {
                 self.leaders.set(descriptor.shard, leader.0);
             }
@@ -629,27 +664,26 @@ impl RequestTable {
 }
 
 /// Builds the result of a request that has timed out. Only a write that was sent has an unknown outcome.
-fn unanswered(pending: Pending) -> Done {
-    let may_be_done = matches!(pending.state, SendState::Sent(_)) && pending.call.changes_something();
-    let answer = match pending.refusal {
-        _ if may_be_done => Reply::Unknown(UnknownReason::DeadlinePassed),
-        Some(refusal) => Reply::Refused(*refusal),
-        None => Reply::Refused(Refusal::DeadlinePassed),
+fn unanswered(pending: PendingRequest) -> CallResult {
+    let answer = if pending.may_have_been_applied() {
+        Reply::Unknown(UnknownReason::DeadlinePassed)
+    } else {
+        Reply::Refused(pending.refusal.map_or(Refusal::DeadlinePassed, |refusal| *refusal))
     };
     pending.call.end(answer, pending.deadline)
 }
 
 /// Builds the result for a response that does not match its request. The outcome of a write is then unknown.
-fn bad_answer(pending: &Pending) -> Reply {
+fn bad_answer(pending: &PendingRequest) -> Reply {
     throttled!(
         WARN,
         "a node's response does not match the request; the node may be faulty",
         shard = pending.call.shard().map(|shard| shard.0)
     );
-    match pending.call.changes_something() {
-        true => Reply::Unknown(UnknownReason::BadAnswer),
-        false => Reply::Refused(Refusal::Unavailable { reason: LinkError::UnexpectedResponse.to_string() }),
+    if pending.call.changes_something() {
+        return Reply::Unknown(UnknownReason::BadAnswer);
     }
+    Reply::Refused(Refusal::Unavailable { reason: LinkError::UnexpectedResponse.to_string() })
 }
 
 #[cfg(test)]

@@ -13,25 +13,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-const GUARD: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const IN_THIRD: &[u8] = b"\x90";
 const IN_FOURTH: &[u8] = b"\xD0";
 
-struct Site {
+struct TestNode {
     engine: Engine,
-    /// The number of bytes that the node has sent to the clients from [`Site::client`].
+    /// The number of bytes that the node has sent to the clients from [`TestNode::client`].
     received: Arc<AtomicUsize>,
     _dir: tempfile::TempDir,
 }
 
-impl Site {
+impl TestNode {
     /// Opens a node whose second shard appears to be split into `parts` shards, with boundary keys of `key_bytes`
     /// bytes.
     fn new(parts: u32, key_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listen = Some(TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string());
         let mut config =
-            Config { listen, shards: 4, cores: 1, timeout: GUARD, ..Config::embedded(dir.path()) };
+            Config { listen, shards: 4, cores: 1, timeout: HANG_TIMEOUT, ..Config::embedded(dir.path()) };
         config.wal.segment_bytes_min = 256 << 10;
         config.wal.segment_bytes_max = 256 << 10;
         let engine = Engine::open(config).unwrap();
@@ -66,11 +66,11 @@ impl Site {
             let client = relay.accept().unwrap().0;
             let node = TcpStream::connect(address).unwrap();
             thread::scope(|scope| {
-                scope.spawn(|| pass_on(&client, &node, &AtomicUsize::new(0)));
-                pass_on(&node, &client, &received);
+                scope.spawn(|| forward(&client, &node, &AtomicUsize::new(0)));
+                forward(&node, &client, &received);
             });
         });
-        Client::connect(&[endpoint]).unwrap().with_timeout(GUARD)
+        Client::connect(&[endpoint]).unwrap().with_timeout(HANG_TIMEOUT)
     }
 
     fn take_received(&self) -> usize {
@@ -78,7 +78,7 @@ impl Site {
     }
 }
 
-fn pass_on(mut from: &TcpStream, mut to: &TcpStream, count: &AtomicUsize) {
+fn forward(mut from: &TcpStream, mut to: &TcpStream, count: &AtomicUsize) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(got @ 1..) = from.read(&mut buffer) {
         count.fetch_add(got, Ordering::SeqCst);
@@ -90,64 +90,64 @@ fn pass_on(mut from: &TcpStream, mut to: &TcpStream, count: &AtomicUsize) {
 }
 
 #[test]
-fn a_new_client_of_a_hundred_thousand_shards_gets_two_pages_for_its_first_call_and_no_map_after_a_split() {
-    let site = Site::new(100_000, 8);
-    let client = site.client();
+fn client_of_100k_shards_fetches_two_pages_at_first_and_no_map_after_a_split() {
+    let test_node = TestNode::new(100_000, 8);
+    let client = test_node.client();
     client.put_blocking(IN_FOURTH, "first").unwrap();
-    let bytes = site.take_received();
+    let bytes = test_node.take_received();
     assert!((PAGE_BYTES..3 * PAGE_BYTES).contains(&bytes), "{bytes} bytes for the first call");
 
-    let here = site.engine.client();
+    let here = test_node.engine.client();
     here.split_blocking(IN_FOURTH).unwrap();
-    let until = clock::now() + GUARD.as_nanos() as Nanos;
+    let until = clock::now() + HANG_TIMEOUT.as_nanos() as Nanos;
     let mut gets = 0;
     while client.shard_of(IN_FOURTH) != here.shard_of(IN_FOURTH) {
         assert!(clock::now() < until, "the client keeps its old route");
         assert_eq!(client.get_blocking(IN_FOURTH).unwrap().unwrap(), "first");
         gets += 1;
     }
-    let bytes = site.take_received();
+    let bytes = test_node.take_received();
     assert!(bytes < 4096 + 512 * gets, "{bytes} bytes for a split and {gets} gets");
 }
 
 #[test]
-fn calls_all_over_the_keys_fetch_each_range_once() {
-    let site = Site::new(20_000, 8);
-    let client = site.client();
-    let here = site.engine.client();
+fn scattered_calls_fetch_each_range_once() {
+    let test_node = TestNode::new(20_000, 8);
+    let client = test_node.client();
+    let here = test_node.engine.client();
     for step in 0..20_000_u32 {
         let key = [&[0x41][..], &(step * 7919 % 20_000).to_be_bytes(), b"\xFF"].concat();
         assert_eq!(client.shard_of(&key), here.shard_of(&key));
     }
-    let bytes = site.take_received();
+    let bytes = test_node.take_received();
     let map = here.routing_table().map();
     let needed: usize = map.iter().map(|shard| shard.encode().len() + 16).sum();
     assert!(bytes < needed + needed / 10, "{bytes} bytes for a map of {needed}");
 }
 
 #[test]
-fn every_kind_of_call_finds_its_shard_in_a_map_beyond_a_frame() {
-    let site = Site::new(800, KEY_BYTES_MAX);
-    let here = site.engine.client();
-    site.client().exactly_once().put_blocking(IN_THIRD, "3").unwrap();
-    assert_eq!(site.client().add_blocking(IN_FOURTH, 4), Ok(4));
-    assert_eq!(site.client().get_blocking(IN_THIRD).unwrap().unwrap(), "3");
+fn every_kind_of_call_is_routed_when_the_map_exceeds_a_frame() {
+    let test_node = TestNode::new(800, KEY_BYTES_MAX);
+    let here = test_node.engine.client();
+    test_node.client().exactly_once().put_blocking(IN_THIRD, "3").unwrap();
+    assert_eq!(test_node.client().add_blocking(IN_FOURTH, 4), Ok(4));
+    assert_eq!(test_node.client().get_blocking(IN_THIRD).unwrap().unwrap(), "3");
     let upper = || ScanOptions { start: Bytes::from_static(b"\x80\0"), ..ScanOptions::default() };
     let keys = |options| {
-        Vec::from_iter(site.client().scan_blocking(options).unwrap().into_iter().map(|row| row.key))
+        Vec::from_iter(test_node.client().scan_blocking(options).unwrap().into_iter().map(|row| row.key))
     };
     assert_eq!(keys(upper()), [IN_THIRD, IN_FOURTH]);
     assert_eq!(keys(upper().reverse()), [IN_FOURTH, IN_THIRD]);
-    let parted = site.client().write_blocking(WriteBatch::new().delete(IN_THIRD).delete(IN_FOURTH));
+    let parted = test_node.client().write_blocking(WriteBatch::new().delete(IN_THIRD).delete(IN_FOURTH));
     assert_eq!(parted, Err(WriteError::SpansShards { boundary: Bytes::from_static(b"\xC0\0") }));
-    site.client().write_blocking(WriteBatch::new().delete_range(IN_THIRD, "")).unwrap();
+    test_node.client().write_blocking(WriteBatch::new().delete_range(IN_THIRD, "")).unwrap();
     assert_eq!(keys(upper()), [IN_FOURTH], "an empty end is the end of the shard");
-    site.client().transfer_leadership_blocking(ShardId(4), NodeId(1)).unwrap();
+    test_node.client().transfer_leadership_blocking(ShardId(4), NodeId(1)).unwrap();
     let unknown = |client: &Client| client.transfer_leadership_blocking(ShardId(99), NodeId(1)).unwrap_err();
-    assert_eq!(unknown(&site.client()), unknown(&here));
+    assert_eq!(unknown(&test_node.client()), unknown(&here));
 
-    assert!(site.client().shards() == here.shards());
-    let map = ask_map(site.address(), GUARD).unwrap();
+    assert!(test_node.client().shards() == here.shards());
+    let map = ask_map(test_node.address(), HANG_TIMEOUT).unwrap();
     assert!(map.shards.iter().map(Vec::len).sum::<usize>() > FRAME_BYTES_MAX);
     assert!(
         map.shards.iter().cloned().eq(here.routing_table().map().iter().map(|shard| shard.encode().to_vec()))
@@ -156,32 +156,32 @@ fn every_kind_of_call_finds_its_shard_in_a_map_beyond_a_frame() {
 }
 
 #[test]
-fn older_clients_get_the_whole_map_while_it_fits_and_are_told_to_upgrade_after_that() {
-    let connect = |site: &Site, protocol_max| {
+fn older_client_gets_the_whole_map_or_is_told_to_upgrade_if_it_is_too_large() {
+    let connect = |test_node: &TestNode, protocol_max| {
         let hello = Hello { protocol_max, ..Hello::of_client(0) };
-        transport::connect(site.address(), &hello, None).map(drop).map_err(|error| error.to_string())
+        transport::connect(test_node.address(), &hello, None).map(drop).map_err(|error| error.to_string())
     };
-    let ask = |site: &Site, known| {
-        Connector::default().converse(site.address(), GUARD)?.ask(&Info::AskMap { known })
+    let ask = |test_node: &TestNode, known| {
+        Connector::default().connect_blocking(test_node.address(), HANG_TIMEOUT)?.ask(&Info::AskMap { known })
     };
-    let fitting = Site::new(750, KEY_BYTES_MAX);
+    let fitting = TestNode::new(750, KEY_BYTES_MAX);
     assert_eq!(connect(&fitting, 5), Ok(()));
     let Ok(Info::Map(whole)) = ask(&fitting, 0) else { panic!("no map") };
-    let paged = ask_map(fitting.address(), GUARD).unwrap();
+    let paged = ask_map(fitting.address(), HANG_TIMEOUT).unwrap();
     assert!((whole.version, whole.shards, whole.addresses) == (paged.version, paged.shards, paged.addresses));
 
-    let large = Site::new(800, KEY_BYTES_MAX);
+    let large = TestNode::new(800, KEY_BYTES_MAX);
     for protocol in [1, 5] {
         assert!(connect(&large, protocol).unwrap_err().ends_with("upgrade the client"));
     }
     let kept = ask(&large, whole.version);
-    assert!(matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty()), "a client that has a map goes on");
+    assert!(matches!(kept, Ok(Info::Map(map)) if map.shards.is_empty()), "a client that has a map keeps it");
 }
 
 #[test]
-fn a_write_that_waits_for_its_range_in_vain_is_surely_not_done() {
-    let site = Site::new(20_000, 8);
-    let client = site.client().with_timeout(Duration::from_millis(50));
-    drop(site);
+fn write_whose_range_lookup_times_out_is_known_not_to_be_applied() {
+    let test_node = TestNode::new(20_000, 8);
+    let client = test_node.client().with_timeout(Duration::from_millis(50));
+    drop(test_node);
     assert_eq!(client.put_blocking(IN_FOURTH, "late"), Err(WriteError::TimedOut));
 }

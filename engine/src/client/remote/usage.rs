@@ -33,6 +33,10 @@ pub(super) struct Usage {
 }
 
 impl Usage {
+    /// The number of calls of both kinds.
+    pub(super) fn calls(&self) -> usize {
+        self.requests.calls + self.polls.calls
+    }
     #[inline]
     fn tally_of(&mut self, call: &Call) -> &mut Tally {
         match call {
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn parked_polls_take_no_room_from_other_calls_and_have_their_own_bound() {
+    fn parked_polls_have_a_budget_separate_from_other_calls() {
         for key_bytes in [1, 16_000] {
             let mut usage = Usage::default();
             let parked = poll(WaitPolicy::Write, key_bytes);

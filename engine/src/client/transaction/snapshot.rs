@@ -1,7 +1,7 @@
 //! [`Snapshot`], the public handle of a cross-shard snapshot. Its views are read like the later pages of a scan, on
 //! the nodes that hold them.
 
-use crate::client::call::{Waiting, complete};
+use crate::client::call::{WaitMode, complete};
 use crate::client::scan::{Pages, ScanOptions};
 use crate::client::{Client, Scan};
 use crate::error::ReadError;
@@ -37,7 +37,7 @@ impl Client {
     /// ```no_run
     /// use floe::{KeyRange, ScanOptions};
     /// # let client = floe::Client::connect(&["10.0.0.1:7401"])?;
-    /// let snapshot = client.snapshot_blocking(&["users/", "names/"].map(|it| KeyRange::prefix(it.into())))?;
+    /// let snapshot = client.snapshot_blocking(&["users/", "names/"].map(|key| KeyRange::prefix(key.into())))?;
     /// let users = snapshot.scan_blocking(ScanOptions::prefix("users/"))?;
     /// assert_eq!(users.len(), snapshot.scan_blocking(ScanOptions::prefix("names/"))?.len());
     /// # Ok::<(), floe::Error>(())
@@ -95,7 +95,7 @@ impl Snapshot {
         let caller = self.client.caller();
         async move {
             let values = views.get_many(&*caller.port, &keys?, caller.deadline()).await?;
-            Ok(values.into_iter().map(|value| value.map(|it| it.to_bytes())).collect())
+            Ok(values.into_iter().map(|value| value.map(|value| value.to_bytes())).collect())
         }
     }
 
@@ -132,7 +132,7 @@ impl Snapshot {
     /// # Errors
     /// See [`ReadError`].
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        self.pages_by_deadline(options).all(Waiting::Async).await
+        self.pages_by_deadline(options).all(WaitMode::Async).await
     }
 
     /// Blocking version of [`Snapshot::scan`].
@@ -140,7 +140,7 @@ impl Snapshot {
     /// # Errors
     /// See [`ReadError`].
     pub fn scan_blocking(&self, options: ScanOptions) -> Result<Vec<Row>, ReadError> {
-        complete(self.pages_by_deadline(options).all(Waiting::Blocking))
+        complete(self.pages_by_deadline(options).all(WaitMode::Blocking))
     }
 
     /// Reads a range in pages of up to 1 MiB. Unlike a client's scan, it never continues in a newer view, so

@@ -21,13 +21,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 /// The shortest sleep during which glommio is guaranteed to poll for I/O.
-const MOMENT: Duration = Duration::from_micros(1);
+const SLEEP_MIN: Duration = Duration::from_micros(1);
 const TICK: Duration = Duration::from_millis(2);
 const TICK_IDLE: Duration = Duration::from_millis(20);
 /// After this many ticks without activity, the ticker slows down to `TICK_IDLE`.
 const TICKS_UNTIL_IDLE: u32 = 50;
 /// How many ticks a stopping core waits for its last frames and WAL writes.
-const FLUSH_TURNS: u32 = 100;
+const FLUSH_TICKS_MAX: u32 = 100;
 
 pub(super) struct CoreLoop {
     // This is the first field so that it is dropped first, which answers the waiting callers.
@@ -55,16 +55,16 @@ impl CoreLoop {
 
     /// Runs until the worker reports that it has stopped.
     pub(super) async fn run(mut self) {
-        self.carry_out();
+        self.execute_effects();
         while !self.host.stopped {
             self.collect();
             if self.host.turn() {
                 self.inbox.active.set(true);
-                self.carry_out();
+                self.execute_effects();
             }
             // Sleep even if there is more work, because glommio polls for I/O only while the executor is parked.
-            if !self.inbox.is_empty() || self.host.must_go_on() {
-                sleep(MOMENT).await;
+            if !self.inbox.is_empty() || self.host.has_pending_work() {
+                sleep(SLEEP_MIN).await;
             } else {
                 self.park().await;
             }
@@ -82,25 +82,25 @@ impl CoreLoop {
         }
         let collected = self.host.collect();
         let start = |opened| Connection::start(opened, Rc::clone(&self.inbox));
-        self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
+        self.links.update(&mut self.host, collected.accepted, collected.disconnects_all, start);
     }
 
     /// Carries out a turn's effects. Frames are sent first, so that the followers' WAL writes overlap with this
     /// core's.
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         let host = &mut self.host;
         self.links.queue_frames(host);
         for (op, call) in host.effects.disk.drain(..) {
             start_call(&self.files, &host.background, &self.inbox, op, call);
         }
-        self.links.close_unwanted(host);
-        host.carry_out();
+        self.links.close_requested(host);
+        host.execute_effects();
     }
 
     /// Sleeps until there is input or the worker's deadline is reached.
     async fn park(&mut self) {
         let now = clock::now();
-        self.host.rest(now);
+        self.host.end_turn(now);
         let mut timer = timer_at(self.host.deadline(), now);
         let CoreHost { mailbox, background, .. } = &self.host;
         poll_fn(|context| {
@@ -122,8 +122,8 @@ impl CoreLoop {
     /// Sends the remaining frames and closes everything, after the worker has stopped.
     async fn finish(mut self) {
         self.host.mailbox.close();
-        for _ in 0..FLUSH_TURNS {
-            if self.files.writing.get() == 0 && !self.links.have_queue() {
+        for _ in 0..FLUSH_TICKS_MAX {
+            if self.files.writing.get() == 0 && !self.links.has_queued_bytes() {
                 break;
             }
             sleep(TICK).await;
@@ -133,13 +133,13 @@ impl CoreLoop {
         self.files.close().await;
         self.ticker.cancel().await;
         // Cancelled tasks release their sockets only when they are next scheduled.
-        sleep(MOMENT).await;
+        sleep(SLEEP_MIN).await;
     }
 }
 
 fn timer_at(deadline: Nanos, now: Nanos) -> Option<Timer> {
     let wait = Duration::from_nanos(deadline.saturating_sub(now));
-    (deadline != Nanos::MAX).then(|| Timer::new(wait.max(MOMENT)))
+    (deadline != Nanos::MAX).then(|| Timer::new(wait.max(SLEEP_MIN)))
 }
 
 fn start_call(files: &Rc<Files>, background: &Background, inbox: &Rc<Inbox>, op: OpId, call: DiskCall) {

@@ -1,7 +1,7 @@
 //! WAL writes on glommio, and the cache of open WAL files. Writes use O_DIRECT and O_DSYNC, and several can be in
 //! flight.
 
-use super::super::direct::{self, PROBE_LEN, STUCK_MAX, Verdict};
+use super::super::direct::{self, DirectIoSupport, PROBE_LEN, STALLED_WRITES_MAX};
 use crate::open_files;
 use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions};
@@ -38,7 +38,7 @@ impl Files {
     pub(super) async fn new(root: DataPath, core: u16) -> Result<Self, DiskError> {
         let path = direct::probe_path(&root, core);
         let direct = probe(&path).await?;
-        direct::conclude(&root, &path, direct)?;
+        direct::finish_probe(&root, &path, direct)?;
         Ok(Self { root, open: RefCell::default(), writing: Cell::new(0), direct })
     }
 
@@ -93,7 +93,7 @@ impl Files {
 /// Whether direct writes work at this path, both through plain system calls and through glommio.
 async fn probe(path: &DataPath) -> Result<bool, DiskError> {
     match direct::probe(path)? {
-        Verdict::Works => match try_ring_write(path).await {
+        DirectIoSupport::Works => match try_ring_write(path).await {
             Ok(()) => Ok(true),
             Err(error) => {
                 tracing::warn!(error = error.message, "a direct write failed");
@@ -116,7 +116,8 @@ async fn try_ring_write(path: &DataPath) -> Result<(), DiskError> {
 /// again, under the name that `/proc` has for the file layer's descriptor.
 async fn open(path: &DataPath) -> Result<Segment, DiskError> {
     let named = direct::open_segment(path)?;
-    let descriptor = named.descriptor().expect("only such files are opened for direct writes").as_raw_fd();
+    let descriptor =
+        named.descriptor().expect("a file that is open for direct writes has a descriptor").as_raw_fd();
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(libc::O_DSYNC);
     let opened = options.dma_open(format!("/proc/self/fd/{descriptor}")).await;
@@ -151,7 +152,7 @@ async fn write_whole(
         }
         let blocks = wrote / BLOCK * BLOCK;
         stuck = if blocks == 0 { stuck + 1 } else { 0 };
-        if stuck > STUCK_MAX {
+        if stuck > STALLED_WRITES_MAX {
             let error = io::Error::new(io::ErrorKind::WriteZero, "the device accepts no more bytes");
             return Err(disk_error(&what(), path, &error));
         }

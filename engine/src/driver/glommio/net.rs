@@ -162,7 +162,8 @@ async fn write(link: Rc<Link>) {
         let result = match link.send_now() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let first = link.queue.borrow_mut().lend(1).next();
-                let result = link.send_first(&first.expect("something was to be sent")).await;
+                let result =
+                    link.send_first(&first.expect("a send that would block leaves data in the queue")).await;
                 link.queue.borrow_mut().on_sent(*result.as_ref().unwrap_or(&0));
                 result.map(drop)
             }

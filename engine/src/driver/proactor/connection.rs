@@ -9,7 +9,7 @@
 use super::super::assembler::{Assembler, ReceiveBuffer};
 use super::super::links::{ConnectionId, Link, Opened};
 use super::super::send_queue::SendQueue;
-use super::{Proactor, Work};
+use super::{IoOperation, Proactor};
 use crate::session::frames::FrameError;
 use bytes::Bytes;
 use floe_core::seam::OutFrame;
@@ -64,7 +64,11 @@ impl Connection {
         }
         if let Some(mut parts) = self.parts.take() {
             parts.extend(self.queue.lend(sys::PARTS_MAX));
-            proactor.start(Work::Send { of: self.id, socket: Rc::clone(&self.socket), parts });
+            proactor.start(IoOperation::Send {
+                connection_id: self.id,
+                socket: Rc::clone(&self.socket),
+                parts,
+            });
         }
     }
 
@@ -80,6 +84,7 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) => return Err(ConnectionError::Send(error)),
         };
+        debug_assert!(self.parts.is_none(), "a send to {:?} completed, but none was in flight", self.id);
         parts.clear();
         self.parts = Some(parts);
         self.queue.on_sent(sent);
@@ -90,7 +95,7 @@ impl Connection {
     pub(super) fn receive(&mut self, proactor: &mut impl Proactor, wait: bool) {
         let socket = Rc::clone(&self.socket);
         let receive_buffer = self.assembler.lend();
-        proactor.start(Work::Receive { of: self.id, socket, receive_buffer, wait });
+        proactor.start(IoOperation::Receive { connection_id: self.id, socket, receive_buffer, wait });
     }
 
     /// Handles a completed receive, and passes each completed frame to `each`.

@@ -7,7 +7,7 @@ use super::super::core_host::CoreHost;
 use super::super::links::{ConnectionId, Links};
 use super::connection::{Connection, ConnectionError};
 use super::files::Files;
-use super::{Completion, CoreSetup, Proactor, Work};
+use super::{Completion, CoreSetup, IoOperation, Proactor};
 use crate::session::client_poller::{ClientPoller, PollerLoan};
 use floe_core::seam::Input;
 use floe_os::clock;
@@ -21,9 +21,9 @@ use std::task::Waker;
 use std::time::Duration;
 
 /// How long a stopping core waits for its last frames and WAL writes.
-const FLUSH_LIMIT: Duration = Duration::from_millis(200);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long it then waits for the remaining operations to complete, after all of them have been told to end.
-const DRAIN_LIMIT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(2);
 
 pub(super) struct CoreLoop<P> {
@@ -47,7 +47,7 @@ impl<P: Proactor> CoreLoop<P> {
             kind: DiskErrorKind::Io,
             message: format!("creating an eventfd: {error}"),
         })?;
-        proactor.start(Work::wake(&event_fd));
+        proactor.start(IoOperation::wake(&event_fd));
         Ok(Self {
             clients: None,
             links: Links::new(setup.send_queue_bytes_max),
@@ -62,40 +62,40 @@ impl<P: Proactor> CoreLoop<P> {
 
     /// Runs until the worker reports that it has stopped.
     pub(super) fn run(mut self) -> io::Result<()> {
-        self.carry_out();
+        self.execute_effects();
         while !self.host.stopped {
             self.collect();
             if self.host.turn() {
-                self.carry_out();
+                self.execute_effects();
             }
-            self.at_poller(ClientPoller::send);
+            self.with_client_poller(ClientPoller::send);
             self.enter()?;
-            self.at_poller(|client_poller| client_poller.attend());
+            self.with_client_poller(|client_poller| client_poller.suppress_wakeups());
             self.reap();
-            self.files.try_again(&mut self.proactor);
+            self.files.retry_due_writes(&mut self.proactor);
         }
         self.finish()
     }
 
-    fn at_poller(&mut self, act: impl FnOnce(&mut ClientPoller)) {
+    fn with_client_poller(&mut self, action: impl FnOnce(&mut ClientPoller)) {
         if let Some(clients) = &mut self.clients {
-            act(clients.client_poller());
+            action(clients.client_poller());
         }
     }
 
     fn collect(&mut self) {
         let collected = self.host.collect();
         let start = |opened| Connection::start(opened, &mut self.proactor);
-        self.links.update(&mut self.host, collected.accepted, collected.leaves_peers, start);
+        self.links.update(&mut self.host, collected.accepted, collected.disconnects_all, start);
         if let Some(clients) = collected.clients {
             let poller_handle = Arc::clone(&self.clients.insert(clients).client_poller().poller_handle);
-            self.proactor.start(Work::Clients(poller_handle));
+            self.proactor.start(IoOperation::Clients(poller_handle));
         }
     }
 
     /// Carries out a turn's effects. Frames are sent first, so that the followers' WAL writes overlap with this
     /// core's.
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         self.links.queue_frames(&mut self.host);
         for connection in self.links.all() {
             connection.send(&mut self.proactor);
@@ -105,14 +105,14 @@ impl<P: Proactor> CoreLoop<P> {
                 self.host.inputs.push(Input::Disk { op, result: Err(error) });
             }
         }
-        self.links.close_unwanted(&mut self.host);
-        self.host.carry_out();
+        self.links.close_requested(&mut self.host);
+        self.host.execute_effects();
     }
 
     /// Submits the pending operations. If there is no work, also sleeps until there is input or a deadline is
     /// reached.
     fn enter(&mut self) -> io::Result<()> {
-        if self.host.must_go_on() {
+        if self.host.has_pending_work() {
             return self.proactor.enter(None);
         }
         if !self.spin.is_zero() && self.spin()? {
@@ -121,11 +121,11 @@ impl<P: Proactor> CoreLoop<P> {
 
         // Register the waker before the final check for work, so that anything that arrives later signals the
         // eventfd.
-        let rest = self.host.mailbox.sleep(&self.waker) && !self.host.background.has_done();
+        let may_sleep = self.host.mailbox.sleep(&self.waker) && !self.host.background.has_done();
         let now = clock::now();
-        self.host.rest(now);
-        let result =
-            self.proactor.enter(rest.then(|| until(self.host.deadline().min(self.files.deadline()), now)));
+        self.host.end_turn(now);
+        let pause = may_sleep.then(|| until(self.host.deadline().min(self.files.deadline()), now));
+        let result = self.proactor.enter(pause);
         self.host.mailbox.awake();
         result
     }
@@ -133,13 +133,13 @@ impl<P: Proactor> CoreLoop<P> {
     /// Busy-polls for up to `spin`. Returns true if work has arrived.
     fn spin(&mut self) -> io::Result<bool> {
         let now = clock::now();
-        self.host.rest(now);
+        self.host.end_turn(now);
         let end = now + self.spin.as_nanos() as Nanos;
         loop {
             self.proactor.enter(None)?;
             self.proactor.take_completed(&mut self.completed);
             let now = clock::now();
-            if !self.completed.is_empty() || self.host.must_go_on() || self.host.deadline() <= now {
+            if !self.completed.is_empty() || self.host.has_pending_work() || self.host.deadline() <= now {
                 return Ok(true);
             }
             if now >= end {
@@ -155,23 +155,25 @@ impl<P: Proactor> CoreLoop<P> {
         self.proactor.take_completed(&mut completed);
         for Completion { work, result, more } in completed.drain(..) {
             match work {
-                Work::Wake { event_fd, count } if !self.host.stopped => {
-                    self.proactor.start(Work::Wake { event_fd, count });
+                IoOperation::Wake { event_fd, count } if !self.host.stopped => {
+                    self.proactor.start(IoOperation::Wake { event_fd, count });
                 }
-                Work::Clients(poller_handle) if !self.host.stopped => {
-                    self.at_poller(|client_poller| client_poller.receive(false));
-                    self.proactor.start(Work::Clients(poller_handle));
+                IoOperation::Clients(poller_handle) if !self.host.stopped => {
+                    self.with_client_poller(|client_poller| client_poller.receive(false));
+                    self.proactor.start(IoOperation::Clients(poller_handle));
                 }
-                Work::Wake { .. } | Work::Clients(_) => {}
-                Work::Receive { of, receive_buffer, .. } => {
-                    self.on_received(of, receive_buffer, result, more)
+                IoOperation::Wake { .. } | IoOperation::Clients(_) => {}
+                IoOperation::Receive { connection_id, receive_buffer, .. } => {
+                    self.on_received(connection_id, receive_buffer, result, more)
                 }
-                Work::Send { of, parts, .. } => self.on_connection(of, |connection, proactor, _| {
-                    connection.on_sent(parts, result)?;
-                    connection.send(proactor);
-                    Ok(())
-                }),
-                Work::Write(write) => {
+                IoOperation::Send { connection_id, parts, .. } => {
+                    self.on_connection(connection_id, |connection, proactor, _| {
+                        connection.on_sent(parts, result)?;
+                        connection.send(proactor);
+                        Ok(())
+                    })
+                }
+                IoOperation::Write(write) => {
                     if let Some((op, result)) = self.files.on_written(&mut self.proactor, write, result) {
                         self.host.inputs.push(Input::Disk { op, result });
                     }
@@ -183,13 +185,13 @@ impl<P: Proactor> CoreLoop<P> {
 
     fn on_received(
         &mut self,
-        of: ConnectionId,
+        connection_id: ConnectionId,
         receive_buffer: ReceiveBuffer,
         result: io::Result<usize>,
         more: bool,
     ) {
-        let from = of.peer;
-        self.on_connection(of, |connection, proactor, inputs| {
+        let from = connection_id.peer;
+        self.on_connection(connection_id, |connection, proactor, inputs| {
             let before = inputs.len();
             let each = &mut |kind, body| inputs.push(Input::of_frame(from, kind, body));
             connection.on_received(receive_buffer, result, each)?;
@@ -202,18 +204,18 @@ impl<P: Proactor> CoreLoop<P> {
         });
     }
 
-    /// Calls `go_on` with a connection, unless it was closed or replaced. Closes the connection if that fails.
+    /// Calls `handle` with a connection, unless it was closed or replaced. Closes the connection if that fails.
     fn on_connection(
         &mut self,
-        of: ConnectionId,
-        go_on: impl FnOnce(&mut Connection, &mut P, &mut Vec<Input>) -> Result<(), ConnectionError>,
+        connection_id: ConnectionId,
+        handle: impl FnOnce(&mut Connection, &mut P, &mut Vec<Input>) -> Result<(), ConnectionError>,
     ) {
-        let Some(connection) = self.links.get(of) else { return };
-        if let Err(error) = go_on(connection, &mut self.proactor, &mut self.host.inputs) {
+        let Some(connection) = self.links.get(connection_id) else { return };
+        if let Err(error) = handle(connection, &mut self.proactor, &mut self.host.inputs) {
             if let ConnectionError::Frame(_) = error {
-                throttled!(WARN, "connection closed", peer = of.peer.node.0, %error);
+                throttled!(WARN, "connection closed", peer = connection_id.peer.node.0, %error);
             }
-            self.links.on_ended(&mut self.host, of, &error.to_string());
+            self.links.on_ended(&mut self.host, connection_id, &error.to_string());
         }
     }
 
@@ -221,14 +223,14 @@ impl<P: Proactor> CoreLoop<P> {
     /// operations in flight.
     fn finish(mut self) -> io::Result<()> {
         self.host.close();
-        let is_flushed = |core: &Self| core.files.writing() == 0 && !core.links.have_queue();
-        self.wait_for(FLUSH_LIMIT, is_flushed)?;
+        let is_flushed = |core: &Self| core.files.writing() == 0 && !core.links.has_queued_bytes();
+        self.wait_for(FLUSH_TIMEOUT, is_flushed)?;
 
         // Make every remaining operation complete, by shutting down the sockets and signaling the eventfds.
         self.links.clear();
         self.waker.wake_by_ref();
-        self.at_poller(|client_poller| client_poller.poller_handle.ring());
-        self.wait_for(DRAIN_LIMIT, |core| core.proactor.in_flight() == 0)
+        self.with_client_poller(|client_poller| client_poller.poller_handle.ring());
+        self.wait_for(DRAIN_TIMEOUT, |core| core.proactor.in_flight() == 0)
     }
 
     fn wait_for(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> io::Result<()> {

@@ -5,8 +5,8 @@
 //! like a slow write.
 
 use super::super::background::Background;
-use super::super::direct::{self, STUCK_MAX};
-use super::{Proactor, Work};
+use super::super::direct::{self, STALLED_WRITES_MAX};
+use super::{IoOperation, Proactor};
 use crate::open_files;
 use floe_directory::calls::{RETRY_PAUSE, disk_error, is_transient};
 use floe_directory::open_segments::OpenSegments;
@@ -54,9 +54,9 @@ pub(super) struct Files {
     open: OpenSegments<Arc<File>>,
     spare: Vec<AlignedVec<BLOCK>>,
     writing: usize,
-    /// Writes that met a transient error. They are retried at `again_at`.
+    /// Writes that met a transient error. They are retried at `retry_at`.
     waiting: Vec<DiskWrite>,
-    again_at: Nanos,
+    retry_at: Nanos,
     /// Whether such an error has been logged since the last successful write.
     has_logged: bool,
     /// Whether the file system supports O_DIRECT. If not, a background thread performs the writes.
@@ -68,7 +68,7 @@ impl Files {
     pub(super) fn new(root: DataPath, core: u16) -> Result<Self, DiskError> {
         let path = direct::probe_path(&root, core);
         let direct = direct::probe(&path)?.is_direct();
-        direct::conclude(&root, &path, direct)?;
+        direct::finish_probe(&root, &path, direct)?;
         Ok(Self::probed(root, direct))
     }
 
@@ -79,7 +79,7 @@ impl Files {
             spare: Vec::new(),
             writing: 0,
             waiting: Vec::new(),
-            again_at: 0,
+            retry_at: 0,
             has_logged: false,
             direct,
         }
@@ -96,15 +96,16 @@ impl Files {
         op: OpId,
         call: DiskCall,
     ) -> Result<(), DiskError> {
-        match &call {
-            // If no file descriptor is left, a background thread waits for one.
-            DiskCall::Write { path, offset, data }
-                if self.direct && self.write(proactor, op, path.clone(), *offset, &**data)? =>
-            {
+        if self.direct
+            && let DiskCall::Write { path, offset, data } = &call
+        {
+            let is_started = self.write(proactor, op, path.clone(), *offset, &**data)?;
+            if is_started {
                 return Ok(());
             }
-            _ => self.open.close_affected(&call),
+            // No file descriptor is left, so a background thread waits for one.
         }
+        self.open.close_affected(&call);
         background.start_call(op, call);
         Ok(())
     }
@@ -130,7 +131,15 @@ impl Files {
         buffer.resize(data.len(), 0);
         data.encode_into(&mut buffer);
         self.writing += 1;
-        proactor.start(Work::Write(DiskWrite { op, path, pending, offset, buffer, done: 0, stuck: 0 }));
+        proactor.start(IoOperation::Write(DiskWrite {
+            op,
+            path,
+            pending,
+            offset,
+            buffer,
+            done: 0,
+            stuck: 0,
+        }));
         Ok(true)
     }
 
@@ -146,14 +155,15 @@ impl Files {
             Ok(wrote) => wrote,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) if is_transient(&error) => {
-                if !std::mem::replace(&mut self.has_logged, true) {
+                if !self.has_logged {
+                    self.has_logged = true;
                     throttled!(
                         ERROR, "a WAL write has failed and will be retried; if the disk is full, free some space",
                         path = %write.path, %error
                     );
                 }
                 if self.waiting.is_empty() {
-                    self.again_at = clock::now() + RETRY_PAUSE.as_nanos() as Nanos;
+                    self.retry_at = clock::now() + RETRY_PAUSE.as_nanos() as Nanos;
                 }
                 self.waiting.push(write);
                 return None;
@@ -173,26 +183,26 @@ impl Files {
         }
 
         write.stuck = if blocks == 0 { write.stuck + 1 } else { 0 };
-        if write.stuck > STUCK_MAX {
+        if write.stuck > STALLED_WRITES_MAX {
             let error = io::Error::new(io::ErrorKind::WriteZero, "the device accepts no more bytes");
             return Some(self.fail(&write, &error));
         }
-        proactor.start(Work::Write(write));
+        proactor.start(IoOperation::Write(write));
         None
     }
 
     /// Retries the writes that met a transient error, once their delay has passed.
-    pub(super) fn try_again(&mut self, proactor: &mut impl Proactor) {
-        if !self.waiting.is_empty() && clock::now() >= self.again_at {
+    pub(super) fn retry_due_writes(&mut self, proactor: &mut impl Proactor) {
+        if !self.waiting.is_empty() && clock::now() >= self.retry_at {
             for write in self.waiting.drain(..) {
-                proactor.start(Work::Write(write));
+                proactor.start(IoOperation::Write(write));
             }
         }
     }
 
-    /// Returns when [`Self::try_again`] has work, or `Nanos::MAX` if no write is waiting.
+    /// Returns when [`Self::retry_due_writes`] has work, or `Nanos::MAX` if no write is waiting.
     pub(super) fn deadline(&self) -> Nanos {
-        if self.waiting.is_empty() { Nanos::MAX } else { self.again_at }
+        if self.waiting.is_empty() { Nanos::MAX } else { self.retry_at }
     }
 
     fn fail(&mut self, write: &DiskWrite, error: &io::Error) -> (OpId, DiskResult) {
@@ -235,8 +245,8 @@ mod tests {
     struct Writes(Vec<DiskWrite>);
 
     impl Proactor for Writes {
-        fn start(&mut self, work: Work) {
-            let Work::Write(write) = work else { panic!("only writes are started") };
+        fn start(&mut self, work: IoOperation) {
+            let IoOperation::Write(write) = work else { panic!("only writes are started") };
             self.0.push(write);
         }
         fn enter(&mut self, _: Option<Duration>) -> io::Result<()> {
@@ -280,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_rename_writes_go_to_the_file_that_has_the_name() {
+    fn failed_rename_does_not_misdirect_later_writes() {
         let mut driver = Driver::with_files(&["old", "new"]);
         // The rename fails because its source is no longer where the driver expects it.
         fs::rename(driver.dir.path().join("old"), driver.dir.path().join("elsewhere")).unwrap();
@@ -299,14 +309,14 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_the_kernel_has_cancelled_is_repeated() {
+    fn wal_write_is_retried_after_transient_errors() {
         let mut driver = Driver::with_files(&["segment"]);
         let mut write = driver.start_write("segment").unwrap();
         let Driver { files, writes, .. } = &mut driver;
         for code in [libc::ECANCELED, libc::EAGAIN, libc::ENOSPC] {
             assert_eq!(files.on_written(writes, write, Err(io::Error::from_raw_os_error(code))), None);
             std::thread::sleep(RETRY_PAUSE);
-            files.try_again(writes);
+            files.retry_due_writes(writes);
             write = writes.0.pop().unwrap();
         }
         assert_eq!(files.on_written(writes, write, Ok(BLOCK)), Some((OP, Ok(DiskDone::Done))));

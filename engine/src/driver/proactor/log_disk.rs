@@ -3,7 +3,7 @@
 use super::super::background::Background;
 use super::super::ring::Uring;
 use super::files::Files;
-use super::{Completion, Proactor, Work};
+use super::{Completion, IoOperation, Proactor};
 use crate::mailbox::Mailbox;
 use floe_os::sys::poll::EventFd;
 use floe_os::vfs::DataPath;
@@ -37,7 +37,7 @@ impl LogDisk {
         let mailbox = Arc::new(Mailbox::new(1));
         let event_fd = Arc::new(EventFd::new()?);
         let mut ring = Uring::new()?;
-        ring.start(Work::wake(&event_fd));
+        ring.start(IoOperation::wake(&event_fd));
         Ok(Self {
             background: Background::new("log", dir, &mailbox),
             files,
@@ -57,16 +57,20 @@ impl LogDisk {
         self.background.record_writes(calls);
         for (op, call) in calls.drain(..) {
             let started = self.files.start_call(&mut self.ring, &self.background, op, call);
-            results.extend(started.err().map(|error| (op, Err(error))));
+            if let Err(error) = started {
+                results.push((op, Err(error)));
+            }
         }
-        self.files.try_again(&mut self.ring);
+        self.files.retry_due_writes(&mut self.ring);
         let may_sleep = self.mailbox.sleep(&self.waker) && !self.background.has_done();
         self.ring.enter(may_sleep.then_some(TICK))?;
         self.mailbox.awake();
         self.ring.take_completed(&mut completed);
         for Completion { work, result, .. } in completed {
             match work {
-                Work::Write(write) => results.extend(self.files.on_written(&mut self.ring, write, result)),
+                IoOperation::Write(write) => {
+                    results.extend(self.files.on_written(&mut self.ring, write, result))
+                }
                 wake => self.ring.start(wake),
             }
         }

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long to wait for the meta shard to remove an evicted node. It is shorter than the client's timeout.
-const EVICT_LIMIT_NS: Nanos = 2_500_000_000;
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const EVICT_TIMEOUT_NS: Nanos = 2_500_000_000;
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Gateway {
     /// Notifies the cores and the remote clients that the cluster's members have changed. An idle client sends no
@@ -27,20 +27,27 @@ impl Gateway {
         for mailbox in self.shared.mailboxes.iter().filter(|mailbox| !mailbox.is_closed()) {
             mailbox.control(Control::Peers(members.clone().into_iter().collect()));
         }
-        self.tell(|sessions| &sessions.subscribed, || Listing::Members(self.members()).encode());
+        self.broadcast(|sessions| &sessions.subscribed, || Listing::Members(self.members()).encode());
         self.announce_map();
     }
 
     /// Sends the whole shard map to the clients that do not look up ranges. If it no longer fits in a frame, they
     /// keep their old map.
     pub(crate) fn announce_map(&self) {
-        self.tell(|sessions| &sessions.mapped, || self.map_frame(0));
+        self.broadcast(|sessions| &sessions.mapped, || self.map_frame(0));
     }
 
     /// Pushes an unsolicited frame to the selected sessions. The frame is built only if there are any.
-    fn tell(&self, whom: fn(&Sessions) -> &BTreeSet<u64>, frame: impl FnOnce() -> Option<Vec<u8>>) {
-        let numbers = whom(&self.sessions.lock()).clone();
-        let Some(frame) = (!numbers.is_empty()).then(frame).flatten() else { return };
+    fn broadcast(
+        &self,
+        recipients: fn(&Sessions) -> &BTreeSet<u64>,
+        frame: impl FnOnce() -> Option<Vec<u8>>,
+    ) {
+        let numbers = recipients(&self.sessions.lock()).clone();
+        if numbers.is_empty() {
+            return;
+        }
+        let Some(frame) = frame() else { return };
         for session in self.all_sessions().iter().filter(|session| numbers.contains(&session.number)) {
             match session.begin_question() {
                 Ok(()) => session.reply(Some(frame.clone())),
@@ -67,9 +74,9 @@ impl Gateway {
             }
             _ => {
                 let locked = cluster_state.locked();
-                let is_unborn =
+                let lacks_meta_shard =
                     locked.registry.is_none() && locked.older().any(|node| locked.connected.contains(&node));
-                is_unborn.then_some(Err(ControlError::NoMetaShard))
+                lacks_meta_shard.then_some(Err(ControlError::NoMetaShard))
             }
         }
     }
@@ -94,12 +101,12 @@ impl Gateway {
 
     /// Frees a node's id in the registry, if there is a registry, and waits until the node has also left the meta
     /// shard. While the meta shard is unavailable, the id is freed only in this node's copy.
-    pub(super) fn free_number(&self, node: NodeId) -> Result<(), ForgetError> {
+    pub(super) fn free_node_id(&self, node: NodeId) -> Result<(), ForgetError> {
         let cluster_state = &self.shared.cluster_state;
         if cluster_state.record_of(node).is_none() {
             return Ok(());
         }
-        let deadline = clock::now() + EVICT_LIMIT_NS;
+        let deadline = clock::now() + EVICT_TIMEOUT_NS;
         loop {
             let slot = Slot::new();
             let evict = MetaRequest::ChangeAt(None, Change::Evict(node.0));
@@ -117,10 +124,10 @@ impl Gateway {
             if cluster_state.record_of(node).is_some_and(|record| record.standing == MemberState::Evicted) {
                 return Ok(());
             }
-            if clock::now() + 2 * ASK_AGAIN_AFTER.as_nanos() as Nanos >= deadline {
+            if clock::now() + 2 * RETRY_INTERVAL.as_nanos() as Nanos >= deadline {
                 return Err(ForgetError::NotEvicted { lost: node.0 });
             }
-            std::thread::sleep(ASK_AGAIN_AFTER);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 

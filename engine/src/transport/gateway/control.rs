@@ -2,7 +2,7 @@
 //! block.
 
 use super::requests::REMAINING_MAX_NS;
-use super::{Gateway, Permit, PermitError, Visit};
+use super::{ClientContext, Gateway, Permit, PermitError};
 use crate::dispatch::RequestSink;
 use crate::session::SessionError;
 use crate::tls::TlsStatus;
@@ -16,7 +16,7 @@ use floe_raft::Nanos;
 use floe_shard::NodeId;
 use std::sync::Arc;
 
-impl Visit {
+impl ClientContext {
     /// Handles a control frame whose size is `bytes`.
     pub(super) fn on_control(&mut self, message: ControlMessage, bytes: usize) -> Result<(), SessionError> {
         let (id, remaining_ns, request) = match message {
@@ -82,7 +82,7 @@ impl Visit {
             ControlRequest::LockedKeys => {
                 let mut keys =
                     Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.locked_keys.lock().clone()));
-                keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
+                keys.retain(|locked| permit.is_none_or(|permit| permit.may_see(&locked.key)));
                 if let Some(service) = gateway.shared.transactions.get() {
                     service.explain_locks(&mut keys);
                 }
@@ -106,7 +106,7 @@ impl Visit {
             }
             ControlRequest::RecordStore { node, store, boot_epoch } => {
                 let stores = Arc::clone(&gateway.stores);
-                let taken = gateway.clerks.run(move || {
+                let taken = gateway.status_threads.run(move || {
                     let recorded = stores.record_again(NodeId(node), store, boot_epoch);
                     done(recorded.map(|()| ControlReply::RecordStore).map_err(ControlError::refused));
                 });
@@ -164,8 +164,8 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), PermitError> {
 fn contended_keys(gateway: &Gateway, permit: Option<&Permit>) -> Vec<ContendedKey> {
     const NAMED_MAX: usize = 10;
     let mut keys = Vec::from_iter(gateway.metrics.iter().flat_map(|core| core.contended_keys.lock().clone()));
-    keys.retain(|it| permit.is_none_or(|permit| permit.may_see(&it.key)));
-    keys.sort_by_key(|it| std::cmp::Reverse(it.waits));
+    keys.retain(|contended| permit.is_none_or(|permit| permit.may_see(&contended.key)));
+    keys.sort_by_key(|contended| std::cmp::Reverse(contended.waits));
     keys.truncate(NAMED_MAX);
     keys
 }

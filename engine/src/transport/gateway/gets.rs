@@ -10,8 +10,8 @@
 //! frame was issued before the frame was read, so a view that is current at any later moment is valid for all of
 //! them.
 
-use super::requests::{Plain, Taken};
-use super::{Gateway, Visit};
+use super::requests::{AdmittedRequest, PlainOp};
+use super::{ClientContext, Gateway};
 use crate::session::hits::Hits;
 use crate::session::{Session, SessionError};
 use bytes::Bytes;
@@ -28,48 +28,48 @@ use std::sync::Arc;
 /// per frame.
 const TURN_NS: Nanos = 1_000_000;
 /// The number of gets between two clock readings, which are also prefetched together.
-const GETS_PER_LOOK: usize = 16;
+const GETS_PER_GROUP: usize = 16;
 /// The size of a direct-mapped cache of views, which is indexed by shard id.
 const VIEWS_MAX: usize = 64;
 
 /// Gets that their session has admitted.
 struct Gets {
-    left: std::vec::IntoIter<Plain>,
+    left: std::vec::IntoIter<PlainOp>,
     /// The frame's body, which contains their keys.
     body: Bytes,
 }
 
 /// A shard's view, and a clock reading from after it was loaded.
-struct Loaded {
+struct LoadedView {
     shard: ShardId,
     open: Arc<Open>,
     at: Nanos,
 }
 
 /// A direct-mapped cache of the views that a frame's gets have used.
-struct Views<'a> {
+struct ViewCache<'a> {
     cells: &'a ReadCells,
-    loaded: [Option<Loaded>; VIEWS_MAX],
+    loaded: [Option<LoadedView>; VIEWS_MAX],
 }
 
-impl Views<'_> {
+impl ViewCache<'_> {
     /// Returns the view for a get, and loads it first if it is not in the cache.
     fn load(
         &mut self,
         shard: ShardId,
         consistency: Consistency,
         clock: impl FnOnce() -> Nanos,
-    ) -> Option<&Loaded> {
+    ) -> Option<&LoadedView> {
         let loaded = &mut self.loaded[shard.0 as usize % VIEWS_MAX];
         // Read the clock after loading the view, so that the lease is checked at a time when the view was already
         // held.
         if loaded.as_ref().is_none_or(|loaded| loaded.shard != shard) {
-            *loaded = self.cells.load(shard, consistency).map(|open| Loaded { shard, open, at: clock() });
+            *loaded = self.cells.load(shard, consistency).map(|open| LoadedView { shard, open, at: clock() });
         }
         loaded.as_ref()
     }
 
-    fn cached(&self, shard: ShardId) -> Option<&Loaded> {
+    fn cached(&self, shard: ShardId) -> Option<&LoadedView> {
         self.loaded[shard.0 as usize % VIEWS_MAX].as_ref().filter(|loaded| loaded.shard == shard)
     }
 }
@@ -82,20 +82,24 @@ impl Gets {
         cells: &ReadCells,
         until: Nanos,
         mut clock: impl FnMut() -> Nanos,
-        mut on_miss: impl FnMut(Plain, Bytes),
+        mut on_miss: impl FnMut(PlainOp, Bytes),
     ) -> Hits {
-        let mut views = Views { cells, loaded: [const { None }; VIEWS_MAX] };
+        let mut views = ViewCache { cells, loaded: [const { None }; VIEWS_MAX] };
         let mut hits = Hits::with_capacity(self.left.len());
         while self.left.len() > 0
             && let now = clock()
             && now < until
         {
             self.prefetch(&mut views, &mut clock);
-            for get in self.left.by_ref().take(GETS_PER_LOOK) {
+            for get in self.left.by_ref().take(GETS_PER_GROUP) {
                 let (shard, range_epoch, consistency) = target(&get);
                 let key = &self.body[get.payload.clone()];
-                let in_time = views.load(shard, consistency, &mut clock).filter(|_| now < get.deadline);
-                let view = in_time.and_then(|it| it.open.view_with(range_epoch, key, consistency, it.at));
+                let view = match views.load(shard, consistency, &mut clock) {
+                    Some(loaded) if now < get.deadline => {
+                        loaded.open.view_with(range_epoch, key, consistency, loaded.at)
+                    }
+                    _ => None,
+                };
                 if view.is_some_and(|view| hits.read(get.ticket, view, key)) {
                     cells.served.count(consistency);
                 } else {
@@ -108,8 +112,8 @@ impl Gets {
     }
 
     /// Prefetches the index slots of the next gets, and then their rows, so that their cache misses overlap.
-    fn prefetch(&self, views: &mut Views, clock: &mut impl FnMut() -> Nanos) {
-        let next = &self.left.as_slice()[..self.left.len().min(GETS_PER_LOOK)];
+    fn prefetch(&self, views: &mut ViewCache, clock: &mut impl FnMut() -> Nanos) {
+        let next = &self.left.as_slice()[..self.left.len().min(GETS_PER_GROUP)];
         for get in next {
             let (shard, _, consistency) = target(get);
             if let Some(loaded) = views.load(shard, consistency, &mut *clock) {
@@ -125,19 +129,19 @@ impl Gets {
 }
 
 /// Returns a get's shard, range epoch and consistency.
-fn target(get: &Plain) -> (ShardId, u64, Consistency) {
+fn target(get: &PlainOp) -> (ShardId, u64, Consistency) {
     let PlainRequest::Get { shard, range_epoch, consistency } = get.request else {
         unreachable!("a write is among the gets")
     };
     (shard, range_epoch, consistency)
 }
 
-impl Visit {
+impl ClientContext {
     /// Admits and serves gets during a turn that started at `began`. Their keys are in `body`. The caller sends the
     /// responses.
     pub(super) fn serve_gets(
         &self,
-        mut all: Vec<Plain>,
+        mut all: Vec<PlainOp>,
         body: Bytes,
         began: Nanos,
     ) -> Result<(), SessionError> {
@@ -158,8 +162,11 @@ impl Gateway {
         protocol: ProtocolVersion,
         began: Nanos,
     ) -> Result<(), SessionError> {
-        let post = |Plain { ticket, deadline, request, .. }, key| {
-            self.post(session, Taken { ticket, request: request.with(key).into(), deadline, protocol });
+        let post = |PlainOp { ticket, deadline, request, .. }, key| {
+            self.post(
+                session,
+                AdmittedRequest { ticket, request: request.with(key).into(), deadline, protocol },
+            );
         };
         session.finish_gets(&gets.read(&self.shared.cells, began + TURN_NS, clock::now, post));
         if gets.left.len() == 0 || session.is_closed() {
@@ -185,7 +192,7 @@ mod tests {
 
     /// Builds a group of gets. Each is given as a one-byte key, the shard that it is sent to, and its deadline.
     fn gets(all: &[(u8, u64, Nanos)]) -> Gets {
-        let get = |(at, &(_, shard, deadline)): (usize, &(u8, u64, Nanos))| Plain {
+        let get = |(at, &(_, shard, deadline)): (usize, &(u8, u64, Nanos))| PlainOp {
             ticket: Ticket::of_plain(at as u64, b"k", true),
             deadline,
             request: PlainRequest::Get {
@@ -200,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn gets_share_views_and_clock_readings_and_stop_when_the_turn_is_over() {
+    fn gets_share_views_and_clock_readings_and_stop_at_end_of_turn() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(Config { shards: 2, cores: 1, ..Config::embedded(dir.path()) }).unwrap();
         let client = engine.client();
@@ -224,10 +231,14 @@ mod tests {
             (Vec::from_iter(found), missed, now)
         };
 
-        let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * GETS_PER_LOOK));
+        let mut many = gets(&[(0x10, 1, Nanos::MAX), (0xF0, 2, Nanos::MAX)].repeat(3 * GETS_PER_GROUP));
         assert_eq!(read(&mut many, 1), (vec![], vec![], 1), "the turn is over already");
-        let values = |looks| [Some(0x10), Some(0xF0)].repeat(looks * GETS_PER_LOOK / 2);
-        assert_eq!(read(&mut many, 5), (values(2), vec![], 5), "two views, and three looks at the time");
+        let values = |groups| [Some(0x10), Some(0xF0)].repeat(groups * GETS_PER_GROUP / 2);
+        assert_eq!(
+            read(&mut many, 5),
+            (values(2), vec![], 5),
+            "two clock readings for views, and three for the turn"
+        );
         assert_eq!(read(&mut many, Nanos::MAX), (values(4), vec![], 6));
 
         let same_place = 1 + VIEWS_MAX as u64;

@@ -24,9 +24,12 @@ impl Gateway {
         let found = [
             (ProblemKind::FilesLost, self.dir.loss().map(needs_restart)),
             (ProblemKind::CoreStopped, self.stopped_cores(now)),
-            (ProblemKind::NotAMember, self.notice().filter(|it| it.waits).map(|it| it.text)),
+            (ProblemKind::NotAMember, self.notice().filter(|notice| notice.waits).map(|notice| notice.text)),
             (ProblemKind::Isolated, cluster.isolation(now).or_else(|| cluster.unmet_predecessor())),
-            (ProblemKind::Certificate, self.keyring.as_ref().and_then(|it| it.status().refused).map(no_tls)),
+            (
+                ProblemKind::Certificate,
+                self.keyring.as_ref().and_then(|keyring| keyring.status().refused).map(no_tls),
+            ),
             (ProblemKind::DiskFull, self.full_disk()),
             (ProblemKind::NoDescriptors, open_files::are_lacking().then(|| no_descriptors.into())),
         ];
@@ -43,12 +46,13 @@ impl Gateway {
 
     fn stopped_cores(&self, now: Nanos) -> Option<String> {
         let cores = || self.metrics.iter().enumerate();
-        if let Some((core, reason)) = cores().find_map(|(core, it)| Some((core, it.failure.get()?))) {
+        if let Some((core, reason)) = cores().find_map(|(core, metrics)| Some((core, metrics.failure.get()?)))
+        {
             return Some(format!("core {core} has ended: {reason}; the node needs a restart"));
         }
         let is_stuck =
             |core: &CoreMetrics| now > core.alive_at.load(Relaxed).max(self.started) + STUCK_AFTER_NS;
-        let stuck = Vec::from_iter(cores().filter(|(_, it)| is_stuck(it)).map(|(core, _)| core));
+        let stuck = Vec::from_iter(cores().filter(|(_, metrics)| is_stuck(metrics)).map(|(core, _)| core));
         (!stuck.is_empty()).then(|| format!("cores {stuck:?} are not running; see the node's log"))
     }
 

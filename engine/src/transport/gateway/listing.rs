@@ -1,7 +1,7 @@
 //! Answers clients' lookups of members, ranges, leaders and replica status. Clients of protocol 6 receive the
 //! results in pages (`control/listing.rs`). Older clients receive them whole, provided that they fit in a frame.
 
-use super::{Gateway, Visit};
+use super::{ClientContext, Gateway};
 use crate::dispatch::RequestSink;
 use crate::session::SessionError;
 use floe_core::protocol::codec::{FRAME_BYTES_MAX, Info, MapInfo, NodeStatus, ReplicaStatus, encode_info};
@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 16;
 /// The space that a map frame reserves for everything but its shards.
 const MEMBERS_BYTES_MAX: usize = 256 << 10;
 
-impl Visit {
+impl ClientContext {
     /// Handles a lookup. Anything that is slow or may block runs on a pool thread.
     pub(super) fn on_lookup(&self, lookup: Lookup) -> Result<(), SessionError> {
         self.session.begin_question()?;
@@ -41,7 +41,9 @@ impl Visit {
             Lookup::Leaders(shards) => {
                 self.gateway.helpers.run(move || session.reply(gateway.leaders(&shards).encode()))
             }
-            Lookup::Status => self.gateway.clerks.run(move || session.reply(status_pages(gateway.status()))),
+            Lookup::Status => {
+                self.gateway.status_threads.run(move || session.reply(status_pages(gateway.status())))
+            }
         };
         queued.map_err(SessionError::NoThread)
     }
@@ -54,7 +56,10 @@ impl Gateway {
         Members {
             version: registry.as_ref().map_or(0, |registry| registry.version),
             nodes: cluster_state.members().into_iter().map(|(node, address)| (node.0, address)).collect(),
-            replication: registry.as_ref().map_or(&cluster_state.setup.policy, |it| &it.policy).replication,
+            replication: registry
+                .as_ref()
+                .map_or(&cluster_state.setup.policy, |registry| &registry.policy)
+                .replication,
         }
     }
 
@@ -115,7 +120,7 @@ impl Gateway {
         let newer = |&(shard, epoch): &(u64, u64)| {
             map.get(ShardId(shard))
                 .or_else(|| map.successor(ShardId(shard)))
-                .filter(|it| it.epoch.range > epoch)
+                .filter(|descriptor| descriptor.epoch.range > epoch)
         };
         Listing::Leaders {
             leaders: shards.iter().map(|&(shard, _)| (shard, self.best_node_for(ShardId(shard)))).collect(),
@@ -138,8 +143,9 @@ impl Gateway {
         let version = MapInfo::version_of(map.iter());
         let mut info = MapInfo { nodes, addresses, version, replication, ..MapInfo::default() };
         if known == version || self.map_fits_a_frame() {
-            info.shards =
-                map.iter().filter(|_| known != version).map(|shard| shard.encode().to_vec()).collect();
+            if known != version {
+                info.shards = map.iter().map(|shard| shard.encode().to_vec()).collect();
+            }
             info.leaders = map.iter().map(|shard| self.leader_of(shard.shard)).collect();
         } else if known == 0 {
             return None;
@@ -174,8 +180,10 @@ fn status_pages(mut status: NodeStatus) -> Option<Vec<u8>> {
 /// Builds the reply to [`Info::AskStatus`]. If the replicas do not fit, it contains a single replica whose fault
 /// says so, because clients of all versions display faults.
 pub(super) fn status_frame(status: NodeStatus) -> Option<Vec<u8>> {
-    let first =
-        status.shards.first().map(|it| ReplicaStatus { fault: UPGRADE_FOR_STATUS.into(), ..it.clone() });
+    let first = status
+        .shards
+        .first()
+        .map(|replica| ReplicaStatus { fault: UPGRADE_FOR_STATUS.into(), ..replica.clone() });
     let short = NodeStatus { shards: Vec::from_iter(first), cores: status.cores.clone(), ..status };
     encode_info(&Info::Status(status)).or_else(|| encode_info(&Info::Status(short)))
 }
@@ -195,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_beyond_a_frame_comes_in_pages_and_an_older_client_is_told_to_upgrade() {
+    fn oversized_status_is_paged_and_older_client_is_told_to_upgrade() {
         let replica = |shard| ReplicaStatus {
             shard,
             fault: "x".repeat(120),
@@ -204,7 +212,7 @@ mod tests {
         };
         let status =
             NodeStatus { node: 7, shards: (1..=100_000).map(replica).collect(), ..Default::default() };
-        assert_eq!(encode_info(&Info::Status(status.clone())), None, "it fits into a frame");
+        assert_eq!(encode_info(&Info::Status(status.clone())), None, "the status must exceed a frame");
         let mut replicas = Vec::new();
         for frame in frames_in(&status_pages(status.clone()).unwrap()) {
             let Frame::Control(message, bytes) = frame else { panic!("no control frame") };

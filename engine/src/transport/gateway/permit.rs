@@ -101,7 +101,7 @@ impl Permit {
                 self.check_range(Right::Read, &KeyRange { start: start.clone(), end: end.clone() })
             }
             Op::Write { shard, command } => {
-                return self.check_write(*shard, command, table, gateway.takes_batches);
+                return self.check_write(*shard, command, table, gateway.commands_are_batches);
             }
             Op::Transact(transact, _) => self.check_batch_across(&transact.batch),
             Op::Snapshot { spans, backup: None } => {
@@ -145,19 +145,19 @@ impl Permit {
         match request {
             PlainRequest::Get { .. } => self.check_key(Right::Read, payload).map_err(denied),
             PlainRequest::Write { shard } => {
-                self.check_write(shard, payload, gateway.routing_table(), gateway.takes_batches)
+                self.check_write(shard, payload, gateway.routing_table(), gateway.commands_are_batches)
             }
         }
     }
 
-    /// Checks a write. If `takes_batches` is set, the command's keys are checked individually. Otherwise the client
-    /// needs `write` on the whole shard.
+    /// Checks a write. If `commands_are_batches` is set, the command's keys are checked individually. Otherwise the
+    /// client needs `write` on the whole shard.
     fn check_write(
         &self,
         shard: ShardId,
         command: &[u8],
         table: &RoutingTable,
-        takes_batches: bool,
+        commands_are_batches: bool,
     ) -> Result<(), Refusal> {
         if self.role.allows(Right::Write, &KeyRange::all()) {
             return Ok(());
@@ -168,11 +168,14 @@ impl Permit {
         }
         let range_epoch = CommandHead::split(command).map_or(0, |(head, _)| head.range_epoch);
         let route = Route { shard, range_epoch };
-        let of_batch = |payload| with_batch(payload, |batch| self.check_batch(batch, route, table)).ok();
-        let payload = CommandHead::split(command).filter(|_| takes_batches).map(|(_, payload)| payload);
-        payload.and_then(of_batch).unwrap_or_else(|| {
-            self.check_range(Right::Write, &self.range_of(route, Right::Write, table)?).map_err(denied)
-        })
+        // A command that is not a valid batch has opaque keys.
+        if commands_are_batches
+            && let Some((_, payload)) = CommandHead::split(command)
+            && let Ok(checked) = with_batch(payload, |batch| self.check_batch(batch, route, table))
+        {
+            return checked;
+        }
+        self.check_range(Right::Write, &self.range_of(route, Right::Write, table)?).map_err(denied)
     }
 
     /// Returns a range that contains every key that a request with this route can touch.
@@ -197,8 +200,8 @@ impl Permit {
     }
 
     fn check_batch_across(&self, batch: &Part) -> Result<(), PermitError> {
-        batch.checks.iter().try_for_each(|it| self.check_span(Right::Read, &it.span().cloned()))?;
-        batch.changes.iter().try_for_each(|it| self.check_span(Right::Write, &it.span().cloned()))
+        batch.checks.iter().try_for_each(|check| self.check_span(Right::Read, &check.span().cloned()))?;
+        batch.changes.iter().try_for_each(|change| self.check_span(Right::Write, &change.span().cloned()))
     }
 
     /// Whether status output may reveal this key to the client.
@@ -278,13 +281,15 @@ impl Permit {
     }
 
     fn check_range(&self, right: Right, keys: &KeyRange) -> Result<(), PermitError> {
-        match keys {
-            _ if self.role.allows(right, keys) => Ok(()),
-            _ if *keys == KeyRange::all() => Err(self.lacks(right, "all keys".into())),
-            KeyRange { start, end } => {
-                Err(self.lacks(right, format!("keys {}..{}", quoted(start), quoted(end))))
-            }
+        if self.role.allows(right, keys) {
+            return Ok(());
         }
+        let description = if *keys == KeyRange::all() {
+            "all keys".into()
+        } else {
+            format!("keys {}..{}", quoted(&keys.start), quoted(&keys.end))
+        };
+        Err(self.lacks(right, description))
     }
 
     fn lacks(&self, right: Right, keys: String) -> PermitError {
@@ -311,14 +316,15 @@ mod tests {
     use floe_shard::{Descriptor, pre_split};
 
     #[test]
-    fn a_route_that_isnt_known_yet_is_neither_denied_nor_let_through() {
+    fn write_with_unknown_route_is_retried_instead_of_denied_or_allowed() {
         let permit = Permit { holder: Holder::Node(NodeId(1)), role: "write:b/".parse().unwrap() };
         let mut shard = pre_split(&[NodeId(1)], 1, 1).remove(0);
         let table = RoutingTable::new(std::slice::from_ref(&shard));
-        let check = |it: &Descriptor| {
+        let check = |descriptor: &Descriptor| {
             let command =
-                CommandHead { range_epoch: it.epoch.range, stamp: None, wants_reply: false }.join(b"own");
-            permit.check_write(it.shard, &command, &table, false)
+                CommandHead { range_epoch: descriptor.epoch.range, stamp: None, wants_reply: false }
+                    .join(b"own");
+            permit.check_write(descriptor.shard, &command, &table, false)
         };
         // The shard first results from a split that fits the role's prefix, and then grows beyond it in a merge.
         for (end, is_allowed) in [("b0", true), ("c", false)] {

@@ -4,7 +4,7 @@
 //! A frame's gets are served together (`gets.rs`), and so are its short writes (`writes.rs`). Every other request
 //! is posted individually. Requests that change state reach their core in the order in which they arrived.
 
-use super::{Gateway, Visit};
+use super::{ClientContext, Gateway};
 use crate::dispatch;
 use crate::dispatch::RequestSink;
 use crate::node_handle::PARK_NS;
@@ -36,7 +36,7 @@ use std::sync::{Arc, Weak};
 pub(super) const REMAINING_MAX_NS: Nanos = 3_600_000_000_000;
 
 /// A request that its session has admitted.
-pub(super) struct Taken {
+pub(super) struct AdmittedRequest {
     pub(super) ticket: Ticket,
     pub(super) request: Op,
     pub(super) deadline: Nanos,
@@ -44,7 +44,7 @@ pub(super) struct Taken {
 }
 
 /// A get or a short write that has passed authorization.
-pub(super) struct Plain {
+pub(super) struct PlainOp {
     pub(super) ticket: Ticket,
     pub(super) deadline: Nanos,
     pub(super) request: PlainRequest,
@@ -52,14 +52,31 @@ pub(super) struct Plain {
     pub(super) payload: Range<usize>,
 }
 
-/// Whether a get or a write may take the fast path. A step must not, because it needs the checks of [`Visit::take`]
-/// and of the cluster version.
+/// Whether a get or a write may take the fast path. A step must not, because it needs the checks of
+/// [`ClientContext::admit`] and of the cluster version.
 fn is_plain(request: PlainRequest, payload: &[u8]) -> bool {
     let is_step = || CommandHead::version_of(payload) >= STEP_VERSION;
     payload.len() <= SHARED_COMMAND_BYTES_MAX && (matches!(request, PlainRequest::Get { .. }) || !is_step())
 }
 
-impl Visit {
+/// Whether a client may send this request to a shard's leader. Only nodes may send the others.
+fn is_allowed_for_clients(request: &LeaderRequest) -> bool {
+    use LeaderRequest::{Changes, Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
+    match request {
+        Changes(changes) => changes.wait_policy().is_some(),
+        Read { .. }
+        | ReadMany(_)
+        | Leave(_)
+        | Renew(_)
+        | Validate { .. }
+        | Release { .. }
+        | RaiseVersions(_)
+        | Size(..) => true,
+        _ => false,
+    }
+}
+
+impl ClientContext {
     /// Handles a frame. `began` is the start of the client poller's current turn.
     pub(super) fn on_frame(&mut self, frame: Frame, began: Nanos) -> Result<(), SessionError> {
         match frame {
@@ -86,7 +103,7 @@ impl Visit {
         }
         // Clients use the map as a liveness check, so it must not queue behind questions that wait for a core.
         let is_quick = matches!(question, Info::AskMap { .. });
-        let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.clerks };
+        let pool = if is_quick { &self.gateway.helpers } else { &self.gateway.status_threads };
         let gateway = Arc::clone(&self.gateway);
         let session = Arc::clone(&self.session);
         pool.run(move || match gateway.reply_to(question) {
@@ -131,7 +148,7 @@ impl Visit {
                     let deadline = deadline_of(remaining_ns);
                     let all = if is_get { &mut gets } else { &mut writes };
                     all.reserve(count - all.len());
-                    all.push(Plain { ticket, deadline, request, payload });
+                    all.push(PlainOp { ticket, deadline, request, payload });
                     continue;
                 }
                 ClientMessage::Request { id, remaining_ns, request, payload } => {
@@ -159,8 +176,8 @@ impl Visit {
     /// Admits and posts a single op.
     pub(super) fn on_op(&mut self, id: u64, op: Op, deadline: Nanos) {
         let class = op.class();
-        match self.take(id, op, deadline) {
-            Ok(taken) => self.gateway.post(&self.session, taken),
+        match self.admit(id, op, deadline) {
+            Ok(admitted) => self.gateway.post(&self.session, admitted),
             Err(refusal) => self.session.refuse(id, class, refusal),
         }
     }
@@ -189,7 +206,7 @@ impl Visit {
     }
 
     fn check_rows(&mut self) -> Result<(), Refusal> {
-        if self.may_have_rows() {
+        if self.may_access_rows() {
             Ok(())
         } else {
             Err(Refusal::Unavailable { reason: self.gateway.too_many().to_string() })
@@ -197,29 +214,14 @@ impl Visit {
     }
 
     /// Validates and admits a request, or returns why it is rejected.
-    fn take(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<Taken, Refusal> {
-        use LeaderRequest::{Leave, RaiseVersions, Read, ReadMany, Release, Renew, Size, Validate};
+    fn admit(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<AdmittedRequest, Refusal> {
         // Reject the requests that only nodes may send.
         match &request {
             Op::Write { command, .. } if decode_mutating_batch(command).is_none() => refuse_step(command)?,
-            Op::Leader(_, it) if matches!(&**it, LeaderRequest::Changes(it) if it.wait_policy().is_some()) => {
-            }
             Op::Holder(_, HolderRequest::Share(..)) => {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
             }
-            Op::Leader(_, it)
-                if !matches!(
-                    **it,
-                    Read { .. }
-                        | ReadMany(_)
-                        | Leave(_)
-                        | Renew(_)
-                        | Validate { .. }
-                        | Release { .. }
-                        | RaiseVersions(_)
-                        | Size(..)
-                ) =>
-            {
+            Op::Leader(_, request) if !is_allowed_for_clients(request) => {
                 return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
             }
             _ => {}
@@ -238,7 +240,7 @@ impl Visit {
             *bytes_max = (*bytes_max).min(PAGE_BYTES_MAX);
         }
         let ticket = self.session.begin(id, &request)?;
-        Ok(Taken { ticket, request, deadline, protocol: self.protocol })
+        Ok(AdmittedRequest { ticket, request, deadline, protocol: self.protocol })
     }
 }
 
@@ -254,11 +256,17 @@ impl RequestSink for Gateway {
 
 /// Translates a routing error that this node could not resolve into a reply that the client's release understands.
 /// Other replies pass through unchanged.
-pub(super) fn unmended(answer: Reply, protocol: ProtocolVersion, gateway: &Weak<Gateway>) -> Reply {
-    const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, or use a release with protocol 4";
-    const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, or use a release with protocol 6";
+pub(super) fn translate_routing_error(
+    answer: Reply,
+    protocol: ProtocolVersion,
+    gateway: &Weak<Gateway>,
+) -> Reply {
+    const UPGRADE: &str = "a shard has split, and this client is too old to follow: connect again, \
+                           or use a release with protocol 4";
+    const MERGED: &str = "shards have merged, and this client is too old to follow: connect again, \
+                          or use a release with protocol 6";
     let registry = || gateway.upgrade()?.shared.cluster_state.registry();
-    let has_merges = || registry().is_some_and(|it| it.has_merges);
+    let has_merges = || registry().is_some_and(|registry| registry.has_merges);
     Reply::Refused(match answer {
         Reply::Refused(
             Refusal::WrongEpoch { .. } | Refusal::NoSuchShard { .. } | Refusal::SpansShards { .. },
@@ -298,9 +306,9 @@ impl Gateway {
     pub(super) fn post(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        Taken { ticket, request, deadline, protocol }: Taken,
+        AdmittedRequest { ticket, request, deadline, protocol }: AdmittedRequest,
     ) {
-        let asker = Arc::clone(session);
+        let requester = Arc::clone(session);
         let gateway = Arc::downgrade(self);
         let shard = request.shard();
         let is_later_page = request.view().is_some();
@@ -311,15 +319,15 @@ impl Gateway {
         };
 
         let done = move |answer| {
-            let answer = unmended(answer, protocol, &gateway);
-            let Some(range_epoch) = read_at else { return asker.finish(ticket, answer) };
+            let answer = translate_routing_error(answer, protocol, &gateway);
+            let Some(range_epoch) = read_at else { return requester.finish(ticket, answer) };
             let new_view = match answer {
                 Reply::Rows { rest: Rest::Held(view), .. } if !is_later_page => Some(view),
                 _ => None,
             };
             // If the response is not delivered, release its new view here, because the client will never learn of
             // it.
-            if !asker.finish_read(ticket, answer)
+            if !requester.finish_read(ticket, answer)
                 && let (Some(view), Some(gateway)) = (new_view, gateway.upgrade())
             {
                 gateway.release(shard, range_epoch, view);
@@ -330,12 +338,13 @@ impl Gateway {
         // changed.
         let shows_keys = match &request {
             Op::Read { query: Query::Get { .. }, .. } => true,
-            Op::Write { .. } => self.takes_batches,
+            Op::Write { .. } => self.commands_are_batches,
             _ => false,
         };
-        let posted = match shows_keys {
-            true => dispatch::start(self, RoutedRequest::new(request, RoutingKey::Inside, deadline), done),
-            false => self.send(request, deadline, Slot::calling(Box::new(done))),
+        let posted = if shows_keys {
+            dispatch::start(self, RoutedRequest::new(request, RoutingKey::Inside, deadline), done)
+        } else {
+            self.send(request, deadline, Slot::calling(Box::new(done)))
         };
         posted.unwrap_or_else(|refusal| session.finish(ticket, Reply::Refused(refusal)));
     }

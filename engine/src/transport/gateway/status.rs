@@ -17,14 +17,14 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// How long a core may take to report on its replicas.
-const STATUS_LIMIT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Gateway {
     /// Returns a notice for the operator, such as why the node's peers exclude it or why it has no replicas.
     pub(crate) fn notice(&self) -> Option<Notice> {
-        let said = |why| format!("node {} takes no part: {why}", self.node.0);
-        let kept_out = self.stores.exclusion(self.node).map(|why| Notice::new(true, said(why)));
-        kept_out.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
+        let describe = |why| format!("node {} takes no part: {why}", self.node.0);
+        let excluded = self.stores.exclusion(self.node).map(|why| Notice::new(true, describe(why)));
+        excluded.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }
 
     /// Returns a notice about the node's storage or its cores. `floe status` asks for it if the node reports no replica
@@ -37,8 +37,10 @@ impl Gateway {
         let mut sum = Metrics::sum(self.metrics.iter().map(|core| &**core));
         self.shared.cells.served.add_to(&mut sum);
         let config = self.tuner.settings().config;
-        let log_writes =
-            sum.wal_write_latency.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value()));
+        let log_writes = sum
+            .wal_write_latency
+            .iter_recorded()
+            .map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value()));
         NodeFigures {
             boot_epoch: self.boot_epoch,
             counters: sum.counters().into_iter().map(|(name, _, value)| (name.into(), value)).collect(),
@@ -57,7 +59,8 @@ impl Gateway {
     pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
         let status = self.keyring.as_ref()?.status();
         let sessions = self.sessions.lock();
-        let plain = sessions.full.values().chain(sessions.spare.values()).filter(|it| it.cipher.is_none());
+        let plain =
+            sessions.full.values().chain(sessions.spare.values()).filter(|session| session.cipher.is_none());
         Some(TlsStatus { plain_clients: plain.count() as u64, ..status })
     }
 
@@ -73,7 +76,7 @@ impl Gateway {
         let mut shards = Vec::new();
         let mut cores = Vec::new();
         for ((core, replied), metrics) in (0..).zip(asked).zip(&self.metrics) {
-            let replied = replied.recv_timeout(STATUS_LIMIT);
+            let replied = replied.recv_timeout(STATUS_TIMEOUT);
             cores.push(core_status(metrics, replied.is_ok()));
             let statuses = replied.into_iter().flatten().filter(|status| status.shard != ShardId::META);
             shards.extend(statuses.map(|status| replica_status(core, status)));
@@ -106,8 +109,11 @@ impl Gateway {
     fn node_fault(&self) -> Option<String> {
         use ProblemKind::{CoreStopped, DiskFailing, DiskFull, DiskHung, FilesLost, NoDescriptors};
         let problems = self.health().into_iter();
-        let shown = problems.filter(|it| {
-            matches!(it.kind, FilesLost | CoreStopped | DiskFull | DiskHung | DiskFailing | NoDescriptors)
+        let shown = problems.filter(|problem| {
+            matches!(
+                problem.kind,
+                FilesLost | CoreStopped | DiskFull | DiskHung | DiskFailing | NoDescriptors
+            )
         });
         shown.map(|problem| problem.text).reduce(|all, next| format!("{all}; {next}"))
     }

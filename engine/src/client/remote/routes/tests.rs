@@ -16,25 +16,25 @@ const GET: PlainRequest =
 const WRITE: PlainRequest = PlainRequest::Write { shard: ShardId(1) };
 
 fn plain(request: PlainRequest) -> Call {
-    let completion = Places::default().next(0, || Weak::<Remote>::new() as Weak<dyn Rerouter>);
+    let completion = CompletionAllocator::default().next(0, || Weak::<Remote>::new() as Weak<dyn Rerouter>);
     let block = Arc::clone(completion.block());
     let place = completion.place();
     Call::Plain(PlainCall { request, payload: b"p".into(), block, place })
 }
 
-fn general(request: PlainRequest) -> Call {
+fn boxed_op(request: PlainRequest) -> Call {
     Call::Op(Box::new(request.with("p".into()).into()), Slot::new())
 }
 
 /// Creates a table with two connections, and one request that was sent on the first at second 100. The second
 /// connection always counts as alive.
-fn sent(call: Call) -> RequestTable {
+fn table_with_sent(call: Call) -> RequestTable {
     let mut table = RequestTable::default();
-    for (at, node) in [(0, 1), (1, 2)] {
+    for (link_id, node) in [(0, 1), (1, 2)] {
         table.links.add_endpoint(format!("{node}"));
-        table.up(at, NodeId(node), ProtocolVersion::NEWEST);
+        table.up(link_id, NodeId(node), ProtocolVersion::NEWEST);
     }
-    table.links[1].moved_at = Nanos::MAX;
+    table.links[1].last_traffic_at = Nanos::MAX;
     table.leaders.set(ShardId(1), 1);
     table.start(call, Nanos::MAX);
     assert_eq!(table.take_requests(0, 0).message_count(), 1);
@@ -47,81 +47,83 @@ fn states(table: &RequestTable) -> Vec<SendState> {
 }
 
 #[test]
-fn a_node_whose_answer_is_still_arriving_is_not_given_up() {
-    let mut table = sent(plain(GET));
+fn node_is_not_considered_silent_while_bytes_are_arriving() {
+    let mut table = table_with_sent(plain(GET));
     for second in 101..160 {
-        table.links[0].moved_at = second * SEC - SEC / 2;
+        table.links[0].last_traffic_at = second * SEC - SEC / 2;
         table.tick(second * SEC);
         assert_eq!(states(&table), [SendState::Sent(0)], "second {second}");
     }
     table.tick(162 * SEC);
-    assert_eq!(states(&table), [SendState::Queued(1)], "it has fallen silent");
-    assert!(table.links[0].given_up.is_none());
+    assert_eq!(states(&table), [SendState::Queued(1)], "the read leaves the silent node");
+    assert!(table.links[0].close_reason.is_none());
     table.tick(171 * SEC);
-    assert!(table.links[0].given_up.is_some());
+    assert!(table.links[0].close_reason.is_some());
 }
 
 #[test]
-fn a_write_that_a_stopping_node_leaves_unanswered_goes_to_another_one() {
-    for call in [plain(WRITE), general(WRITE)] {
-        let mut table = sent(call);
+fn unanswered_write_is_resent_to_another_node_after_farewell() {
+    for call in [plain(WRITE), boxed_op(WRITE)] {
+        let mut table = table_with_sent(call);
         table.on_control(0, ControlMessage::Farewell);
         table.down(0, LinkError::Stopping);
         table.tick(100 * SEC);
-        assert_eq!(states(&table), [SendState::Queued(1)], "its outcome isn't unknown");
+        assert_eq!(states(&table), [SendState::Queued(1)], "the write is retried instead of failing");
     }
 }
 
 #[test]
-fn a_request_that_no_node_has_room_for_is_told_so() {
+fn request_fails_with_the_rejection_reason_if_all_nodes_are_full() {
     let mut table = RequestTable::default();
     table.links.add_endpoint("1".into());
     let full = || LinkError::Dial(DialError::Refused(RefusalCode::ManyClients, "too many clients".into()));
     assert!(table.down(0, full()).is_empty());
-    table.start(general(WRITE), 100 * SEC);
-    let Done::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
+    table.start(boxed_op(WRITE), 100 * SEC);
+    let CallResult::Answer(_, answer) = table.tick(100 * SEC).remove(0) else { panic!("no answer") };
     assert_eq!(*answer, Reply::Refused(Refusal::Unavailable { reason: full().to_string() }));
 }
 
-/// Delivers a plain response to the table's only request on connection `at`, and returns the calls that it completes.
-fn answered(table: &mut RequestTable, at: usize, answer: PlainAnswer) -> Vec<Done> {
+/// Delivers a plain response to the table's only request on connection `link_id`, and returns the calls that it
+/// completes.
+fn deliver_response(table: &mut RequestTable, link_id: usize, answer: PlainAnswer) -> Vec<CallResult> {
     let id = table.requests.ids_of(|_| true)[0];
-    table.on_answers(at, vec![ClientMessage::Answer { id, answer }])
+    table.on_answers(link_id, vec![ClientMessage::Answer { id, answer }])
 }
 
 #[test]
-fn a_plain_answer_counts_only_from_where_the_request_was_sent_and_only_if_it_fits() {
+fn plain_response_must_match_the_request_and_its_connection() {
     let written = PlainAnswer::Written { version: 1 };
     let value = PlainAnswer::Value(None);
-    for (request, fitting, other) in [(GET, &value, &written), (WRITE, &written, &value)] {
-        let mut table = sent(plain(request));
-        assert!(answered(&mut table, 1, fitting.clone()).is_empty());
-        assert!(
-            matches!(&answered(&mut table, 0, fitting.clone())[..], [Done::Succeeded(.., it)] if it == fitting)
-        );
+    for (request, matching, other) in [(GET, &value, &written), (WRITE, &written, &value)] {
+        let mut table = table_with_sent(plain(request));
+        assert!(deliver_response(&mut table, 1, matching.clone()).is_empty());
+        let results = deliver_response(&mut table, 0, matching.clone());
+        assert!(matches!(&results[..], [CallResult::Succeeded(.., delivered)] if delivered == matching));
         assert_eq!((table.requests.len(), &table.usage), (0, &Usage::default()));
-        let [Done::Ended(.., answer)] = &answered(&mut sent(plain(request)), 0, other.clone())[..] else {
-            panic!("{other:?} was taken for the answer to {request:?}")
+        let [CallResult::Ended(.., answer)] =
+            &deliver_response(&mut table_with_sent(plain(request)), 0, other.clone())[..]
+        else {
+            panic!("{other:?} was accepted as the response to {request:?}")
         };
         assert_eq!(**answer == Reply::Unknown(UnknownReason::BadAnswer), request == WRITE);
     }
 }
 
 #[test]
-fn a_plain_call_whose_route_is_refused_is_handed_back_whole() {
-    let mut table = sent(plain(WRITE));
+fn misrouted_plain_call_is_returned_with_its_request_and_deadline() {
+    let mut table = table_with_sent(plain(WRITE));
     let id = table.requests.ids_of(|_| true)[0];
     let refusal = Refusal::NoSuchShard { shard: ShardId(1) };
-    let Some(Done::Misrouted(.., misrouted)) = table.on_answer(0, id, Reply::Refused(refusal)) else {
-        panic!("the call has ended")
+    let Some(CallResult::Misrouted(.., misrouted)) = table.on_answer(0, id, Reply::Refused(refusal)) else {
+        panic!("the call was not handed back for rerouting")
     };
     assert_eq!((misrouted.request, misrouted.deadline), (WRITE.with("p".into()).into(), Nanos::MAX));
 }
 
 #[test]
-fn a_plain_request_overtakes_no_other_one() {
-    let mut table = sent(plain(GET));
-    for call in [plain(GET), general(WRITE), plain(GET)] {
+fn plain_request_does_not_overtake_earlier_requests() {
+    let mut table = table_with_sent(plain(GET));
+    for call in [plain(GET), boxed_op(WRITE), plain(GET)] {
         table.start(call, Nanos::MAX);
     }
     let outgoing = table.take_requests(0, 0);
@@ -136,17 +138,17 @@ fn a_plain_request_overtakes_no_other_one() {
 }
 
 #[test]
-fn only_the_supposed_leader_can_erase_what_is_known_of_a_shard() {
-    let mut table = sent(plain(GET));
-    for (teller, left) in [(1, Some(NodeId(1))), (0, None)] {
-        table.on_leaders(teller, &[(1, 0)], 0);
+fn only_the_cached_leader_can_clear_its_cache_entry() {
+    let mut table = table_with_sent(plain(GET));
+    for (sender, left) in [(1, Some(NodeId(1))), (0, None)] {
+        table.on_leaders(sender, &[(1, 0)], 0);
         assert_eq!(table.leaders.get(ShardId(1)), left);
     }
 }
 
 #[test]
-fn a_stale_read_goes_to_a_much_nearer_replica_and_to_the_leader_if_that_lags() {
-    let mut table = sent(plain(GET));
+fn stale_read_prefers_a_near_replica_and_falls_back_to_the_leader() {
+    let mut table = table_with_sent(plain(GET));
     table.record_leaders(floe_shard::pre_split(&[NodeId(1), NodeId(2)], 1, 2).iter().zip([1]));
     for asked in [100 * SEC, 101 * SEC] {
         table.tick(asked);
