@@ -87,16 +87,17 @@ pub(super) struct Saved {
 impl Saved {
     /// Reads the bytes after [`CHECKPOINT_MAGIC`].
     pub(super) fn read(bytes: &[u8]) -> Result<Self, StoreError> {
-        let cut = || StoreError::corruption("a checkpoint of the durable store is truncated");
-        let (numbers, mut rest) = bytes.split_first_chunk::<32>().ok_or_else(cut)?;
+        let truncated = || StoreError::corruption("a checkpoint of the durable store is truncated");
+        let (header, mut rest) = bytes.split_first_chunk::<32>().ok_or_else(truncated)?;
         let [hash, index, tree, tree_index] =
-            [0, 1, 2, 3].map(|at: usize| u64::from_le_bytes(numbers.as_chunks::<8>().0[at]));
-        let (start, _, end) = split_row(&mut rest)?.ok_or_else(cut)?;
+            [0, 1, 2, 3].map(|word: usize| u64::from_le_bytes(header.as_chunks::<8>().0[word]));
+        let (start, _, end) = split_row(&mut rest)?.ok_or_else(truncated)?;
         let range = KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) };
         let mut rows = Vec::new();
         while !rest.is_empty() {
-            let (key, version, bytes) = split_row(&mut rest)?.ok_or_else(cut)?;
-            rows.push((StoredKey::new(key), if version == DELETED { None } else { value(version, bytes) }));
+            let (key, version, bytes) = split_row(&mut rest)?.ok_or_else(truncated)?;
+            let entry = if version == DELETED { None } else { value(version, bytes) };
+            rows.push((StoredKey::new(key), entry));
         }
         Ok(Self { hash, index, range, tree: (tree > 0).then_some((tree, tree_index)), rows })
     }

@@ -65,20 +65,24 @@ impl Compactors {
             }
         }
 
-        let mut left = self.threads_left.lock();
-        if *left > 0 {
+        let mut threads_left = self.threads_left.lock();
+        if *threads_left > 0 {
             let this = self.clone();
-            match self
-                .threads
-                .run(move || std::iter::from_fn(|| this.due.next()).for_each(|home| _ = this.step(&home)))
-            {
-                Ok(()) => *left -= 1,
+            match self.threads.run(move || this.run_until_stopped()) {
+                Ok(()) => *threads_left -= 1,
                 Err(reason) => throttled!(
                     WARN,
                     "a compaction thread is missing; the next flush will try to start it again",
                     reason
                 ),
             }
+        }
+    }
+
+    /// The main loop of a regular compaction thread.
+    fn run_until_stopped(&self) {
+        while let Some(home) = self.due.next() {
+            self.step(&home);
         }
     }
 
@@ -90,11 +94,16 @@ impl Compactors {
     /// Queues the trees in which a compaction may have become due without a flush. Takes O(trees).
     pub(super) fn queue_overdue(self: &Arc<Self>) {
         let mut homes = Vec::new();
-        self.watched.lock().retain(|_, home| home.upgrade().map(|home| homes.push(home)).is_some());
-        homes
-            .iter()
-            .filter(|home| home.tree().is_some_and(|tree| tree.is_due_for_reads() || tree.is_due_for_space()))
-            .for_each(|home| self.compact(home));
+        self.watched.lock().retain(|_number, home| {
+            let Some(home) = home.upgrade() else { return false };
+            homes.push(home);
+            true
+        });
+        for home in &homes {
+            if home.tree().is_some_and(|tree| tree.is_due_for_reads() || tree.is_due_for_space()) {
+                self.compact(home);
+            }
+        }
     }
 
     /// Runs one step on the calling thread, for a store without compaction threads. Returns false if no tree waits.
@@ -103,7 +112,9 @@ impl Compactors {
         waiting.ripen(environment::now());
         let next = waiting.take();
         drop(waiting);
-        next.map(|home| self.step(&home)).is_some()
+        let Some(home) = next else { return false };
+        self.step(&home);
+        true
     }
 
     pub(super) fn have_stopped(&self) -> bool {
@@ -174,7 +185,7 @@ struct Waiting {
     ranks: BTreeMap<u64, Rank>,
     /// A counter that records the order of arrival.
     joined: u64,
-    /// Postponed trees, which enter `homes` at the given time.
+    /// Deferred trees, which enter `homes` at the given time.
     later: BTreeMap<(Instant, u64), Weak<Home>>,
     /// The numbers of the trees in `later`.
     put_off: BTreeSet<u64>,
@@ -193,6 +204,7 @@ impl Due {
         if waiting.put_off.insert(home.number()) {
             waiting.later.insert((environment::now() + pause, home.number()), Arc::downgrade(home));
         }
+        debug_assert_eq!(waiting.later.len(), waiting.put_off.len(), "a tree is deferred at most once");
         self.changed.notify_one();
     }
 
@@ -232,12 +244,14 @@ impl Waiting {
         }
         self.ranks.insert(home.number(), rank);
         self.homes.insert(rank, Arc::downgrade(home));
+        debug_assert_eq!(self.homes.len(), self.ranks.len(), "a tree is queued at most once");
     }
 
-    /// Queues the postponed trees whose time has come.
+    /// Queues the deferred trees whose time has come.
     fn ripen(&mut self, now: Instant) {
         while let Some(first) = self.later.first_entry().filter(|first| first.key().0 <= now) {
-            self.put_off.remove(&first.key().1);
+            let (_, number) = *first.key();
+            self.put_off.remove(&number);
             if let Some(home) = first.remove().upgrade() {
                 self.add(&home);
             }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use floe_os::environment;
 use floe_os::vfs::{DataPath, OpenOptions};
-use floe_raft::{Bug, if_planted};
+use floe_raft::if_planted;
 use floe_shard::{FilePlace, ShardId};
 use parking_lot::Mutex;
 
@@ -31,8 +31,19 @@ pub(super) const UNUSED_MAX: Duration = Duration::from_secs(3600);
 /// The staging folders of a node.
 pub(super) struct Folders {
     dir: DataPath,
-    /// For each folder, when it was last used and how many bytes its transfer still has to write.
-    used: Mutex<BTreeMap<ShardId, (Instant, u64)>>,
+    used: Mutex<BTreeMap<ShardId, FolderUsage>>,
+}
+
+struct FolderUsage {
+    last_used_at: Instant,
+    /// How many bytes the folder's transfer still has to write.
+    reserved_bytes: u64,
+}
+
+impl FolderUsage {
+    fn now(reserved_bytes: u64) -> Self {
+        Self { last_used_at: environment::now(), reserved_bytes }
+    }
 }
 
 impl Folders {
@@ -41,7 +52,9 @@ impl Folders {
         let mut used = BTreeMap::new();
         for entry in dir.list()? {
             let shard = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
-            used.extend(shard.map(|shard| (ShardId(shard), (environment::now(), 0))));
+            if let Some(shard) = shard {
+                used.insert(ShardId(shard), FolderUsage::now(0));
+            }
         }
         Ok(Arc::new(Self { dir: dir.clone(), used: used.into() }))
     }
@@ -54,16 +67,16 @@ impl Folders {
     /// delete.
     pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<DataPath> {
         let mut used = self.used.lock();
-        used.extract_if(.., |shard, (at, _)| goes(*shard, environment::since(*at)))
-            .map(|(it, _)| self.path(it))
+        used.extract_if(.., |shard, usage| goes(*shard, environment::since(usage.last_used_at)))
+            .map(|(shard, _)| self.path(shard))
             .collect()
     }
 
     /// Records how many bytes a transfer still has to write. Returns the total over all transfers.
     fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
         let mut used = self.used.lock();
-        used.insert(shard, (environment::now(), bytes));
-        used.values().map(|(_, bytes)| bytes).sum()
+        used.insert(shard, FolderUsage::now(bytes));
+        used.values().map(|usage| usage.reserved_bytes).sum()
     }
 }
 
@@ -106,8 +119,9 @@ impl Download {
     /// Deletes staged files that are not in the manifest, and returns the resume position and length of each
     /// incomplete file. Fails if the disk has no room for what all running transfers still need.
     pub(super) fn lacking(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
-        let wanted =
-            BTreeSet::from_iter(self.manifest.files().flat_map(|it| [self.path_of(it), self.part_of(it)]));
+        let wanted = BTreeSet::from_iter(
+            self.manifest.files().flat_map(|file| [self.path_of(file), self.part_of(file)]),
+        );
         self.folders.reserve(self.shard, 0);
         if self.dir().is_file() {
             self.dir().remove_file()?;
@@ -119,16 +133,16 @@ impl Download {
             }
         }
 
-        if !std::mem::replace(&mut self.has_checked, true) {
-            let whole =
-                self.manifest.files().map(|it| (self.path_of(it), it.checksum)).filter(|it| it.0.exists());
-            whole
-                .filter(|(path, sum)| check_whole(path, *sum).is_err())
-                .try_for_each(|it| it.0.remove_file())?;
+        if !self.has_checked {
+            self.has_checked = true;
+            self.remove_corrupt_files()?;
         }
 
         let mut lacking = Vec::new();
-        for (file, content) in self.manifest.files().enumerate().filter(|it| !self.path_of(it.1).exists()) {
+        for (file, content) in self.manifest.files().enumerate() {
+            if self.path_of(content).exists() {
+                continue;
+            }
             // A file is verified when its last byte arrives, so that byte is always pulled.
             let offset = self.part_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
             lacking.push((FilePlace { file, offset }, content.len));
@@ -138,54 +152,68 @@ impl Download {
         self.lacking_bytes =
             lacking.iter().map(|(place, len)| len - place.offset).sum::<u64>() + self.manifest.unflushed.len;
         let needed = self.folders.reserve(self.shard, self.lacking_bytes);
-        if !lacking.is_empty()
-            && !self.limiter.has_room(&self.dir(), needed)?
-            && !Bug::RoomNotChecked.is_planted()
-        {
-            let why =
-                format!("the disk has no room for {} MiB of the leaders' tables: free some", needed >> 20);
-            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        if lacking.is_empty() || self.limiter.has_room(&self.dir(), needed)? {
+            return Ok(lacking);
         }
-        Ok(lacking)
+        if_planted!(Bug::RoomNotChecked => return Ok(lacking));
+        let message = format!(
+            "the disk has no room for {} MiB of the leaders' SSTables; free some space",
+            needed >> 20
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, message))
     }
 
-    /// Writes the next chunk of what is [lacking](Self::lacking), under the same rate limit as other SSTable
+    /// Verifies the complete files from earlier attempts, and deletes those that are corrupt.
+    fn remove_corrupt_files(&self) -> io::Result<()> {
+        for content in self.manifest.files() {
+            let path = self.path_of(content);
+            if path.exists() && check_whole(&path, content.checksum).is_err() {
+                path.remove_file()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the next chunk of the [missing parts](Self::missing_parts), under the same rate limit as other SSTable
     /// writes.
     pub(super) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
-        let content = self.manifest.files().nth(place.file).expect("only what is lacking is pulled");
+        let content = self.manifest.files().nth(place.file).expect("only files in the manifest are pulled");
         let part = self.part_of(content);
-        let mut open = self.open.take().map_or_else(|| resume(&part, place.offset), Ok)?;
+        let mut open = match self.open.take() {
+            Some(open) => open,
+            None => resume(&part, place.offset)?,
+        };
         assert_eq!(open.len, place.offset, "chunks are staged in order");
 
         // After a failed sync, the page cache may hold bytes that no later sync will write, so the file is
         // discarded.
         let discard = |_: &io::Error| _ = part.remove_file();
         let step = self.limiter.transfer_step_bytes();
-        for part in bytes.chunks(step as usize) {
+        for piece in bytes.chunks(step as usize) {
             let steps_before = open.len / step;
-            open.write(part)?;
+            open.write(piece)?;
             if open.len / step > steps_before {
                 open.file.write_back(0).inspect_err(discard)?;
             }
-            self.limiter.take(part.len() as u64);
+            self.limiter.take(piece.len() as u64);
         }
 
         self.lacking_bytes -= bytes.len() as u64;
-        self.folders
-            .used
-            .lock()
-            .entry(self.shard)
-            .and_modify(|it| *it = (environment::now(), self.lacking_bytes));
+        if let Some(usage) = self.folders.used.lock().get_mut(&self.shard) {
+            *usage = FolderUsage::now(self.lacking_bytes);
+        }
         if open.len < content.len {
             self.open = Some(open);
             return Ok(());
         }
 
         // The file is complete. It gets its final name only after it has been verified and synced.
-        if open.checksum() != content.checksum && !Bug::TableNotChecked.is_planted() {
+        let mut is_corrupt = open.checksum() != content.checksum;
+        if_planted!(Bug::TableNotChecked if is_corrupt => is_corrupt = false);
+        if is_corrupt {
             part.remove_file()?;
             return Err(io::Error::other(format!(
-                "file {:032x} arrived damaged, and will be pulled again",
+                "file {:032x} arrived corrupt, and will be pulled again",
                 content.checksum
             )));
         }
@@ -203,6 +231,8 @@ fn resume(part: &DataPath, offset: u64) -> io::Result<SummedFile> {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.folders.used.lock().entry(self.shard).and_modify(|(_, bytes)| *bytes = 0);
+        if let Some(usage) = self.folders.used.lock().get_mut(&self.shard) {
+            usage.reserved_bytes = 0;
+        }
     }
 }

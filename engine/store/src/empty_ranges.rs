@@ -58,8 +58,16 @@ struct EmptyRange {
     /// The exclusive end, or `None` for the end of the key space.
     high: Option<StoredKey>,
     since: Index,
-    /// Whether the gap's low end and its high end were created by a put that split a larger gap.
-    cut: (bool, bool),
+    /// Whether the gap's low end was created by a put that split a larger gap.
+    starts_at_put: bool,
+    /// The same for its high end.
+    ends_at_put: bool,
+}
+
+impl EmptyRange {
+    fn new(low: StoredKey, high: Option<StoredKey>, since: Index) -> Self {
+        Self { low, high, since, starts_at_put: false, ends_at_put: false }
+    }
 }
 
 /// The puts that happened while a search was running.
@@ -100,8 +108,8 @@ impl EmptyRanges {
             keys.clone().any(|key| holding(&known, &key).is_some())
         };
         // Most puts affect neither a search nor a gap, and return without taking the lock.
-        let is_of_interest = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
-        if !is_of_interest {
+        let needs_lock = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
+        if !needs_lock {
             return;
         }
 
@@ -127,7 +135,7 @@ impl EmptyRanges {
     pub(super) fn on_delete_range(&self, at: Index, (low, high): Range) {
         let _put_log = self.put_log.lock();
         let mut known = Vec::clone(&self.known.load());
-        add(&mut known, EmptyRange { low, high, since: at, cut: (false, false) });
+        add(&mut known, EmptyRange::new(low, high, at));
         self.had_any.store(true, Ordering::SeqCst);
         self.known.store(Arc::new(known));
     }
@@ -171,7 +179,7 @@ impl Search {
             return;
         }
 
-        let mut found = vec![EmptyRange { low, high, since: self.at, cut: (false, false) }];
+        let mut found = vec![EmptyRange::new(low, high, self.at)];
         for (_, key) in put_log.puts.iter().filter(|(at, _)| *at > self.at) {
             cut(&mut found, key);
         }
@@ -203,14 +211,15 @@ fn holding(gaps: &[EmptyRange], key: &StoredKey) -> Option<usize> {
 /// dropped, because many inserts would otherwise leave as many tiny gaps.
 fn cut(gaps: &mut Vec<EmptyRange>, key: &StoredKey) {
     let Some(at) = holding(gaps, key) else { return };
-    let EmptyRange { low, high, since, cut } = gaps.remove(at);
+    let EmptyRange { low, high, since, starts_at_put, ends_at_put } = gaps.remove(at);
     let above = successor(key);
-    if !cut.1 && high.as_ref().is_none_or(|high| above < *high) {
-        gaps.insert(at, EmptyRange { low: above, high, since, cut: (true, false) });
+    if !ends_at_put && high.as_ref().is_none_or(|high| above < *high) {
+        gaps.insert(at, EmptyRange { starts_at_put: true, ..EmptyRange::new(above, high, since) });
     }
-    if !cut.0 && low < *key {
-        gaps.insert(at, EmptyRange { low, high: Some(key.clone()), since, cut: (false, true) });
+    if !starts_at_put && low < *key {
+        gaps.insert(at, EmptyRange { ends_at_put: true, ..EmptyRange::new(low, Some(key.clone()), since) });
     }
+    debug_assert!(holding(gaps, key).is_none(), "a gap still contains a key that was put");
 }
 
 /// Adds a gap. Gaps that touch are joined, and the result is valid from the latest of their commands.
@@ -221,17 +230,21 @@ fn add(gaps: &mut Vec<EmptyRange>, mut new: EmptyRange) {
         new.since = new.since.max(gap.since);
         if gap.low < new.low {
             new.low = gap.low;
-            new.cut.0 = gap.cut.0;
+            new.starts_at_put = gap.starts_at_put;
         }
         let is_longer = new.high.as_ref().is_some_and(|new| gap.high.as_ref().is_none_or(|high| high > new));
         if is_longer {
             new.high = gap.high;
-            new.cut.1 = gap.cut.1;
+            new.ends_at_put = gap.ends_at_put;
         }
     }
     gaps.insert(from, new);
+    debug_assert!(
+        gaps.is_sorted_by(|gap, next| gap.high.as_ref().is_some_and(|high| *high <= next.low)),
+        "gaps overlap after an insert at position {from}"
+    );
     if gaps.len() > GAPS_MAX {
-        let oldest = (0..gaps.len()).min_by_key(|&at| gaps[at].since).expect("there are some");
+        let oldest = (0..gaps.len()).min_by_key(|&at| gaps[at].since).expect("the list of gaps is not empty");
         gaps.remove(oldest);
     }
 }
@@ -281,9 +294,11 @@ impl Deletions {
         let put = rows.clone().filter(|(_, value)| value.is_some());
         if put.clone().next().is_some() {
             let keys = put.map(|(key, _)| key);
-            match std::mem::replace(self.has_put.get_mut(), true) {
-                true => self.gaps.on_further_put(self.at, keys),
-                false => self.gaps.on_put(self.at, keys),
+            let has_put_since_view = std::mem::replace(self.has_put.get_mut(), true);
+            if has_put_since_view {
+                self.gaps.on_further_put(self.at, keys);
+            } else {
+                self.gaps.on_put(self.at, keys);
             }
         }
         for (key, _) in rows.filter(|(_, value)| value.is_none()) {
@@ -342,7 +357,10 @@ impl TombstoneScanner {
     /// Searches for gaps around the queued keys, newest first.
     pub(super) fn look(&self) -> Result<(), StoreError> {
         let Some(task) = self.0.lock().take() else { return Ok(()) };
-        task.rows.iter().rev().try_for_each(|row| task.view.look_around(row))
+        for row in task.rows.iter().rev() {
+            task.view.look_around(row)?;
+        }
+        Ok(())
     }
 }
 
@@ -435,7 +453,7 @@ mod tests {
         let around = |low: &str, high: &str| (low.to_owned(), Some(high.to_owned()));
         assert_eq!(gaps_of(&gaps, 999), [around("0100", "0300"), around("0500\0", "0900")]);
         gaps.on_delete_range(1000, (key(300), Some(key(600))));
-        assert_eq!(gaps_of(&gaps, 999), [], "it holds since the last of its parts does");
+        assert_eq!(gaps_of(&gaps, 999), [], "a joined gap is valid only from its newest part on");
         assert_eq!(gaps_of(&gaps, 1000), [around("0100", "0900")]);
     }
 
@@ -452,7 +470,7 @@ mod tests {
         gaps.on_put(1000, many.iter().map(|key| &key[..]));
         assert_eq!(gaps.put_log.lock().puts.len(), 0);
         search.found(all());
-        assert_eq!(gaps.of(1001, &all()).len(), GAPS_MAX, "it is too late for what the search found");
+        assert_eq!(gaps.of(1001, &all()).len(), GAPS_MAX, "a search that missed puts must add no gap");
         assert!(gaps.search(999).is_none());
         drop(search);
         assert!(gaps.search(1000).is_some());

@@ -54,7 +54,7 @@ impl StoreError {
     }
 
     pub(crate) fn foreign_table(path: &DataPath) -> Self {
-        Self::corrupt_at(path, 0, "it isn't the table that was written under this name")
+        Self::corrupt_at(path, 0, "it is not the SSTable that was written under this name")
     }
 
     /// Classifies an error that says nothing about the contents of a file, such as that of a write.

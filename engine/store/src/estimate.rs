@@ -25,7 +25,9 @@ pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), S
             in_memory.bytes += row.map_or(0, |(_, value)| (key.len() + value.len()) as u64);
             true
         });
-        memtable.ranges().to_vec().into_iter().for_each(|range| _ = deleted.add(range));
+        for range in memtable.ranges().to_vec() {
+            deleted.add(range);
+        }
     }
     let rows_in_memory = in_memory.keys - in_memory.deleted;
     let Some(tables) = &view.tables else { return Ok((in_memory.bytes, rows_in_memory)) };
@@ -44,7 +46,9 @@ pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), S
         if may_have_garbage { tables.sample_rows(&keys_of(range), SAMPLES)? } else { Vec::new() };
     sample.retain(|row| deleted.covering(&StoredKey::new(&row.key)).is_none());
     let sampled = sample.len().max(1) as f64;
-    sample.retain(|row| row.fate != Fate::Live || view.memtables().any(|it| it.version(&row.key).is_some()));
+    // From here on, the sample holds only garbage: rows that a newer run or a memtable hides, and tombstones.
+    let is_in_memtable = |key: &[u8]| view.memtables().any(|memtable| memtable.version(key).is_some());
+    sample.retain(|row| row.fate != Fate::Live || is_in_memtable(&row.key));
 
     let live_share = 1.0 - sample.len() as f64 / sampled;
     let bytes = on_disk.bytes.saturating_sub(OVERHEAD_BYTES * on_disk.keys) as f64 * live_share;

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use floe_shard::{Export, FilePlace, KeyRange};
 use parking_lot::Mutex;
 
@@ -40,9 +40,17 @@ pub(super) struct TreeExport {
     home: Arc<Home>,
     stores: Arc<Stores>,
     in_memory: InMemory,
-    held: OnceLock<(Manifest, Arc<Tables>, Unflushed)>,
+    /// Set when the manifest is written.
+    held: OnceLock<OfferedFiles>,
     /// The SSTables that are partly read, each with its position in the manifest.
     open: Mutex<Vec<(usize, SummedFile)>>,
+}
+
+/// The files that the manifest offers. Holding them keeps the SSTables on disk.
+struct OfferedFiles {
+    manifest: Manifest,
+    tables: Arc<Tables>,
+    unflushed: Unflushed,
 }
 
 impl TreeExport {
@@ -50,20 +58,22 @@ impl TreeExport {
     /// files mostly hold rows that were cut away, as after a split.
     pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
         let bytes_min = environment::limit(BYTES_MIN);
-        let is_worth_it =
-            home.tables().is_some_and(|it| it.size.bytes >= bytes_min.max(it.size_of_files.bytes / 3));
-        (is_worth_it && home.damage().is_none()).then(|| {
-            home.exports.fetch_add(1, Relaxed);
-            let home = home.clone();
-            let stores = stores.clone();
-            Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() }
-        })
+        let is_worthwhile = home
+            .tables()
+            .is_some_and(|tables| tables.size.bytes >= bytes_min.max(tables.size_of_files.bytes / 3));
+        if !is_worthwhile || home.damage().is_some() {
+            return None;
+        }
+        home.exports.fetch_add(1, Relaxed);
+        let home = home.clone();
+        let stores = stores.clone();
+        Some(Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() })
     }
 
     fn read_table(&self, tables: &Tables, table: TableFile, place: FilePlace, len: u32) -> io::Result<Bytes> {
-        let is_there =
-            |(file, open): &mut (usize, SummedFile)| (*file, open.len) == (place.file, place.offset);
-        let known = self.open.lock().extract_if(.., is_there).next();
+        let ends_at_place =
+            |(file, open): &mut (usize, SummedFile)| *file == place.file && open.len == place.offset;
+        let known = self.open.lock().extract_if(.., ends_at_place).next();
         // Continue the running checksum of the previous chunk. Without one, the file is read from its start to
         // rebuild it.
         let mut file = match known {
@@ -76,8 +86,9 @@ impl TreeExport {
             let mut open = self.open.lock();
             open.insert(0, (place.file, file));
             open.truncate(OPEN_MAX);
-        } else if file.checksum() != table.content.checksum && !Bug::RotSent.is_planted() {
-            return Err(io::Error::other("the table is damaged, and isn't sent"));
+        } else if file.checksum() != table.content.checksum {
+            if_planted!(Bug::RotSent => return Ok(bytes.into()));
+            return Err(io::Error::other("the SSTable is corrupt, and is not sent"));
         }
         Ok(bytes.into())
     }
@@ -92,19 +103,25 @@ impl Drop for TreeExport {
 
 impl Export for TreeExport {
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()> {
-        let (tree, tables) = self.home.tree().expect("it has tables").version().map_err(io::Error::other)?;
+        let (tree, tables) = self
+            .home
+            .tree()
+            .expect("only a tree with SSTables is exported")
+            .version()
+            .map_err(io::Error::other)?;
         let InMemory { memtables, range, hash } = &self.in_memory;
         let unflushed = Unflushed::new(*hash, Sealed::merged(memtables), range.clone());
         let manifest = Manifest { tree, unflushed: unflushed.content };
         out.write_all(&manifest.encode())?;
-        self.held.get_or_init(|| (manifest, tables, unflushed));
+        self.held.get_or_init(|| OfferedFiles { manifest, tables, unflushed });
         Ok(())
     }
 
     fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String> {
-        let (manifest, tables, unflushed) = self.held.get().expect("the manifest comes first");
+        let OfferedFiles { manifest, tables, unflushed } =
+            self.held.get().expect("the manifest is written before any file is read");
         if manifest.files().nth(place.file).is_none_or(|file| place.offset + u64::from(len) > file.len) {
-            return Err(format!("a follower asks for {place:?}, which no file has"));
+            return Err(format!("a follower requested {place:?}, which is outside the offered files"));
         }
         let Some(&table) = manifest.tree.tables.get(place.file) else {
             return Ok(unflushed.read(place.offset, len as usize));
@@ -116,7 +133,7 @@ impl Export for TreeExport {
 
     fn percent_before(&self, place: FilePlace) -> u8 {
         let lens =
-            || self.held.get().into_iter().flat_map(|(manifest, ..)| manifest.files()).map(|file| file.len);
+            || self.held.get().into_iter().flat_map(|offered| offered.manifest.files()).map(|file| file.len);
         let before = lens().take(place.file).sum::<u64>() + place.offset;
         (before * 100 / lens().sum::<u64>().max(1)).min(100) as u8
     }

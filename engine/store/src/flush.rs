@@ -22,7 +22,7 @@ use super::tree::{Cursor, Head, Reading, Rows, Tables, Tree};
 use crate::error::StoreError;
 use bytes::Bytes;
 use floe_os::environment;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use floe_shard::{Dump, DumpHead, KeyRange, StoredKey, encode_dump_with};
 use std::cmp::Ordering;
 use std::io::{self, Write};
@@ -51,8 +51,8 @@ impl TreeFlush {
         let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
         let memtable = Sealed::merged(&self.sealed);
         let head = Head::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
-        let bytes = Overlay::flush(tree, &memtable.ranges().to_vec(), head, |it| {
-            write(&memtable, &self.head.descriptor.range, it)
+        let bytes = Overlay::flush(tree, &memtable.ranges().to_vec(), head, |overlay| {
+            write_memtable(&memtable, &self.head.descriptor.range, overlay)
         })?;
         tracing::debug!(
             shard = self.head.shard.0, index = self.head.mark.index,
@@ -68,6 +68,11 @@ impl Dump for TreeFlush {
         self.ingest()
             .inspect_err(|error| self.stores.record_io_error(&self.stores.path(self.home.number()), error))
             .map_err(io::Error::other)?;
+        debug_assert_eq!(
+            self.home.tables().and_then(|tables| Some(tables.flushed.as_ref()?.index)),
+            Some(self.head.mark.index),
+            "SSTables are published before their memtables are released"
+        );
         Sealed::set_flushed(self.sealed.iter());
         if !self.is_frozen {
             self.stores.compact(&self.home);
@@ -85,7 +90,7 @@ pub(super) fn body(hash: u64, home: &Home) -> Bytes {
 }
 
 /// Writes a memtable's rows within `range`.
-fn write(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), StoreError> {
+fn write_memtable(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), StoreError> {
     let mut result = Ok(());
     memtable.visit(range, &mut |key, row| {
         result = overlay.set(key, row);
@@ -116,7 +121,8 @@ impl Overlay<'_, '_> {
     ) -> Result<u64, StoreError> {
         let write = |tables: &Tables, rows: &mut Rows| {
             let mut overlay = Overlay { tables, deleted: deleted.iter(), covered: None, rows };
-            write(&mut overlay).and_then(|()| overlay.delete_below(None))
+            write(&mut overlay)?;
+            overlay.delete_below(None)
         };
         tree.flush(deleted, write, head)
     }
@@ -141,9 +147,14 @@ impl Overlay<'_, '_> {
             {
                 match key.map_or(Ordering::Less, |key| next[..].cmp(key)) {
                     Ordering::Greater => return Ok(()),
-                    Ordering::Less if Bug::CoveredRowsKept.is_planted() => {}
-                    Ordering::Less if !covered.is_deleted() => self.rows.delete(&next)?,
-                    _ => {}
+                    Ordering::Equal => {}
+                    Ordering::Less => {
+                        let mut needs_tombstone = !covered.is_deleted();
+                        if_planted!(Bug::CoveredRowsKept => needs_tombstone = false);
+                        if needs_tombstone {
+                            self.rows.delete(&next)?;
+                        }
+                    }
                 }
                 covered.step()?;
             }

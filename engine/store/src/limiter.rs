@@ -179,8 +179,9 @@ impl Limiter {
     /// Returns the disk space that upcoming flushes and compactions need. `largest` is the size of the largest
     /// tree.
     pub(super) fn needs(&self, largest: u64) -> Needs {
-        let merge = largest.min(MERGE_BYTES_MAX).saturating_sub(self.merged.load(Ordering::Relaxed));
-        Needs { flushes: self.memory.used(), merge }
+        let compaction_bytes =
+            largest.min(MERGE_BYTES_MAX).saturating_sub(self.merged.load(Ordering::Relaxed));
+        Needs { flushes: self.memory.used(), merge: compaction_bytes }
     }
 
     /// Whether a compaction can write `bytes` more and still leave enough space for flushes and the WAL.
@@ -256,7 +257,8 @@ pub(super) struct Writing<'a> {
 
 impl Drop for Writing<'_> {
     fn drop(&mut self) {
-        self.limiter.merged.fetch_sub(self.merged, Ordering::Relaxed);
+        let total = self.limiter.merged.fetch_sub(self.merged, Ordering::Relaxed);
+        debug_assert!(total >= self.merged, "releases {} of {total} compacted bytes", self.merged);
     }
 }
 
@@ -267,8 +269,12 @@ impl<'a> Writing<'a> {
 
     /// Accounts for `bytes` more written to an SSTable. Once per step, waits for the disk and for the rate limit.
     pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &DataPath) -> io::Result<()> {
-        self.limiter.written[usize::from(!matches!(self.reason, Reason::Flush))]
-            .fetch_add(bytes, Ordering::Relaxed);
+        let [flushed_bytes, compacted_bytes] = &self.limiter.written;
+        let total = match self.reason {
+            Reason::Flush => flushed_bytes,
+            Reason::Compaction(_) => compacted_bytes,
+        };
+        total.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
         if self.bytes < self.limiter.step_bytes() {
             return Ok(());
@@ -280,7 +286,7 @@ impl<'a> Writing<'a> {
             Reason::Compaction(_) => Phase::Stopping,
         };
         if self.limiter.has_reached(aborts_at) {
-            return Err(io::Error::other("the node stops"));
+            return Err(io::Error::other("the node is stopping"));
         }
         if let Reason::Compaction(_) = self.reason {
             self.merged += self.bytes;
@@ -294,12 +300,13 @@ impl<'a> Writing<'a> {
     /// Waits until the rate allows the bytes that were written since the last step.
     pub(super) fn end_step(&mut self) {
         let limiter = self.limiter;
-        match (std::mem::take(&mut self.bytes), self.reason) {
-            (0, _) => {}
-            (bytes, Reason::Flush) => {
-                limiter.take_unless(bytes, || limiter.memory.pressure() != Pressure::None)
-            }
-            (bytes, Reason::Compaction(debt)) => {
+        let bytes = std::mem::take(&mut self.bytes);
+        if bytes == 0 {
+            return;
+        }
+        match self.reason {
+            Reason::Flush => limiter.take_unless(bytes, || limiter.memory.pressure() != Pressure::None),
+            Reason::Compaction(debt) => {
                 let debt = || CompactionDebt(debt.load(Ordering::Relaxed));
                 limiter.take_unless(bytes / (1 + u64::from(debt().0)), || debt().is_urgent());
             }
@@ -327,7 +334,11 @@ mod tests {
         let begun = Instant::now();
         thread::scope(|scope| {
             for _ in 0..2 {
-                scope.spawn(|| (0..4).for_each(|_| limiter.take(32 << 10)));
+                scope.spawn(|| {
+                    for _ in 0..4 {
+                        limiter.take(32 << 10);
+                    }
+                });
             }
         });
         // There are eight steps of 1/32 s each, and nothing waits for the last one.
@@ -366,12 +377,15 @@ mod tests {
         let limiter = limiter(1 << 40, &memory);
         let debt = AtomicU8::new(4);
         let begin = |reason| Writing::new(&limiter, reason);
-        let mut merge = begin(Reason::Compaction(&debt));
+        let mut compaction = begin(Reason::Compaction(&debt));
         let mut flush = begin(Reason::Flush);
-        merge.wrote(STEP_BYTES, &table, &dir).unwrap();
+        compaction.wrote(STEP_BYTES, &table, &dir).unwrap();
         let mut charge = Charge::new(&memory);
         charge.set(1 << 60);
-        assert_eq!(merge.wrote(STEP_BYTES, &table, &dir).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(
+            compaction.wrote(STEP_BYTES, &table, &dir).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
         flush.wrote(STEP_BYTES, &table, &dir).unwrap();
     }
 }

@@ -30,7 +30,7 @@ use super::tree::{Tables, keys_in};
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
-use floe_raft::{Bug, Mark, Planted, is_planted};
+use floe_raft::{Mark, if_planted};
 use floe_shard::command::as_plain;
 use floe_shard::kinds::LSM_KIND;
 use floe_shard::{
@@ -139,12 +139,13 @@ impl LsmStore {
     /// Returns views of the memtables that are not in the SSTables yet, newest first. The views do not count
     /// against the write buffer.
     fn share_unflushed(&self) -> Vec<Arc<Sealed>> {
-        let own = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
+        let share = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
         let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
         let older = older.map(|sealed| {
-            if is_planted(Planted::HalvesShareFlush) { sealed.clone() } else { own(&sealed.memtable) }
+            if_planted!(Planted::HalvesShareFlush => return sealed.clone());
+            share(&sealed.memtable)
         });
-        [own(self.active.lock().settled())].into_iter().chain(older).collect()
+        [share(self.active.lock().settled())].into_iter().chain(older).collect()
     }
 
     /// Releases the memtables whose contents are in the published SSTables.
@@ -184,13 +185,17 @@ impl LsmStore {
         // Evaluate the conditions from memory only. A key that cannot be resolved there makes the command
         // `Pending`.
         let Self { active, sealed, home, fetched, .. } = self;
-        let judged = fetched.judge(batch, |key| {
+        let evaluated = fetched.judge(batch, |key| {
             let key = key.to_bytes();
-            let sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
-            let known = active.lock().settled().get(&key).or_else(sealed);
-            known.or_else(|| home.tables().is_none_or(|tables| tables.surely_lack(&key)).then_some(None))
+            let in_sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
+            let in_memtables = active.lock().settled().get(&key).or_else(in_sealed);
+            if in_memtables.is_some() {
+                return in_memtables;
+            }
+            let is_absent = home.tables().is_none_or(|tables| tables.surely_lack(&key));
+            is_absent.then_some(None)
         });
-        let sums = match judged {
+        let sums = match evaluated {
             Ok(sums) => sums,
             Err(result) => return result,
         };
@@ -202,8 +207,8 @@ impl LsmStore {
 
     fn apply_effects<'a>(&mut self, at: Mark, command: &'a CommandView, sums: &'a Sums, range: &KeyRange) {
         self.deletions.begin(at.index);
-        let row = |(effect, place): (&'a EffectView, usize)| match effect {
-            EffectView::Put { key, value } => Some((key.get(), Some(sums.value(place, value)))),
+        let row = |(effect, position): (&'a EffectView, usize)| match effect {
+            EffectView::Put { key, value } => Some((key.get(), Some(sums.value(position, value)))),
             EffectView::Delete { key } => Some((key.get(), None)),
             EffectView::DeleteRange { .. } => None,
         };
@@ -249,7 +254,10 @@ impl LsmStore {
     /// Returns a checkpoint if this is a backup's copy of a small shard without SSTables, which needs no tree.
     fn checkpoint_for_backup(&mut self, head: &DumpHead) -> Option<Checkpoint> {
         let is_small = self.is_frozen && suits_checkpoint(self.size_bytes(), 0);
-        self.origin.take_if(|origin| is_small && origin.tables().is_none())?;
+        if !is_small || self.origin.as_ref()?.tables().is_some() {
+            return None;
+        }
+        self.origin = None;
         let range = self.range.clone();
         let memtable = Sealed::merged(&self.sealed);
         Some(Checkpoint { hash: self.hash, index: head.mark.index, range, tree: None, memtable })
@@ -269,6 +277,14 @@ impl LsmStore {
             self.retired.push(home);
         }
     }
+}
+
+/// Deletes a range that a shard merge is about to fill. The SSTables may still hold rows of that range from before an
+/// earlier split, which must not reappear.
+fn delete_stale_rows(active: &mut Active, range: &KeyRange) {
+    if_planted!(Bug::OldRowsNotDeleted => return);
+    let end = (!range.end.is_empty()).then(|| StoredKey::new(&range.end));
+    active.delete_range(StoredKey::new(&range.start), end);
 }
 
 impl StateMachine for LsmStore {
@@ -310,7 +326,7 @@ impl StateMachine for LsmStore {
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-        self.current_view().read(query, range).expect("only what is in memory is asked for here")
+        self.current_view().read(query, range).expect("a query that needs the disk goes through `read_job`")
     }
 
     fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
@@ -353,7 +369,8 @@ impl StateMachine for LsmStore {
         self.release_flushed();
         if let Some(checkpoint) = self.checkpoint_for_backup(head) {
             return Some(Box::new(checkpoint));
-        } else if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
+        }
+        if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
             self.stores.compact(&self.home);
             return None;
         }
@@ -386,20 +403,21 @@ impl StateMachine for LsmStore {
     /// split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        let flushed = self.home.tables().and_then(|it| it.flushed.clone());
+        let flushed = self.home.tables().and_then(|tables| tables.flushed.clone());
         let active = self.active.get_mut();
         // Only a flush lets the shard use hashed rows again, so in that case only a very small memtable qualifies.
         let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
         let memtable = active.settled();
         self.charge.set(memtable.bytes());
 
-        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes)
-            && (memtable.ranges().is_empty() || Bug::CheckpointLosesRanges.is_planted());
-        let is_settled = self.sealed.is_empty()
-            && self.origin.is_none()
-            && self.retired.is_empty()
-            && flushed.as_ref().is_none_or(|it| it.has_range(&head.descriptor.range));
-        if !is_small || !is_settled {
+        let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes);
+        let mut has_deleted_ranges = !memtable.ranges().is_empty();
+        if_planted!(Bug::CheckpointLosesRanges if is_small && has_deleted_ranges => has_deleted_ranges = false);
+        let has_work_for_flush = !self.sealed.is_empty()
+            || self.origin.is_some()
+            || !self.retired.is_empty()
+            || flushed.as_ref().is_some_and(|flushed| !flushed.has_range(&head.descriptor.range));
+        if !is_small || has_deleted_ranges || has_work_for_flush {
             return None;
         }
 
@@ -408,13 +426,16 @@ impl StateMachine for LsmStore {
             hash: self.hash,
             index: head.mark.index,
             range: head.descriptor.range.clone(),
-            tree: flushed.map(|it| (self.home.number(), it.index)),
+            tree: flushed.map(|flushed| (self.home.number(), flushed.index)),
             memtable: memtable.clone(),
         }))
     }
 
     fn flush_ended(&mut self) {
-        self.origin.take_if(|_| self.home.tables().is_some());
+        // Once this shard has a tree of its own, it no longer reads its parent's.
+        if self.origin.is_some() && self.home.tables().is_some() {
+            self.origin = None;
+        }
         self.release_flushed();
         self.has_failed_flush = !self.sealed.is_empty();
         self.has_lagged = self.home.debt().is_urgent();
@@ -466,9 +487,8 @@ impl StateMachine for LsmStore {
     }
 
     fn newer_results(&self) -> Option<Bytes> {
-        Some(
-            self.found.as_deref().map_or_else(Bytes::new, |(_, results)| std::mem::take(&mut results.lock())),
-        )
+        let Some((_, results)) = self.found.as_deref() else { return Some(Bytes::new()) };
+        Some(std::mem::take(&mut results.lock()))
     }
 
     fn destroy(&mut self) {
@@ -510,13 +530,7 @@ impl StateMachine for LsmStore {
         self.deletions.begin(at.index);
         let active = self.active.get_mut();
         let mut rows = snapshot_format::RowReader::default();
-        // The SSTables may still hold rows of this range from before an earlier split, which must not reappear.
-        if !Bug::OldRowsNotDeleted.is_planted() {
-            active.delete_range(
-                StoredKey::new(&range.start),
-                (!range.end.is_empty()).then(|| StoredKey::new(&range.end)),
-            );
-        }
+        delete_stale_rows(active, range);
 
         let set = |key: &[u8], version, value: &[u8]| {
             active.set(key, version, Some(value));

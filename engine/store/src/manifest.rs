@@ -66,8 +66,9 @@ impl Manifest {
 
     /// Returns `None` if the bytes are not a manifest, or if a file is empty or has 1 TiB or more.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        unpack_behind(MANIFEST_MAGIC, bytes)
-            .filter(|it: &Self| it.files().all(|file| (1..1 << 40).contains(&file.len)))
+        let manifest: Self = unpack_behind(MANIFEST_MAGIC, bytes)?;
+        let has_valid_lengths = manifest.files().all(|file| (1..1 << 40).contains(&file.len));
+        has_valid_lengths.then_some(manifest)
     }
 }
 
@@ -91,12 +92,16 @@ impl SummedFile {
 
     /// Reads the next bytes.
     pub(super) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
-        read_at(&self.file, FileSpan { offset: self.len, len: len as u64 }).inspect(|bytes| self.add(bytes))
+        let bytes = read_at(&self.file, FileSpan { offset: self.len, len: len as u64 })?;
+        self.add(&bytes);
+        Ok(bytes)
     }
 
     /// Writes the next bytes.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.len).map(|()| self.add(bytes))
+        self.file.write_all_at(bytes, self.len)?;
+        self.add(bytes);
+        Ok(())
     }
 
     fn add(&mut self, bytes: &[u8]) {

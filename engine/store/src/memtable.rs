@@ -51,7 +51,8 @@ pub(super) type Range = (StoredKey, Option<StoredKey>);
 /// Returns the range that contains `key`. `ranges` must be disjoint and ascending.
 pub(super) fn covering<'a>(ranges: &'a [Range], key: &StoredKey) -> Option<&'a Range> {
     let at = ranges.partition_point(|(low, _)| low <= key).checked_sub(1)?;
-    Some(&ranges[at]).filter(|(_, high)| high.as_ref().is_none_or(|high| key < high))
+    let (_, high) = &ranges[at];
+    high.as_ref().is_none_or(|high| key < high).then_some(&ranges[at])
 }
 
 /// Returns the smallest key that is greater than `key`.
@@ -154,12 +155,19 @@ impl Memtable {
 
     /// Appends a key's value to `out` and returns its version, if its newest row is a hashed row with a value.
     pub(super) fn append_hashed(&self, key: &[u8], out: &mut Vec<u8>) -> Option<u64> {
-        let row = self.hashed()?.find(key).filter(|_| self.above_hashed(key).is_none())?;
+        let row = self.hashed()?.find(key)?;
+        if self.above_hashed(key).is_some() {
+            return None;
+        }
         row.append_value(out)
     }
 
+    /// Looks up a key in the two layers above the hashed rows.
     fn above_hashed(&self, key: &[u8]) -> Option<&Entry> {
-        let key = (!self.rows.is_empty() || !self.ranges.is_empty()).then(|| StoredKey::new(key))?;
+        if self.rows.is_empty() && self.ranges.is_empty() {
+            return None;
+        }
+        let key = StoredKey::new(key);
         self.rows.get(&key).or_else(|| self.ranges.covering(&key).map(|_| &None))
     }
 

@@ -43,7 +43,10 @@ fn remove_table(path: &DataPath, mut has_time: impl FnMut() -> bool) -> io::Resu
     path.remove_file()?;
     let unnamed = file.stat()?;
     if unnamed.links == 0 && file.is_only_opener() {
-        for steps_left in (1..unnamed.len.div_ceil(STEP_BYTES)).rev().take_while(|_| has_time()) {
+        for steps_left in (1..unnamed.len.div_ceil(STEP_BYTES)).rev() {
+            if !has_time() {
+                break;
+            }
             let began = environment::now();
             file.set_len(steps_left * STEP_BYTES)?;
             environment::sleep(PAUSE_PART * environment::since(began));

@@ -277,7 +277,7 @@ mod tests {
         let mut endless = bytes[..40].to_vec();
         endless[36..40].fill(0xFF);
         endless.extend_from_slice(&[0; 8]);
-        assert!(read([&endless[..]]).unwrap_err().to_string().contains("4294967295"), "one row without end");
+        assert!(read([&endless[..]]).unwrap_err().to_string().contains("4294967295"), "an oversized row");
     }
 
     #[test]
@@ -316,6 +316,6 @@ mod tests {
         let mut out = Narrow { room: 1000, asked: 0 };
         let error = whole((0..10_000).map(key).collect()).write(&mut out).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert!(out.asked < 50, "{} pieces were handed over, of which 1,000 bytes found room", out.asked);
+        assert!(out.asked < 50, "{} writes to a writer that accepts only 1,000 bytes", out.asked);
     }
 }

@@ -77,14 +77,14 @@ impl StagedTree {
     /// Builds the tree from a complete download. Returns the snapshot body that refers to it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, StoreError> {
         let tree = self.home.assemble(&self.stores, download)?;
-        if tree
+        let matches_offer = tree
             .tables()
             .flushed
             .as_ref()
-            .is_none_or(|it| it.shard != head.shard.0 || it.index > head.mark.index)
-        {
+            .is_some_and(|flushed| flushed.shard == head.shard.0 && flushed.index <= head.mark.index);
+        if !matches_offer {
             return Err(StoreError::other(
-                "the leader's tables don't belong to the state that it has offered",
+                "the leader's SSTables do not match the state that it has offered",
             ));
         }
 
@@ -157,11 +157,15 @@ impl Body {
                 // The hash is in the snapshot's header, so it is known before the last row is read.
                 let body = body(rows.hash()?, tree.home());
                 tree.ingest(rows, Some(Head::new(head, encode_dump(head, &body))))?;
-                rows.finish().map(|()| Some(body))
+                rows.finish()?;
+                Ok(Some(body))
             }
             Self::Tables(download, lacking) => {
                 *lacking = download.lacking().map_err(|error| StoreError::io(&download.dir(), &error))?;
-                lacking.is_empty().then(|| tree.assemble(download, head)).transpose()
+                if !lacking.is_empty() {
+                    return Ok(None);
+                }
+                tree.assemble(download, head).map(Some)
             }
         }
     }
@@ -208,9 +212,9 @@ impl Stage for Staging {
         let body = self.body.clone();
         let head = head.clone();
         self.tree.job(move |tree| {
-            let Some(name) = body.lock().finish(tree, &head)? else { return Ok(JobDone::Done) };
+            let Some(staged_body) = body.lock().finish(tree, &head)? else { return Ok(JobDone::Done) };
             tree.stores.compact(tree.home());
-            Ok(JobDone::Staged(name))
+            Ok(JobDone::Staged(staged_body))
         })
     }
 
@@ -226,10 +230,12 @@ impl Stage for Staging {
         let body = self.body.clone();
         self.tree.job(move |_| {
             let Body::Tables(download, _) = &mut *body.lock() else {
-                unreachable!("only a manifest lacks files")
+                unreachable!("files are pulled only for a manifest")
             };
-            let written = chunks.into_iter().try_for_each(|(place, bytes)| download.write(place, &bytes));
-            written.map(|()| JobDone::Done).map_err(|error| StoreError::io(&download.dir(), &error))
+            for (place, bytes) in chunks {
+                download.write(place, &bytes).map_err(|error| StoreError::io(&download.dir(), &error))?;
+            }
+            Ok(JobDone::Done)
         })
     }
 }

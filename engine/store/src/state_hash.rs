@@ -18,7 +18,7 @@ pub(super) fn chain(hash: u64, at: Mark, payload: &[u8], result: CommandResult) 
         CommandResult::OutOfRange => 2,
         CommandResult::Malformed => 3,
         CommandResult::ConditionFailed(number) => 4 + u64::from(number),
-        CommandResult::Pending => unreachable!("it isn't applied"),
+        CommandResult::Pending => unreachable!("a pending command has not been applied"),
     };
     let mut z = hash.rotate_left(23) ^ sys::crc64(payload);
     z = (z ^ at.index.rotate_left(32) ^ outcome).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -24,7 +24,7 @@ use floe_os::latency::Latency;
 use floe_os::pool::Pool;
 use floe_os::space::Needs;
 use floe_os::vfs::DataPath;
-use floe_raft::{Bug, if_planted};
+use floe_raft::if_planted;
 use floe_shard::ShardId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,7 +195,7 @@ impl Stores {
         self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
         let mut claims = self.claims[number as usize % CLAIM_LOCKS].lock();
         if claims.get(&number).is_some_and(|&owner| owner != shard) {
-            return Err(StoreError::corruption(format!("tree {number} is not one of shard {shard}")));
+            return Err(StoreError::corruption(format!("tree {number} does not belong to shard {shard}")));
         }
 
         let home = Home::new(number, &self.cleanup);
@@ -299,7 +299,7 @@ impl Stores {
         let _ = self.cleanup.run(move || {
             // Gaps only speed up scans, and the tree itself reports files that can't be read.
             if let Err(error) = tombstone_scanner.look() {
-                tracing::debug!(%error, "cannot look for ranges of deleted rows");
+                tracing::debug!(%error, "cannot search for ranges of deleted rows");
             }
         });
     }
@@ -320,15 +320,19 @@ impl BackgroundGuard {
     /// the trees need next.
     pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
         let stores = self.stores.clone();
-        let last_use = Mutex::new((None, environment::now()));
+        let last_activity = Mutex::new((None, environment::now()));
         move || {
             let TreeResources { files, limiter, .. } = &stores.shared;
-            let mut last_use = last_use.lock();
-            let counts = Some((stores.budget.used(), limiter.written()[0], files.cache.lookups()));
-            if counts != last_use.0 {
-                *last_use = (counts, environment::now());
+            let mut last_activity = last_activity.lock();
+            let (last_counters, changed_at) = &mut *last_activity;
+            // Writes, flushes and SSTable reads each change one of these counters.
+            let [flushed_bytes, _] = limiter.written();
+            let counters = Some((stores.budget.used(), flushed_bytes, files.cache.lookups()));
+            if counters != *last_counters {
+                *last_counters = counters;
+                *changed_at = environment::now();
             }
-            limiter.is_idle.store(environment::since(last_use.1) >= IDLE_AFTER, Ordering::Relaxed);
+            limiter.is_idle.store(environment::since(*changed_at) >= IDLE_AFTER, Ordering::Relaxed);
 
             stores.remove_staged(|_, unused| unused > UNUSED_MAX);
             stores.maybe_remove_strays();
@@ -375,7 +379,11 @@ impl BackgroundGuard {
     /// Deletes the staging folders of shards that have no replica on this node. Call this after all shards are
     /// restored.
     pub fn keep_staged(&self, has_replica: impl Fn(ShardId) -> bool) {
-        self.stores.remove_staged(|shard, _| !has_replica(shard) && !Bug::StagedTablesKept.is_planted());
+        self.stores.remove_staged(|shard, _| {
+            let is_orphaned = !has_replica(shard);
+            if_planted!(Bug::StagedTablesKept if is_orphaned => return false);
+            is_orphaned
+        });
     }
 
     /// Deletes all trees that no snapshot refers to. Call this after all shards are restored.
@@ -441,8 +449,13 @@ pub(super) struct Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        let (Some(stores), number) = (self.removed_by.take(), self.number) else { return };
-        let remove = move || stores.upgrade().into_iter().for_each(|stores| stores.remove_directory(number));
+        let Some(stores) = self.removed_by.take() else { return };
+        let number = self.number;
+        let remove = move || {
+            if let Some(stores) = stores.upgrade() {
+                stores.remove_directory(number);
+            }
+        };
         match self.tree.take() {
             Some(tree) => tree.remove_by(remove),
             None => remove(),
@@ -498,7 +511,7 @@ impl Home {
         let tree = Tree::assemble(
             &stores.path(self.number),
             &download.manifest.tree,
-            |it| download.path_of(it.content),
+            |table| download.path_of(table.content),
             &stores.shared,
         )?;
         Ok(self.tree.get_or_init(|| Box::new(tree)))
@@ -532,6 +545,6 @@ impl Home {
             };
             assert!(self.tree.set(Box::new(tree)).is_ok(), "tree {}: two flushes at a time", self.number);
         }
-        Ok(self.tree.get().expect("made above"))
+        Ok(self.tree.get().expect("the tree was created above"))
     }
 }

@@ -76,7 +76,7 @@ fn staged(mut stage: impl Stage, head: &DumpHead, rows: &Bytes, part: usize) -> 
     }
     match stage.finish(head)()? {
         JobDone::Staged(body) => Ok(body),
-        other => panic!("{other:?} is no name of files"),
+        other => panic!("{other:?} is not the body of a staged snapshot"),
     }
 }
 
@@ -193,7 +193,8 @@ fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
 fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
     store.restore(snapshot).unwrap();
     let in_tree = store.newer().map(|head| head.mark.index);
-    assert_eq!(in_tree, Some(index).filter(|_| !snapshot.starts_with(CHECKPOINT_MAGIC)));
+    let expected = if snapshot.starts_with(CHECKPOINT_MAGIC) { None } else { Some(index) };
+    assert_eq!(in_tree, expected);
     index
 }
 
@@ -461,7 +462,7 @@ fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
     let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
     let begun = Instant::now();
     while exists(1) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the stray tree stays");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the stray tree was not removed");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(exists(2));

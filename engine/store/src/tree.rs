@@ -214,28 +214,32 @@ impl Tree {
         let tables = self.tables();
         let deleted = Vec::from_iter(deleted.iter().map(keys_in));
         let takes_cuts = list.takes_cuts(self);
-        let left =
-            replaced(&list.fit(&tables.runs, &head.flushed.keys), |it| self.cut(it, &deleted, takes_cuts));
-        let left = Tables::new(&self.folder, left, None);
-        let is_same = left.extents().map(|it| it.id).eq(tables.extents().map(|it| it.id));
+        let within_range = list.fit(&tables.runs, &head.flushed.keys);
+        let trimmed_runs = replaced(&within_range, |extent| self.cut(extent, &deleted, takes_cuts));
+        drop(within_range);
+        let trimmed = Tables::new(&self.folder, trimmed_runs, None);
+        let is_unchanged =
+            trimmed.extents().map(|extent| extent.id).eq(tables.extents().map(|extent| extent.id));
         drop(tables);
 
-        if !is_same {
+        if !is_unchanged {
             self.compactions.lock().garbage.on_cut(&deleted, environment::now());
         }
-        let bytes_min = self.moved_bytes_min(&left);
+        let bytes_min = self.moved_bytes_min(&trimmed);
 
         // If nothing was cut, release the lock so that compactions can commit while the new run is written.
-        if is_same {
+        if is_unchanged {
             drop(list);
-            let run = self.write_run(move |rows| write(&left, rows))?;
+            let run = self.write_run(move |rows| write(&trimmed, rows))?;
             let bytes = disk_bytes(&run);
-            return self.add_run(run, bytes_min, Some(head)).map(|()| bytes);
+            self.add_run(run, bytes_min, Some(head))?;
+            return Ok(bytes);
         }
 
-        let run = self.write_run(|rows| write(&left, rows))?;
+        let run = self.write_run(|rows| write(&trimmed, rows))?;
         let bytes = disk_bytes(&run);
-        self.commit_run(&mut list, Arc::new(left), run, bytes_min, Some(head)).map(|()| bytes)
+        self.commit_run(&mut list, Arc::new(trimmed), run, bytes_min, Some(head))?;
+        Ok(bytes)
     }
 
     /// Returns the size from which an SSTable that overlaps nothing is kept as it is. Under a rolling range delete,
@@ -255,13 +259,13 @@ impl Tree {
     /// Writing tombstones reads the deleted rows. A corrupt tree may not be able to, so it cuts small ranges too.
     fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], takes_cuts: bool) -> Run {
         let bytes_min = if self.folder.damage.get().is_some() { 0 } else { self.limiter.cut_bytes_min() };
-        let is_large = |keys: &Keys| extent.table.size_of(keys).map_or(true, |it| it.bytes >= bytes_min);
+        let is_large = |keys: &Keys| extent.table.size_of(keys).map_or(true, |size| size.bytes >= bytes_min);
         let is_at_an_end = |keys: &Keys| keys.start == extent.keys.start || keys.end == extent.keys.end;
         let is_cut = |keys: &Keys| {
-            *keys == extent.keys
-                || takes_cuts
-                    && (is_at_an_end(keys) || is_large(keys))
-                    && !self.compactions.lock().has(extent)
+            if *keys == extent.keys {
+                return true;
+            }
+            takes_cuts && (is_at_an_end(keys) || is_large(keys)) && !self.compactions.lock().has(extent)
         };
 
         let within =
@@ -269,7 +273,8 @@ impl Tree {
         let mut left = Run::new();
         let mut start = extent.keys.start.clone();
         for keys in within.filter(is_cut) {
-            left.extend(extent.with(std::mem::replace(&mut start, keys.end)..keys.start));
+            left.extend(extent.with(start..keys.start));
+            start = keys.end;
         }
         left.extend(extent.with(start..extent.keys.end.clone()));
         left
@@ -303,23 +308,34 @@ impl Tree {
     fn explain(&self, error: StoreError) -> StoreError {
         let missing = self.tables().check_names().err();
         let cause = missing.or_else(|| verify::open(&self.folder.path.join(TABLES)).err());
-        cause
-            .filter(StoreError::is_corruption)
-            .inspect(|cause| self.folder.record_error(cause))
-            .unwrap_or(error)
+        match cause {
+            Some(cause) if cause.is_corruption() => {
+                self.folder.record_error(&cause);
+                cause
+            }
+            _ => error,
+        }
     }
 
     /// Rewrites the table list if the last attempt to write it failed. After that, the failed attempt's SSTables
     /// can be deleted.
     fn maybe_end_doubt(&self) -> Result<(), StoreError> {
         let mut list = self.list.lock();
-        let runs = list.is_in_doubt().then(|| self.tables().runs.clone());
-        runs.map_or(Ok(()), |runs| self.commit(&mut list, runs, None))
+        if !list.is_in_doubt() {
+            return Ok(());
+        }
+        let runs = self.tables().runs.clone();
+        self.commit(&mut list, runs, None)
     }
 
     /// Durably makes `runs` the tree's contents, and publishes them. If `head` is `None`, the previous head is
     /// kept.
     fn commit(&self, list: &mut List, runs: Vec<Run>, head: Option<Head>) -> Result<(), StoreError> {
+        debug_assert!(
+            runs.iter().all(extent::is_sorted),
+            "{}: the extents of a run overlap",
+            self.folder.path
+        );
         let head = head.or_else(|| list.head.clone());
         let mut after = Tables::new(&self.folder, runs, head.as_ref().map(|head| head.flushed.clone()));
         // This thread is allowed to block, so `take_files` deletes obsolete files here instead of on the remover
@@ -331,8 +347,9 @@ impl Tree {
 
         self.has_changed.store(true, Relaxed);
         self.debt.store(after.picker(self.limiter.compact_after_tables()).debt().0, Relaxed);
-        if let Some(mut unread) = Arc::into_inner(self.tables.swap(Arc::new(after))) {
-            unread.take_files();
+        let before = self.tables.swap(Arc::new(after));
+        if let Some(mut without_readers) = Arc::into_inner(before) {
+            without_readers.take_files();
         }
         Ok(())
     }

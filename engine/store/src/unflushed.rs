@@ -72,15 +72,20 @@ impl Unflushed {
 
     /// Encodes `len` bytes starting at `offset`. The range must lie within the file.
     pub(super) fn read(&self, offset: u64, len: usize) -> Bytes {
+        debug_assert!(
+            offset + len as u64 <= self.content.len,
+            "{len} bytes at {offset} exceed {:?}",
+            self.content
+        );
         let mut bytes = Vec::with_capacity(len + 2 * BOOKMARK_BYTES);
-        let (skipped, start) =
-            match self.bookmarks[..self.bookmarks.partition_point(|it| it.0 <= offset)].last() {
-                Some((at, key)) => ((offset - at) as usize, key),
-                None => {
-                    bytes.extend(self.head[offset as usize..].iter().take(len));
-                    (0, &self.range.start)
-                }
-            };
+        let passed_bookmarks = self.bookmarks.partition_point(|(at, _)| *at <= offset);
+        let (skipped, start) = match self.bookmarks[..passed_bookmarks].last() {
+            Some((at, key)) => ((offset - at) as usize, key),
+            None => {
+                bytes.extend(self.head[offset as usize..].iter().take(len));
+                (0, &self.range.start)
+            }
+        };
         self.memtable.visit(
             &KeyRange { start: start.clone(), end: self.range.end.clone() },
             &mut |key, entry| {
@@ -93,7 +98,7 @@ impl Unflushed {
 }
 
 fn in_memory(written: io::Result<()>) {
-    written.expect("memory takes what it is given");
+    written.expect("writing to a vector cannot fail");
 }
 
 /// The follower's side, which streams the downloaded file one row at a time.

@@ -99,8 +99,8 @@ impl LsmView {
         })
     }
 
-    /// Like [`LsmView::visit`], but leaves it to `see` whether to read each row. It fails at a block that is out of
-    /// reach.
+    /// Like [`LsmView::visit`], but leaves it to `see` whether to read each row. It fails at a block that is
+    /// not in the read tier of `how`.
     fn walk(
         &self,
         how: Reading,
@@ -122,18 +122,18 @@ impl LsmView {
             walk.looked_at += 1;
             let hiding = hiding_range(&layers, next, &key);
             if hiding.is_none() && !layers[next].is_deleted() {
-                deleted.end(Some((&key, true)));
+                deleted.end(StreakEnd::LiveRow(&key));
                 if !see(FoundRow { key: &key, layer: &mut layers[next], buffer: &mut buffer })? {
                     return Ok(walk);
                 }
             } else if deleted.add() == deleted_max {
-                deleted.end(Some((&key, false)));
+                deleted.end(StreakEnd::LastTombstone(&key));
                 walk.stopped_at = Some(StoredKey::new(&key));
                 return Ok(walk);
             }
             walk.looked_at += advance(&mut layers, hiding)?;
         }
-        deleted.end(None);
+        deleted.end(StreakEnd::Bound);
         Ok(walk)
     }
 
@@ -171,11 +171,11 @@ impl LsmView {
         let mut rows = Vec::with_capacity(limit.min(ROWS_EXPECTED));
         let mut bytes = 0;
         let mut more = false;
-        let mut place: Option<Bytes> = None;
+        let mut resume_key: Option<Bytes> = None;
         loop {
-            let bounds = match &place {
-                Some(place) if *reverse => (bounds.0, Some(&place[..])),
-                Some(place) => (&place[..], bounds.1),
+            let bounds = match &resume_key {
+                Some(key) if *reverse => (bounds.0, Some(&key[..])),
+                Some(key) => (&key[..], bounds.1),
                 None => bounds,
             };
             let walk = self.walk(how, bounds, DELETED_MAX, &mut |found| {
@@ -186,7 +186,9 @@ impl LsmView {
                     let row = found.take()?;
                     bytes += row.key.len() + row.value.value.len();
                     more = is_over(bytes);
-                    rows.extend((!more).then_some(row));
+                    if !more {
+                        rows.push(row);
+                    }
                 }
                 Ok(!more)
             })?;
@@ -202,9 +204,9 @@ impl LsmView {
                 break;
             }
             // A client that does not support resume markers continues after the last row of a page, so the walk
-            // must go on until the page has a row.
+            // must continue until the page has a row.
             more = false;
-            place = Some(stopped_at.to_bytes());
+            resume_key = Some(stopped_at.to_bytes());
         }
         self.maybe_sort_later();
         Ok(QueryResult::Rows(rows, more))
@@ -298,7 +300,10 @@ impl View for LsmView {
     }
 
     fn uncharged(&self) -> Option<Arc<dyn View>> {
-        Some(Arc::new(Self { sealed: self.sealed.iter().map(|it| it.uncharged()).collect(), ..self.clone() }))
+        Some(Arc::new(Self {
+            sealed: self.sealed.iter().map(|sealed| sealed.uncharged()).collect(),
+            ..self.clone()
+        }))
     }
 
     fn is_damaged(&self) -> bool {
@@ -310,6 +315,16 @@ impl View for LsmView {
         let newest = self.home.upgrade().and_then(|home| home.tables());
         newest.as_ref().map(Arc::as_ptr) != self.tables.as_ref().map(Arc::as_ptr)
     }
+}
+
+/// What ends a sequence of consecutive tombstones.
+#[derive(Clone, Copy)]
+enum StreakEnd<'a> {
+    LiveRow(&'a [u8]),
+    /// The walk stops at this tombstone, because it has passed too many.
+    LastTombstone(&'a [u8]),
+    /// The walk has reached its bound.
+    Bound,
 }
 
 /// Tracks the consecutive tombstones that a walk has just passed, in order to record them as a gap.
@@ -341,26 +356,28 @@ impl<'a> Deleted<'a> {
         self.all
     }
 
-    /// Ends the current sequence of tombstones, and records it as a gap if it was long enough. `at` is `Some((key,
-    /// true))` at a live row, `Some((key, false))` if the walk stops at a tombstone, and `None` if it reached its
-    /// bound.
-    fn end(&mut self, at: Option<(&[u8], bool)>) {
+    /// Ends the current sequence of tombstones, and records it as a gap if it was long enough.
+    fn end(&mut self, end: StreakEnd<'_>) {
         if let Some(search) = self.search.take() {
             let (low, high) = self.bounds.clone();
             let before = self.before.as_deref().map(StoredKey::new);
             // The gap excludes a live row but includes a final tombstone. Its start is inclusive and its end
             // exclusive, so the boundary is the key's successor in two of the four cases.
-            let at = at.map(|(key, is_row)| match is_row == self.reverse {
-                true => successor(&StoredKey::new(key)),
-                false => StoredKey::new(key),
-            });
-            search.found(match self.reverse {
-                true => (at.unwrap_or(low), before.or(high)),
-                false => (before.as_ref().map_or(low, successor), at.or(high)),
-            });
+            let boundary = match end {
+                StreakEnd::LiveRow(key) if self.reverse => Some(successor(&StoredKey::new(key))),
+                StreakEnd::LastTombstone(key) if !self.reverse => Some(successor(&StoredKey::new(key))),
+                StreakEnd::LiveRow(key) | StreakEnd::LastTombstone(key) => Some(StoredKey::new(key)),
+                StreakEnd::Bound => None,
+            };
+            let gap = if self.reverse {
+                (boundary.unwrap_or(low), before.or(high))
+            } else {
+                (before.as_ref().map_or(low, successor), boundary.or(high))
+            };
+            search.found(gap);
         }
         self.count = 0;
-        if let Some((key, _)) = at {
+        if let StreakEnd::LiveRow(key) | StreakEnd::LastTombstone(key) = end {
             key.clone_into(self.before.get_or_insert_default());
         }
     }

@@ -77,7 +77,7 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
     let [least, first, most, second] = homes;
     let number = |home: Option<Arc<Home>>| home.unwrap().number();
     assert_eq!(number(due.next()), most.number());
-    assert_eq!(number(due.next()), first.number(), "of equals the one that came first");
+    assert_eq!(number(due.next()), first.number(), "a tie goes to the tree that was queued first");
     drop(second);
     assert_eq!(number(due.next()), least.number());
     // A tree that was dequeued can be added again, but is queued only once.

@@ -52,7 +52,7 @@ pub(crate) enum Compressed {
 }
 
 pub(crate) fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "corrupt block (it differs from what was written)")
+    io::Error::new(io::ErrorKind::InvalidData, "corrupt block (checksum mismatch)")
 }
 
 /// Appends a block whose content had `plain_len` bytes before compression.
@@ -83,8 +83,10 @@ pub(crate) struct Head {
 impl Head {
     pub(crate) fn read(bytes: &[u8]) -> io::Result<Self> {
         let (head, mut checksum) = bytes.get(..HEAD_BYTES).ok_or_else(damaged)?.split_at(HEAD_BYTES - 4);
-        let is_sound = xxh3_128(head) as u32 == checksum.get_u32_le();
-        let mut head = head.strip_prefix(MAGIC).filter(|_| is_sound).ok_or_else(damaged)?;
+        if xxh3_128(head) as u32 != checksum.get_u32_le() {
+            return Err(damaged());
+        }
+        let mut head = head.strip_prefix(MAGIC).ok_or_else(damaged)?;
         let kind = head.get_u8();
         let checksum = head.get_u128_le();
         Ok(Self { kind, checksum, len: head.get_u32_le() as usize, plain_len: head.get_u32_le() as usize })
@@ -99,7 +101,10 @@ impl Head {
 /// Verifies the block at the start of `bytes`, and returns its uncompressed content. An owned buffer is reused, so that
 /// a large block is not in memory twice.
 pub(crate) fn read(bytes: Cow<'_, [u8]>, kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
-    let head = Some(Head::read(&bytes)?).filter(|head| head.kind == kind as u8).ok_or_else(damaged)?;
+    let head = Head::read(&bytes)?;
+    if head.kind != kind as u8 {
+        return Err(damaged());
+    }
     let content = head.content(&bytes[HEAD_BYTES..])?;
     if compressed == Compressed::All || head.len < head.plain_len {
         return decompress(content, head.plain_len).map_err(|_| damaged());
@@ -113,10 +118,14 @@ pub(crate) fn read(bytes: Cow<'_, [u8]>, kind: Kind, compressed: Compressed) -> 
 /// Compresses a large block into a buffer of its own, if that pays. A sample is tried first, so that incompressible
 /// values take neither the time nor the memory.
 pub(super) fn shrink_large(plain: &[u8]) -> Option<Vec<u8>> {
-    let compress = |plain: &[u8]| Some(compress(plain)).filter(|shrunk| pays(shrunk.len(), plain.len()));
-    let middle = &plain[plain.len() / 2..];
-    compress(&middle[..middle.len().min(SAMPLE_BYTES)])?;
-    compress(plain)
+    let try_compress = |plain: &[u8]| {
+        let compressed = compress(plain);
+        pays(compressed.len(), plain.len()).then_some(compressed)
+    };
+    let second_half = &plain[plain.len() / 2..];
+    let sample = &second_half[..second_half.len().min(SAMPLE_BYTES)];
+    try_compress(sample)?;
+    try_compress(plain)
 }
 
 fn pays(compressed_len: usize, plain_len: usize) -> bool {
@@ -139,7 +148,8 @@ impl Compressor {
             return plain;
         }
         self.buffer.resize(self.buffer.len().max(get_maximum_output_size(plain.len())), 0);
-        let len = compress_into(plain, &mut self.buffer).expect("the buffer has the largest size");
+        let len =
+            compress_into(plain, &mut self.buffer).expect("the buffer fits the largest possible output");
         if pays(len, plain.len()) {
             self.skips = 0;
             return &self.buffer[..len];
@@ -173,9 +183,9 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
     /// Appends the trailer, passes the finished content to `see`, and resets for the next block.
     pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
         self.append_trailer();
-        let seen = see(&self.bytes);
+        let result = see(&self.bytes);
         self.bytes.clear();
-        seen
+        result
     }
 
     /// Like [`Entries::finish`], but gives the buffer away.

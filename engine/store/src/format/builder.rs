@@ -50,7 +50,7 @@ impl Partitions {
     }
 
     /// Encodes the top-level index, given that the partitions start at file offset `start`.
-    fn listing(&self, start: u64) -> Vec<u8> {
+    fn encode_top_level(&self, start: u64) -> Vec<u8> {
         let mut entries = Entries::default();
         let mut out = Vec::new();
         for (last, place) in &self.listed {
@@ -136,6 +136,7 @@ impl Builder {
     /// which the first starts with the version. `None` writes a tombstone.
     #[inline]
     pub(crate) fn add(&mut self, previous: &[u8], key: &[u8], value: Option<&[&[u8]]>) {
+        debug_assert!(previous < key, "key {key:?} is added after {previous:?}");
         let value_len: usize = value.map_or(0, |parts| parts.iter().map(|part| part.len()).sum());
         let is_long = value_len >= LONG_VALUE_BYTES;
         if is_long || self.open.rows.entries.bytes.len() >= self.block_bytes {
@@ -179,12 +180,14 @@ impl Builder {
             return self.end_block(last, None);
         }
         let separator = separator(last, next);
+        debug_assert!(last <= separator && separator < next, "{separator:?} does not separate its blocks");
         if is_next_long || self.open.row_bytes >= ROWS_PER_INDEX_KEY * separator.len() {
             self.end_block(separator, None);
         }
     }
 
     fn end_block(&mut self, index_key: &[u8], long_row: Option<u64>) {
+        debug_assert!(self.open.rows.entries.count > 0, "data block {} is empty", self.blocks);
         let is_large = self.open.rows.entries.bytes.len() >= LARGE_BLOCK_BYTES;
         let lens = if is_large { self.output_large_block() } else { self.output_block() };
         let [len, plain_len] = lens.map(|content_len| (HEAD_BYTES + content_len) as u64);
@@ -212,7 +215,8 @@ impl Builder {
     fn output_large_block(&mut self) -> [usize; 2] {
         let plain = self.open.rows.entries.finish_owned();
         let plain_len = plain.len();
-        let content = self.format.compresses.then(|| block::shrink_large(&plain)).flatten().unwrap_or(plain);
+        let compressed = if self.format.compresses { block::shrink_large(&plain) } else { None };
+        let content = compressed.unwrap_or(plain);
         let len = content.len();
         block::write_head(&mut self.out, Kind::Rows, &content, plain_len);
         self.buffers.extend([std::mem::take(&mut self.out), content]);
@@ -258,12 +262,13 @@ impl Builder {
             key_version_bytes: self.format.key_version_bytes as u64,
         };
 
-        let of_index = index.listing(size.disk_bytes);
+        let of_index = index.encode_top_level(size.disk_bytes);
+        let filter_start = size.disk_bytes + (index.bytes.len() + of_index.len()) as u64;
         let rest: [(&str, &[u8]); _] = [
             ("index", &index.bytes),
             ("tli", &of_index),
             ("filter", &filter.bytes),
-            ("filter_tli", &filter.listing(size.disk_bytes + (index.bytes.len() + of_index.len()) as u64)),
+            ("filter_tli", &filter.encode_top_level(filter_start)),
             ("table_version", &[3]),
             ("meta", &metadata.encode(number)),
         ];

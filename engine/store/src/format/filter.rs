@@ -61,8 +61,14 @@ impl Layout {
     }
 
     pub(super) fn encode(self, hashes: &[u64], prefixes: &PrefixRule) -> Vec<u8> {
+        debug_assert!(
+            prefixes.lens.is_sorted() && prefixes.lens.len() <= u8::MAX.into(),
+            "invalid prefix lengths {:?}",
+            prefixes.lens
+        );
         let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
-        let kind = [self as u8 | prefixes.marker.map_or(0, |_| HAS_MARKER), prefixes.lens.len() as u8];
+        let marker_flag = if prefixes.marker.is_some() { HAS_MARKER } else { 0 };
+        let kind = [self as u8 | marker_flag, prefixes.lens.len() as u8];
         let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
         for &len in &prefixes.lens {
             out.put_u16_le(len);
@@ -76,7 +82,9 @@ impl Layout {
             out[start + byte] |= mask;
             true
         };
-        hashes.iter().for_each(|&hash| _ = self.all(hash, bits, PROBES, &mut set));
+        for &hash in hashes {
+            self.all(hash, bits, PROBES, &mut set);
+        }
         out
     }
 }
@@ -105,20 +113,17 @@ impl Filter {
             0 => None,
             _ => Some(Marker { byte: bytes.try_get_u8().ok()?, distance: bytes.try_get_u8().ok()? }),
         };
-        let layout =
-            [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u8 == layout & !HAS_MARKER)?;
+        let layout = [Layout::Spread, Layout::OneLine]
+            .into_iter()
+            .find(|known| *known as u8 == layout & !HAS_MARKER)?;
         let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
-        lines
-            .iter_mut()
-            .zip(bytes.chunks(LINE_BYTES))
-            .for_each(|(line, it)| line.0[..it.len()].copy_from_slice(it));
-        (1..=8 * bytes.len() as u64).contains(&bits).then_some(Self {
-            lines,
-            layout,
-            bits,
-            probes,
-            prefixes: PrefixRule { lens, marker },
-        })
+        for (line, chunk) in lines.iter_mut().zip(bytes.chunks(LINE_BYTES)) {
+            line.0[..chunk.len()].copy_from_slice(chunk);
+        }
+        if bits == 0 || bits > 8 * bytes.len() as u64 {
+            return None;
+        }
+        Some(Self { lines, layout, bits, probes, prefixes: PrefixRule { lens, marker } })
     }
 
     pub(crate) fn may_have(&self, hash: u64) -> bool {

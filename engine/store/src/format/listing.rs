@@ -55,13 +55,15 @@ impl Listing {
         let mut at = 0;
         let mut long_rows = Vec::new();
         let listing = Self::new((0..).map_while(|block| {
-            (bytes[at] != END_MARK).then(|| {
-                let [kind, offset, len, number] = [(); 4].map(|()| take_var(bytes, &mut at));
-                if kind == LONG_ROW {
-                    long_rows.push((block, number));
-                }
-                (&bytes[take_bytes(bytes, &mut at)], FileSpan { offset, len })
-            })
+            if bytes[at] == END_MARK {
+                return None;
+            }
+            let [kind, offset, len, number] = [(); 4].map(|()| take_var(bytes, &mut at));
+            if kind == LONG_ROW {
+                long_rows.push((block, number));
+            }
+            let last_key = &bytes[take_bytes(bytes, &mut at)];
+            Some((last_key, FileSpan { offset, len }))
         }));
         Self { long_rows: long_rows.into(), ..listing }
     }
@@ -118,10 +120,8 @@ impl Listing {
 
     pub(crate) fn place(&self, block: usize) -> FileSpan {
         let offset = self.blocks[block].1;
-        FileSpan {
-            offset,
-            len: self.blocks.get(block + 1).map_or(self.end, |next| next.1).saturating_sub(offset),
-        }
+        let end = self.blocks.get(block + 1).map_or(self.end, |(_, next_offset)| *next_offset);
+        FileSpan { offset, len: end.saturating_sub(offset) }
     }
 
     /// Returns the only block that can contain the key, which is the first whose last key is not smaller.
@@ -132,13 +132,13 @@ impl Listing {
             None if *key < self.keys[..self.shared] => 0,
             None => self.len(),
             Some(front) => {
-                let low = self.fronts.partition_point(|it| *it < front);
+                let low = self.fronts.partition_point(|listed| *listed < front);
                 // Full keys only need to be compared if the eight bytes are equal.
                 let is_tied = self.fronts.get(low) == Some(&front);
-                low + if is_tied {
-                    self.blocks[low..].partition_point(|it| self.key_at(&it.0) < key)
+                if is_tied {
+                    low + self.blocks[low..].partition_point(|(last_key, _)| self.key_at(last_key) < key)
                 } else {
-                    0
+                    low
                 }
             }
         };
@@ -154,12 +154,8 @@ impl Listing {
 
 /// Returns the first eight bytes as a big-endian number, padded with zeros.
 fn front_of(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(
-        bytes
-            .first_chunk()
-            .copied()
-            .unwrap_or_else(|| std::array::from_fn(|at| *bytes.get(at).unwrap_or(&0))),
-    )
+    let padded = || std::array::from_fn(|at| *bytes.get(at).unwrap_or(&0));
+    u64::from_be_bytes(bytes.first_chunk().copied().unwrap_or_else(padded))
 }
 
 #[cfg(test)]
@@ -174,7 +170,7 @@ mod tests {
             let listing = Listing::new(listed.iter().map(|key| (*key, FileSpan::default())));
             assert_eq!(
                 keys.map(|key| listing.find(key)),
-                keys.map(|key| listed.iter().position(|it| *it >= key))
+                keys.map(|key| listed.iter().position(|last_key| *last_key >= key))
             );
         }
     }

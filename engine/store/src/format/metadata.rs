@@ -86,7 +86,7 @@ impl Metadata {
         let value = |name: &str| rows.get(name.as_bytes()).flatten();
         let count = |name| value(name)?.try_get_u64_le().ok();
         let ways = [Compressed::None, Compressed::All, Compressed::Some];
-        let compressed = |name| ways.into_iter().find(|it| value(name) == Some(&[*it as u8]));
+        let compressed = |name| ways.into_iter().find(|way| value(name) == Some(&[*way as u8]));
         let blocks = [count("block_count#data")?, count("block_count#index")?, count("block_count#filter")?];
         let bytes = count("user_data_size")? + blocks[0] * HEAD_BYTES as u64;
         let keys = count("item_count")?;

@@ -110,11 +110,14 @@ impl Prefixes {
         lens.dedup();
         lens.truncate(u8::MAX.into());
 
-        let marker = (may_use_marker && lens != quantiles).then(|| self.find_marker()).flatten();
-        let (rule, prefixes) = marker
-            .map(|marker| self.hash_prefixes(PrefixRule { lens: lens.into(), marker: Some(marker) }))
-            .filter(|(_, prefixes)| prefixes.len() <= LENGTHS_MAX * self.keys.len())
-            .unwrap_or_else(|| self.hash_prefixes(PrefixRule { lens: quantiles.into(), marker: None }));
+        // A marker helps only if the quantiles leave some lengths out, and it must not select too many prefixes.
+        let marker = if may_use_marker && lens != quantiles { self.find_marker() } else { None };
+        let with_marker =
+            marker.map(|marker| self.hash_prefixes(PrefixRule { lens: lens.into(), marker: Some(marker) }));
+        let (rule, prefixes) = match with_marker {
+            Some((rule, prefixes)) if prefixes.len() <= LENGTHS_MAX * self.keys.len() => (rule, prefixes),
+            _ => self.hash_prefixes(PrefixRule { lens: quantiles.into(), marker: None }),
+        };
         hashes.extend(prefixes);
         self.bytes.clear();
         self.keys.clear();

@@ -101,7 +101,7 @@ impl RowBlock {
         let mut trailer = &self.0[self.0.len() - TRAILER_BYTES + 1..];
         let [width, count, start] = [1, 4, 4].map(|bytes| trailer.get_uint_le(bytes) as usize);
         let offsets =
-            self.0[start..][..count * width].chunks(width).map(|mut it| it.get_uint_le(width) as usize);
+            self.0[start..][..count * width].chunks(width).map(|mut bytes| bytes.get_uint_le(width) as usize);
         // A linear search is enough, because a block has only a few restart points.
         let is_below =
             |at: &usize| self.rows_at(*at).next().is_some_and(|row| self.compare(&row, key).is_lt());
@@ -114,8 +114,12 @@ impl RowBlock {
         let mut until_restart = 0;
         let mut restart_key = 0;
         std::iter::from_fn(move || {
-            let kind = Some(bytes[at]).filter(|kind| *kind != END_MARK)?;
+            let kind = bytes[at];
+            if kind == END_MARK {
+                return None;
+            }
             at += 1;
+            // Skip the sequence number.
             take_var(bytes, &mut at);
             let shared = if until_restart == 0 { 0 } else { take_var(bytes, &mut at) as usize };
             let rest = take_bytes(bytes, &mut at);

@@ -37,10 +37,8 @@ pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(FileSpan, u128)> 
     let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
     let checksum = trailer.get_u128_le();
     let offset = trailer.get_u64_le();
-    Some((
-        FileSpan { offset, len: end.checked_sub(offset).filter(|len| *len <= CONTENTS_BYTES_MAX)? },
-        checksum,
-    ))
+    let len = end.checked_sub(offset)?;
+    (len <= CONTENTS_BYTES_MAX).then_some((FileSpan { offset, len }, checksum))
 }
 
 pub(crate) fn find(contents: &[u8], name: &str) -> Option<FileSpan> {

@@ -23,15 +23,17 @@ impl StoreInternals for LsmStore {
 
     fn row_now(&self, key: &[u8]) -> Option<Entry> {
         let active = self.active.lock().settled().get(key);
-        let sealed = || self.sealed.iter().find_map(|it| it.memtable.get(key));
-        active.or_else(sealed).or_else(|| self.published_tables().map_or(Some(None), |it| it.get_now(key)))
+        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.get(key));
+        let in_tables = || self.published_tables().map_or(Some(None), |tables| tables.get_now(key));
+        active.or_else(sealed).or_else(in_tables)
     }
 
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
         let active = self.active.lock().settled().version(key);
-        let sealed = || self.sealed.iter().find_map(|it| it.memtable.version(key));
-        let stored = || self.published_tables().map_or(Some(None), |it| it.version(key, Reach::Memory).ok());
-        active.or_else(sealed).or_else(stored)
+        let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.version(key));
+        let in_tables =
+            || self.published_tables().map_or(Some(None), |tables| tables.version(key, Reach::Memory).ok());
+        active.or_else(sealed).or_else(in_tables)
     }
 
     fn suits_wal_snapshots(&self) -> bool {
@@ -74,11 +76,9 @@ impl StoreInternals for LsmStore {
     }
 
     fn write_pressure(&self) -> u8 {
-        self.stores.budget().write_pressure().max(if self.has_lagged {
-            self.home.debt().write_pressure()
-        } else {
-            0
-        })
+        let from_memory = self.stores.budget().write_pressure();
+        let from_debt = if self.has_lagged { self.home.debt().write_pressure() } else { 0 };
+        from_memory.max(from_debt)
     }
 
     fn export(&self) -> Option<Arc<dyn Export>> {
@@ -99,9 +99,10 @@ impl StoreInternals for LsmStore {
         let Some(tree) = self.home.tree() else { return Compacting::Done };
         if tree.tables().flushed.as_ref().is_none_or(|flushed| flushed.index < up_to) {
             // Report a failure only once, so that the operator's next request tries again.
-            let has_failed = std::mem::take(&mut self.has_failed_flush);
-            let failed = || Compacting::Failed("its last flush has failed; see the node's log".into());
-            return if has_failed { failed() } else { Compacting::NeedsFlush };
+            if std::mem::take(&mut self.has_failed_flush) {
+                return Compacting::Failed("its last flush has failed; see the node's log".into());
+            }
+            return Compacting::NeedsFlush;
         }
         let is_done = tree.rewrite_up_to(up_to);
         self.stores.compact(&self.home);

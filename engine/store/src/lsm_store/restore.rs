@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use floe_shard::kinds::CHECKPOINT_MAGIC;
 use floe_shard::{Fetched, KeyRange, open_dump_with};
 use parking_lot::Mutex;
@@ -32,7 +32,7 @@ impl LsmStore {
         if let Some(bytes) = snapshot.strip_prefix(CHECKPOINT_MAGIC) {
             return self.open_checkpoint(bytes);
         }
-        let no_name = || StoreError::corruption("not the name of a tree of the durable store");
+        let no_name = || StoreError::corruption("the snapshot does not refer to a tree of the durable store");
         let (hash, number) = snapshot_format::tree_of(snapshot).ok_or_else(no_name)?;
         self.take_tree(number, hash)
     }
@@ -58,19 +58,24 @@ impl LsmStore {
 
     fn take_home(&mut self, home: Arc<Home>) -> Result<(), StoreError> {
         let number = home.number();
-        let tree = home.tree().expect("it is open");
+        let tree = home.tree().expect("`claim` has opened the tree");
         let snapshot =
             tree.snapshot().ok_or_else(|| StoreError::corruption(format!("tree {number} holds no flush")))?;
         let (head, results, body) = open_dump_with(&snapshot)
             .map_err(|error| StoreError::corruption(format!("tree {number}: its flush is {error}")))?;
-        let named = snapshot_format::tree_of(&body).filter(|_| head.shard == self.shard);
-        let (hash, _) = named.ok_or_else(|| {
-            StoreError::corruption(format!("tree {number} is not one of shard {}", self.shard))
-        })?;
-        if !self.is_frozen && tree.may_need_compaction() {
-            self.stores.compact(&home);
-        } else if !self.is_frozen {
-            self.stores.compactors.watch(&home);
+        let hash = match snapshot_format::tree_of(&body) {
+            Some((hash, _)) if head.shard == self.shard => hash,
+            _ => {
+                let message = format!("tree {number} does not belong to shard {}", self.shard);
+                return Err(StoreError::corruption(message));
+            }
+        };
+        if !self.is_frozen {
+            if tree.may_need_compaction() {
+                self.stores.compact(&home);
+            } else {
+                self.stores.compactors.watch(&home);
+            }
         }
         self.home = home;
         self.hash = hash;
@@ -85,7 +90,9 @@ impl LsmStore {
         if let Some((number, needed)) = saved.tree {
             self.open_tree(number)?;
             let index = self.found.as_deref().map_or(0, |(head, _)| head.mark.index);
-            if index >= saved.index && !Bug::OldCheckpointLoaded.is_planted() {
+            let mut is_superseded = index >= saved.index;
+            if_planted!(Bug::OldCheckpointLoaded if is_superseded => is_superseded = false);
+            if is_superseded {
                 return Ok(());
             }
             // The checkpoint holds only the changes since the flush at `needed`, so an older tree would lose rows.

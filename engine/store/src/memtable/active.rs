@@ -94,7 +94,8 @@ impl Active {
     #[inline]
     pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
         let rows = self.unsorted.len();
-        if rows >= if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW } {
+        let rows_max = if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW };
+        if rows >= rows_max {
             let now = now();
             let allowed_ns = FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos;
             let before = std::mem::replace(&mut self.filled_at, NonZeroU64::new(now));
@@ -120,7 +121,14 @@ impl Active {
     fn hash(&mut self) {
         let mut hashed = HashedRows::new();
         let mut batch = Batch::default();
-        std::mem::take(self.settled()).rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
+        let old = std::mem::take(self.settled());
+        // Only the tree's rows are moved, so anything else in the memtable would be lost.
+        assert!(
+            old.ranges.is_empty() && old.hashed.is_none(),
+            "a memtable with {} deleted ranges or with hashed rows is being hashed",
+            old.ranges.len()
+        );
+        old.rows.visit(&StoredKey::new(b""), None, false, &mut |key, entry| {
             let version = entry.as_ref().map_or(0, |row| row.version);
             batch.push(&key.to_bytes(), version, entry.as_ref().map(|row| &row.value[..]));
             if batch.is_full(&hashed) {
@@ -128,6 +136,7 @@ impl Active {
             }
             true
         });
+        drop(old);
         hashed.add(&mut batch);
         self.memtable.hashed = Some(Arc::new(hashed));
         self.batch = Some(batch);
@@ -147,6 +156,10 @@ impl Active {
         if let (Some(batch), Some(hashed)) = (&mut self.batch, &mut self.memtable.hashed)
             && !batch.is_empty()
         {
+            debug_assert!(
+                self.memtable.rows.is_empty() && self.memtable.ranges.is_empty() && self.unsorted.is_empty(),
+                "new hashed rows would be hidden by older rows or ranges above them"
+            );
             // If a view shares the hashed rows, `make_mut` clones only their small handle, not the rows.
             if hashed.takes_rows() { Arc::make_mut(hashed).add(batch) } else { self.stay_in_tree() }
         }
@@ -178,7 +191,11 @@ impl Active {
         }
         match &mut self.batch {
             Some(batch) => batch.prefetch(),
-            None => self.unsorted.spare_capacity_mut().first().into_iter().for_each(floe_raft::prefetch),
+            None => {
+                if let Some(next_slot) = self.unsorted.spare_capacity_mut().first() {
+                    floe_raft::prefetch(next_slot);
+                }
+            }
         }
     }
 
@@ -241,11 +258,11 @@ mod tests {
         let reserved = (UNSORTED_MAX * size_of::<(StoredKey, Entry)>()) as u64;
         assert_eq!(active.bytes(), active.row_bytes() + reserved);
         write(&mut active, UNSORTED_MAX, FILLED_WITHIN_NS);
-        assert_eq!(active.unsorted.capacity(), 0, "it has cooled down");
+        assert_eq!(active.unsorted.capacity(), 0, "a shard that is no longer busy reserves no buffer");
         let mut charge = Charge::new(&budget);
         charge.set(1 << 20);
         write(&mut active, UNSORTED_SLOW, 1);
-        assert_eq!(active.unsorted.capacity(), 0, "memory is short");
+        assert_eq!(active.unsorted.capacity(), 0, "no buffer is reserved while memory is short");
     }
 
     const KEYS: u8 = 40;

@@ -59,10 +59,11 @@ impl Budget {
         bytes: impl FnOnce() -> u64,
         is_stuck: impl FnOnce() -> bool,
     ) -> bool {
-        self.used() >= self.max / 4 * 3 && {
-            let bytes = bytes();
-            bytes >= self.max / 8 * 7 || bytes > 0 && is_stuck()
+        if self.used() < self.max / 4 * 3 {
+            return false;
         }
+        let bytes = bytes();
+        bytes >= self.max / 8 * 7 || bytes > 0 && is_stuck()
     }
 
     /// Whether a memtable is large enough to be flushed in order to free memory. The largest memtables may be
@@ -79,8 +80,8 @@ impl Budget {
             let mut classes = self.classes.lock();
             classes[from as usize] -= u32::from(from > 0);
             classes[to as usize] += u32::from(to > 0);
-            self.top_class
-                .store(classes.iter().rposition(|count| *count > 0).unwrap_or(0) as u32, Ordering::Relaxed);
+            let top_class = classes.iter().rposition(|count| *count > 0).unwrap_or(0);
+            self.top_class.store(top_class as u32, Ordering::Relaxed);
         }
     }
 
@@ -124,7 +125,12 @@ impl Charge {
 
     pub(crate) fn set(&mut self, bytes: u64) {
         // If the charge shrinks, the difference wraps around, and the sum wraps back.
-        self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        let used = self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        debug_assert!(
+            used >= self.bytes,
+            "one charge has {} bytes, but all together have {used}",
+            self.bytes
+        );
         self.budget.reclassify(self.class, class_of(bytes));
         self.bytes = bytes;
         self.class = class_of(bytes);

@@ -45,7 +45,7 @@
 
 mod select;
 
-use super::packed::{Packed, ROW_WORDS_MAX, pack, row_words, rows_of, words_of};
+use super::packed::{Packed, ROW_WORDS_MAX, fits, pack, row_words, rows_of, words_of};
 use super::{Entry, Range};
 use floe_raft::prefetch;
 use floe_shard::StoredKey;
@@ -110,6 +110,11 @@ impl Batch {
     /// Appends a row. The caller has checked that it is small enough to be packed.
     #[inline]
     pub(super) fn push(&mut self, key: &[u8], version: u64, value: Option<&[u8]>) {
+        debug_assert!(
+            fits(key.len(), value),
+            "a row of {} words is too large to pack",
+            row_words(key, value)
+        );
         if self.words.capacity() == 0 {
             self.words.reserve_exact((SMALL_BATCH_ROWS * row_words(key, value)).min(BATCH_WORDS));
         }
@@ -127,8 +132,8 @@ impl Batch {
 
     /// Whether the batch should now be added to `rows`.
     pub(super) fn is_full(&self, rows: &HashedRows) -> bool {
-        self.len >= if rows.is_small() { SMALL_BATCH_ROWS } else { BATCH_ROWS }
-            || self.words.len() >= BATCH_WORDS
+        let rows_max = if rows.is_small() { SMALL_BATCH_ROWS } else { BATCH_ROWS };
+        self.len >= rows_max || self.words.len() >= BATCH_WORDS
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Packed<'_>> {
@@ -175,7 +180,8 @@ impl Shared {
         // Each slot contains its hash, so rehashing reads no rows. `Relaxed` is enough, because only the writer
         // stores slots and no other thread can see `grown` yet.
         for slot in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|&slot| slot != 0) {
-            grown.probe((slot >> 32) as u32, |_| None::<()>).0.store(slot, Relaxed);
+            let (empty_slot, _) = grown.probe((slot >> 32) as u32, |_| None::<()>);
+            empty_slot.store(slot, Relaxed);
         }
         grown
     }
@@ -209,7 +215,7 @@ impl Shared {
     #[inline]
     fn words_from(&self, address: u32) -> &[AtomicU64] {
         let chunk = self.chunks[address as usize / CHUNK_WORDS].get();
-        &chunk.expect("a chunk is made before its first row")[address as usize % CHUNK_WORDS..]
+        &chunk.expect("a chunk is allocated before its first row")[address as usize % CHUNK_WORDS..]
     }
 
     #[inline]
@@ -227,13 +233,11 @@ impl Shared {
     /// row and points `slot` to it.
     #[inline]
     fn append(&self, end: &mut usize, row: Packed<'_>, link: u32, (slot, hash): (&AtomicU64, u32)) {
-        let fits = *end % CHUNK_WORDS + row.words.len() <= CHUNK_WORDS;
-        let address = if fits { *end } else { end.next_multiple_of(CHUNK_WORDS) };
-        row.copy_to(
-            &self.chunks[address / CHUNK_WORDS].get_or_init(|| new_chunk(&[], CHUNK_WORDS))
-                [address % CHUNK_WORDS..],
-            link,
-        );
+        let fits_in_chunk = *end % CHUNK_WORDS + row.words.len() <= CHUNK_WORDS;
+        let address = if fits_in_chunk { *end } else { end.next_multiple_of(CHUNK_WORDS) };
+        debug_assert!((link as usize) < address, "the row at {address} links forward to {link}");
+        let chunk = self.chunks[address / CHUNK_WORDS].get_or_init(|| new_chunk(&[], CHUNK_WORDS));
+        row.copy_to(&chunk[address % CHUNK_WORDS..], link);
         *end = address + row.words.len();
 
         // Publish the row last, so that a reader who sees the address also sees all of the row, including its link.
@@ -357,8 +361,12 @@ impl HashedRows {
 
     #[inline]
     pub(super) fn find(&self, key: &[u8]) -> Option<Packed<'_>> {
-        let of_key = |newest| Some(self.shared.row(self.own(newest)?)).filter(|row| row.has_key(key));
-        self.shared.probe(hash_of(key), of_key).1
+        let row_with_key = |newest| {
+            let row = self.shared.row(self.own(newest)?);
+            row.has_key(key).then_some(row)
+        };
+        let (_slot, row) = self.shared.probe(hash_of(key), row_with_key);
+        row
     }
 
     /// Prefetches a key's index slot at depth 1, and the start of its newest row at depth 2.
@@ -391,7 +399,7 @@ impl HashedRows {
         // an older one, and the older ones share `is_scanned`, so both must be uniquely owned. No view can appear
         // during this call, because taking one would require cloning `self`.
         let has_views =
-            Arc::get_mut(&mut self.shared).and_then(|it| Arc::get_mut(&mut it.is_scanned)).is_none();
+            Arc::get_mut(&mut self.shared).and_then(|shared| Arc::get_mut(&mut shared.is_scanned)).is_none();
         let shared = &*self.shared;
 
         // Prefetch all slots, and then all rows that will be replaced, so that the batch's cache misses overlap.
@@ -407,8 +415,11 @@ impl HashedRows {
 
         // Insert in order, so that the last write to a key wins.
         for row in batch.rows() {
-            let of_key = |address| Some((address, shared.row(address))).filter(|it| it.1.has_key_of(row));
-            let (slot, old) = shared.probe(row.link(), of_key);
+            let row_with_key = |address| {
+                let old = shared.row(address);
+                old.has_key_of(row).then_some((address, old))
+            };
+            let (slot, old) = shared.probe(row.link(), row_with_key);
             self.counts.replace(old.map(|(_, old)| old), row);
             match old {
                 // The link can be dropped: no view exists, and every future view will see this row.
@@ -417,11 +428,19 @@ impl HashedRows {
                 }
                 // Append, and link to the old row so that existing views can still find it.
                 _ => {
-                    shared.append(&mut self.end, row, old.map_or(NO_ROW, |old| old.0), (slot, row.link()));
+                    let link = old.map_or(NO_ROW, |(address, _)| address);
+                    shared.append(&mut self.end, row, link, (slot, row.link()));
                     self.counts.appended_words += row.words.len();
                 }
             }
         }
+
+        debug_assert!(
+            4 * self.counts.keys <= 3 * shared.slots.len(),
+            "{} keys fill more than three quarters of {} slots",
+            self.counts.keys,
+            shared.slots.len()
+        );
 
         batch.words.clear();
         batch.len = 0;
@@ -468,12 +487,9 @@ impl HashedRows {
         for (from, to) in self.shared.slots.iter().zip(&new.shared.slots) {
             let slot = from.load(Relaxed);
             if slot != 0 {
-                new.shared.append(
-                    &mut new.end,
-                    self.shared.row(slot as u32),
-                    NO_ROW,
-                    (to, (slot >> 32) as u32),
-                );
+                let hash = (slot >> 32) as u32;
+                let row = self.shared.row(slot as u32);
+                new.shared.append(&mut new.end, row, NO_ROW, (to, hash));
             }
         }
         new
@@ -502,6 +518,11 @@ impl HashedRows {
             }
             order.push((self.shared.row(address).key(&mut buffer), address));
         }
+        debug_assert_eq!(
+            order.len(),
+            self.counts.keys,
+            "a view sees exactly the keys from before it was taken"
+        );
         order.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         order
     }

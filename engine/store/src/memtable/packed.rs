@@ -70,7 +70,10 @@ pub(super) fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
 /// Iterates over the rows that are stored back to back in `words`.
 pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = Packed<'_>> {
     std::iter::from_fn(move || {
-        let row = (!words.is_empty()).then(|| Packed::first_of(words))?;
+        if words.is_empty() {
+            return None;
+        }
+        let row = Packed::first_of(words);
         words = &words[row.words.len()..];
         Some(row)
     })
@@ -101,7 +104,8 @@ impl<'a> Packed<'a> {
     }
 
     fn value_len(self) -> Option<usize> {
-        Some((self.head >> 48) as u16).filter(|&len| len != DELETED).map(usize::from)
+        let len = (self.head >> 48) as u16;
+        (len != DELETED).then_some(usize::from(len))
     }
 
     fn value_at(self) -> usize {

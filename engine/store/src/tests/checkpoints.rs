@@ -110,7 +110,7 @@ fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
     }
     put(&mut store, 3, "b", "3");
     drop(store.flush(&head(3)));
-    assert!(store.checkpoint(&head(3)).is_none(), "a flush has failed");
+    assert!(store.checkpoint(&head(3)).is_none(), "a failed flush must be followed by another flush");
 }
 
 #[test]
@@ -130,5 +130,5 @@ fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
     assert!(checkpoint_after(&mut store, 300).is_none());
     let snapshot = checkpoint_after(&mut store, 600).unwrap();
     assert_eq!(state(&restored(&stores, &snapshot)), state(&store));
-    assert!(checkpoint_after(&mut store, 300).is_none(), "little has changed since");
+    assert!(checkpoint_after(&mut store, 300).is_none(), "too little was written since the last checkpoint");
 }

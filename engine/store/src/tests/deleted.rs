@@ -95,7 +95,7 @@ fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
     let view = store.current_view();
-    assert!(first(&view, false).1 > ROWS - 10, "nobody has looked yet");
+    assert!(first(&view, false).1 > ROWS - 10, "the first scan has no gap to skip");
     assert!(first(&view, false).1 < 50);
     // A row that is put into the gap is still found.
     put(&mut store, index + 1, &name(77), "value");
@@ -119,10 +119,11 @@ fn pages(view: &LsmView, bytes_max: u32, reverse: bool) -> Vec<Vec<Row>> {
         if !more {
             return pages;
         }
-        let last = &rows.last().expect("a page that isn't the last says where it stands").key;
-        match reverse {
-            true => end = last.clone(),
-            false => start = [last, &b"\0"[..]].concat().into(),
+        let last = &rows.last().expect("every page but the last has a key to resume from").key;
+        if reverse {
+            end = last.clone();
+        } else {
+            start = [last, &b"\0"[..]].concat().into();
         }
     }
 }
@@ -174,9 +175,9 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     while store.compact_now() {}
     let tables = store.current_view().tables.unwrap();
     let left = partitions::keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len();
-    assert_eq!(left, 0, "deletions are gone with what they deleted");
-    assert!(tables.size.bytes < 4096, "{} bytes for nothing", tables.size.bytes);
-    assert!(tables.flushed.is_some(), "where the state stands is still there");
+    assert_eq!(left, 0, "tombstones are dropped with the rows that they hide");
+    assert!(tables.size.bytes < 4096, "an empty tree takes {} bytes", tables.size.bytes);
+    assert!(tables.flushed.is_some(), "the position of the last flush is kept");
 }
 
 #[test]
@@ -194,7 +195,7 @@ fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
         rewrites += u64::from(store.is_rewrite_due());
         store.compact_now();
     }
-    assert!((1..=4).contains(&rewrites), "{rewrites} rewrites of rows that are all there");
+    assert!((1..=4).contains(&rewrites), "{rewrites} rewrites of a tree whose rows are all live");
 }
 
 /// Returns a store with 200 rows of 16 KiB in SSTables, and does not compact them.
@@ -232,7 +233,7 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
         });
     }
     for _ in 0..2 {
-        ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
+        ends.recv_timeout(Duration::from_secs(60)).expect("the compactions are deadlocked");
     }
     assert_eq!(
         partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, Reading::FORWARD).ok())
@@ -249,12 +250,12 @@ fn a_store_says_when_a_flush_would_free_most_of_its_files() {
     let mut store = with_large_rows(&stores);
     assert!(!store.is_mostly_deleted());
     delete_rows(&mut store, 1..50, 200);
-    assert!(!store.is_mostly_deleted(), "most of it is still there");
+    assert!(!store.is_mostly_deleted(), "most rows are still live");
     let index = delete_rows(&mut store, 50..150, 300);
     assert!(store.is_mostly_deleted());
     saved(store.flush(&head(index)).unwrap());
     store.flush_ended();
-    assert!(!store.is_mostly_deleted(), "the tables know it now");
+    assert!(!store.is_mostly_deleted(), "the tombstones have been flushed");
     let mut store = with_large_rows(&stores);
     delete(&mut store, 201, WriteBatch::new().delete_range("job/", ""));
     assert!(store.is_mostly_deleted(), "a range counts for the tables that begin in it");

@@ -38,7 +38,7 @@ fn a_shard_that_leaves_keeps_files_open_only_while_a_view_reads_them() {
     saved(store.flush(&head(3)).unwrap());
     assert_eq!(all_rows(&*store.view().unwrap()).len(), 3);
     store.destroy();
-    assert_eq!(open_below(&tree).len(), 2, "those of the view");
+    assert_eq!(open_below(&tree).len(), 2, "only the view's files stay open");
     drop(view);
     assert_eq!(open_below(&tree), [""; 0].map(Path::new));
 }
@@ -65,7 +65,7 @@ fn a_child_that_takes_a_snapshot_before_its_first_flush_lets_go_of_its_parents_t
     let mut stage = child.stage();
     let rows = saved(parent.dump());
     stage.take(rows)().unwrap();
-    let Ok(JobDone::Staged(body)) = stage.finish(&head(2))() else { panic!("it isn't staged") };
+    let Ok(JobDone::Staged(body)) = stage.finish(&head(2))() else { panic!("the snapshot was not staged") };
     child.restore(&body).unwrap();
     parent.destroy();
     assert_eq!(open_below(&tree), [""; 0].map(Path::new));

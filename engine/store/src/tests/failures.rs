@@ -44,7 +44,9 @@ fn cold_stores(dir: &Path) -> Arc<Stores> {
 impl Flushed {
     fn new(dir: &Path, format: Format, prepare: fn(&mut Self)) -> Self {
         let stores = cold_stores(dir);
-        (format == Format::Current).then(|| stores.finish_upgrade());
+        if format == Format::Current {
+            stores.finish_upgrade();
+        }
         let store = LsmStore::new(shard(), &stores);
         let mut flushed = Self { store, stores, rows: BTreeMap::new(), named: Bytes::new() };
         for index in 1..=FLUSHES {
@@ -52,7 +54,9 @@ impl Flushed {
             flushed.flush(index).unwrap();
         }
         prepare(&mut flushed);
-        (format == Format::Converted).then(|| flushed.stores.finish_upgrade());
+        if format == Format::Converted {
+            flushed.stores.finish_upgrade();
+        }
         flushed
     }
 
@@ -67,7 +71,7 @@ impl Flushed {
 
     fn flush(&mut self, index: u64) -> io::Result<()> {
         let mut bytes = Vec::new();
-        self.store.flush(&head(index)).expect("few tables wait").write(&mut bytes)?;
+        self.store.flush(&head(index)).expect("the tree accepts flushes").write(&mut bytes)?;
         self.named = bytes.into();
         Ok(())
     }
@@ -112,9 +116,10 @@ fn copy(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let to = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => drop(fs::copy(entry.path(), to).unwrap()),
+        if entry.file_type().unwrap().is_dir() {
+            copy(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).unwrap();
         }
     }
 }
@@ -124,9 +129,12 @@ type Work = fn(&mut Flushed) -> Result<(), String>;
 
 /// Fails each file call of `step` in turn. After each failure, it retries the step and simulates a crash at each call.
 fn fail_and_kill(prepare: fn(&mut Flushed), step: Work) {
-    FORMATS
-        .into_iter()
-        .for_each(|format| _ = (1..).try_for_each(|call| fail_at(call, format, prepare, step)));
+    for format in FORMATS {
+        let mut call = 1;
+        while fail_at(call, format, prepare, step).is_some() {
+            call += 1;
+        }
+    }
 }
 
 /// Tests a failure of the file call with number `fails_at`. Returns `None` if the step makes fewer calls.
@@ -142,7 +150,9 @@ fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut Flushed), step: Work)
     let mut durable = synced(&node);
     let fail = |call: &Call| {
         calls = call.number;
-        if let Some(path) = call.synced.as_ref().filter(|_| calls != fails_at) {
+        if let Some(path) = &call.synced
+            && calls != fails_at
+        {
             has_tables |= path.ends_with("tables");
             durable.sync(path);
         }
@@ -195,7 +205,7 @@ fn check_start(dir: &Path, named: &Bytes, rows: &BTreeMap<u64, Vec<Row>>, when: 
     let stores = cold_stores(dir);
     let mut store = LsmStore::new(shard(), &stores);
     store.restore(named).unwrap_or_else(|error| panic!("{when}: {error:?}"));
-    let index = store.newer().expect("a tree says where it stands").mark.index;
+    let index = store.newer().expect("a restored tree reports its last flush").mark.index;
     assert_eq!(all_rows(&*store.view().unwrap()), rows[&index], "{when}, at {index}");
     fs::remove_dir_all(dir).unwrap();
     index
@@ -222,7 +232,10 @@ fn a_compaction_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_nex
 fn a_merge_in_slices_loses_nothing_by_a_crash_at_any_step() {
     let prepare = |flushed: &mut Flushed| {
         flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
-        assert!(flushed.store.compact_now() && flushed.store.table_numbers().len() > 5, "a slice has four");
+        assert!(
+            flushed.store.compact_now() && flushed.store.table_numbers().len() > 5,
+            "the compaction must need several slices"
+        );
         for index in FLUSHES + 1..FLUSHES + 4 {
             flushed.write(index);
             flushed.flush(index).unwrap();
@@ -232,7 +245,12 @@ fn a_merge_in_slices_loses_nothing_by_a_crash_at_any_step() {
         let dir = tempfile::tempdir().unwrap();
         let node = dir.path().join("node");
         let mut flushed = Flushed::new(&node, format, prepare);
-        flushed.survive_crashes(&node, synced(&node), |it| it.store.try_compact().map(drop), "in slices");
+        flushed.survive_crashes(
+            &node,
+            synced(&node),
+            |flushed| flushed.store.try_compact().map(drop),
+            "in slices",
+        );
         assert!(!flushed.store.compact_now() && flushed.store.table_runs() == 1);
     }
 }
@@ -245,7 +263,7 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
         let dir = tempfile::tempdir().unwrap();
         let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
         let Flushed { mut store, named, mut rows, stores } =
-            Flushed::new(&node, format, |it| it.write(FLUSHES + 1));
+            Flushed::new(&node, format, |flushed| flushed.write(FLUSHES + 1));
         stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
         let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
         left.descriptor.range.end = "k3".into();
@@ -269,7 +287,7 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
                 }
                 check_start(&image, named, rows, &format!("{format:?}, at call {}", call.number));
             }
-            for path in call.synced.iter() {
+            if let Some(path) = &call.synced {
                 durable.sync(path);
             }
             None
@@ -305,7 +323,7 @@ fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_o
 fn fail_once_named(fails: fn(&Call) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let node = dir.path().join("node");
-    let mut flushed = Flushed::new(&node, Format::Released, |it| it.write(FLUSHES + 1));
+    let mut flushed = Flushed::new(&node, Format::Released, |flushed| flushed.write(FLUSHES + 1));
     let list = current(&node);
     let mut since_named = None;
     let fail = |call: &Call| {
@@ -317,7 +335,7 @@ fn fail_once_named(fails: fn(&Call) -> bool) {
     assert!(outcome.is_err(), "{since_named:?}");
     assert_ne!(current(&node), list);
     assert!(node.join(format!("store/t1/v{list}")).exists(), "a power cut may undo the rename");
-    flushed.survive_crashes(&node, synced(&node), step, "after an error once the new list was named");
+    flushed.survive_crashes(&node, synced(&node), step, "after an error that followed the rename");
     assert_eq!(files(&node), listed(&node));
 }
 

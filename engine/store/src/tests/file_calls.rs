@@ -105,12 +105,15 @@ pub(super) fn watch<T: Send>(
         let worker = scope.spawn(move || {
             let listener = listen();
             let is_watched = listener.is_ok();
-            filter.send(listener).expect("the test waits for it");
+            filter.send(listener).expect("the test's thread waits for the listener");
             is_watched.then(work)
         });
-        match filtered.recv().expect("the thread says how it went") {
+        match filtered.recv().expect("the worker reports whether it has a listener") {
             Ok(listener) => {
-                (1..).try_for_each(|number| answer_next(&listener, |call| on_call(&Call::new(number, call))));
+                let mut number = 1;
+                while answer_next(&listener, |call| on_call(&Call::new(number, call))).is_some() {
+                    number += 1;
+                }
             }
             Err(error) => skip(&error),
         }

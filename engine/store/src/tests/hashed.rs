@@ -140,6 +140,15 @@ fn run(seed: u64) -> (u64, u64) {
 
 #[test]
 fn hashed_rows_do_what_the_memory_store_does_and_views_of_them_stay_as_they_were() {
-    let (all_hashed, some_hashed) = (0..12).map(run).fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
-    assert!(all_hashed > 100 && some_hashed > 100, "{all_hashed} and {some_hashed} of the looks");
+    let mut all_hashed = 0;
+    let mut some_hashed = 0;
+    for seed in 0..12 {
+        let (all, some) = run(seed);
+        all_hashed += all;
+        some_hashed += some;
+    }
+    assert!(
+        all_hashed > 100 && some_hashed > 100,
+        "{all_hashed} samples were fully hashed, {some_hashed} partly"
+    );
 }

@@ -62,7 +62,9 @@ const KINDS: [(&str, usize, Kind); 7] = [
 
 fn batch_of(kind: Kind, items: usize) -> Bytes {
     let mut batch = WriteBatch::new();
-    (0..items).rev().for_each(|at| _ = kind(&mut batch, at));
+    for at in (0..items).rev() {
+        kind(&mut batch, at);
+    }
     payload(&batch)
 }
 
@@ -120,7 +122,7 @@ fn processor_ms(work: impl FnOnce()) -> u64 {
 }
 
 #[test]
-#[ignore = "prints times, and judges none"]
+#[ignore = "prints timings without checking them"]
 fn times_of_the_largest_batches() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());

@@ -60,11 +60,13 @@ pub(super) fn keys_of(mut cursor: Option<Cursor>) -> Vec<Vec<u8>> {
 /// Returns the mean bytes read per get, for random keys below `end`. Only the even ones exist.
 fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
     let mut random = Random::new(end);
-    let get = |_| {
-        let number = random.below(end);
-        assert_eq!(tables.get(&key(number)).unwrap().is_some(), number.is_multiple_of(2), "{number}");
+    let get_all = || {
+        for _ in 0..200 {
+            let number = random.below(end);
+            assert_eq!(tables.get(&key(number)).unwrap().is_some(), number.is_multiple_of(2), "{number}");
+        }
     };
-    counted("rchar", || (0..200).for_each(get)) / 200
+    counted("rchar", get_all) / 200
 }
 
 #[test]
@@ -121,7 +123,7 @@ fn a_cached_partition_rules_out_absent_keys_and_no_others() {
         let mut reads = 0;
         for number in 0..2 * rows {
             if tables.surely_lack(&key(number)) {
-                assert_eq!(number % 2, 1, "key {number} of {rows} rows is there");
+                assert_eq!(number % 2, 1, "key {number} of {rows} rows exists, but was ruled out");
             } else if number % 2 == 1 {
                 assert_eq!(tables.get(&key(number)), Ok(None));
                 reads += 1;
@@ -141,7 +143,8 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     ingest(&tree, 0..END, 5000);
     let tables = tree.tables();
     for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
-        let mut expected = Vec::from_iter((low..END.min(low + len)).filter(|it| it % 2 == 0).map(key));
+        let mut expected =
+            Vec::from_iter((low..END.min(low + len)).filter(|number| number % 2 == 0).map(key));
         for reverse in [false, true] {
             let rows = tables.rows(&key(low), Some(&key(low + len)), Reading { reverse, ..Reading::FORWARD });
             assert_eq!(keys_of(rows.ok()), expected);
@@ -171,8 +174,11 @@ fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has
     for name in ["first", "second"] {
         let tree = Tree::create(&data_path(&dir.path().join(name)), &shared).unwrap();
         ingest(&tree, 0..END, 100);
-        let get_all =
-            || (0..END).step_by(100).for_each(|it| assert!(tree.tables().get(&key(it)).unwrap().is_some()));
+        let get_all = || {
+            for number in (0..END).step_by(100) {
+                assert!(tree.tables().get(&key(number)).unwrap().is_some());
+            }
+        };
         get_all();
         let lookups = || <[u64; 2]>::from(shared.files.cache.lookups()).iter().sum::<u64>();
         let before = lookups();
@@ -241,7 +247,7 @@ fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
     shared.files.remover.run(move || _ = gate.recv()).unwrap();
     let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();
     drop(held);
-    assert_eq!(files(), 5, "the remover is held up");
+    assert_eq!(files(), 5, "no file is deleted while the remover is blocked");
     drop(go_on);
     shared.files.remover.finish();
     assert_eq!(files(), 1);

@@ -36,22 +36,24 @@ impl Durable {
         match fs::read(path) {
             Ok(content) => _ = self.contents.insert(inode(path), content),
             Err(_) => {
-                _ = self.names.insert(inode(path), entries(path).map(|it| (it.clone(), inode(&it))).collect())
+                let names = entries(path).map(|entry| (entry.clone(), inode(&entry))).collect();
+                self.names.insert(inode(path), names);
             }
         }
     }
 
     pub(super) fn copy(&self, from: &Path, to: &Path) {
         fs::create_dir(to).unwrap();
-        for (path, synced) in self.names.get(&inode(from)).into_iter().flatten().filter(|it| it.0.exists()) {
+        for (path, synced) in
+            self.names.get(&inode(from)).into_iter().flatten().filter(|(path, _)| path.exists())
+        {
             let to = to.join(path.file_name().unwrap());
             let is_whole =
                 |content: &&Vec<u8>| inode(path) != *synced || fs::read(path).unwrap() == **content;
-            match path.is_dir() {
-                true => self.copy(path, &to),
-                false => {
-                    fs::write(to, self.contents.get(synced).filter(is_whole).unwrap_or(&vec![7; 99])).unwrap()
-                }
+            if path.is_dir() {
+                self.copy(path, &to);
+            } else {
+                fs::write(to, self.contents.get(synced).filter(is_whole).unwrap_or(&vec![7; 99])).unwrap();
             }
         }
     }

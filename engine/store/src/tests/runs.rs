@@ -35,8 +35,11 @@ fn flushed(index: u64, end: u64) -> Head {
 }
 
 fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {
-    tree.ingest(|rows| keys.try_for_each(|it| rows.put(&key(it), 1, &value())), Some(flushed(1, KEYS * 9)))
-        .unwrap();
+    tree.ingest(
+        |rows| keys.try_for_each(|number| rows.put(&key(number), 1, &value())),
+        Some(flushed(1, KEYS * 9)),
+    )
+    .unwrap();
 }
 
 fn range(keys: Range<u64>) -> (StoredKey, Option<StoredKey>) {
@@ -50,7 +53,10 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
         low..KEYS.min(low + 1 + random.skewed(KEYS))
     });
     let deleted = random.percent(15).then_some(deleted);
-    model.retain(|it, _| deleted.as_ref().is_none_or(|keys| !(key(keys.start)..key(keys.end)).contains(it)));
+    if let Some(keys) = &deleted {
+        let deleted_keys = key(keys.start)..key(keys.end);
+        model.retain(|key, _value| !deleted_keys.contains(key));
+    }
     let write = |overlay: &mut Overlay| {
         written.step_by(1 + random.index(3)).try_for_each(|number| {
             let value = random.percent(85).then(|| vec![version as u8; random.index(200)]);
@@ -85,8 +91,8 @@ fn compare(tables: &Tables, model: &Model, random: &mut Random) {
     }
     for key in (low..low + 20).map(key) {
         assert_eq!(
-            tables.get(&key).unwrap().map(|it| it.value.to_vec()),
-            model.get(&key).map(|it| it[8..].to_vec())
+            tables.get(&key).unwrap().map(|row| row.value.to_vec()),
+            model.get(&key).map(|value| value[8..].to_vec())
         );
     }
 }
@@ -109,11 +115,11 @@ fn visit_by_lsm_tree(dir: &Path, model: &Model) {
     }
 }
 
-/// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight rounds
+/// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight passes
 /// the tree is reopened. Until the format is upgraded, lsm-tree also reads and compacts it at that point.
 #[test]
 fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
-    for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |it| it.parse().unwrap()) {
+    for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources([4, 12, 24, 100][seed as usize % 4] << 10);
         let path = dir.path().join("tree");
@@ -131,7 +137,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
                     flush_any(&tree, &mut model, &mut random, version);
                     compare(&tree.tables(), &model, &mut Random::new(version));
                 }
-                while !mergers.iter().all(|it| it.is_finished()) {
+                while !mergers.iter().all(|thread| thread.is_finished()) {
                     compare(&tree.tables(), &model, &mut Random::new(round));
                 }
             });
@@ -266,11 +272,18 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
             fill(&tree, keys, Vec::new);
         }
         keep_to(&tree, 200);
-        let mut overtake = Some(|| match is_widened {
-            true => keep_to(&tree, 300),
-            false => Overlay::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap(),
-        });
-        let at_its_first_table = |call: &Call| overtake.take_if(|_| call.creates).map(|it| it()).and(None);
+        let mut has_flushed = false;
+        let at_its_first_table = |call: &Call| {
+            if call.creates && !has_flushed {
+                has_flushed = true;
+                if is_widened {
+                    keep_to(&tree, 300);
+                } else {
+                    Overlay::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap();
+                }
+            }
+            None
+        };
         let Some(step) = watch(|| tree.compact(), at_its_first_table) else { return };
         assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(CompactionStep::Done), rows));
     }

@@ -14,7 +14,7 @@ fn leaders_snapshot(leader: &mut LsmStore) -> Bytes {
 fn await_gone(path: &Path) {
     let begun = Instant::now();
     while path.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} stays", path.display());
+        assert!(begun.elapsed() < Duration::from_secs(20), "{} was not removed", path.display());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -31,7 +31,7 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     put(&mut follower, 1, "z", "gone");
     saved(follower.flush(&head(1)).unwrap());
     let body = staged(follower.stage_in_batches_of(1), &head(3), &rows, 50).unwrap();
-    assert_eq!(all_rows(&*follower.view().unwrap()).len(), 1, "only staged");
+    assert_eq!(all_rows(&*follower.view().unwrap()).len(), 1, "staged rows are not visible yet");
     // The restore runs on the core and must not touch the disk. Move the tree away to prove that it does not.
     let tree = dir.path().join("store/t3");
     let away = dir.path().join("away");
@@ -39,7 +39,7 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     follower.restore(&body).unwrap();
     std::fs::rename(&away, &tree).unwrap();
     let before = dir.path().join("store/t2");
-    assert!(before.exists(), "the log still names it");
+    assert!(before.exists(), "the WAL still refers to the old tree");
     follower.installed();
     await_gone(&before);
     assert_eq!(all_rows(&*follower.view().unwrap()), all_rows(&*leader.view().unwrap()));

@@ -130,7 +130,7 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
     }
     put(&mut leader.store, 201, "k001", "newer");
     let second = leader.offer(head(201));
-    let mut rest = second.decoded().files().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
+    let mut rest = second.decoded().files().map(|file| file.len).sum::<u64>() - cuts.iter().sum::<u64>();
     assert!(follower.pull(&second, &mut rest).unwrap().is_some());
     let name = follower.install(&second).unwrap();
 
@@ -153,10 +153,13 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
     saved(leader.store.flush(&head(201)).unwrap());
     leader.store.flush_ended();
 
-    let mut all = offer.decoded().files().map(|it| it.len).sum::<u64>() - 5000;
+    let mut all = offer.decoded().files().map(|file| file.len).sum::<u64>() - 5000;
     assert_eq!(follower.pull(&offer, &mut all), Ok(None));
     let mut follower = follower.restart();
-    assert!(follower.pull(&offer, &mut 5000).unwrap().is_some(), "it goes on within the unflushed rows");
+    assert!(
+        follower.pull(&offer, &mut 5000).unwrap().is_some(),
+        "the transfer resumes within the unflushed rows"
+    );
     follower.install(&offer).unwrap();
     assert!(saved(follower.store.dump()) == offered);
 }
@@ -233,7 +236,13 @@ fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
     let offer = Offer { head: head(99), ..leader.offer(head(200)) };
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
     for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30)] {
-        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no file has"));
+        assert!(
+            offer
+                .export
+                .read(FilePlace { file, offset }, 1)
+                .unwrap_err()
+                .contains("outside the offered files")
+        );
     }
 }
 
@@ -263,7 +272,7 @@ fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
         let mut damaged = sound.to_vec();
         damaged[at] ^= 0xFF;
         for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
-            assert!(manifest.files().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
+            assert!(manifest.files().all(|file| file.len > 0 && file.len < 1 << 40), "byte {at}");
         }
     }
 }
@@ -273,7 +282,7 @@ fn a_table_that_has_rotted_isnt_sent() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
     flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tree.tables[0].number)));
-    assert!(Node::empty().install(&offer).unwrap_err().contains("isn't sent"));
+    assert!(Node::empty().install(&offer).unwrap_err().contains("is not sent"));
     assert!(leader.store.export().is_none());
 }
 
@@ -308,7 +317,10 @@ fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_ha
         let Some(was_sync) = was_sync else { return assert!(pulled.is_ok() && fails_at > 100) };
         if was_sync {
             let mut staged = fs::read_dir(follower.folder()).unwrap().flatten();
-            assert!(pulled.is_err() && staged.all(|it| it.path().extension().is_none()), "call {fails_at}");
+            assert!(
+                pulled.is_err() && staged.all(|entry| entry.path().extension().is_none()),
+                "call {fails_at}"
+            );
         }
         follower.install(&offer).unwrap();
         assert!(saved(follower.store.dump()) == saved(leader.store.dump()), "call {fails_at}");
@@ -361,6 +373,6 @@ fn planted_bugs_of_transfers_fail_their_tests() {
     ];
     for (bug, test) in hunts {
         Bug::plant(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} isn't found");
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} was not detected");
     }
 }

@@ -123,12 +123,16 @@ fn a_memtable_asks_for_a_flush_if_it_has_emptied_large_values() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..).zip(names(0..200)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(20_000)));
+    for (index, key) in (1..).zip(names(0..200)) {
+        put(&mut store, index, &key, &"v".repeat(20_000));
+    }
     saved(store.flush(&head(200)).unwrap());
     store.flush_ended();
     assert!(!store.is_mostly_deleted());
 
-    (201..).zip(names(0..190)).for_each(|(index, key)| put(&mut store, index, &key, ""));
+    for (index, key) in (201..).zip(names(0..190)) {
+        put(&mut store, index, &key, "");
+    }
     let deadline = Instant::now() + Duration::from_secs(60);
     while !store.is_mostly_deleted() {
         assert!(Instant::now() < deadline, "no sample has found the replaced values");
@@ -216,7 +220,7 @@ fn a_time_series_with_a_rolling_range_delete_is_written_once() {
     }
 }
 
-/// Each round shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
+/// Each pass shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
 #[test]
 fn the_tables_settle_below_twice_the_live_rows() {
     const ROWS: u64 = 2000;
@@ -279,7 +283,11 @@ fn with_prefix_filters_a_scan_of_an_absent_prefix_rarely_reads_a_block() {
             rows(read(&shard.store, &scan(&format!("{name}/"), &format!("{name}0"), 0, false))).len()
         };
         assert_eq!(count("row/00000040"), 3);
-        counted("syscr:", || names((1..8000).step_by(40)).for_each(|name| assert_eq!(count(&name), 0)))
+        counted("syscr:", || {
+            for name in names((1..8000).step_by(40)) {
+                assert_eq!(count(&name), 0);
+            }
+        })
     });
     assert!(reads[0] > 500 && reads[1] < 60, "{reads:?} reads for 200 scans, without and with filters");
 }
@@ -334,8 +342,11 @@ fn prefix_filters_work_for_names_of_many_lengths() {
         shard.flush();
         let count =
             |prefix: &str| rows(read(&shard.store, &scan(prefix, &format!("{prefix}\x7F"), 0, false))).len();
-        let reads =
-            counted("syscr:", || (0..200).for_each(|at| assert_eq!(count(&name(at * 7 % 1000, 3)), 0)));
+        let reads = counted("syscr:", || {
+            for at in 0..200 {
+                assert_eq!(count(&name(at * 7 % 1000, 3)), 0);
+            }
+        });
         assert!(reads < 30, "{reads} reads for 200 scans");
 
         // No prefix may be ruled out, whether or not it is a name.
@@ -368,7 +379,9 @@ fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..).zip(names(0..5000)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(200)));
+    for (index, key) in (1..).zip(names(0..5000)) {
+        put(&mut store, index, &key, &"v".repeat(200));
+    }
     put(&mut store, 5001, "picture", &"v".repeat(200_000));
     saved(store.flush(&head(5001)).unwrap());
     store.flush_ended();
@@ -417,5 +430,5 @@ fn small_flushes_are_charged_against_the_rate_and_a_shutdown_ends_their_wait() {
         &String::from_iter((0..4 << 20).map(|_| char::from(random.below(128) as u8))),
     );
     let aborted = store.flush(&head(3)).unwrap().write(&mut Vec::new()).unwrap_err();
-    assert!(aborted.to_string().contains("the node stops"), "{aborted}");
+    assert!(aborted.to_string().contains("the node is stopping"), "{aborted}");
 }

@@ -1,6 +1,6 @@
 //! The node's block cache, and the accounting for index and filter partitions that SSTables pin in memory.
 //!
-//! Pinned (*held*) partitions and cached blocks share `store.cache_bytes`, so the cache shrinks as more is pinned. It
+//! Pinned partitions and cached blocks share `store.cache_bytes`, so the cache shrinks as more is pinned. It
 //! also makes room for the large blocks that scans and compactions are positioned in.
 //!
 //! Once the cache has filled up, it admits a data block only on the block's second miss. Random reads over a large
@@ -40,12 +40,12 @@ pub(super) enum Decoded {
 
 impl Decoded {
     pub(super) fn rows(&self) -> &RowBlock {
-        let Self::Rows(rows) = self else { unreachable!("an index lists blocks of rows") };
+        let Self::Rows(rows) = self else { unreachable!("the block is not a data block") };
         rows
     }
 
     pub(super) fn listing(&self) -> &Listing {
-        let Self::Index(listing) = self else { unreachable!("it is part of an index") };
+        let Self::Index(listing) = self else { unreachable!("the block is not an index block") };
         listing
     }
 
@@ -156,7 +156,8 @@ impl Cache {
     /// Whether an SSTable may pin `bytes` more. Frequently used filters may fill three quarters of the memory, and
     /// other partitions half, so at least a quarter always adapts to the workload.
     pub(super) fn spares(&self, bytes: u64, used: Use) -> bool {
-        self.held_bytes.load(Relaxed) + bytes <= self.bytes_max / 4 * if used == Use::Often { 3 } else { 2 }
+        let quarters = if used == Use::Often { 3 } else { 2 };
+        self.held_bytes.load(Relaxed) + bytes <= self.bytes_max / 4 * quarters
     }
 
     pub(super) fn hold(&self, bytes: u64) {
@@ -171,6 +172,7 @@ impl Cache {
 
     pub(super) fn release(&self, bytes: u64) {
         let before = self.held_bytes.fetch_sub(bytes, Relaxed);
+        debug_assert!(before >= bytes, "releases {bytes} bytes, but only {before} are pinned");
         self.follow(before, before - bytes);
     }
 

@@ -32,8 +32,8 @@ use crate::limiter::MERGE_BYTES_MAX;
 
 /// The rate at which the budget for scans grows without flushes, so that a tree that is only read improves too.
 const SCAN_BUDGET_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The bytes that were flushed before the scans began join the budget after this long without a flush. While flushes go
-/// on, the compacted run would soon have others on top of it again.
+/// The bytes that were flushed before the scans began join the budget after this long without a flush. While flushes
+/// continue, the compacted run would soon have others on top of it again.
 const LOAD_ENDS_AFTER: Duration = Duration::from_secs(60);
 /// Under an even load, all shards would start a full compaction at the same time. A tree whose oldest run has at
 /// least this size therefore uses a pseudo-random threshold between 35 and 65 percent.
@@ -114,11 +114,16 @@ impl CompactionState {
 impl Tables {
     /// Describes this version for the compaction policy, with all runs available.
     pub(super) fn picker(&self, width: u8) -> SizeTieredPicker {
-        let sizes =
-            Vec::from_iter(self.runs.iter().map(|run| run.iter().map(|it| it.size.bytes).sum::<u64>()));
-        let oldest = self.runs.last().filter(|_| sizes.last() >= Some(&STAGGERED_BYTES_MIN));
-        // The checksum serves as a random number that stays the same until the oldest run is rewritten.
-        let newer_percent = oldest.map_or(50, |run| 35 + (run[0].table.checksum % 31) as u64);
+        let sizes = Vec::from_iter(
+            self.runs.iter().map(|run| run.iter().map(|extent| extent.size.bytes).sum::<u64>()),
+        );
+        let newer_percent = match self.runs.last() {
+            // The checksum serves as a random number that stays the same until the oldest run is rewritten.
+            Some(oldest) if sizes.last() >= Some(&STAGGERED_BYTES_MIN) => {
+                35 + (oldest[0].table.checksum % 31) as u64
+            }
+            _ => 50,
+        };
         SizeTieredPicker { sizes, free: self.runs(), width: width.into(), newer_percent }
     }
 
@@ -188,16 +193,21 @@ impl Tree {
     }
 
     fn due_for_reads(&self, picker: &SizeTieredPicker, budget_bytes: u64) -> Option<Range<usize>> {
-        picker
-            .due_after(self.folder.scans.load(Relaxed), budget_bytes)
-            .or_else(|| self.is_idle().then(|| picker.due_when_idle())?)
+        let due_for_scans = picker.due_after(self.folder.scans.load(Relaxed), budget_bytes);
+        if due_for_scans.is_none() && self.is_idle() {
+            return picker.due_when_idle();
+        }
+        due_for_scans
     }
 
     /// Requests a rewrite of everything that was flushed up to `index`, and returns whether it has finished. The
     /// caller polls. Fails if the tree is corrupt or the request was abandoned.
     pub(crate) fn rewrite_up_to(&self, index: Index) -> Result<bool, StoreError> {
         let mut compactions = self.compactions.lock();
-        self.folder.damage.get().cloned().or(compactions.refusal.take()).map_or(Ok(()), Err)?;
+        let abandoned = compactions.refusal.take();
+        if let Some(error) = self.folder.damage.get().cloned().or(abandoned) {
+            return Err(error);
+        }
         compactions.ordered = compactions.ordered.max(index);
         Ok(compactions.rewritten >= index)
     }
@@ -220,7 +230,7 @@ impl Tree {
         self.maybe_end_doubt()?;
         let is_sampled = self.maybe_sample()?;
         // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
-        let index = self.tables().flushed.as_ref().map_or(0, |it| it.index);
+        let index = self.tables().flushed.as_ref().map_or(0, |flushed| flushed.index);
         let (mut compaction, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
             Err(step) => return Ok(if is_sampled { step } else { CompactionStep::Blocked }),
@@ -231,12 +241,21 @@ impl Tree {
 
         // Release the inputs before propagating any error.
         let mut compactions = self.compactions.lock();
+        debug_assert!(
+            compaction.claimed.is_subset(&compactions.busy),
+            "inputs {:?} were released before their compaction ended",
+            compaction.claimed
+        );
         compactions.busy.retain(|extent| !compaction.claimed.contains(extent));
         compactions.has_failed = compaction.is_deepest && is_whole.is_err();
-        compactions.is_rewriting &= !is_rewrite;
+        if is_rewrite {
+            compactions.is_rewriting = false;
+        }
         if is_whole? && is_rewrite {
             compactions.garbage.on_rewritten();
-            compactions.rewritten = if compaction.rewrites_all { index } else { compactions.rewritten };
+            if compaction.rewrites_all {
+                compactions.rewritten = index;
+            }
         }
         Ok(CompactionStep::Done)
     }
@@ -268,13 +287,16 @@ impl Tree {
         }
 
         let mut picker = tables.picker(self.limiter.compact_after_tables());
-        let all = tables.runs();
-        picker.free =
-            tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| compactions.has(it))).count();
+        let run_count = tables.runs();
+        let is_available = |run: &&Run| !run.iter().any(|extent| compactions.has(extent));
+        picker.free = tables.runs.iter().take_while(is_available).count();
         let is_rewrite_due = compactions.garbage.is_large || compactions.is_ordered();
         let has_failed = std::mem::take(&mut compactions.has_failed);
-        let is_rewrite =
-            is_rewrite_due && !compactions.is_rewriting && !has_failed && picker.free == all && has_room;
+        let is_rewrite = is_rewrite_due
+            && !compactions.is_rewriting
+            && !has_failed
+            && picker.free == run_count
+            && has_room;
 
         let for_reads = || {
             let budget_bytes = compactions.scan_budget(&tables);
@@ -283,12 +305,12 @@ impl Tree {
             self.folder.scans.store(0, Relaxed);
             Some(runs)
         };
-        let mut due = is_rewrite.then_some(0..all).or_else(|| picker.due()).or_else(for_reads);
+        let mut due = if is_rewrite { Some(0..run_count) } else { picker.due().or_else(for_reads) };
 
         // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
         // run, so that the number of runs still goes down.
         if has_failed {
-            picker.free = picker.free.min(all.saturating_sub(1));
+            picker.free = picker.free.min(run_count.saturating_sub(1));
             due = picker.due().or(due);
         }
 
@@ -297,14 +319,21 @@ impl Tree {
             if compactions.garbage.is_rolling() && !is_rewrite {
                 leave_out_front(&mut inputs);
             }
-            CompactionJob::new(inputs, runs.end == all, is_rewrite && compactions.is_ordered())
+            let is_deepest = runs.end == run_count;
+            let rewrites_all = is_rewrite && compactions.is_ordered();
+            CompactionJob::new(inputs, is_deepest, rewrites_all)
         } else if let Some(extent) =
-            tables.most_cut(compactions.garbage.is_rolling()).filter(|it| !compactions.has(it))
+            tables.most_cut(compactions.garbage.is_rolling()).filter(|extent| !compactions.has(extent))
         {
             CompactionJob::new(vec![vec![extent.clone()]], false, true)
         } else {
             return Err(if is_rewrite_due { CompactionStep::Blocked } else { CompactionStep::Idle });
         };
+        debug_assert!(
+            job.claimed.is_disjoint(&compactions.busy),
+            "one of the inputs {:?} is busy",
+            job.claimed
+        );
         compactions.busy.extend(&job.claimed);
         compactions.is_rewriting |= is_rewrite;
         Ok((job, is_rewrite))
@@ -321,7 +350,7 @@ impl Tree {
 }
 
 /// Removes the extents at the start of the oldest input that lie below all other inputs, except for the last of them,
-/// which identifies the run. A rolling range delete can then go on cutting them while the compaction runs.
+/// which identifies the run. A rolling range delete can then keep cutting them while the compaction runs.
 fn leave_out_front(inputs: &mut [Run]) {
     let Some((oldest, newer)) = inputs.split_last_mut() else { return };
     let is_below = |extent: &Extent| newer.iter().all(|run| extent.keys.end <= run[0].keys.start);

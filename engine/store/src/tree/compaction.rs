@@ -24,7 +24,7 @@
 //! - A key leaves a newer run only when it has left all older inputs too, because it may hide a row of theirs.
 
 use floe_os::environment;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -86,6 +86,7 @@ impl CompactionJob {
         let mut start = Vec::new();
         while start != END {
             let slice = self.write_slice(tree, start.clone(), SLICE_TABLES * tree.limiter.table_bytes())?;
+            debug_assert!(slice.end > start, "a slice from {start:?} to {:?} makes no progress", slice.end);
             output_bytes += disk_bytes(&slice.output);
             if !self.commit(tree, slice.output, &slice.end)? {
                 break;
@@ -135,7 +136,11 @@ impl CompactionJob {
                 }
             }
 
-            if !(cursor.is_deleted() && (self.is_deepest || Bug::TombstoneDroppedEarly.is_planted())) {
+            // A tombstone can be dropped only if no older run remains in which it could hide a row.
+            let is_tombstone = cursor.is_deleted();
+            let mut is_dropped = is_tombstone && self.is_deepest;
+            if_planted!(Bug::TombstoneDroppedEarly if is_tombstone && !is_dropped => is_dropped = true);
+            if !is_dropped {
                 cursor.load_value()?;
                 let key = cursor.stored_key().expect("the cursor has not moved");
                 rows.add(key, cursor.value().as_ref().map(std::slice::from_ref))?;

@@ -59,7 +59,9 @@ pub(super) fn write(dir: &DataPath, number: u64, runs: &[Run]) -> io::Result<()>
     // The list's directory entry must be durable before `current` points to it.
     dir.sync()?;
     dir.join(DRAFT).rename(&dir.join(CURRENT))?;
-    dir.sync().map(|()| record_identities(dir, runs))
+    dir.sync()?;
+    record_identities(dir, runs);
+    Ok(())
 }
 
 pub(super) fn lay_out(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
@@ -69,10 +71,14 @@ pub(super) fn lay_out(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()
 
 /// Whether a file belongs to this format and is obsolete, given that the list numbered `kept` is current.
 pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
-    let number = name.strip_prefix('v').and_then(|it| it.parse().ok()).filter(|it| name_of(*it) == name);
-    name.starts_with(DRAFT)
-        || number.is_some() && number != kept
-        || kept.is_none() && [CURRENT, IDENTITIES].contains(&name)
+    if name.starts_with(DRAFT) {
+        return true;
+    }
+    let number = name.strip_prefix('v').and_then(|digits| digits.parse().ok());
+    match number {
+        Some(number) if name_of(number) == name => Some(number) != kept,
+        _ => kept.is_none() && [CURRENT, IDENTITIES].contains(&name),
+    }
 }
 
 /// Opens the listed SSTables, and checks that each file is the one that the list refers to.
@@ -85,10 +91,13 @@ pub(super) fn open(
     let recorded = |table: &Table| recorded.get(&(table.checksum as u64)).copied();
     let open = |(number, checksum)| {
         let table = Table::open(folder, number, checksum)?;
-        check(&table, recorded(&table), unknown_bytes_left).map(|()| Extent::whole(&Arc::new(table)))
+        check(&table, recorded(&table), unknown_bytes_left)?;
+        Ok(Extent::whole(&Arc::new(table)))
     };
-    let runs =
-        listed.into_iter().map(|run| run.into_iter().map(open).collect()).collect::<Result<Vec<Run>, _>>()?;
+    let runs = listed
+        .into_iter()
+        .map(|run| run.into_iter().map(open).collect())
+        .collect::<Result<Vec<Run>, StoreError>>()?;
     check_order(&folder.path.join(CURRENT), &runs)?;
     if tables_of(&runs).iter().any(|table| recorded(table) != Some(table.summary.identity)) {
         record_identities(&folder.path, &runs);
@@ -122,7 +131,10 @@ fn check(table: &Table, recorded: Option<u64>, unknown_bytes_left: &AtomicU64) -
 }
 
 fn record_identities(dir: &DataPath, runs: &[Run]) {
-    let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
+    let pairs = runs
+        .iter()
+        .flatten()
+        .flat_map(|extent| [extent.table.checksum as u64, extent.table.summary.identity]);
     let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
     // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.
     let file = dir.join(IDENTITIES).open_with(OpenOptions::WRITE_OR_CREATE);
@@ -147,15 +159,16 @@ fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
-    let span = |run: &Run| 1 + run.iter().map(|it| it.table.summary.sequence_max).max().unwrap_or(0);
+    let sequence_count =
+        |run: &Run| 1 + run.iter().map(|extent| extent.table.summary.sequence_max).max().unwrap_or(0);
     let mut tables = vec![LEVELS];
-    let mut base = runs.iter().map(span).sum::<u64>();
+    let mut base = runs.iter().map(sequence_count).sum::<u64>();
     let mut levels: [&[Run]; LEVELS as usize] = Default::default();
     (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
     for level in levels {
-        tables.put_u8(level.len().try_into().expect("no flush adds so many runs"));
+        tables.put_u8(level.len().try_into().expect("flushes stall before a tree has 256 runs"));
         for run in level {
-            base -= span(run);
+            base -= sequence_count(run);
             tables.put_u32_le(run.len() as u32);
             for table in run.iter().map(|extent| &extent.table) {
                 tables.put_u64_le(table.number);

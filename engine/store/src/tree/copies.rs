@@ -21,9 +21,9 @@ impl Tree {
             list: (0, list::empty(shared.limiter.may_write(Formats::V0_4))),
             tables: Vec::new(),
         };
-        let made =
-            dir.create_dir().and_then(|()| lay_out(dir, &empty, |_| unreachable!("there are no tables")));
-        made.map_err(|error| StoreError::io(dir, &error))?;
+        dir.create_dir()
+            .and_then(|()| lay_out(dir, &empty, |_| unreachable!("an empty tree has no SSTables")))
+            .map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
 
@@ -80,12 +80,12 @@ fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) ->
         let from = source(table);
         let to = dir.join(format!("{TABLES}/{}", table.number));
         // Fall back to copying, because not every file system supports hard links.
-        let copy = |_| {
+        if from.hard_link(&to).is_err() {
             let mut file = to.open_with(OpenOptions::CREATE_NEW)?;
             let mut source = BufReader::with_capacity(COPY_BYTES, from.open()?);
-            io::copy(&mut source, &mut file).and_then(|_| file.sync_all())
-        };
-        from.hard_link(&to).or_else(copy)?;
+            io::copy(&mut source, &mut file)?;
+            file.sync_all()?;
+        }
     }
     list::lay_out(dir, &version.list)?;
     if_planted!(Bug::LinksNotSynced => return dir.parent().sync());

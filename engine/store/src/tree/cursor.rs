@@ -90,7 +90,9 @@ impl<'a> Cursor<'a> {
         let runs = Vec::from_iter(runs.iter().map(|run| RunCursor::new(overlapping(run, &spec.keys))));
         let mut cursor = Self { spec, order: (0..runs.len()).collect(), runs };
         // This is an insertion sort: going backwards, each run is positioned and moved into the sorted tail.
-        (0..cursor.order.len()).rev().try_for_each(|at| cursor.step_at(at))?;
+        for at in (0..cursor.order.len()).rev() {
+            cursor.step_at(at)?;
+        }
         Ok(cursor)
     }
 
@@ -161,9 +163,9 @@ impl<'a> Cursor<'a> {
         }
         while let Some(&next) = self.order.get(at + 1) {
             let by_key = self.runs[next].compare(&self.runs[run]);
-            if if self.spec.how.reverse { by_key.reverse() } else { by_key }.then(next.cmp(&run))
-                != Ordering::Less
-            {
+            let in_scan_order = if self.spec.how.reverse { by_key.reverse() } else { by_key };
+            // For equal keys the newer run, which has the lower index, comes first.
+            if in_scan_order.then(next.cmp(&run)) != Ordering::Less {
                 break;
             }
             self.order.swap(at, at + 1);

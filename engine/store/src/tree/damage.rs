@@ -42,7 +42,9 @@ impl Folder {
     /// Verifies the tree's table list on disk, and records any error.
     pub(super) fn examine_list(&self) {
         let _naming = self.naming.lock();
-        _ = list::examine(&self.path).inspect_err(|error| self.record_error(error));
+        if let Err(error) = list::examine(&self.path) {
+            self.record_error(&error);
+        }
     }
 }
 
@@ -51,10 +53,11 @@ impl Table {
     /// as after a split or a backup.
     pub(super) fn record_error(&self, error: &StoreError) {
         self.folder.files.record_io_error(&self.folder.path, Some(self.path()), error);
-        let inode = |table: &Self| table.path().stat().ok().map(|it| it.inode);
+        let inode = |table: &Self| table.path().stat().ok().map(|stat| stat.inode);
         if error.is_corruption() && self.folder.damage.get().is_none() {
             let trees = self.folder.files.trees();
-            let copies = trees.iter().flat_map(|tree| &tree.files).filter(|it| it.checksum == self.checksum);
+            let copies =
+                trees.iter().flat_map(|tree| &tree.files).filter(|table| table.checksum == self.checksum);
             for link in copies.filter(|copy| inode(copy) == inode(self)) {
                 link.folder.record_error(error);
             }
@@ -67,7 +70,9 @@ impl Table {
         let stamp = stamp_of(&file.stat()?);
         if stamp != self.stamp.load(Relaxed) {
             match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {
-                Ok(it) if it.summary.identity == self.summary.identity => self.stamp.store(stamp, Relaxed),
+                Ok(found) if found.summary.identity == self.summary.identity => {
+                    self.stamp.store(stamp, Relaxed)
+                }
                 Err(error) if !is_corruption(&error) => return Err(error),
                 _ => return Ok(false),
             }
@@ -78,12 +83,15 @@ impl Table {
     /// Checks that this SSTable still exists under its name. Reads the file only if its stamp has changed.
     pub(super) fn check_name(&self) -> Result<(), StoreError> {
         let path = self.path();
-        let stat = path.stat().ok().inspect(|it| self.file_bytes.store(it.len, Relaxed));
-        let stamp = stat.map(|it| stamp_of(&it));
+        let stat = path.stat().ok();
+        if let Some(stat) = &stat {
+            self.file_bytes.store(stat.len, Relaxed);
+        }
+        let stamp = stat.as_ref().map(stamp_of);
         if stamp != Some(self.stamp.load(Relaxed)) {
-            (verify::identity(&path)? == self.summary.identity)
-                .then_some(())
-                .ok_or_else(|| StoreError::foreign_table(&path))?;
+            if verify::identity(&path)? != self.summary.identity {
+                return Err(StoreError::foreign_table(&path));
+            }
             self.stamp.store(stamp.unwrap_or(0), Relaxed);
         }
         Ok(())
@@ -107,13 +115,18 @@ impl Tables {
 
     /// Reads and verifies one SSTable, if this version contains it.
     pub(crate) fn check_table(&self, number: u64) -> Result<(), StoreError> {
-        self.check_each(|table| match table.number == number {
-            true => verify::check_whole(&table.path(), table.checksum),
-            false => Ok(()),
+        self.check_each(|table| {
+            if table.number != number {
+                return Ok(());
+            }
+            verify::check_whole(&table.path(), table.checksum)
         })
     }
 
     fn check_each(&self, check: impl Fn(&Table) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        self.files.iter().try_for_each(|table| check(table).inspect_err(|error| table.record_error(error)))
+        for table in &self.files {
+            check(table).inspect_err(|error| table.record_error(error))?;
+        }
+        Ok(())
     }
 }

@@ -18,6 +18,11 @@ pub(super) fn disk_bytes(run: &Run) -> u64 {
     run.iter().map(|extent| extent.size.disk_bytes).sum()
 }
 
+/// Whether the extents are disjoint and ascending, as those of every run must be.
+pub(super) fn is_sorted(run: &Run) -> bool {
+    run.is_sorted_by(|extent, next| extent.keys.end <= next.keys.start)
+}
+
 pub(super) struct Extent {
     /// Unique among the node's extents. A cut creates new ids, which is how a running compaction notices it.
     pub(super) id: u64,
@@ -51,8 +56,11 @@ impl Extent {
         if keys == self.keys {
             return Some(self.clone());
         }
+        if keys.is_empty() {
+            return None;
+        }
         // Fall back to the old size, because a corrupt index must not prevent a split or a delete.
-        let size = (!keys.is_empty()).then(|| self.table.size_of(&keys).unwrap_or(self.size))?;
+        let size = self.table.size_of(&keys).unwrap_or(self.size);
         Some(Self::new(&self.table, keys, size))
     }
 }
@@ -64,8 +72,8 @@ pub(crate) fn common(one: &Keys, other: &Keys) -> Keys {
 
 /// Returns the items that overlap `keys`. The items' ranges must be disjoint and ascending.
 pub(super) fn overlapping_by<'a, T>(all: &'a [T], keys_of: impl Fn(&T) -> &Keys, keys: &Keys) -> &'a [T] {
-    let from = &all[all.partition_point(|it| keys_of(it).end <= keys.start)..];
-    &from[..from.partition_point(|it| keys_of(it).start < keys.end)]
+    let from = &all[all.partition_point(|item| keys_of(item).end <= keys.start)..];
+    &from[..from.partition_point(|item| keys_of(item).start < keys.end)]
 }
 
 pub(super) fn overlapping<'a>(run: &'a Run, keys: &Keys) -> &'a [Arc<Extent>] {

@@ -110,8 +110,11 @@ impl Files {
     /// Deletes a file, unless the node has stopped. A missing file is not an error.
     pub(super) fn remove(&self, path: &DataPath) -> io::Result<()> {
         let is_closed = self.is_closed.read();
-        match (!*is_closed).then(|| path.remove_file()) {
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        if *is_closed {
+            return Ok(());
+        }
+        match path.remove_file() {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
@@ -125,7 +128,8 @@ impl Files {
     pub(super) fn get(&self, table: &Table, reach: Reach) -> io::Result<Arc<File>> {
         if reach == Reach::Cache {
             return Err(io::ErrorKind::WouldBlock.into());
-        } else if let Some(file) = self.open.get(&table.id) {
+        }
+        if let Some(file) = self.open.get(&table.id) {
             return Ok(file);
         }
 

@@ -36,17 +36,16 @@ pub(super) struct Folder {
 
 impl Folder {
     pub(super) fn new(path: &DataPath, files: &Arc<Files>) -> Arc<Self> {
-        let (next_table, scans, naming, damage, removal, leftovers) = Default::default();
         Arc::new(Self {
             path: path.clone(),
             files: files.clone(),
-            next_table,
-            scans,
+            next_table: AtomicU64::new(0),
+            scans: AtomicU64::new(0),
             hidden_bytes: AtomicU64::new(0),
-            naming,
-            damage,
-            removal,
-            leftovers,
+            naming: Mutex::default(),
+            damage: OnceLock::new(),
+            removal: OnceLock::new(),
+            leftovers: Mutex::default(),
         })
     }
 
@@ -59,7 +58,7 @@ impl Folder {
     pub(super) fn remove(&self, path: DataPath) {
         if let Err(error) = self.files.remove(&path) {
             throttled!(
-                WARN, "a file can't be removed yet; the next flush tries again", %path, %error
+                WARN, "cannot remove a file; the next flush will try again", %path, %error
             );
             self.leftovers.lock().push(path);
         }

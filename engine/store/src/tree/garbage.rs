@@ -82,11 +82,8 @@ impl GarbageWatch {
     pub(super) fn on_cut(&mut self, deleted: &[Keys], now: Instant) {
         let Some(last) = deleted.last() else { return };
         let touches = |keys: &Keys, before: &Keys| keys.start <= before.end && before.start <= keys.end;
-        if self
-            .last_cut
-            .replace(last.clone())
-            .is_some_and(|before| deleted.iter().any(|it| touches(it, &before)))
-        {
+        let previous_cut = self.last_cut.replace(last.clone());
+        if previous_cut.is_some_and(|previous| deleted.iter().any(|keys| touches(keys, &previous))) {
             self.rolled_at = Some(now);
         }
     }
@@ -112,7 +109,9 @@ impl GarbageWatch {
         let may_be_deleted = tables.may_have_much_deleted();
         let may_be_overwritten = tables.may_have_much_hidden(self.unsampled_keys);
         self.is_large &= may_be_deleted || may_be_overwritten;
-        self.sampled_tombstones.take_if(|_| !may_be_deleted);
+        if !may_be_deleted {
+            self.sampled_tombstones = None;
+        }
         self.suspected_since = may_be_overwritten.then(|| self.suspected_since.unwrap_or(now));
 
         let has_new_tombstones = may_be_deleted && self.sampled_tombstones != Some(tables.size.deleted);
@@ -188,14 +187,17 @@ impl Tables {
 
     /// Whether flushing this many tombstones and these deleted ranges may free a significant amount of space. Never
     /// blocks.
-    pub(crate) fn may_lose_much_by(&self, tombstones: u64, mut ranges: impl Iterator<Item = Keys>) -> bool {
+    pub(crate) fn may_lose_much_by(&self, tombstones: u64, ranges: impl Iterator<Item = Keys>) -> bool {
         let mut freed = tombstones.saturating_mul(self.size.row_bytes_max).min(self.size.bytes);
-        let add = |keys: Keys| {
+        for keys in ranges {
             let extents = self.runs.iter().flat_map(|run| overlapping(run, &keys));
-            freed = self.size.bytes.min(freed + extents.map(|it| it.bytes_around(&keys)).sum::<u64>());
-            self.is_worth_freeing(freed, KEPT_PART)
-        };
-        ranges.any(add) || self.is_worth_freeing(freed, KEPT_PART)
+            let range_bytes: u64 = extents.map(|extent| extent.bytes_around(&keys)).sum();
+            freed = self.size.bytes.min(freed + range_bytes);
+            if self.is_worth_freeing(freed, KEPT_PART) {
+                return true;
+            }
+        }
+        self.is_worth_freeing(freed, KEPT_PART)
     }
 
     /// Whether this many new rows, of `bytes` in all, may replace rows that are much larger. Never blocks.
@@ -225,12 +227,14 @@ impl Tables {
         if !self.is_worth_freeing(cut_bytes, CUT_PART) || is_rolling && cut_bytes < self.size.bytes {
             return None;
         }
-        let cut = || self.extents().filter(|it| !it.is_whole());
-        let mut left = BTreeMap::new();
-        for it in cut() {
-            *left.entry(it.table.id).or_insert(0) += it.size.bytes;
+        let cut_extents = || self.extents().filter(|extent| !extent.is_whole());
+        let mut live_bytes_by_table = BTreeMap::new();
+        for extent in cut_extents() {
+            *live_bytes_by_table.entry(extent.table.id).or_insert(0) += extent.size.bytes;
         }
-        cut().min_by_key(|it| 100 * left[&it.table.id] / it.table.summary.size.bytes)
+        cut_extents().min_by_key(|extent| {
+            100 * live_bytes_by_table[&extent.table.id] / extent.table.summary.size.bytes
+        })
     }
 
     /// A cheap check of whether tombstones can hide enough for a compaction.
@@ -265,13 +269,12 @@ impl Extent {
     /// Estimates the bytes covered by the index partitions that overlap `keys`, without I/O. Returns the extent's
     /// whole size if the top-level index is not in memory.
     fn bytes_around(&self, keys: &Keys) -> u64 {
-        let listing =
-            self.table.layout(Reach::Cache).and_then(|it| it.index.listing(&self.table, Reach::Cache));
+        let Ok(layout) = self.table.layout(Reach::Cache) else { return self.size.bytes };
+        let Ok(top_level) = layout.index.listing(&self.table, Reach::Cache) else { return self.size.bytes };
         let size = self.table.summary.size;
-        let bytes = listing.map(|it| {
-            it.span(keys).len() as u64
-                * (size.bytes / it.len() as u64).max(PARTITION_BLOCKS * size.row_bytes_max)
-        });
-        bytes.unwrap_or(u64::MAX).min(self.size.bytes)
+        let partition_bytes =
+            (size.bytes / top_level.len() as u64).max(PARTITION_BLOCKS * size.row_bytes_max);
+        let partitions = top_level.span(keys).len() as u64;
+        (partitions * partition_bytes).min(self.size.bytes)
     }
 }

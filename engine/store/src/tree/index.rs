@@ -1,9 +1,9 @@
 //! An SSTable's partitioned index and Bloom filter.
 //!
-//! Each consists of [`Partitions`] of a few KiB, which a top-level index (their *listing*) locates by key. Small
+//! Each consists of [`Partitions`] of a few KiB, which a top-level index locates by key. Small
 //! SSTables, and those written by releases up to 0.2.0, have a single partition.
 //!
-//! An SSTable pins (*holds*) a partition on first use if the cache can spare the memory (`cache.rs`). A get can
+//! An SSTable pins a partition on first use if the cache can spare the memory (`cache.rs`). A get can
 //! then use the partition without a lock or a reference count. All other partitions go through the block cache.
 
 use std::borrow::Cow;
@@ -46,9 +46,10 @@ impl Partitions {
         if let Some(top) = self.top.get() {
             return Ok(top);
         }
-        let listing = match self.is_listed {
-            true => table.load(self.place, Kind::Index, reach)?.listing().clone(),
-            false => Listing::new([(&table.summary.keys.end[..], self.place)].into_iter()),
+        let listing = if self.is_listed {
+            table.load(self.place, Kind::Index, reach)?.listing().clone()
+        } else {
+            Listing::new([(&table.summary.keys.end[..], self.place)].into_iter())
         };
         let top = Top { held: (0..listing.len()).map(|_| OnceLock::new()).collect(), listing };
         Ok(self.top.get_or_init(|| top))
@@ -76,7 +77,8 @@ impl Partitions {
         let cache = table.cache();
         if used == Use::Once {
             return table.load(place, self.kind, reach).map(Cow::Owned);
-        } else if reach == Reach::Cache || !cache.spares(place.len, used) {
+        }
+        if reach == Reach::Cache || !cache.spares(place.len, used) {
             return table.block(place, self.kind, reach).map(Cow::Owned);
         }
 
@@ -100,7 +102,13 @@ impl Partitions {
     }
 
     pub(super) fn held_bytes(&self) -> u64 {
-        self.top.get().iter().flat_map(|top| &top.held).filter_map(OnceLock::get).map(|it| it.bytes()).sum()
+        self.top
+            .get()
+            .iter()
+            .flat_map(|top| &top.held)
+            .filter_map(OnceLock::get)
+            .map(|partition| partition.bytes())
+            .sum()
     }
 }
 
@@ -158,15 +166,19 @@ impl Table {
     pub(super) fn offset_of(&self, key: &[u8]) -> Result<u64, StoreError> {
         let keys = &self.summary.keys;
         let end = self.summary.size.disk_bytes;
-        Ok(match key {
-            _ if *key <= *keys.start => 0,
-            _ if *key >= *keys.end => end,
-            _ => self.block_for(key, Reach::Disk)?.map_or(end, |block| block.place().offset),
-        })
+        if *key <= *keys.start {
+            return Ok(0);
+        }
+        if *key >= *keys.end {
+            return Ok(end);
+        }
+        Ok(self.block_for(key, Reach::Disk)?.map_or(end, |block| block.place().offset))
     }
 
     pub(super) fn size_of(&self, keys: &Keys) -> Result<Size, StoreError> {
-        Ok(self.summary.size.part(self.offset_of(&keys.end)?.saturating_sub(self.offset_of(&keys.start)?)))
+        let end = self.offset_of(&keys.end)?;
+        let start = self.offset_of(&keys.start)?;
+        Ok(self.summary.size.part(end.saturating_sub(start)))
     }
 
     /// Finds the block that contains the byte at `offset`.
@@ -176,11 +188,13 @@ impl Table {
         // Binary search for the last partition whose first block starts at or before `offset`.
         let mut low = 0;
         let mut high = index.listing(self, Reach::Disk)?.len();
-        while let middle = (low + high) / 2
-            && middle > low
-        {
-            *if partition(middle)?.listing().place(0).offset <= offset { &mut low } else { &mut high } =
-                middle;
+        while high - low > 1 {
+            let middle = (low + high) / 2;
+            if partition(middle)?.listing().place(0).offset <= offset {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
 
         let partition = partition(low)?;

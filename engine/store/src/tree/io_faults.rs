@@ -90,7 +90,7 @@ impl Files {
             let probed = probe(&dir, &before.tables);
             let mut faults = self.io_faults.0.lock();
             // An error during the probe overrules its result.
-            let Some(fault) = faults.get_mut(&dir).filter(|it| it.probe_at == before.probe_at) else {
+            let Some(fault) = faults.get_mut(&dir).filter(|fault| fault.probe_at == before.probe_at) else {
                 continue;
             };
             fault.probe_at = now + PROBE_AFTER;

@@ -29,7 +29,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use self::pair::{Found, Pair};
 use super::compat;
-use super::extent::{Extent, Run, common, replaced, tables_of};
+use super::extent::{Extent, Run, common, is_sorted, replaced, tables_of};
 use super::folder::Folder;
 use super::table::{ListedTable, Table};
 use super::verify;
@@ -112,7 +112,9 @@ impl List {
         let dir = &folder.path;
         let (format, head, runs) = if let Some(found) = find_pair(dir)? {
             let (head, runs) = decode(folder, &found.content)?;
-            if let Some(error) = found.invalid_copy().filter(|_| !dir.is_read_only()) {
+            if let Some(error) = found.invalid_copy()
+                && !dir.is_read_only()
+            {
                 // Neither the copy nor a write in progress is synced, so an ordinary power cut can tear either file.
                 tracing::debug!(%error, "the other copy of a table list is invalid");
                 throttled!(
@@ -145,7 +147,8 @@ impl List {
     pub(super) fn encode(&self) -> Vec<u8> {
         match self.format {
             Format::Pair(_) => {
-                encode(&self.runs, self.head.clone().map(|it| Head { snapshot: Bytes::new(), ..it })).into()
+                let without_snapshot = self.head.clone().map(|head| Head { snapshot: Bytes::new(), ..head });
+                encode(&self.runs, without_snapshot).into()
             }
             Format::Released(_) => compat::encode(&self.runs),
         }
@@ -184,7 +187,8 @@ impl List {
             // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
             (Format::Released(_), Some(head)) => {
                 let mut rows = Rows::new(tree, Reason::Flush);
-                runs.insert(0, rows.add(&END, Some(&[&head.snapshot])).and_then(|()| rows.finish())?);
+                rows.add(&END, Some(&[&head.snapshot]))?;
+                runs.insert(0, rows.finish()?);
             }
             _ => {}
         }
@@ -192,8 +196,13 @@ impl List {
         // Protect the new SSTables from deletion before writing, because even a failed write may become durable.
         let folder = &tree.folder;
         let named = tables_of(&runs);
-        let new = named.iter().filter(|table| !table.is_listed());
-        self.in_doubt.get_or_insert_default().extend(new.inspect(|table| table.set_listed(true)).cloned());
+        let in_doubt = self.in_doubt.get_or_insert_default();
+        for table in &named {
+            if !table.is_listed() {
+                table.set_listed(true);
+                in_doubt.push(table.clone());
+            }
+        }
 
         let _naming = folder.naming.lock();
         let written = match &mut self.format {
@@ -204,7 +213,9 @@ impl List {
             }
         };
         if_planted!(Bug::DoubtfulTablesDeleted if written.is_err() => {
-            self.in_doubt.iter_mut().flat_map(std::mem::take).for_each(|table| table.set_listed(false))
+            for table in self.in_doubt.iter_mut().flat_map(std::mem::take) {
+                table.set_listed(false);
+            }
         });
         written.map_err(|error| StoreError::io(&folder.path, &error))?;
 
@@ -212,10 +223,15 @@ impl List {
         // to are now deleted as soon as their last reader drops them.
         let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
         let is_replaced =
-            |table: &Arc<Table>| named.binary_search_by_key(&table.number, |it| it.number).is_err();
+            |table: &Arc<Table>| named.binary_search_by_key(&table.number, |other| other.number).is_err();
         for table in former.filter(is_replaced) {
             table.set_listed(false);
         }
+        debug_assert!(
+            named.iter().all(|table| table.is_listed()),
+            "{}: an SSTable of the new list would be deleted",
+            folder.path
+        );
         self.runs = runs;
         self.head = head;
 
@@ -233,7 +249,8 @@ impl List {
     pub(super) fn outdated_files(&self, dir: &DataPath) -> impl Iterator<Item = DataPath> {
         let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
         let entries = dir.list().unwrap_or_default().into_iter();
-        let outdated = entries.filter(move |it| compat::is_outdated(&it.file_name().to_string_lossy(), kept));
+        let outdated =
+            entries.filter(move |path| compat::is_outdated(&path.file_name().to_string_lossy(), kept));
         outdated.filter(|path| !path.is_dir())
     }
 }
@@ -244,21 +261,21 @@ fn find_pair(dir: &DataPath) -> Result<Option<Found>, StoreError> {
     // If it is unknown whether a file exists, reading it reports the actual error.
     let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
     let has_released = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
-    Found::read(dir)
-        .map(Some)
-        .or_else(|error| if error.is_corruption() && has_released() { Ok(None) } else { Err(error) })
+    match Found::read(dir) {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.is_corruption() && has_released() => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
-    let listed = |it: &Arc<Extent>| ListedExtent {
-        table: it.table.number,
-        part: (!it.is_whole()).then(|| (it.keys.clone(), it.size).into()),
+    let listed = |extent: &Arc<Extent>| ListedExtent {
+        table: extent.table.number,
+        part: (!extent.is_whole()).then(|| (extent.keys.clone(), extent.size).into()),
     };
     let tables = tables_of(runs).iter().map(|table| table.listed()).collect();
-    pack_behind(
-        MAGIC,
-        &Content { tables, runs: runs.iter().map(|run| run.iter().map(listed).collect()).collect(), head },
-    )
+    let runs = runs.iter().map(|run| run.iter().map(listed).collect()).collect();
+    pack_behind(MAGIC, &Content { tables, runs, head })
 }
 
 fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), StoreError> {
@@ -268,20 +285,22 @@ fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>)
     let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
     let extent = |ListedExtent { table, part }| {
-        let table = &tables[tables.binary_search_by_key(&table, |it| it.number).ok()?];
+        let table = &tables[tables.binary_search_by_key(&table, |table| table.number).ok()?];
         Some(part.map_or_else(|| Extent::whole(table), |part| Extent::new(table, part.0, part.1)))
     };
     let runs = runs.into_iter().map(|run| run.into_iter().map(extent).collect());
     let runs: Vec<Run> = runs.collect::<Option<_>>().ok_or_else(unknown)?;
-    check_order(&path, &runs).map(|()| (head, runs))
+    check_order(&path, &runs)?;
+    Ok((head, runs))
 }
 
 /// Checks that the extents of each run are disjoint and ascending.
 pub(super) fn check_order(list: &DataPath, runs: &[Run]) -> Result<(), StoreError> {
-    let overlaps = |run: &&Run| !run.is_sorted_by(|one, next| one.keys.end <= next.keys.start);
-    let Some(run) = runs.iter().find(overlaps) else { return Ok(()) };
+    let Some(run) = runs.iter().find(|run| !is_sorted(run)) else { return Ok(()) };
     // Verify the SSTables first, so that the error names a replaced file if that is the cause.
-    run.iter().try_for_each(|it| verify::check_whole(&it.table.path(), it.table.checksum))?;
+    for extent in run {
+        verify::check_whole(&extent.table.path(), extent.table.checksum)?;
+    }
     Err(StoreError::corrupt_at(list, 0, "the tables of a run overlap"))
 }
 
@@ -317,7 +336,7 @@ pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
     let dir = &DataPath::open_root(dir).ok()?;
     Some(match find_pair(dir).ok()? {
         Some(found) => {
-            unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|it| it.number).collect()
+            unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|table| table.number).collect()
         }
         None => compat::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
     })

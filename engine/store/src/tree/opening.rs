@@ -32,7 +32,9 @@ impl Tree {
         let folder = Folder::new(dir, &shared.files);
         let list = List::open(&folder, unknown_bytes_left)?;
         // This comes before the cleanup, so a tree that can't be opened keeps all its files.
-        list.tables(&folder).files.iter().try_for_each(|table| table.check_name())?;
+        for table in &list.tables(&folder).files {
+            table.check_name()?;
+        }
         Ok(Self::from_list(&folder, list, shared))
     }
 

@@ -10,11 +10,13 @@
 //!
 //! Runs are listed from newest to oldest. `SizeTieredPicker::due` applies the first of these rules that matches:
 //!
-//! 1. **Space amplification** (`all`). If there are at least `width` runs, and the newer runs together are about
-//!    half as large as the oldest, all runs are compacted. This bounds the space that overwritten rows occupy.
-//! 2. **Similar size** (`alike`). If at least `width` adjacent runs have a similar size, they are compacted.
-//! 3. **Run count** (`cheapest`). If the tree has 20 runs or more, the `width` adjacent runs with the smallest
-//!    total size are compacted.
+//! 1. **Space amplification** (`due_for_space_amplification`). If there are at least `width` runs, and the
+//!    newer runs together are about half as large as the oldest, all runs are compacted. This bounds the space that
+//!    overwritten rows occupy.
+//! 2. **Similar size** (`alike`). If at least `width` adjacent runs have a similar size, they are
+//!    compacted.
+//! 3. **Run count** (`cheapest`). If the tree has 20 runs or more, the `width` adjacent runs with the
+//!    smallest total size are compacted.
 //!
 //! Two more rules reduce read amplification: `due_after` compacts runs that have slowed down many scans, and
 //! `due_when_idle` uses the time in which the node has nothing else to do.
@@ -77,6 +79,7 @@ impl CompactionDebt {
     /// Converts the debt into write pressure, which is 0 below `URGENT` and rises linearly to almost 255 at `MAX`.
     /// See [`floe_shard::StoreInternals::write_pressure`].
     pub(crate) fn write_pressure(self) -> u8 {
+        debug_assert!(self.0 <= Self::MAX, "a debt of {} would overflow the write pressure", self.0);
         self.0.saturating_sub(Self::URGENT - 1) * (u8::MAX / (Self::MAX - Self::URGENT + 1))
     }
 }
@@ -96,7 +99,9 @@ pub(super) struct SizeTieredPicker {
 impl SizeTieredPicker {
     /// Returns the runs that the three size rules want compacted, as indexes into `sizes`.
     pub(super) fn due(&self) -> Option<Range<usize>> {
-        self.all().or_else(|| self.alike()).or_else(|| self.cheapest())
+        let runs = self.due_for_space_amplification().or_else(|| self.alike()).or_else(|| self.cheapest())?;
+        debug_assert!(runs.end <= self.free, "picked runs {runs:?}, but only {} are available", self.free);
+        Some(runs)
     }
 
     /// Returns the compaction debt, which is the larger of two measures.
@@ -128,10 +133,9 @@ impl SizeTieredPicker {
         // Find the oldest run that is worth rewriting, because enough newer data lies above it. This avoids
         // rewriting a large run for the sake of a few small flushes.
         let pays = |oldest: &usize| self.bytes(0..*oldest) >= self.sizes[*oldest] / IDLE_PART;
-        (1..self.free)
-            .rfind(pays)
-            .map(|oldest| 0..oldest + 1)
-            .filter(|it| self.bytes(it.clone()) >= SCANNED_BYTES_MIN)
+        let oldest = (1..self.free).rfind(pays)?;
+        let runs = 0..oldest + 1;
+        (self.bytes(runs.clone()) >= SCANNED_BYTES_MIN).then_some(runs)
     }
 
     pub(super) fn bytes(&self, runs: Range<usize>) -> u64 {
@@ -139,12 +143,15 @@ impl SizeTieredPicker {
     }
 
     /// Rule 1: returns all runs if the newer ones may hide too much of the oldest.
-    fn all(&self) -> Option<Range<usize>> {
+    fn due_for_space_amplification(&self) -> Option<Range<usize>> {
         let (oldest, newer) = self.sizes.split_last()?;
         // A full compaction needs every run to be available. Requiring `width` runs keeps a small tree from being
         // rewritten after every flush.
-        let may = self.free == self.sizes.len() && self.free >= self.width;
-        (may && newer.iter().sum::<u64>() >= oldest * self.newer_percent / 100).then_some(0..self.free)
+        if self.free != self.sizes.len() || self.free < self.width {
+            return None;
+        }
+        let newer_bytes: u64 = newer.iter().sum();
+        (newer_bytes >= oldest * self.newer_percent / 100).then_some(0..self.free)
     }
 
     /// Rule 2: returns the newest group of at least `width` adjacent runs of similar size.
@@ -169,8 +176,10 @@ impl SizeTieredPicker {
     /// Rule 3: if the tree has too many runs, returns the adjacent runs that are cheapest to compact.
     fn cheapest(&self) -> Option<Range<usize>> {
         // Running compactions may leave fewer than `width` runs available. Any two still reduce the count.
-        let width =
-            Some(self.width.min(self.free)).filter(|width| *width > 1 && self.sizes.len() >= RUNS_CROWDED)?;
+        let width = self.width.min(self.free);
+        if width < 2 || self.sizes.len() < RUNS_CROWDED {
+            return None;
+        }
         (0..=self.free - width).map(|start| start..start + width).min_by_key(|runs| self.bytes(runs.clone()))
     }
 }
@@ -225,8 +234,13 @@ mod tests {
     #[test]
     fn an_idle_node_rewrites_no_run_for_much_less_than_its_size() {
         let due = |mib: [u64; 3]| {
-            SizeTieredPicker { sizes: mib.map(|it| it << 20).into(), free: 3, width: 4, newer_percent: 50 }
-                .due_when_idle()
+            SizeTieredPicker {
+                sizes: mib.map(|size| size << 20).into(),
+                free: 3,
+                width: 4,
+                newer_percent: 50,
+            }
+            .due_when_idle()
         };
         assert_eq!(
             [[10, 90, 400], [10, 30, 400], [1, 30, 400], [1, 1, 1]].map(due),

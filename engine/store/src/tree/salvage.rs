@@ -71,8 +71,10 @@ impl Tree {
                     read_blocks(extent, &mut lost, |_| Ok(()))?;
                 }
             }
-            remaining
-                .push(lost[..lost_in_newer_runs].iter().fold(kept, |run, keys| without_keys(&run, keys)));
+            for keys in &lost[..lost_in_newer_runs] {
+                kept = without_keys(&kept, keys);
+            }
+            remaining.push(kept);
         }
 
         if drops_rows && !corrupt.is_empty() {
@@ -139,7 +141,8 @@ fn read_blocks(
     let mut start = extent.keys.start.clone();
     let mut keys_up_to = |last_key: &[u8]| {
         let end = [last_key, &[0]].concat();
-        common(&extent.keys, &(std::mem::replace(&mut start, end.clone())..end))
+        let previous_end = std::mem::replace(&mut start, end.clone());
+        common(&extent.keys, &(previous_end..end))
     };
     for at in partitions.span(&extent.keys) {
         let Some(partition) = if_readable(index.get(table, at, Reach::Disk, Use::Once))? else {

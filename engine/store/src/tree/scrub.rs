@@ -3,7 +3,7 @@
 //!
 //! A *cursor* cycles through all 64-bit numbers once per period, and an SSTable is read when the cursor passes the
 //! low half of its checksum. Checksums are uniformly distributed, so this spreads the reads evenly without any
-//! state per SSTable. The cursor is saved periodically, so a node that restarts often still completes its rounds.
+//! state per SSTable. The cursor is saved periodically, so a node that restarts often still completes its passes.
 //!
 //! ```text
 //! store/scrub   cursor u64; any value will do
@@ -24,13 +24,13 @@ use super::{Tables, verify};
 use floe_os::pool::Pool;
 
 const CURSOR: &str = "scrub";
-/// A round has at least `STEPS_MIN` steps, which are at most `STEP_MAX` apart.
+/// A pass has at least `STEPS_MIN` steps, which are at most `STEP_MAX` apart.
 const STEPS_MIN: u32 = 16;
 const STEP_MAX: Duration = Duration::from_secs(60);
 const SAVED_EVERY: Duration = Duration::from_secs(600);
 const READ_BYTES: usize = 256 << 10;
 const ALIGNMENT: usize = 4096;
-/// The read rate in bytes per second, unless a higher one is needed to finish the round in time.
+/// The read rate in bytes per second, unless a higher one is needed to finish the pass in time.
 const RATE_MIN: f64 = (8 << 20) as f64;
 
 /// The scrub of one node. It uses a thread only while a step is running.
@@ -100,7 +100,8 @@ impl Scrub {
         let rate = RATE_MIN.max(2.0 * bytes as f64 / period.as_secs_f64());
         for tree in self.files.published() {
             // Do not hold a version while reading, because it would pin the files that a compaction replaces.
-            let newest = || tree.upgrade().map(|tree| tree.load_full()).filter(|it| it.damage().is_none());
+            let newest =
+                || tree.upgrade().map(|tree| tree.load_full()).filter(|tables| tables.damage().is_none());
             for (number, checksum) in newest().map_or_else(Vec::new, |tables| tables.due(from, span)) {
                 let Some(path) = newest().map(|tables| tables.path_of(number)) else { break };
                 let is_sound = self.checksum_of(&path, rate).is_ok_and(|found| found == checksum);
@@ -114,6 +115,7 @@ impl Scrub {
         }
 
         let mut plan = self.plan.lock();
+        debug_assert_eq!(plan.cursor, from, "only one step of the scrub runs at a time");
         let cursor = from.wrapping_add(span);
         plan.cursor = cursor;
         plan.is_stepping = false;
@@ -159,9 +161,11 @@ impl Tables {
     fn on_scrubbed(&self, number: u64, is_sound: bool) {
         if !is_sound {
             // Evict the file from the page cache, so that the second read also sees what is on the disk.
-            _ = verify::open(&self.path_of(number)).map(|file| file.advise(Advice::Evict));
+            if let Ok(file) = verify::open(&self.path_of(number)) {
+                file.advise(Advice::Evict);
+            }
             if let Err(error) = self.check_table(number) {
-                throttled!(ERROR, "the scrub can't read a table", %error);
+                throttled!(ERROR, "the scrub cannot read an SSTable", %error);
             }
         }
         self.folder.examine_list();

@@ -89,13 +89,18 @@ impl Table {
         folder: &Arc<Folder>,
         ListedTable { number, checksum, stamp, summary }: ListedTable,
     ) -> Self {
-        let id = folder.files.next_id.fetch_add(1, Relaxed);
-        let (hits, layout) = Default::default();
-        let folder = folder.clone();
-        let stamp = stamp.into();
-        let is_listed = true.into();
-        let file_bytes = summary.size.disk_bytes.into();
-        Self { folder, number, id, checksum, summary, stamp, file_bytes, hits, layout, is_listed }
+        Self {
+            folder: folder.clone(),
+            number,
+            id: folder.files.next_id.fetch_add(1, Relaxed),
+            checksum,
+            file_bytes: summary.size.disk_bytes.into(),
+            summary,
+            stamp: stamp.into(),
+            hits: AtomicU8::new(0),
+            layout: OnceLock::new(),
+            is_listed: true.into(),
+        }
     }
 
     /// Opens an SSTable that has no entry in a table list to describe it, by reading its metadata.
@@ -131,9 +136,10 @@ impl Table {
         let path = self.path();
         let file = self.folder.files.get(self, Reach::Disk).map_err(StoreError::reading(&path, 0))?;
         let (layout, Summary { identity, .. }) = Layout::read(&file, &path)?;
-        (identity == self.summary.identity)
-            .then(|| self.layout.get_or_init(|| layout))
-            .ok_or_else(|| StoreError::foreign_table(&path))
+        if identity != self.summary.identity {
+            return Err(StoreError::foreign_table(&path));
+        }
+        Ok(self.layout.get_or_init(|| layout))
     }
 
     pub(super) fn path(&self) -> DataPath {
@@ -182,7 +188,7 @@ impl Table {
             let bytes = self.folder.files.read(&file, place, reach)?;
             Ok(self.is_same(&file, metadata, reach)?.then_some(bytes))
         };
-        self.judge(read(), place, reach)
+        self.check_read(read(), place, reach)
     }
 
     /// Verifies and decodes the block at the start of `bytes`.
@@ -200,12 +206,17 @@ impl Table {
             Kind::Index => Some(Decoded::Index(Listing::of(&content))),
             Kind::Filter => Filter::decode(&content).map(Decoded::Filter),
         };
-        self.judge(block::read(bytes, kind, compressed).map(decode), place, reach).map(Arc::new)
+        self.check_read(block::read(bytes, kind, compressed).map(decode), place, reach).map(Arc::new)
     }
 
     /// Converts the result of a read and records any error. `Ok(None)` means that the file is not the expected
     /// SSTable. A non-blocking read records nothing, because it will be repeated as a blocking read.
-    fn judge<T>(&self, read: io::Result<Option<T>>, place: FileSpan, reach: Reach) -> Result<T, StoreError> {
+    fn check_read<T>(
+        &self,
+        read: io::Result<Option<T>>,
+        place: FileSpan,
+        reach: Reach,
+    ) -> Result<T, StoreError> {
         let error = match read {
             Ok(Some(found)) => return Ok(found),
             _ if reach != Reach::Disk => return Err(StoreError::WOULD_BLOCK),

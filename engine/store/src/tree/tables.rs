@@ -64,7 +64,7 @@ impl Tables {
     /// runs.
     pub(super) fn below(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
         let mut runs = self.runs.clone();
-        let first = newer.first().filter(|it| it.size.bytes >= bytes_min);
+        let first = newer.first().filter(|extent| extent.size.bytes >= bytes_min);
         let is_continued =
             |run: &&mut Run| run.last().zip(first).is_some_and(|(old, new)| old.keys.end <= new.keys.start);
         match runs.first_mut().filter(is_continued) {

@@ -34,11 +34,10 @@ impl<'a> Sections<'a> {
         let read = |place: FileSpan| read_at(file, place).map_err(StoreError::reading(path, place.offset));
         let len = file.stat().map_err(StoreError::reading(path, 0))?.len;
         let end = len.saturating_sub(sections::TRAILER_BYTES);
-        let (place, checksum) =
-            sections::contents_by(&read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?, end)
-                .ok_or_else(|| {
-                    StoreError::corrupt_at(path, end, "its trailer is missing, so it may be truncated")
-                })?;
+        let trailer = read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?;
+        let Some((place, checksum)) = sections::contents_by(&trailer, end) else {
+            return Err(StoreError::corrupt_at(path, end, "its trailer is missing, so it may be truncated"));
+        };
         let sections = Self { path, contents: read(place)?, offset: place.offset };
         if xxh3_128(&sections.contents) == checksum { Ok(sections) } else { Err(sections.corruption()) }
     }
@@ -71,7 +70,7 @@ pub(super) fn identity(path: &DataPath) -> Result<u64, StoreError> {
 /// Reads a whole SSTable and compares it with the checksum from the table list.
 pub(crate) fn check_whole(path: &DataPath, checksum: u128) -> Result<(), StoreError> {
     let file = open(path)?;
-    match file.stat().and_then(|it| SummedFile::new(file, it.len)) {
+    match file.stat().and_then(|stat| SummedFile::new(file, stat.len)) {
         Ok(summed) if summed.checksum() == checksum => Ok(()),
         read => {
             // Look for a corrupt block. If every block is valid, the file is a different SSTable.
@@ -97,5 +96,6 @@ pub(super) fn check_blocks(path: &DataPath) -> Result<(), StoreError> {
 fn check_block(file: &File, offset: u64) -> io::Result<u64> {
     let head = Head::read(&read_at(file, FileSpan { offset, len: HEAD_BYTES as u64 })?)?;
     let content = FileSpan { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };
-    head.content(&read_at(file, content)?).map(|_| content.end())
+    head.content(&read_at(file, content)?)?;
+    Ok(content.end())
 }

@@ -2,7 +2,7 @@
 //! Flushes, compactions and snapshot staging all use it.
 
 use floe_os::vfs::OpenOptions;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -47,7 +47,7 @@ impl<'a> Draft<'a> {
         let file = path
             .open_with(OpenOptions::CREATE_NEW)
             .and_then(|file| SummedFile::new(file, 0))
-            .map_err(|it| StoreError::io(&path, &it))?;
+            .map_err(|error| StoreError::io(&path, &error))?;
         Ok(Self {
             folder,
             number,
@@ -69,15 +69,18 @@ impl<'a> Draft<'a> {
         writing.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
     }
 
+    fn sync(&self) -> io::Result<()> {
+        if_planted!(Bug::TableNotSynced => return Ok(()));
+        self.file.file.sync_all()
+    }
+
     fn io_error(&self, error: &io::Error) -> StoreError {
         StoreError::io(&self.folder.path_of(self.number), error)
     }
 
     fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, StoreError> {
         self.builder.finish(last, self.number, new_identity());
-        self.write(writing)
-            .and_then(|()| if Bug::TableNotSynced.is_planted() { Ok(()) } else { self.file.file.sync_all() })
-            .map_err(|error| self.io_error(&error))?;
+        self.write(writing).and_then(|()| self.sync()).map_err(|error| self.io_error(&error))?;
         let table = Table::open(self.folder, self.number, self.file.checksum())?;
         table.set_listed(false);
         self.is_whole = true;
@@ -136,14 +139,18 @@ impl<'a> Rows<'a> {
 
     /// Appends an existing extent to the run without rewriting it.
     pub(super) fn add_extent(&mut self, extent: Arc<Extent>) -> Result<(), StoreError> {
-        self.end_table().map(|()| self.done.push(extent))
+        self.end_table()?;
+        self.done.push(extent);
+        Ok(())
     }
 
     /// Makes the SSTables and their directory entries durable, and returns the run.
     pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
         self.writing.end_step();
-        if !self.last_key.is_empty() && !Bug::TableNameNotSynced.is_planted() {
+        let has_written_tables = !self.last_key.is_empty();
+        if has_written_tables {
+            if_planted!(Bug::TableNameNotSynced => return Ok(self.done));
             let dir = self.tree.folder.path.join(TABLES);
             dir.sync().map_err(|error| StoreError::io(&dir, &error))?;
         }
@@ -153,7 +160,8 @@ impl<'a> Rows<'a> {
     fn end_table(&mut self) -> Result<(), StoreError> {
         if let Some(draft) = self.draft.take() {
             self.written_bytes += draft.builder.bytes();
-            self.done.push(Extent::whole(&Arc::new(draft.finish(&self.last_key, &mut self.writing)?)));
+            let table = draft.finish(&self.last_key, &mut self.writing)?;
+            self.done.push(Extent::whole(&Arc::new(table)));
         }
         Ok(())
     }

@@ -57,7 +57,8 @@ impl Buffer {
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() >= SHARED_BYTES[0] {
             return Bytes::copy_from_slice(bytes);
-        } else if self.room.capacity() < bytes.len() {
+        }
+        if self.room.capacity() < bytes.len() {
             self.room = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
         }
         self.copied += bytes.len();
@@ -177,37 +178,44 @@ impl<'a> Layer<'a> {
 
     fn fetch(&mut self) {
         self.key.clear();
-        let fetched = match &mut self.rows {
-            Rows::None => None,
-            Rows::InMemory(entry, rest) => rest.next().map(|(key, next)| {
-                key.write_to(|part| self.key.extend_from_slice(part));
-                *entry = next;
-            }),
-            Rows::InTables(_, cursor) => cursor.key().map(|key| self.key.extend_from_slice(&key)),
-        };
-        if fetched.is_none() {
-            self.rows = Rows::None;
+        match &mut self.rows {
+            Rows::None => {}
+            Rows::InMemory(entry, rest) => {
+                if let Some((key, next)) = rest.next() {
+                    key.write_to(|part| self.key.extend_from_slice(part));
+                    *entry = next;
+                    return;
+                }
+            }
+            Rows::InTables(_, cursor) => {
+                if let Some(key) = cursor.key() {
+                    self.key.extend_from_slice(&key);
+                    return;
+                }
+            }
         }
+        self.rows = Rows::None;
     }
 
     /// Advances the layer past a range that a newer layer has deleted. Returns the number of rows examined.
     fn pass(&mut self, range: &Range) -> Result<u64, StoreError> {
         // Try a few steps first, which is cheaper than a seek if the range hides only a few rows.
         for steps in 0..STEPS_BEFORE_JUMP {
-            if self
-                .peek()
-                .is_none_or(|key| covering(std::slice::from_ref(range), &StoredKey::new(key)).is_none())
-            {
+            let is_covered = |key| covering(std::slice::from_ref(range), &StoredKey::new(key)).is_some();
+            if !self.peek().is_some_and(is_covered) {
                 return Ok(steps);
             }
             self.step()?;
         }
 
         // Seek by narrowing the bounds and reopening the layer.
-        match (self.how.reverse, range) {
-            (true, (low, _)) => self.bounds.1 = Some(low.clone()),
-            (false, (_, Some(high))) => self.bounds.0 = high.clone(),
-            (false, (_, None)) => self.source = Source::Nothing,
+        let (low, high) = range;
+        if self.how.reverse {
+            self.bounds.1 = Some(low.clone());
+        } else if let Some(high) = high {
+            self.bounds.0 = high.clone();
+        } else {
+            self.source = Source::Nothing;
         }
         self.seeks += 1;
         self.rows = self.source.rows(&self.bounds, self.how, self.seeks)?;
@@ -219,24 +227,18 @@ impl<'a> Layer<'a> {
 impl<'a> Source<'a> {
     fn rows(self, bounds @ (low, high): &Range, how: Reading, seeks: u32) -> Result<Rows<'a>, StoreError> {
         let reverse = how.reverse;
+        if high.as_ref().is_some_and(|high| high <= low) {
+            return Ok(Rows::None);
+        }
         Ok(match self {
-            _ if high.as_ref().is_some_and(|high| high <= low) => Rows::None,
             Self::Nothing => Rows::None,
             Self::Hashed(rows) => Rows::InMemory(None, rows.scan(bounds, reverse, seeks)),
             Self::Memtable(rows) => {
                 let (low, high) = bounds.clone();
-                Rows::InMemory(
-                    None,
-                    Box::new(Steps {
-                        rows,
-                        low,
-                        high,
-                        reverse,
-                        ready: VecDeque::new(),
-                        step_rows: STEP_ROWS[0],
-                        done: false,
-                    }),
-                )
+                let ready = VecDeque::new();
+                let iterator =
+                    Steps { rows, low, high, reverse, ready, step_rows: STEP_ROWS[0], done: false };
+                Rows::InMemory(None, Box::new(iterator))
             }
             Self::Tables(tables) => {
                 let high = high.as_ref().map(StoredKey::to_bytes);

@@ -46,9 +46,10 @@ impl HashedRows {
 
         let mut buffer = Vec::new();
         let first = self.select(range, reverse);
-        let rest = first.get(SELECTED_ROWS - 1).map(|last| match reverse {
-            true => (range.0.clone(), Some(last.key(&mut buffer))),
-            false => (successor(&last.key(&mut buffer)), range.1.clone()),
+        let rest = first.get(SELECTED_ROWS - 1).map(|last| {
+            let last_key = last.key(&mut buffer);
+            let (low, high) = range;
+            if reverse { (low.clone(), Some(last_key)) } else { (successor(&last_key), high.clone()) }
         });
         let first = first.into_iter().map(move |row| (row.key(&mut buffer), row.entry()));
         Box::new(first.chain(rest.into_iter().flat_map(move |rest| self.scan_sorted(&rest, reverse))))

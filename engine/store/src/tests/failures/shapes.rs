@@ -50,7 +50,9 @@ fn compare_reads(store: &LsmStore, model: &MemoryStore, random: &mut Random, whe
         assert!(rows(read(store, &scan)) == expected, "{when}: {scan:?}");
 
         scan.set_keys_only();
-        expected.iter_mut().for_each(|row| row.value.value.clear());
+        for row in &mut expected {
+            row.value.value.clear();
+        }
         assert!(rows(read(store, &scan)) == expected, "{when}: {scan:?}");
     }
 }
@@ -66,7 +68,7 @@ fn run(seed: u64) {
     next.delete_range("k", "l");
 
     for index in FLUSHES + 1..FLUSHES + 13 {
-        let when = format!("seed {seed}, round {index}");
+        let when = format!("seed {seed}, command {index}");
         if index > FLUSHES + 2 * (seed % 3) {
             flushed.stores.upgrade_when(|| Formats::V0_6);
         }
@@ -80,16 +82,19 @@ fn run(seed: u64) {
         assert_eq!(apply(&mut flushed.store, index, &command).0, CommandResult::Written);
         flushed.rows.insert(index, all_rows(&*model.view().unwrap()));
 
-        let flush: Work = |it| it.flush(*it.rows.keys().last().unwrap()).map_err(|error| error.to_string());
+        let flush: Work =
+            |flushed| flushed.flush(*flushed.rows.keys().last().unwrap()).map_err(|error| error.to_string());
         flushed.survive_crashes(&node, synced(&node), flush, &when);
         flushed.store.flush_ended();
         compare_reads(&flushed.store, &model, &mut random, &when);
-        flushed.survive_crashes(&node, synced(&node), |it| it.store.try_compact().map(drop), &when);
+        flushed.survive_crashes(&node, synced(&node), |flushed| flushed.store.try_compact().map(drop), &when);
         compare_reads(&flushed.store, &model, &mut random, &when);
     }
 }
 
 #[test]
 fn rows_of_any_shape_survive_a_crash_at_every_step_under_any_prefix_setting() {
-    (0..std::env::var("TREE_SEEDS").map_or(3, |it| it.parse().unwrap())).for_each(run);
+    for seed in 0..std::env::var("TREE_SEEDS").map_or(3, |seeds| seeds.parse().unwrap()) {
+        run(seed);
+    }
 }

@@ -101,8 +101,10 @@ impl<'a> RunCursor<'a> {
     /// Returns the current extent and the index key of the current block, if the cursor has just entered that.
     #[inline]
     pub(super) fn entered_block(&self) -> Option<(&'a Arc<Extent>, &[u8])> {
-        let extent = self.extent.filter(|_| self.has_entered_block)?;
-        Some((extent, self.partition.as_ref()?.listing().last_key(self.block_at)))
+        if !self.has_entered_block {
+            return None;
+        }
+        Some((self.extent?, self.partition.as_ref()?.listing().last_key(self.block_at)))
     }
 
     /// Advances to the next row. Returns false at the end of the run.
@@ -169,7 +171,7 @@ impl<'a> RunCursor<'a> {
 
     /// Positions the cursor at the current block's long row, if that is within the bounds.
     fn enter_long_row(&mut self, version: u64, spec: &ScanSpec) -> bool {
-        let listing = self.partition.as_ref().expect("a block has been found").listing();
+        let listing = self.partition.as_ref().expect("the cursor is at a block").listing();
         self.key.clear();
         self.key.extend_from_slice(listing.last_key(self.block_at));
         self.key_front =
@@ -186,7 +188,7 @@ impl<'a> RunCursor<'a> {
 
     fn load_block(&mut self, spec: &ScanSpec) -> Result<Arc<Decoded>, StoreError> {
         let (Some(extent), Some(partition)) = (self.extent, &self.partition) else {
-            unreachable!("a block has been found");
+            unreachable!("the cursor is at a block");
         };
         let table = &*extent.table;
         let listing = partition.listing();
@@ -204,8 +206,9 @@ impl<'a> RunCursor<'a> {
     fn enter_block(&mut self, is_first: bool, spec: &ScanSpec) -> Result<(), StoreError> {
         let block = self.load_block(spec)?;
         // Only the first and last blocks can contain keys outside the bounds.
-        let ends = [is_first, self.blocks.is_empty()];
-        let is_lowest = ends[usize::from(spec.how.reverse)];
+        let is_last = self.blocks.is_empty();
+        let is_lowest = if spec.how.reverse { is_last } else { is_first };
+        let is_highest = if spec.how.reverse { is_first } else { is_last };
         let is_highest = ends[usize::from(!spec.how.reverse)];
         let rows = block.rows();
         let keys = self.narrowed.as_ref().unwrap_or(&spec.keys);
@@ -225,7 +228,7 @@ impl<'a> RunCursor<'a> {
 /// Returns the first 16 bytes of `block[part]` as a big-endian number, padded with zeros.
 #[inline]
 fn front_of(block: &[u8], part: &Range<usize>) -> u128 {
-    let bytes = block[part.start..].first_chunk().expect("a block's trailer is longer");
+    let bytes = block[part.start..].first_chunk().expect("a block's trailer has more than 16 bytes");
     u128::from_be_bytes(*bytes) & !u128::MAX.unbounded_shr(8 * part.len() as u32)
 }
 

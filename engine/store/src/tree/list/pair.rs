@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use floe_os::environment;
 use floe_os::vfs::{DataPath, File, OpenOptions};
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{ErrorKind, StoreError};
@@ -54,7 +54,8 @@ impl Pair {
     /// Writes both files of a new tree, without syncing them.
     pub(super) fn lay_out(dir: &DataPath, content: &[u8]) -> io::Result<()> {
         let bytes = Self::new().encode(content);
-        (0..2).try_for_each(|file| path_of(dir, file).write(&bytes))
+        path_of(dir, 0).write(&bytes)?;
+        path_of(dir, 1).write(&bytes)
     }
 
     /// Durably writes new content. After an error, a restart may find either this content or an earlier one.
@@ -70,11 +71,9 @@ impl Pair {
         self.sequence += 1;
         let bytes = self.encode(content);
         let file = overwrite(&first, &bytes)?;
-        if !Bug::ListNotSynced.is_planted() {
-            file.sync_data()?;
-        }
-        if !self.is_settled && !Bug::ListNameNotSynced.is_planted() {
-            dir.sync()?;
+        sync_content(&file)?;
+        if !self.is_settled {
+            sync_directory_entries(dir)?;
         }
 
         self.next = 1 - self.next;
@@ -92,6 +91,16 @@ impl Pair {
         bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
         bytes
     }
+}
+
+fn sync_content(file: &File) -> io::Result<()> {
+    if_planted!(Bug::ListNotSynced => return Ok(()));
+    file.sync_data()
+}
+
+fn sync_directory_entries(dir: &DataPath) -> io::Result<()> {
+    if_planted!(Bug::ListNameNotSynced => return Ok(()));
+    dir.sync()
 }
 
 fn overwrite(path: &DataPath, bytes: &[u8]) -> io::Result<File> {
@@ -129,7 +138,7 @@ impl Found {
                     .or_in(&path_of(dir, 1)))
             }
             [other, Ok((pair, content))] => {
-                Ok(Self { pair, content, other: other.map(|(it, _)| it.sequence) })
+                Ok(Self { pair, content, other: other.map(|(other, _)| other.sequence) })
             }
         }
     }
@@ -147,7 +156,7 @@ impl Found {
         path_of(dir, 1 - self.pair.next).sync()?;
         // Errors are ignored, because the disk may be full and the newer file is already durable.
         _ = overwrite(&path_of(dir, self.pair.next), &self.pair.encode(&self.content))
-            .and_then(|it| it.sync_data());
+            .and_then(|file| file.sync_data());
         dir.sync()
     }
 }
@@ -169,7 +178,10 @@ fn read_one(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
         let mut head = bytes.get(..40)?;
         let checksum = head.get_u128_le();
         let [identity, sequence, len] = [(); 3].map(|()| head.get_u64_le());
-        let summed = bytes.get(16..(len as usize).checked_add(40)?).filter(|it| xxh3_128(it) == checksum)?;
+        let summed = bytes.get(16..(len as usize).checked_add(40)?)?;
+        if xxh3_128(summed) != checksum {
+            return None;
+        }
         Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
     };
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "it has the wrong checksum");
