@@ -393,7 +393,7 @@ mod tests {
     /// Interleaves random puts and deletes with searches for gaps, which start from recent states and finish later. No
     /// known gap may contain a row, either in the current state or in a recent one.
     #[test]
-    fn no_row_is_ever_in_a_gap_whatever_is_put_while_others_search() {
+    fn gaps_never_contain_live_rows_when_puts_interleave_with_searches() {
         let mut random = Random::new(3);
         let gaps = Arc::new(EmptyRanges::default());
         let mut rows = BTreeSet::new();
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_leaves_the_parts_of_a_gap_around_all_puts() {
+    fn puts_into_gap_keep_only_its_outermost_parts() {
         let gaps = EmptyRanges::default();
         gaps.on_delete_range(1, (key(100), Some(key(900))));
         for row in [300, 301, 302, 500, 400] {
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn no_view_is_searched_after_an_unrecorded_put() {
+    fn gap_search_is_rejected_for_view_older_than_unrecorded_put() {
         let mut deletions = Deletions::default();
         let mut views = Vec::new();
         for at in 1..=9 {

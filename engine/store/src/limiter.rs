@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_take_share_one_rate() {
+    fn concurrent_writers_share_one_rate_limit() {
         let limiter = limiter(1 << 20, &Budget::new(1));
         let begun = Instant::now();
         thread::scope(|scope| {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_waits_for_the_rate_only_while_there_is_memory() {
+    fn memory_pressure_and_urgent_debt_exempt_writers_from_rate_limit() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
         let table = dir.join("table").create().unwrap();
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_gives_up_once_flushes_need_the_room_and_a_flush_goes_on() {
+    fn low_disk_space_aborts_compaction_but_not_flush() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
         let table = dir.join("table").create().unwrap();

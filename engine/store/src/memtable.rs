@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_range_hides_what_is_below_and_not_what_came_later() {
+    fn range_tombstone_hides_older_rows_but_not_newer_ones() {
         let mut memtable = Memtable::default();
         memtable.set(b"b", value(1, b"old"));
         memtable.delete_range(key("a"), Some(key("d")));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_become_one_and_bytes_go_back_to_nothing() {
+    fn adjacent_range_tombstones_are_joined_and_release_their_bytes() {
         let mut memtable = Memtable::default();
         for (low, high) in [("c", "e"), ("g", "i"), ("e", "f"), ("a", "b")] {
             memtable.delete_range(key(low), Some(key(high)));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_counts_what_views_still_hold() {
+    fn write_buffer_counts_sealed_memtable_until_last_view_is_dropped() {
         let budget = Budget::new(1000);
         let mut charge = Charge::new(&budget);
         charge.set(600);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_follows_its_memtable_closely_in_few_steps() {
+    fn charge_tracks_memtable_size_closely_with_few_updates() {
         let budget = Budget::new(1);
         let mut charge = Charge::new(&budget);
         let mut steps = 0;
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_keeps_the_newest_of_each_key() {
+    fn combining_memtables_keeps_newest_entry_of_each_key() {
         let charge = || Charge::new(&Budget::new(1));
         let mut old = Memtable::default();
         let mut new = Memtable::default();

@@ -76,7 +76,7 @@ mod tests {
     use floe_checker::random::Random;
 
     #[test]
-    fn ranges_cover_what_was_added_and_never_touch() {
+    fn range_tombstones_cover_exactly_the_added_keys_and_never_touch() {
         let key = |number: usize| StoredKey::new(format!("{number:05}").as_bytes());
         let mut random = Random::new(1);
         let mut ranges = Ranges::default();

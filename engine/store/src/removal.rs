@@ -61,7 +61,7 @@ mod tests {
     use std::fs::{self, File};
 
     #[test]
-    fn only_a_table_that_nobody_shares_is_cut() {
+    fn removal_truncates_only_tables_without_other_links_or_readers() {
         let dir = tempfile::tempdir().unwrap();
         let tree = dir.path().join("tree");
         let link = dir.path().join("link");

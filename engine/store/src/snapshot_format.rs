@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_back_whatever_the_cuts() {
+    fn snapshot_rows_round_trip_when_split_at_any_bytes() {
         let bytes = sample();
         let row = |key: &str, version, value: &str| (key.into(), version, value.into());
         let rows = vec![row("", 2, "no key"), row("a", 3, "one"), row("b", 4, "")];
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_too_early_or_is_something_else_is_refused() {
+    fn truncated_or_malformed_row_snapshot_is_rejected() {
         let bytes = sample();
         let row_ends = |at: &usize| [32, 54, 74, bytes.len()].contains(at);
         for at in (0..bytes.len()).filter(|at| !row_ends(at)) {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_named_by_exactly_its_bytes() {
+    fn tree_reference_round_trips_and_rejects_corrupt_header() {
         let bytes = of_tree(77, 5);
         assert_eq!(tree_of(&bytes), Some((77, 5)));
         assert_eq!(tree_of(&sample()[..32]), None);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_written_before_the_next_one_is_read() {
+    fn full_snapshot_streams_rows_and_stops_at_first_write_error() {
         let key = |at: u64| (StoredKey::new(&at.to_be_bytes()), value(at, &[7; 100]));
         let mut out = Narrow { room: 1000, asked: 0 };
         let error = whole((0..10_000).map(key).collect()).write(&mut out).unwrap_err();

@@ -183,7 +183,7 @@ impl Asker {
 }
 
 #[test]
-fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
+fn store_matches_memory_store_across_flushes_and_restarts() {
     for seed in 0..6 {
         model_run(seed);
     }
@@ -274,7 +274,7 @@ fn model_run(seed: u64) {
 /// While a command waits for rows from the SSTables, the rows that it found in the memtable are flushed as well. It
 /// must not have to wait a second time.
 #[test]
-fn a_command_waits_once_whatever_is_flushed_meanwhile() {
+fn pending_command_needs_one_fetch_despite_concurrent_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -298,7 +298,7 @@ fn a_command_waits_once_whatever_is_flushed_meanwhile() {
 }
 
 #[test]
-fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
+fn keys_starting_with_0xff_round_trip_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -330,7 +330,7 @@ fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
 }
 
 #[test]
-fn a_view_stays_as_it_was_through_flushes_and_compaction() {
+fn view_is_unaffected_by_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -350,7 +350,7 @@ fn a_view_stays_as_it_was_through_flushes_and_compaction() {
 }
 
 #[test]
-fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused() {
+fn restore_reports_tree_ahead_of_snapshot_and_rejects_missing_table_list() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &first);
@@ -378,7 +378,7 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
 /// Corrupts the table list at many offsets. The tree must not open if both copies are corrupt. If one is intact, it
 /// must open and repair the other.
 #[test]
-fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
+fn corrupt_table_list_is_repaired_from_its_copy_or_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     put(&mut store, 1, "a", "1");
@@ -399,7 +399,7 @@ fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
 }
 
 #[test]
-fn a_released_list_that_has_rotted_is_refused() {
+fn corrupt_legacy_table_list_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &first);
@@ -432,7 +432,7 @@ fn a_released_list_that_has_rotted_is_refused() {
 }
 
 #[test]
-fn apply_is_timed() {
+fn apply_latency_is_sampled_once_in_61_commands() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -445,7 +445,7 @@ fn apply_is_timed() {
 }
 
 #[test]
-fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
+fn startup_removes_only_trees_that_no_snapshot_refers_to() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut snapshots = Vec::new();
@@ -469,7 +469,7 @@ fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
 }
 
 #[test]
-fn memory_is_given_back_once_it_lies_in_tables() {
+fn write_buffer_is_released_only_by_successful_flush() {
     let dir = tempfile::tempdir().unwrap();
     let settings = LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() };
     let (stores, _background) = Stores::open(dir.path(), &settings).unwrap();
@@ -497,7 +497,7 @@ fn memory_is_given_back_once_it_lies_in_tables() {
 }
 
 #[test]
-fn compaction_keeps_runs_few_and_every_row() {
+fn compaction_bounds_run_count_and_keeps_all_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -512,7 +512,7 @@ fn compaction_keeps_runs_few_and_every_row() {
 }
 
 #[test]
-fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
+fn stalled_flush_seals_no_memtable_and_loses_no_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     // Stop the background threads, so that nothing is compacted.
@@ -548,7 +548,7 @@ fn resident_bytes() -> usize {
 /// needs no limit.
 #[test]
 #[ignore = "makes a thousand trees, and must be alone in its process"]
-fn an_open_tree_takes_less_than_16_kib() {
+fn open_tree_uses_less_than_16_kib_of_memory() {
     const TREES: u64 = 1000;
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());

@@ -5,7 +5,7 @@ use crate::tree::RUNS_MAX;
 use crate::{Compaction, LsmSettings, Stores};
 
 #[test]
-fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
+fn compaction_starts_at_configured_number_of_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();
@@ -20,7 +20,7 @@ fn a_tree_is_compacted_after_as_many_tables_as_the_node_is_tuned_to() {
 }
 
 #[test]
-fn a_tiny_run_makes_no_large_ones_due() {
+fn tiny_run_does_not_trigger_compaction_of_large_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();
@@ -35,7 +35,7 @@ fn a_tiny_run_makes_no_large_ones_due() {
 }
 
 #[test]
-fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
+fn urgent_pool_compacts_tree_when_no_regular_thread_is_available() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     *stores.compactors.threads_left.lock() = 0;
@@ -51,7 +51,7 @@ fn a_tree_whose_runs_pile_up_is_merged_though_no_compactor_gets_to_run() {
 
 /// Tests the queue of trees that are due for compaction: its order, duplicates, dropped trees and delayed retries.
 #[test]
-fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not() {
+fn compaction_queue_prefers_most_runs_and_skips_dropped_trees() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     // Stop the background threads, so that nothing is compacted.
@@ -108,7 +108,7 @@ fn the_tree_in_which_most_waits_is_compacted_first_and_one_that_is_gone_is_not()
 }
 
 #[test]
-fn a_merge_that_fails_is_counted_and_put_off_once() {
+fn failed_compactions_are_counted_and_defer_their_tree_once() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = Stores::open(dir.path(), &LsmSettings::default()).unwrap();
     let home = stores.new_home();

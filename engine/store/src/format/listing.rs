@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_finds_what_comparing_whole_keys_finds() {
+    fn index_block_search_matches_full_key_comparison() {
         let keys = ["", "a", "b", "b\0", "b\0\0", "b12345678", "b12345678a", "b12345678b", "b2", "c"]
             .map(str::as_bytes);
         for listed in (1..keys.len()).flat_map(|len| keys.windows(len)) {

@@ -237,7 +237,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[test]
-    fn only_a_shard_that_is_written_quickly_has_a_long_list_and_its_room_counts() {
+    fn only_busy_shard_gets_long_row_buffer_and_is_charged_for_it() {
         let budget = Budget::new(1 << 20);
         let mut active = Active::default();
         let mut now = 0;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn overwritten_rows_take_no_memory_without_views_and_little_with_them() {
+    fn overwrites_leave_no_garbage_without_views_and_bounded_garbage_with_them() {
         let mut active = Active::default();
         overwrite(&mut active, 1);
         let bytes = active.settled().bytes();
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortcut_for_gets_appends_only_a_value_that_nothing_hides() {
+    fn append_hashed_skips_deleted_and_shadowed_rows() {
         let mut active = Active::default();
         overwrite(&mut active, 7);
         active.set(&[1], 8, None);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_sorts_once_because_later_rows_go_into_the_tree_until_the_flush() {
+    fn rows_written_after_scan_bypass_hashed_layer_until_flush() {
         let mut active = Active::default();
         overwrite(&mut active, 1);
         let view = active.settled().clone();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_on_another_thread_stays_as_it_was_while_its_rows_are_overwritten() {
+    fn view_on_another_thread_is_unaffected_by_concurrent_overwrites() {
         let mut active = Active::default();
         let is_done = AtomicBool::new(false);
         let published = parking_lot::Mutex::new(None);

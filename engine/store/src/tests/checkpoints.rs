@@ -13,7 +13,7 @@ fn state(store: &LsmStore) -> (Vec<Row>, u64) {
 }
 
 #[test]
-fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
+fn checkpoint_creates_no_tree_and_restores_rows_and_buffer_usage() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -34,7 +34,7 @@ fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
 }
 
 #[test]
-fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() {
+fn backup_of_small_shard_creates_no_tree_and_ignores_later_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -56,7 +56,7 @@ fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() 
 /// A checkpoint is restored on top of the tree that it was taken from. If the tree has been flushed since, the tree
 /// wins. If the tree is older than the checkpoint expects, the restore fails.
 #[test]
-fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_one() {
+fn checkpoint_overlays_its_tree_yields_to_newer_tree_and_rejects_older_tree() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -94,7 +94,7 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
 }
 
 #[test]
-fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
+fn checkpoint_is_declined_after_large_row_range_delete_or_failed_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -114,7 +114,7 @@ fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
 }
 
 #[test]
-fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
+fn large_memtable_is_checkpointed_only_if_most_writes_are_overwrites() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);

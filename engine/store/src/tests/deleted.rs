@@ -49,7 +49,7 @@ fn first(view: &LsmView, reverse: bool) -> (Option<Bytes>, u64) {
 }
 
 #[test]
-fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
+fn scan_finds_queue_head_without_visiting_deleted_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
@@ -69,7 +69,7 @@ fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
 }
 
 #[test]
-fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
+fn scan_skips_deleted_range_before_and_after_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     delete(&mut store, ROWS + 1, WriteBatch::new().delete_range(name(0), name(ROWS - 1)));
@@ -90,7 +90,7 @@ fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
 }
 
 #[test]
-fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
+fn second_scan_skips_tombstones_that_first_scan_passed() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
@@ -129,7 +129,7 @@ fn pages(view: &LsmView, bytes_max: u32, reverse: bool) -> Vec<Vec<Row>> {
 }
 
 #[test]
-fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
+fn page_ends_at_tombstone_limit_with_resume_marker() {
     const MANY: u64 = 20_000;
     let mut view = LsmView::default();
     let key = |row: u64| StoredKey::new(name(row).as_bytes());
@@ -153,7 +153,7 @@ fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
 }
 
 #[test]
-fn who_looks_around_seldom_leaves_no_deleted_rows_to_scans() {
+fn one_gap_search_covers_several_pages_of_tombstones() {
     const MANY: u64 = 30_000;
     let mut view = LsmView::default();
     let key = |row: u64| StoredKey::new(name(row).as_bytes());
@@ -166,7 +166,7 @@ fn who_looks_around_seldom_leaves_no_deleted_rows_to_scans() {
 }
 
 #[test]
-fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
+fn fully_deleted_tree_is_compacted_to_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS, ROWS);
@@ -181,7 +181,7 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
 }
 
 #[test]
-fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
+fn tombstones_that_hide_no_rows_rarely_trigger_rewrite() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let mut index = ROWS;
@@ -210,7 +210,7 @@ fn with_large_rows(stores: &Arc<Stores>) -> LsmStore {
 }
 
 #[test]
-fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
+fn two_threads_compacting_one_tree_do_not_deadlock() {
     let dir = tempfile::tempdir().unwrap();
     // Limit the rate, so that rewriting the remaining rows takes a while.
     let settings = LsmSettings { background_bytes_per_second: 8 << 20, ..LsmSettings::default() };
@@ -243,7 +243,7 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn a_store_says_when_a_flush_would_free_most_of_its_files() {
+fn store_reports_mostly_deleted_when_flush_would_free_most_space() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     drop(background);
@@ -262,7 +262,7 @@ fn a_store_says_when_a_flush_would_free_most_of_its_files() {
 }
 
 #[test]
-fn a_few_deleted_rows_that_are_most_of_the_bytes_give_their_space_back() {
+fn deleting_few_large_rows_reclaims_their_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = with_large_rows(&stores(dir.path()).0);
     for row in 201..ROWS {

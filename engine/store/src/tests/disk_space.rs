@@ -29,7 +29,7 @@ fn stores_without_threads(dir: &Path) -> (Arc<Stores>, std::path::PathBuf) {
 }
 
 #[test]
-fn a_shard_that_leaves_keeps_files_open_only_while_a_view_reads_them() {
+fn destroyed_store_keeps_files_open_only_while_view_exists() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, tree) = stores_without_threads(dir.path());
     let mut store = with_open_tables(&stores, &tree);
@@ -44,7 +44,7 @@ fn a_shard_that_leaves_keeps_files_open_only_while_a_view_reads_them() {
 }
 
 #[test]
-fn a_tree_that_a_snapshot_replaces_keeps_no_file_open() {
+fn tree_replaced_by_snapshot_keeps_no_file_open() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, tree) = stores_without_threads(dir.path());
     let mut store = with_open_tables(&stores, &tree);
@@ -57,7 +57,7 @@ fn a_tree_that_a_snapshot_replaces_keeps_no_file_open() {
 }
 
 #[test]
-fn a_child_that_takes_a_snapshot_before_its_first_flush_lets_go_of_its_parents_tree() {
+fn unflushed_split_child_releases_parent_tree_when_it_installs_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, tree) = stores_without_threads(dir.path());
     let mut parent = with_open_tables(&stores, &tree);

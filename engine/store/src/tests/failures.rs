@@ -218,18 +218,18 @@ fn files(node: &Path) -> BTreeSet<u64> {
 }
 
 #[test]
-fn a_flush_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_one_loses_nothing() {
+fn flush_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
     let prepare = |flushed: &mut Flushed| flushed.write(FLUSHES + 1);
     fail_and_kill(prepare, |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string()));
 }
 
 #[test]
-fn a_compaction_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_one_loses_nothing() {
+fn compaction_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
     fail_and_kill(|_| (), |flushed| flushed.store.try_compact().map(drop));
 }
 
 #[test]
-fn a_merge_in_slices_loses_nothing_by_a_crash_at_any_step() {
+fn sliced_compaction_survives_crash_at_any_file_call() {
     let prepare = |flushed: &mut Flushed| {
         flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
         assert!(
@@ -258,7 +258,7 @@ fn a_merge_in_slices_loses_nothing_by_a_crash_at_any_step() {
 /// Splits a store, flushes both halves and compacts the parent. At each file call, the parent must be recoverable after
 /// a crash, and so must the child once its snapshot has been saved.
 #[test]
-fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
+fn both_halves_of_split_survive_crash_at_any_file_call() {
     for format in FORMATS {
         let dir = tempfile::tempdir().unwrap();
         let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
@@ -297,7 +297,7 @@ fn a_split_loses_nothing_of_either_half_by_a_crash_at_any_step() {
 }
 
 #[test]
-fn a_flush_that_drops_tables_may_fail_or_be_killed_anywhere() {
+fn flush_of_range_delete_survives_error_and_crash_at_any_file_call() {
     let prepare = |flushed: &mut Flushed| {
         apply(
             &mut flushed.store,
@@ -310,7 +310,7 @@ fn a_flush_that_drops_tables_may_fail_or_be_killed_anywhere() {
 }
 
 #[test]
-fn a_rewrite_that_failed_anywhere_leaves_nothing_behind_and_a_kill_in_the_next_one_loses_nothing() {
+fn rewrite_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
     fail_and_kill(delete_most, |flushed| {
         // After a failed step, the tree first tries a smaller compaction if one is due, so several steps may be needed.
         while flushed.store.try_compact()? != CompactionStep::Idle {}
@@ -346,17 +346,17 @@ fn current(node: &Path) -> u64 {
 }
 
 #[test]
-fn a_list_that_is_named_is_not_written_over_though_all_failed_since() {
+fn legacy_list_in_doubt_survives_failure_of_all_calls_after_rename() {
     fail_once_named(|_| true);
 }
 
 #[test]
-fn a_list_in_doubt_loses_nothing_without_room_for_a_new_file() {
+fn legacy_list_in_doubt_survives_failure_to_create_files() {
     fail_once_named(|call| call.creates);
 }
 
 #[test]
-fn a_merge_begins_only_where_there_is_room() {
+fn compaction_does_not_start_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     flushed.write(FLUSHES + 1);
@@ -373,7 +373,7 @@ fn a_merge_begins_only_where_there_is_room() {
 }
 
 #[test]
-fn a_rewrite_without_room_for_all_of_it_is_not_begun() {
+fn rewrite_is_blocked_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}
@@ -386,7 +386,7 @@ fn a_rewrite_without_room_for_all_of_it_is_not_begun() {
 }
 
 #[test]
-fn after_a_rewrite_that_failed_something_smaller_is_next() {
+fn failed_rewrite_yields_one_step_to_smaller_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}

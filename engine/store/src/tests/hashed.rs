@@ -139,7 +139,7 @@ fn run(seed: u64) -> (u64, u64) {
 }
 
 #[test]
-fn hashed_rows_do_what_the_memory_store_does_and_views_of_them_stay_as_they_were() {
+fn hashed_memtable_and_its_views_match_memory_store() {
     let mut all_hashed = 0;
     let mut some_hashed = 0;
     for seed in 0..12 {

@@ -48,7 +48,7 @@ fn failed_reads_are_reported_until_they_clear_and_are_not_corruption() {
 }
 
 #[test]
-fn a_sector_that_stays_unreadable_on_a_working_disk_is_corruption() {
+fn persistently_unreadable_sector_on_working_disk_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (store, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
     let view = store.view().unwrap();
@@ -62,7 +62,7 @@ fn a_sector_that_stays_unreadable_on_a_working_disk_is_corruption() {
 }
 
 #[test]
-fn a_failed_flush_is_an_io_error_unless_the_disk_is_full() {
+fn failed_flush_is_reported_as_io_error_unless_disk_is_full() {
     for (errno, is_reported) in [(libc::EROFS, true), (libc::EIO, true), (libc::ENOSPC, false)] {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
@@ -79,7 +79,7 @@ fn a_failed_flush_is_an_io_error_unless_the_disk_is_full() {
 }
 
 #[test]
-fn no_io_error_while_a_tree_is_opened_looks_like_corruption() {
+fn io_error_while_opening_tree_is_never_reported_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = flush_one_row(dir.path());
     for failing_call in 1.. {
@@ -102,7 +102,7 @@ fn no_io_error_while_a_tree_is_opened_looks_like_corruption() {
 }
 
 #[test]
-fn a_snapshot_that_cannot_be_written_is_an_io_error_of_its_replica() {
+fn failure_to_stage_snapshot_is_reported_as_io_error_of_replica() {
     let dir = tempfile::tempdir().unwrap();
     let (leader, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
     let rows = saved(leader.dump());
@@ -118,7 +118,7 @@ fn a_snapshot_that_cannot_be_written_is_an_io_error_of_its_replica() {
 }
 
 #[test]
-fn a_table_that_cannot_be_created_for_a_snapshots_rows_is_an_io_error_too() {
+fn failure_to_create_table_for_snapshot_is_reported_as_io_error() {
     let dir = tempfile::tempdir().unwrap();
     let (leader, stores) = reopen(dir.path(), &flush_one_row(dir.path()));
     let rows = saved(leader.dump());

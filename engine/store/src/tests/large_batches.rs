@@ -83,7 +83,7 @@ fn store_with(stores: &Arc<Stores>, rows: &[u8]) -> LsmStore {
 }
 
 #[test]
-fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
+fn allocation_per_item_does_not_grow_with_batch_size() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     for (name, _, kind) in KINDS {
@@ -97,7 +97,7 @@ fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
 }
 
 #[test]
-fn a_range_delete_after_a_read_copies_few_of_the_ranges_before_it() {
+fn range_delete_under_view_copies_few_existing_range_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let [small, large] = [2_000, 64_000].map(|items| {
@@ -123,7 +123,7 @@ fn processor_ms(work: impl FnOnce()) -> u64 {
 
 #[test]
 #[ignore = "prints timings without checking them"]
-fn times_of_the_largest_batches() {
+fn print_apply_times_of_largest_batches() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let at = Mark::new(1, 2);

@@ -5,7 +5,7 @@ use super::*;
 /// The left store's SSTable still contains a row of the range that it split off, and the right shard has since deleted
 /// that row. Merging the range back must not resurrect it.
 #[test]
-fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart() {
+fn shard_merge_resurrects_no_row_and_survives_compaction_and_restart() {
     let dir = tempfile::tempdir().unwrap();
     // Only the table list format of earlier releases does not record that a split has cut its SSTables.
     let (stores, _background) = stores_before_the_upgrade(dir.path());
@@ -41,7 +41,7 @@ fn a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart
 #[test]
 #[cfg(feature = "planted")]
 #[should_panic = "[1, 2, 70]"]
-fn planted_old_rows_come_back_with_a_merge() {
+fn planted_bug_resurrects_rows_in_shard_merge() {
     floe_raft::Bug::plant(Some(floe_raft::Bug::OldRowsNotDeleted));
-    a_merge_brings_no_old_row_back_and_its_rows_outlast_compactions_and_a_restart();
+    shard_merge_resurrects_no_row_and_survives_compaction_and_restart();
 }

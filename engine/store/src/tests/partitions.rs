@@ -70,7 +70,7 @@ fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
 }
 
 #[test]
-fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache() {
+fn get_reads_few_blocks_when_filter_and_index_exceed_cache() {
     // The filter takes 62 KB and the index 13 KB. The cache has at least four shards, so neither fits into one whole.
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
@@ -92,7 +92,7 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
 }
 
 #[test]
-fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() {
+fn legacy_table_is_readable_and_gets_partitioned_by_compaction() {
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(32 << 10);
@@ -112,7 +112,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
 }
 
 #[test]
-fn a_cached_partition_rules_out_absent_keys_and_no_others() {
+fn cached_filter_partition_rules_out_only_absent_keys() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     // A filter partition holds up to 3,277 keys.
@@ -167,7 +167,7 @@ fn opening_a_table_reads_neither_its_index_nor_its_filter() {
 }
 
 #[test]
-fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has_held() {
+fn pinned_partitions_are_not_evicted_and_are_released_with_their_table() {
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(256 << 10);
@@ -190,7 +190,7 @@ fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has
 
 /// Non-blocking reads must succeed while the SSTable is in the OS page cache, and miss after it has been evicted.
 #[test]
-fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
+fn non_blocking_reads_succeed_only_from_page_cache() {
     const END: u64 = 20_000;
     let program = std::fs::File::open(std::env::current_exe().unwrap()).unwrap();
     if let Err(error) = floe_os::sys::is_in_page_cache(&program, 0, 1) {
@@ -234,7 +234,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
 }
 
 #[test]
-fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
+fn replaced_table_is_deleted_by_remover_thread_instead_of_last_reader() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();

@@ -118,7 +118,7 @@ fn visit_by_lsm_tree(dir: &Path, model: &Model) {
 /// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight passes
 /// the tree is reopened. Until the format is upgraded, lsm-tree also reads and compacts it at that point.
 #[test]
-fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
+fn tree_matches_model_during_concurrent_compactions_and_flushes() {
     for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources([4, 12, 24, 100][seed as usize % 4] << 10);
@@ -157,7 +157,7 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
 }
 
 #[test]
-fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
+fn ascending_keys_are_written_once_and_range_delete_drops_whole_tables() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 10);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -174,7 +174,7 @@ fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
 }
 
 #[test]
-fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrink() {
+fn table_is_compressed_only_if_upgraded_enabled_and_compressible() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
     let mut random = Random::new(1);
@@ -193,7 +193,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
 }
 
 #[test]
-fn many_scans_make_a_merge_due() {
+fn many_scans_trigger_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -209,7 +209,7 @@ fn many_scans_make_a_merge_due() {
 }
 
 #[test]
-fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
+fn scans_trigger_compaction_of_bulk_load_only_after_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -225,7 +225,7 @@ fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
 }
 
 #[test]
-fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
+fn overwritten_rows_are_sampled_after_delay_even_in_previously_idle_tree() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -241,7 +241,7 @@ fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
 
 /// Another thread may look for work at every file call of a rewrite, even after its output is published.
 #[test]
-fn a_requested_rewrite_runs_only_once() {
+fn requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
@@ -262,7 +262,7 @@ fn a_requested_rewrite_runs_only_once() {
 /// Just as a compaction creates its first SSTable, a flush either deletes part of the range or widens it. The
 /// compaction's result must respect that change.
 #[test]
-fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_range() {
+fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
     let keep_to = |tree: &Tree, end| Overlay::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
     for (is_widened, rows) in [(false, 100), (true, 300)] {
         let dir = tempfile::tempdir().unwrap();
@@ -290,7 +290,7 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
 }
 
 #[test]
-fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
+fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
@@ -307,7 +307,7 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
 }
 
 #[test]
-fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
+fn idle_compaction_skips_tree_unchanged_since_opening() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();

@@ -43,7 +43,7 @@ fn salvage_and_check(dir: &Path, snapshot: &Bytes) -> usize {
 }
 
 #[test]
-fn whichever_byte_is_corrupt_only_the_reported_ranges_are_lost() {
+fn salvage_loses_only_reported_ranges_wherever_table_is_corrupt() {
     let mut losses = std::collections::BTreeSet::new();
     for is_upgraded in [true, false] {
         // The rows come first in a table. Its index, filter and metadata follow.
@@ -65,7 +65,7 @@ fn whichever_byte_is_corrupt_only_the_reported_ranges_are_lost() {
 }
 
 #[test]
-fn a_missing_table_costs_its_range() {
+fn salvage_of_missing_table_loses_its_key_range() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = three_runs(dir.path(), true);
     fs::remove_file(dir.path().join("store/t1/tables/1")).unwrap();
@@ -73,7 +73,7 @@ fn a_missing_table_costs_its_range() {
 }
 
 #[test]
-fn a_range_delete_that_meets_a_corrupt_block_does_not_stop_flushes() {
+fn flush_of_range_delete_over_corrupt_block_succeeds_on_retry() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = three_runs(dir.path(), true);
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);

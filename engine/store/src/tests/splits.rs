@@ -38,7 +38,7 @@ fn count(store: &dyn StateMachine, range: &KeyRange) -> usize {
 
 /// A recovery from a lost majority salvages the rows of a lost child in this way, from a spare half of the split.
 #[test]
-fn a_half_that_was_never_flushed_passes_its_parents_rows_on() {
+fn copy_of_unflushed_split_child_has_rows_from_parent_tree() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -51,7 +51,7 @@ fn a_half_that_was_never_flushed_passes_its_parents_rows_on() {
 }
 
 #[test]
-fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_its_rows() {
+fn split_half_checkpoints_only_after_trimming_its_tree_and_restores_own_rows() {
     for has_tree in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (stores, _) = stores(dir.path());
@@ -78,7 +78,7 @@ fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_
 /// Splits a store that has rows in SSTables and in its memtable, and restarts both halves. Each half's size estimate,
 /// snapshot and samples must cover only its own range, and compaction must drop the other half's rows.
 #[test]
-fn each_half_counts_sends_and_keeps_only_its_own_rows() {
+fn each_split_half_counts_sends_and_keeps_only_its_own_rows() {
     let dir = tempfile::tempdir().unwrap();
     // The background threads are stopped, so nothing is compacted.
     let (first, _) = stores(dir.path());
@@ -134,19 +134,19 @@ fn left_to_the_parent() -> usize {
 }
 
 #[test]
-fn each_half_tracks_its_own_flushes() {
+fn flush_of_split_child_does_not_release_parent_memtable() {
     assert_eq!(left_to_the_parent(), 5);
 }
 
 #[test]
 #[cfg(feature = "planted")]
-fn a_planted_shared_record_of_flushes_loses_rows() {
+fn planted_flush_flag_shared_by_split_halves_loses_rows() {
     floe_raft::plant(Some(floe_raft::Planted::HalvesShareFlush));
     assert_eq!(left_to_the_parent(), 0);
 }
 
 #[test]
-fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
+fn split_while_memtables_are_marked_flushed_resurrects_no_row() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -165,7 +165,7 @@ fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
 }
 
 #[test]
-fn an_insert_of_an_absent_key_rarely_waits_for_the_tables() {
+fn conditional_insert_of_absent_key_rarely_needs_disk_read() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);

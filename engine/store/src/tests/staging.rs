@@ -22,7 +22,7 @@ fn await_gone(path: &Path) {
 /// A follower with its own tree stages a snapshot and installs it. The old tree must remain until the installation is
 /// durable, and a restart must find the new one.
 #[test]
-fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_finds_it() {
+fn staged_snapshot_installs_without_disk_access_and_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &first);
@@ -59,7 +59,7 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
 }
 
 #[test]
-fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the_next_start() {
+fn uninstalled_staged_tree_is_removed_after_unstage_destroy_or_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &first));
@@ -96,7 +96,7 @@ fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the
 }
 
 #[test]
-fn what_is_no_whole_snapshot_is_not_staged() {
+fn staging_rejects_empty_truncated_or_tree_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &stores));
@@ -111,7 +111,7 @@ fn what_is_no_whole_snapshot_is_not_staged() {
 }
 
 #[test]
-fn batches_of_a_snapshot_form_one_run() {
+fn staged_snapshot_batches_form_one_run() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &stores);

@@ -116,7 +116,7 @@ fn flip_a_bit(path: &Path) {
 /// The transfer is interrupted four times by a restart of the follower, and the leader then offers a newer manifest.
 /// The bytes that were not yet transferred must be enough to complete it.
 #[test]
-fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
+fn resumed_transfer_resends_no_bytes_after_restarts_or_newer_manifest() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     saved(leader.store.flush(&head(200)).unwrap());
@@ -142,7 +142,7 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
 }
 
 #[test]
-fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
+fn export_writes_no_table_and_sends_state_as_of_its_offer() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let tables = leader.store.table_numbers();
@@ -167,7 +167,7 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
 /// Applies random commands and flushes, some of which fail, and repeatedly transfers the shard to a new node. Each copy
 /// must equal its source.
 #[test]
-fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
+fn transferred_shard_equals_source_for_random_memtable_contents() {
     let mut node = Node::leader();
     // No range delete reaches this row, so enough of the SSTable stays in use for the tree to be sent as files. The
     // value is random, because the share that is in use is estimated from compressed sizes.
@@ -208,7 +208,7 @@ fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
 }
 
 #[test]
-fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
+fn transfer_of_unflushed_shard_merge_resurrects_no_row() {
     let mut leader = Node::leader();
     let mut right = Node::empty();
     let mut follower = Node::empty();
@@ -231,7 +231,7 @@ fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
 }
 
 #[test]
-fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
+fn mismatched_manifest_and_out_of_bounds_pull_are_rejected() {
     let mut leader = Node::leader();
     let offer = Offer { head: head(99), ..leader.offer(head(200)) };
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
@@ -247,7 +247,7 @@ fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
 }
 
 #[test]
-fn compaction_waits_for_an_export_until_tables_pile_up() {
+fn export_defers_compaction_until_debt_is_urgent() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
     let home = leader.store.current_view().home.upgrade().unwrap();
@@ -266,7 +266,7 @@ fn compaction_waits_for_an_export_until_tables_pile_up() {
 }
 
 #[test]
-fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
+fn truncated_or_corrupt_manifest_causes_no_panic() {
     let sound = Node::leader().offer(head(200)).manifest;
     for at in 0..sound.len() {
         let mut damaged = sound.to_vec();
@@ -278,7 +278,7 @@ fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
 }
 
 #[test]
-fn a_table_that_has_rotted_isnt_sent() {
+fn leader_does_not_send_corrupt_table() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
     flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tree.tables[0].number)));
@@ -287,7 +287,7 @@ fn a_table_that_has_rotted_isnt_sent() {
 }
 
 #[test]
-fn a_staged_table_that_is_damaged_is_pulled_again() {
+fn corrupt_downloaded_table_is_pulled_again() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let offer = leader.offer(head(200));
@@ -299,7 +299,7 @@ fn a_staged_table_that_is_damaged_is_pulled_again() {
 }
 
 #[test]
-fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_has_failed() {
+fn transfer_resumes_after_any_io_error_and_discards_file_whose_sync_failed() {
     let mut leader = Node::leader();
     for fails_at in 1.. {
         let offer = leader.offer(head(200));
@@ -328,7 +328,7 @@ fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_ha
 }
 
 #[test]
-fn nothing_is_pulled_without_room_for_all() {
+fn download_does_not_start_without_space_for_all_files() {
     let mut offer = Node::leader().offer(head(200));
     let mut huge = offer.decoded();
     huge.tree.tables[0].content.len = 1 << 39;
@@ -338,7 +338,7 @@ fn nothing_is_pulled_without_room_for_all() {
 }
 
 #[test]
-fn a_received_tree_keeps_to_its_range() {
+fn received_tree_is_trimmed_to_shard_range() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let mut head = head(200);
@@ -350,7 +350,7 @@ fn a_received_tree_keeps_to_its_range() {
 }
 
 #[test]
-fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
+fn startup_removes_staged_tables_of_destroyed_replica() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
@@ -362,14 +362,14 @@ fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
 
 #[test]
 #[cfg(feature = "planted")]
-fn planted_bugs_of_transfers_fail_their_tests() {
+fn transfer_tests_detect_planted_bugs() {
     use floe_raft::Bug;
     let hunts: [(Bug, fn()); 5] = [
-        (Bug::RotSent, a_table_that_has_rotted_isnt_sent),
-        (Bug::TableNotChecked, a_staged_table_that_is_damaged_is_pulled_again),
-        (Bug::RoomNotChecked, nothing_is_pulled_without_room_for_all),
-        (Bug::ForeignRowsReceived, a_received_tree_keeps_to_its_range),
-        (Bug::StagedTablesKept, a_start_removes_the_staged_tables_of_a_replica_that_is_gone),
+        (Bug::RotSent, leader_does_not_send_corrupt_table),
+        (Bug::TableNotChecked, corrupt_downloaded_table_is_pulled_again),
+        (Bug::RoomNotChecked, download_does_not_start_without_space_for_all_files),
+        (Bug::ForeignRowsReceived, received_tree_is_trimmed_to_shard_range),
+        (Bug::StagedTablesKept, startup_removes_staged_tables_of_destroyed_replica),
     ];
     for (bug, test) in hunts {
         Bug::plant(Some(bug));

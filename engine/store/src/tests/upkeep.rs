@@ -18,7 +18,7 @@ fn filled(stores: &Arc<Stores>) -> LsmStore {
 }
 
 #[test]
-fn an_estimate_is_close_and_leaves_out_what_was_deleted() {
+fn size_estimate_is_within_ten_percent_and_excludes_deleted_ranges() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = filled(&stores(dir.path()).0);
     let check = |store: &LsmStore, start: &'static str, end: &'static str, expected: u64| {
@@ -40,7 +40,7 @@ fn an_estimate_is_close_and_leaves_out_what_was_deleted() {
 }
 
 #[test]
-fn an_ordered_compaction_leaves_one_run_and_compresses_old_tables() {
+fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores_before_the_upgrade(dir.path());
     let mut store = filled(&stores);
@@ -57,7 +57,7 @@ fn an_ordered_compaction_leaves_one_run_and_compresses_old_tables() {
 }
 
 #[test]
-fn write_pressure_grows_with_waiting_runs_and_ends_with_their_compaction() {
+fn write_pressure_grows_with_run_count_and_clears_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     let strains = Vec::from_iter((1..=RUNS_MAX as u64).map(|index| {
@@ -72,7 +72,7 @@ fn write_pressure_grows_with_waiting_runs_and_ends_with_their_compaction() {
 }
 
 #[test]
-fn memtables_are_freed_at_the_priority_of_the_writers_that_wait_for_them() {
+fn deallocator_thread_runs_at_same_priority_as_writers() {
     struct ReportsPriority(std::sync::mpsc::Sender<i32>);
     impl Drop for ReportsPriority {
         fn drop(&mut self) {

@@ -106,7 +106,7 @@ fn counted(counter: &str, work: impl FnOnce()) -> u64 {
 }
 
 #[test]
-fn the_space_of_values_that_were_emptied_is_not_counted_and_comes_back() {
+fn space_of_emptied_values_is_excluded_from_estimates_and_reclaimed() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names(0..200), 20_000);
     shard.flush();
@@ -119,7 +119,7 @@ fn the_space_of_values_that_were_emptied_is_not_counted_and_comes_back() {
 }
 
 #[test]
-fn a_memtable_asks_for_a_flush_if_it_has_emptied_large_values() {
+fn memtable_that_empties_large_values_requests_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -152,7 +152,7 @@ fn new_small_rows_beside_large_ones_cause_no_compaction() {
 }
 
 #[test]
-fn deleting_three_of_every_four_rows_is_noticed_whichever_of_them_remains() {
+fn garbage_sampling_detects_periodic_deletes_at_every_offset() {
     for kept in 0..4 {
         let mut shard = Shard::new(Compaction::default());
         // Four of these rows fill a block.
@@ -170,7 +170,7 @@ fn deleting_three_of_every_four_rows_is_noticed_whichever_of_them_remains() {
 }
 
 #[test]
-fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables() {
+fn compaction_of_keys_beyond_oldest_run_needs_space_for_few_tables() {
     const TABLE_BYTES: u64 = 32 << 10;
     let mut shard = Shard::new(Compaction { table_bytes: TABLE_BYTES, ..Compaction::default() });
     shard.put(["a".into()], 100);
@@ -193,7 +193,7 @@ fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables(
 }
 
 #[test]
-fn a_time_series_with_a_rolling_range_delete_is_written_once() {
+fn time_series_with_rolling_range_delete_is_written_once() {
     const FLUSH_ROWS: u64 = 200;
     const WINDOW_ROWS: u64 = 20 * FLUSH_ROWS + 77;
     // With keys on both sides of the series, every SSTable overlaps all others.
@@ -222,7 +222,7 @@ fn a_time_series_with_a_rolling_range_delete_is_written_once() {
 
 /// Each pass shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
 #[test]
-fn the_tables_settle_below_twice_the_live_rows() {
+fn space_amplification_stays_below_two() {
     const ROWS: u64 = 2000;
     for deletes_one_in in [u64::MAX, 2] {
         let mut shard = Shard::new(Compaction::default());
@@ -245,7 +245,7 @@ fn the_tables_settle_below_twice_the_live_rows() {
 }
 
 #[test]
-fn a_long_value_is_read_only_by_those_who_need_it_and_only_once() {
+fn long_value_is_read_only_when_needed_and_only_once() {
     let mut shard = Shard::new(Compaction::default());
     for run in 0..3 {
         shard.put(names((run..12).step_by(3)).map(|name| name + "/attributes"), 5);
@@ -261,7 +261,7 @@ fn a_long_value_is_read_only_by_those_who_need_it_and_only_once() {
 }
 
 #[test]
-fn long_keys_are_stored_once_and_the_whole_files_are_counted() {
+fn long_keys_are_not_repeated_in_index_and_file_bytes_match_disk() {
     let mut shard = Shard::new(Compaction::default());
     let mut random = Random::new(2);
     let mut key = |_| String::from_iter((0..4096).map(|_| char::from(b' ' + random.below(95) as u8)));
@@ -293,7 +293,7 @@ fn with_prefix_filters_a_scan_of_an_absent_prefix_rarely_reads_a_block() {
 }
 
 #[test]
-fn the_first_short_scan_does_not_sort_the_memtable() {
+fn first_short_scan_does_not_sort_memtable() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
     let found = rows(read(&shard.store, &scan("row/00002500", "", 2, false)));
@@ -302,7 +302,7 @@ fn the_first_short_scan_does_not_sort_the_memtable() {
 }
 
 #[test]
-fn a_scan_of_unsorted_rows_takes_bounds_of_any_length() {
+fn scan_of_unsorted_rows_accepts_bounds_of_any_length() {
     for len in [1 << 16, (1 << 16) + 1, 1 << 17] {
         let mut shard = Shard::new(Compaction::default());
         shard.put(names((0..100).map(|row| row * 79 % 100)), 10);
@@ -315,7 +315,7 @@ fn a_scan_of_unsorted_rows_takes_bounds_of_any_length() {
 
 /// Without the sort, the scan would pass over all rows again behind each range.
 #[test]
-fn a_scan_sorts_the_memtable_once_if_it_has_to_skip_many_deleted_ranges() {
+fn scan_past_many_deleted_ranges_sorts_memtable_once() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
     let mut batch = WriteBatch::new();
@@ -360,7 +360,7 @@ fn prefix_filters_work_for_names_of_many_lengths() {
 }
 
 #[test]
-fn a_version_is_found_without_reading_a_long_value() {
+fn version_lookup_does_not_read_long_value() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names(0..1), 10);
     shard.put(names(1..3), 200_000);
@@ -375,7 +375,7 @@ fn a_version_is_found_without_reading_a_long_value() {
 }
 
 #[test]
-fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
+fn new_rows_trigger_only_one_shrinkage_sample_in_tree_with_large_row() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -398,7 +398,7 @@ fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
 }
 
 #[test]
-fn small_flushes_are_charged_against_the_rate_and_a_shutdown_ends_their_wait() {
+fn small_flushes_are_rate_limited_until_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     stores.tune(

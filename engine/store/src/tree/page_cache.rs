@@ -102,7 +102,7 @@ mod tests {
     use floe_os::vfs::DataPath;
 
     #[test]
-    fn where_the_kernel_cannot_be_asked_only_a_warm_cache_is_read() {
+    fn without_cachestat_only_warm_page_cache_is_read() {
         // Use the executable's directory, because the temporary directory may not be backed by a disk.
         let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         let file = DataPath::open_root(dir.path()).unwrap().join("table").create().unwrap();

@@ -211,20 +211,20 @@ mod tests {
     }
 
     #[test]
-    fn ten_times_the_data_writes_a_byte_at_most_twice_more() {
+    fn write_amplification_grows_logarithmically_with_shard_size() {
         let written = [100, 1000, 10_000].map(|flushes| overwrite(flushes, 4).0);
         assert!(written[0] <= 6 && written[1] <= 8 && written[2] <= 10, "{written:?}");
     }
 
     #[test]
-    fn no_setting_lets_runs_pile_up() {
+    fn run_count_stays_bounded_for_every_width() {
         for width in 2..=16 {
             assert!(overwrite(10_000, width).1 < RUNS_CROWDED, "{width}");
         }
     }
 
     #[test]
-    fn runs_above_a_merge_under_way_are_merged_among_themselves() {
+    fn runs_newer_than_running_compaction_can_be_compacted() {
         let due = |free| {
             SizeTieredPicker { sizes: vec![FLUSH; RUNS_CROWDED], free, width: 4, newer_percent: 50 }.due()
         };
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_node_rewrites_no_run_for_much_less_than_its_size() {
+    fn idle_compaction_skips_run_with_little_newer_data_above_it() {
         let due = |mib: [u64; 3]| {
             SizeTieredPicker {
                 sizes: mib.map(|size| size << 20).into(),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn scans_pay_for_the_small_runs_first() {
+    fn scans_trigger_compaction_of_small_runs_first() {
         let picker = SizeTieredPicker {
             sizes: vec![10 << 20, 30 << 20, 400 << 20],
             free: 3,

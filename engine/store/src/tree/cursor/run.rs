@@ -209,7 +209,6 @@ impl<'a> RunCursor<'a> {
         let is_last = self.blocks.is_empty();
         let is_lowest = if spec.how.reverse { is_last } else { is_first };
         let is_highest = if spec.how.reverse { is_first } else { is_last };
-        let is_highest = ends[usize::from(!spec.how.reverse)];
         let rows = block.rows();
         let keys = self.narrowed.as_ref().unwrap_or(&spec.keys);
         self.row_places.clear();
