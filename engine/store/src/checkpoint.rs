@@ -19,7 +19,7 @@
 //! loads them as the memtable on top of the tree, unless a later flush has made the tree at least as recent.
 
 use super::error::StoreError;
-use super::memtable::{Entry, Lent, Memtable, value};
+use super::memtable::{Entry, EntryRef, Memtable, value};
 use super::snapshot_format::{split_row, write_row};
 use bytes::Bytes;
 use floe_os::environment;
@@ -69,13 +69,13 @@ impl Dump for Checkpoint {
 }
 
 /// Writes a memtable's row.
-pub(super) fn write_entry(out: &mut dyn Write, key: &[u8], row: Lent) -> io::Result<()> {
+pub(super) fn write_entry(out: &mut dyn Write, key: &[u8], row: EntryRef) -> io::Result<()> {
     let (version, value) = row.unwrap_or((DELETED, &[]));
     write_row(out, key, version, value)
 }
 
 /// A decoded checkpoint.
-pub(super) struct Saved {
+pub(super) struct DecodedCheckpoint {
     pub(super) hash: u64,
     pub(super) index: Index,
     pub(super) range: KeyRange,
@@ -84,7 +84,7 @@ pub(super) struct Saved {
     pub(super) rows: Vec<(StoredKey, Entry)>,
 }
 
-impl Saved {
+impl DecodedCheckpoint {
     /// Reads the bytes after [`CHECKPOINT_MAGIC`].
     pub(super) fn read(bytes: &[u8]) -> Result<Self, StoreError> {
         let truncated = || StoreError::corruption("a checkpoint of the durable store is truncated");

@@ -8,7 +8,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::stores::Home;
+use super::stores::TreeHandle;
 use super::tree::CompactionStep;
 use floe_os::environment;
 use floe_os::pool::Pool;
@@ -24,18 +24,18 @@ use std::time::{Duration, Instant};
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The delay after a failed compaction is this many times as long as the attempt, so that repeated failures do not
 /// keep the disk busy.
-const RETRY_PART: u32 = 10;
+const RETRY_DELAY_FACTOR: u32 = 10;
 
 pub(super) struct Compactors {
     threads: Arc<Pool>,
     /// How many more regular threads may be started. Once started, a thread runs until the node stops.
     threads_left: Mutex<usize>,
-    due: Due,
+    queue: CompactionQueue,
     urgent_threads: Arc<Pool>,
     /// The trees that are waiting for one of the urgent threads.
     urgent: Mutex<BTreeSet<u64>>,
     /// The trees that may be compacted, by number.
-    watched: Mutex<BTreeMap<u64, Weak<Home>>>,
+    watched: Mutex<BTreeMap<u64, Weak<TreeHandle>>>,
     pub(super) failures: AtomicU64,
 }
 
@@ -44,7 +44,7 @@ impl Compactors {
         Arc::new(Self {
             threads: Pool::new("floe-compact", threads),
             threads_left: Mutex::new(threads),
-            due: Due::default(),
+            queue: CompactionQueue::default(),
             urgent_threads: Pool::new("floe-catch-up", threads),
             urgent: Mutex::default(),
             watched: Mutex::default(),
@@ -53,15 +53,15 @@ impl Compactors {
     }
 
     /// Queues a tree, so that it is compacted if a compaction is due.
-    pub(super) fn compact(self: &Arc<Self>, home: &Arc<Home>) {
-        self.watch(home);
-        self.due.add(home);
+    pub(super) fn compact(self: &Arc<Self>, tree_handle: &Arc<TreeHandle>) {
+        self.watch(tree_handle);
+        self.queue.add(tree_handle);
 
-        if home.debt().is_urgent() && self.urgent.lock().insert(home.number()) {
+        if tree_handle.debt().is_urgent() && self.urgent.lock().insert(tree_handle.number()) {
             let this = self.clone();
-            let tree = home.clone();
+            let tree = tree_handle.clone();
             if self.urgent_threads.run(move || this.catch_up(&tree)).is_err() {
-                self.urgent.lock().remove(&home.number());
+                self.urgent.lock().remove(&tree_handle.number());
             }
         }
 
@@ -81,49 +81,49 @@ impl Compactors {
 
     /// The main loop of a regular compaction thread.
     fn run_until_stopped(&self) {
-        while let Some(home) = self.due.next() {
-            self.step(&home);
+        while let Some(tree_handle) = self.queue.next() {
+            self.step(&tree_handle);
         }
     }
 
     /// Registers a tree, so that scans or the passing of time can trigger a compaction in it.
-    pub(super) fn watch(&self, home: &Arc<Home>) {
-        self.watched.lock().insert(home.number(), Arc::downgrade(home));
+    pub(super) fn watch(&self, tree_handle: &Arc<TreeHandle>) {
+        self.watched.lock().insert(tree_handle.number(), Arc::downgrade(tree_handle));
     }
 
     /// Queues the trees in which a compaction may have become due without a flush. Takes O(trees).
     pub(super) fn queue_overdue(self: &Arc<Self>) {
-        let mut homes = Vec::new();
-        self.watched.lock().retain(|_number, home| {
-            let Some(home) = home.upgrade() else { return false };
-            homes.push(home);
+        let mut tree_handles = Vec::new();
+        self.watched.lock().retain(|_number, tree_handle| {
+            let Some(tree_handle) = tree_handle.upgrade() else { return false };
+            tree_handles.push(tree_handle);
             true
         });
-        for home in &homes {
-            if home.tree().is_some_and(|tree| tree.is_due_for_reads() || tree.is_due_for_space()) {
-                self.compact(home);
+        for tree_handle in &tree_handles {
+            if tree_handle.tree().is_some_and(|tree| tree.is_due_for_reads() || tree.is_due_for_space()) {
+                self.compact(tree_handle);
             }
         }
     }
 
     /// Runs one step on the calling thread, for a store without compaction threads. Returns false if no tree waits.
     pub(super) fn run_next(&self) -> bool {
-        let mut waiting = self.due.trees.lock();
-        waiting.ripen(environment::now());
-        let next = waiting.take();
-        drop(waiting);
-        let Some(home) = next else { return false };
-        self.step(&home);
+        let mut state = self.queue.state.lock();
+        state.enqueue_deferred(environment::now());
+        let next = state.take();
+        drop(state);
+        let Some(tree_handle) = next else { return false };
+        self.step(&tree_handle);
         true
     }
 
     pub(super) fn have_stopped(&self) -> bool {
-        self.due.trees.lock().stops
+        self.queue.state.lock().is_stopping
     }
 
     /// Prevents further compactions from starting.
     pub(super) fn stop(&self) {
-        self.due.stop();
+        self.queue.stop();
     }
 
     /// Stops the threads and waits for them to exit.
@@ -135,26 +135,27 @@ impl Compactors {
 
     /// Runs one urgent step. The tree leaves `urgent` first, so that another thread can compact the runs that are
     /// flushed in the meantime.
-    fn catch_up(self: &Arc<Self>, home: &Arc<Home>) {
-        self.urgent.lock().remove(&home.number());
-        if home.debt().is_urgent() && self.step(home) {
-            self.compact(home);
+    fn catch_up(self: &Arc<Self>, tree_handle: &Arc<TreeHandle>) {
+        self.urgent.lock().remove(&tree_handle.number());
+        if tree_handle.debt().is_urgent() && self.step(tree_handle) {
+            self.compact(tree_handle);
         }
     }
 
     /// Runs one step and requeues the tree as needed. Returns whether a compaction ran.
-    fn step(&self, home: &Arc<Home>) -> bool {
-        let begun = environment::now();
-        let step = home.compact();
+    fn step(&self, tree_handle: &Arc<TreeHandle>) -> bool {
+        let started_at = environment::now();
+        let step = tree_handle.compact();
         match &step {
-            Ok(CompactionStep::Done) => self.due.add(home),
+            Ok(CompactionStep::Done) => self.queue.add(tree_handle),
             Ok(CompactionStep::Idle) => {}
-            Ok(CompactionStep::Blocked) => self.due.add_later(home, RETRY_AFTER),
+            Ok(CompactionStep::Blocked) => self.queue.defer(tree_handle, RETRY_AFTER),
             Err(_) if self.have_stopped() => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 throttled!(ERROR, "a compaction failed; it will be retried", %error);
-                self.due.add_later(home, RETRY_AFTER.max(RETRY_PART * environment::since(begun)));
+                self.queue
+                    .defer(tree_handle, RETRY_AFTER.max(RETRY_DELAY_FACTOR * environment::since(started_at)));
             }
         }
         step == Ok(CompactionStep::Done)
@@ -163,107 +164,117 @@ impl Compactors {
 
 /// The blocking priority queue of trees that may need compaction.
 #[derive(Default)]
-struct Due {
-    trees: Mutex<Waiting>,
+struct CompactionQueue {
+    state: Mutex<QueueState>,
     changed: Condvar,
 }
 
 /// A tree's position in the queue. Trees with more runs come first, and ties go to the one that has waited longest.
 /// The rank stays current because only a flush adds a run, and each flush ranks its tree again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
+struct QueueRank {
     runs: Reverse<usize>,
-    joined: u64,
+    arrival: u64,
     tree: u64,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     /// The queue, with the next tree first.
-    homes: BTreeMap<Rank, Weak<Home>>,
-    /// The keys of `homes`, by tree number.
-    ranks: BTreeMap<u64, Rank>,
+    tree_handles: BTreeMap<QueueRank, Weak<TreeHandle>>,
+    /// The keys of `tree_handles`, by tree number.
+    ranks: BTreeMap<u64, QueueRank>,
     /// A counter that records the order of arrival.
-    joined: u64,
-    /// Deferred trees, which enter `homes` at the given time.
-    later: BTreeMap<(Instant, u64), Weak<Home>>,
-    /// The numbers of the trees in `later`.
-    put_off: BTreeSet<u64>,
+    arrival: u64,
+    /// Deferred trees, which enter `tree_handles` at the given time.
+    deferred: BTreeMap<(Instant, u64), Weak<TreeHandle>>,
+    /// The numbers of the trees in `deferred`.
+    deferred_numbers: BTreeSet<u64>,
     /// Tells the threads to exit.
-    stops: bool,
+    is_stopping: bool,
 }
 
-impl Due {
-    fn add(&self, home: &Arc<Home>) {
-        self.trees.lock().add(home);
+impl CompactionQueue {
+    fn add(&self, tree_handle: &Arc<TreeHandle>) {
+        self.state.lock().add(tree_handle);
         self.changed.notify_one();
     }
 
-    fn add_later(&self, home: &Arc<Home>, pause: Duration) {
-        let mut waiting = self.trees.lock();
-        if waiting.put_off.insert(home.number()) {
-            waiting.later.insert((environment::now() + pause, home.number()), Arc::downgrade(home));
+    fn defer(&self, tree_handle: &Arc<TreeHandle>, pause: Duration) {
+        let mut state = self.state.lock();
+        if state.deferred_numbers.insert(tree_handle.number()) {
+            state
+                .deferred
+                .insert((environment::now() + pause, tree_handle.number()), Arc::downgrade(tree_handle));
         }
-        debug_assert_eq!(waiting.later.len(), waiting.put_off.len(), "a tree is deferred at most once");
+        debug_assert_eq!(
+            state.deferred.len(),
+            state.deferred_numbers.len(),
+            "a tree is deferred at most once"
+        );
         self.changed.notify_one();
     }
 
     fn stop(&self) {
-        self.trees.lock().stops = true;
+        self.state.lock().is_stopping = true;
         self.changed.notify_all();
     }
 
     /// Waits for a tree to compact, and returns the one with the most runs. Returns `None` if the thread should
     /// exit.
-    fn next(&self) -> Option<Arc<Home>> {
-        let mut waiting = self.trees.lock();
+    fn next(&self) -> Option<Arc<TreeHandle>> {
+        let mut state = self.state.lock();
         loop {
-            if waiting.stops {
+            if state.is_stopping {
                 return None;
             }
-            waiting.ripen(environment::now());
-            if let Some(home) = waiting.take() {
-                return Some(home);
+            state.enqueue_deferred(environment::now());
+            if let Some(tree_handle) = state.take() {
+                return Some(tree_handle);
             }
-            match waiting.later.keys().next() {
-                Some(&(at, _)) => drop(self.changed.wait_until(&mut waiting, at)),
-                None => self.changed.wait(&mut waiting),
+            match state.deferred.keys().next() {
+                Some(&(at, _)) => drop(self.changed.wait_until(&mut state, at)),
+                None => self.changed.wait(&mut state),
             }
         }
     }
 }
 
-impl Waiting {
+impl QueueState {
     /// Queues a tree or updates its rank. Takes O(log trees).
-    fn add(&mut self, home: &Arc<Home>) {
-        self.joined += 1;
-        let mut rank = Rank { runs: Reverse(home.runs()), joined: self.joined, tree: home.number() };
-        if let Some(former) = self.ranks.get(&home.number()) {
-            self.homes.remove(former);
-            rank.joined = former.joined;
+    fn add(&mut self, tree_handle: &Arc<TreeHandle>) {
+        self.arrival += 1;
+        let mut rank = QueueRank {
+            runs: Reverse(tree_handle.runs()),
+            arrival: self.arrival,
+            tree: tree_handle.number(),
+        };
+        if let Some(previous) = self.ranks.get(&tree_handle.number()) {
+            self.tree_handles.remove(previous);
+            rank.arrival = previous.arrival;
         }
-        self.ranks.insert(home.number(), rank);
-        self.homes.insert(rank, Arc::downgrade(home));
-        debug_assert_eq!(self.homes.len(), self.ranks.len(), "a tree is queued at most once");
+        self.ranks.insert(tree_handle.number(), rank);
+        self.tree_handles.insert(rank, Arc::downgrade(tree_handle));
+        debug_assert_eq!(self.tree_handles.len(), self.ranks.len(), "a tree is queued at most once");
     }
 
     /// Queues the deferred trees whose time has come.
-    fn ripen(&mut self, now: Instant) {
-        while let Some(first) = self.later.first_entry().filter(|first| first.key().0 <= now) {
+    fn enqueue_deferred(&mut self, now: Instant) {
+        while let Some(first) = self.deferred.first_entry().filter(|first| first.key().0 <= now) {
             let (_, number) = *first.key();
-            self.put_off.remove(&number);
-            if let Some(home) = first.remove().upgrade() {
-                self.add(&home);
+            self.deferred_numbers.remove(&number);
+            if let Some(tree_handle) = first.remove().upgrade() {
+                self.add(&tree_handle);
             }
         }
     }
 
-    fn take(&mut self) -> Option<Arc<Home>> {
+    fn take(&mut self) -> Option<Arc<TreeHandle>> {
         loop {
-            let (rank, home) = self.homes.pop_first()?;
+            let (rank, tree_handle) = self.tree_handles.pop_first()?;
             self.ranks.remove(&rank.tree);
-            if let Some(home) = home.upgrade() {
-                return Some(home);
+            if let Some(tree_handle) = tree_handle.upgrade() {
+                return Some(tree_handle);
             }
         }
     }

@@ -4,7 +4,7 @@
 //!
 //! | kind | consequence |
 //! |---|---|
-//! | `Corruption` | the replica is replaced by a snapshot (`tree/damage.rs`) |
+//! | `Corruption` | the replica is replaced by a snapshot (`tree/corruption.rs`) |
 //! | `DiskFull` | the operation is retried, and the node's check of free space applies backpressure |
 //! | `Io`, `ReadFailed` | the replica stops leading until its files work again (`tree/io_faults.rs`) |
 //! | `Other` | only the operation fails |

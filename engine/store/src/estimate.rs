@@ -5,8 +5,8 @@ use floe_shard::{KeyRange, StoredKey};
 
 use crate::error::StoreError;
 use crate::format::metadata::Size;
-use crate::ranges::Ranges;
-use crate::tree::{Fate, common, keys_in, keys_of};
+use crate::ranges::RangeTombstones;
+use crate::tree::{RowStatus, intersection, stored_keys_of, stored_keys_of_range};
 use crate::view::LsmView;
 
 /// The bytes that a row takes in a block in addition to its key and value, for the version and the lengths.
@@ -17,7 +17,7 @@ const SAMPLES: u64 = 256;
 /// Returns the estimated bytes and rows in `range`. Blocks on disk I/O.
 pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), StoreError> {
     let mut in_memory = Size::default();
-    let mut deleted = Ranges::default();
+    let mut deleted = RangeTombstones::default();
     for memtable in view.memtables() {
         memtable.visit(range, &mut |key, row| {
             in_memory.keys += 1;
@@ -34,26 +34,26 @@ pub(super) fn estimate(view: &LsmView, range: &KeyRange) -> Result<(u64, u64), S
 
     // Add up the SSTable data between the ranges that the memtables have deleted.
     let mut sizes = Vec::new();
-    let mut left = keys_of(range);
-    for hole in deleted.to_vec().iter().map(keys_in) {
-        sizes.push(tables.size_of(&common(&left, &(Vec::new()..hole.start)))?);
+    let mut left = stored_keys_of(range);
+    for hole in deleted.to_vec().iter().map(stored_keys_of_range) {
+        sizes.push(tables.size_of(&intersection(&left, &(Vec::new()..hole.start)))?);
         left.start = left.start.max(hole.end);
     }
     let on_disk: Size = sizes.into_iter().chain([tables.size_of(&left)?]).sum();
 
     let may_have_garbage = tables.runs() > 1 || on_disk.deleted > 0 || in_memory.keys > 0;
     let mut sample =
-        if may_have_garbage { tables.sample_rows(&keys_of(range), SAMPLES)? } else { Vec::new() };
+        if may_have_garbage { tables.sample_rows(&stored_keys_of(range), SAMPLES)? } else { Vec::new() };
     sample.retain(|row| deleted.covering(&StoredKey::new(&row.key)).is_none());
     let sampled = sample.len().max(1) as f64;
     // From here on, the sample holds only garbage: rows that a newer run or a memtable hides, and tombstones.
     let is_in_memtable = |key: &[u8]| view.memtables().any(|memtable| memtable.version(key).is_some());
-    sample.retain(|row| row.fate != Fate::Live || is_in_memtable(&row.key));
+    sample.retain(|row| row.status != RowStatus::Live || is_in_memtable(&row.key));
 
     let live_share = 1.0 - sample.len() as f64 / sampled;
     let bytes = on_disk.bytes.saturating_sub(OVERHEAD_BYTES * on_disk.keys) as f64 * live_share;
     // Each sampled row stands for the same number of bytes, so a small one stands for more rows.
-    let values = sample.iter().filter(|row| row.fate != Fate::Tombstone);
+    let values = sample.iter().filter(|row| row.status != RowStatus::Tombstone);
     let hidden_rows: f64 =
         values.map(|row| on_disk.disk_bytes as f64 / sampled / row.disk_bytes as f64).sum();
     let rows = (on_disk.keys - on_disk.deleted).saturating_sub(hidden_rows.round() as u64);

@@ -10,15 +10,15 @@
 //! snapshot in the WAL, and recovery replays the Raft log from the tree's position.
 //!
 //! Once the SSTables are published, the memtables are marked as flushed from oldest to newest, so that a concurrent
-//! split cannot resurrect old rows (see `Sealed::set_flushed`).
+//! split cannot resurrect old rows (see `SealedMemtable::set_flushed`).
 //!
 //! SSTables have no range tombstones. A deleted range is cut out of the tree's extents, and each row that the cut
 //! leaves behind gets a point tombstone.
 
-use super::memtable::{Lent, Memtable, Range, Sealed};
+use super::memtable::{EntryRef, Memtable, Range, SealedMemtable};
 use super::snapshot_format;
-use super::stores::{Home, Stores};
-use super::tree::{Cursor, Head, Reading, Rows, Tables, Tree};
+use super::stores::{Stores, TreeHandle};
+use super::tree::{Cursor, FlushRecord, ReadOptions, RunWriter, Tables, Tree};
 use crate::error::StoreError;
 use bytes::Bytes;
 use floe_os::environment;
@@ -31,15 +31,15 @@ use std::sync::Arc;
 /// A pending flush. Writing it as a `Dump` performs the flush and then outputs the snapshot's body.
 pub(super) struct TreeFlush {
     pub(super) stores: Arc<Stores>,
-    pub(super) home: Arc<Home>,
+    pub(super) tree_handle: Arc<TreeHandle>,
     /// The memtables to flush, newest first.
-    pub(super) sealed: Vec<Arc<Sealed>>,
+    pub(super) sealed: Vec<Arc<SealedMemtable>>,
     pub(super) head: DumpHead,
     pub(super) results: Bytes,
     /// The tree of the shard that this one was split from.
-    pub(super) origin: Option<Arc<Home>>,
+    pub(super) origin: Option<Arc<TreeHandle>>,
     /// Previous trees, which are deleted once this flush has succeeded.
-    pub(super) retired: Vec<Arc<Home>>,
+    pub(super) retired: Vec<Arc<TreeHandle>>,
     pub(super) body: Bytes,
     /// Whether the tree is a backup's copy, which is never compacted.
     pub(super) is_frozen: bool,
@@ -47,17 +47,17 @@ pub(super) struct TreeFlush {
 
 impl TreeFlush {
     fn ingest(&self) -> Result<(), StoreError> {
-        let begun = environment::now();
-        let tree = self.home.tree_or_copy(&self.stores, self.origin.as_deref())?;
-        let memtable = Sealed::merged(&self.sealed);
-        let head = Head::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
-        let bytes = Overlay::flush(tree, &memtable.ranges().to_vec(), head, |overlay| {
-            write_memtable(&memtable, &self.head.descriptor.range, overlay)
+        let started_at = environment::now();
+        let tree = self.tree_handle.tree_or_copy(&self.stores, self.origin.as_deref())?;
+        let memtable = SealedMemtable::combined(&self.sealed);
+        let head = FlushRecord::new(&self.head, encode_dump_with(&self.head, &self.results, &self.body));
+        let bytes = FlushWriter::flush(tree, &memtable.ranges().to_vec(), head, |writer| {
+            write_memtable(&memtable, &self.head.descriptor.range, writer)
         })?;
         tracing::debug!(
             shard = self.head.shard.0, index = self.head.mark.index,
-            dir = %self.stores.path(self.home.number()), bytes,
-            duration_ms = environment::since(begun).as_millis() as u64, "flush finished"
+            dir = %self.stores.path(self.tree_handle.number()), bytes,
+            duration_ms = environment::since(started_at).as_millis() as u64, "flush finished"
         );
         Ok(())
     }
@@ -66,34 +66,36 @@ impl TreeFlush {
 impl Dump for TreeFlush {
     fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         self.ingest()
-            .inspect_err(|error| self.stores.record_io_error(&self.stores.path(self.home.number()), error))
+            .inspect_err(|error| {
+                self.stores.record_io_error(&self.stores.path(self.tree_handle.number()), error)
+            })
             .map_err(io::Error::other)?;
         debug_assert_eq!(
-            self.home.tables().and_then(|tables| Some(tables.flushed.as_ref()?.index)),
+            self.tree_handle.tables().and_then(|tables| Some(tables.flushed.as_ref()?.index)),
             Some(self.head.mark.index),
             "SSTables are published before their memtables are released"
         );
-        Sealed::set_flushed(self.sealed.iter());
+        SealedMemtable::set_flushed(self.sealed.iter());
         if !self.is_frozen {
-            self.stores.compact(&self.home);
+            self.stores.compact(&self.tree_handle);
         }
-        for home in self.retired.drain(..) {
-            self.stores.remove(home);
+        for tree_handle in self.retired.drain(..) {
+            self.stores.remove(tree_handle);
         }
         out.write_all(&self.body)
     }
 }
 
 /// Returns the body of a snapshot that refers to this tree.
-pub(super) fn body(hash: u64, home: &Home) -> Bytes {
-    Bytes::copy_from_slice(&snapshot_format::of_tree(hash, home.number()))
+pub(super) fn snapshot_body(hash: u64, tree_handle: &TreeHandle) -> Bytes {
+    Bytes::copy_from_slice(&snapshot_format::encode_tree_reference(hash, tree_handle.number()))
 }
 
 /// Writes a memtable's rows within `range`.
-fn write_memtable(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) -> Result<(), StoreError> {
+fn write_memtable(memtable: &Memtable, range: &KeyRange, writer: &mut FlushWriter) -> Result<(), StoreError> {
     let mut result = Ok(());
     memtable.visit(range, &mut |key, row| {
-        result = overlay.set(key, row);
+        result = writer.set(key, row);
         result.is_ok()
     });
     result
@@ -101,34 +103,34 @@ fn write_memtable(memtable: &Memtable, range: &KeyRange, overlay: &mut Overlay) 
 
 /// Writes rows in ascending order, interleaved with tombstones for the existing rows that deleted ranges still
 /// cover.
-pub(super) struct Overlay<'a, 'tree> {
+pub(super) struct FlushWriter<'a, 'tree> {
     tables: &'a Tables,
     /// The deleted ranges that have not been reached yet. `covered` iterates over the existing rows in the current
     /// one.
     deleted: std::slice::Iter<'a, Range>,
     covered: Option<Cursor<'a>>,
-    rows: &'a mut Rows<'tree>,
+    rows: &'a mut RunWriter<'tree>,
 }
 
-impl Overlay<'_, '_> {
+impl FlushWriter<'_, '_> {
     /// Runs a flush that deletes these ranges from the tree and adds the rows that `write` sets. Returns the
     /// number of bytes written.
     pub(super) fn flush(
         tree: &Tree,
         deleted: &[Range],
-        head: Head,
-        write: impl FnOnce(&mut Overlay) -> Result<(), StoreError>,
+        head: FlushRecord,
+        write: impl FnOnce(&mut FlushWriter) -> Result<(), StoreError>,
     ) -> Result<u64, StoreError> {
-        let write = |tables: &Tables, rows: &mut Rows| {
-            let mut overlay = Overlay { tables, deleted: deleted.iter(), covered: None, rows };
-            write(&mut overlay)?;
-            overlay.delete_below(None)
+        let write = |tables: &Tables, rows: &mut RunWriter| {
+            let mut writer = FlushWriter { tables, deleted: deleted.iter(), covered: None, rows };
+            write(&mut writer)?;
+            writer.delete_below(None)
         };
         tree.flush(deleted, write, head)
     }
 
     /// Writes a row, or a tombstone if `row` is `None`. Keys must be ascending.
-    pub(super) fn set(&mut self, key: &[u8], row: Lent) -> Result<(), StoreError> {
+    pub(super) fn set(&mut self, key: &[u8], row: EntryRef) -> Result<(), StoreError> {
         self.delete_below(Some(key))?;
         match row {
             Some((version, value)) => self.rows.put(key, version, value),
@@ -160,8 +162,8 @@ impl Overlay<'_, '_> {
             }
             let Some((low, high)) = self.deleted.next() else { return Ok(()) };
             let high = high.as_ref().map(StoredKey::to_bytes);
-            let how = Reading { is_keys_only: true, ..Reading::FORWARD };
-            self.covered = Some(self.tables.rows(&low.to_bytes(), high.as_deref(), how)?);
+            let options = ReadOptions { is_keys_only: true, ..ReadOptions::FORWARD };
+            self.covered = Some(self.tables.rows(&low.to_bytes(), high.as_deref(), options)?);
         }
     }
 }

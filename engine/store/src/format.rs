@@ -6,8 +6,8 @@
 //!
 //! - `sections` locates these parts, and `metadata` describes the last one.
 //! - `block` implements the checksum and compression that all blocks share.
-//! - `rows`, `listing` and `filter` define the contents of data, index and filter blocks, and `prefixes` chooses the
-//!   key prefixes for a filter.
+//! - `rows`, `index_block` and `filter` define the contents of data, index and filter blocks, and `prefixes` chooses
+//!   the key prefixes for a filter.
 //! - `builder` encodes a whole SSTable.
 //!
 //! This is format 3 of the lsm-tree crate, which releases up to 0.3.0 use to read it. Cluster version 0.4 adds one
@@ -17,7 +17,7 @@
 pub(super) mod block;
 pub(super) mod builder;
 pub(super) mod filter;
-pub(super) mod listing;
+pub(super) mod index_block;
 pub(super) mod metadata;
 pub(super) mod prefixes;
 pub(super) mod rows;

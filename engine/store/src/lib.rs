@@ -14,17 +14,17 @@
 //! | `lsm_store`, `state_hash` | the state machine, which runs on the shard's core |
 //! | `memtable`, `ranges` | rows and range tombstones in memory, and the node's write buffer |
 //! | `view`, `estimate` | point-in-time views that any thread can read, and size estimates for key ranges |
-//! | `empty_ranges` | *gaps*: key ranges known to contain only deleted rows, which scans skip |
-//! | `flush`, `staging`, `snapshot_format` | writing a memtable or a leader's snapshot to SSTables, and the snapshot formats |
-//! | `manifest`, `export`, `unflushed`, `download` | sending SSTables and memtables to a follower |
+//! | `gaps` | *gaps*: key ranges known to contain only deleted rows, which scans skip |
+//! | `flush`, `snapshot_format` | writing a memtable to SSTables, and the snapshot formats |
+//! | `transfer` | sending a snapshot to a follower, and staging it there |
 //! | `shrinkage` | noticing that a small memtable replaces large rows |
 //! | `checkpoint` | saving a small memtable without creating an SSTable |
 //! | `tree`, `format`, `limiter` | the SSTables of a shard, their file format, and the rate limit for writing them |
 //! | `error`, `salvage` | classifying errors, and dropping unreadable rows |
 //! | `stores`, `compactors`, `removal` | resources shared by a node's shards, compaction threads, and deleting trees |
 //!
-//! In this crate's names, a *table* is an SSTable, a *merge* is a compaction (except in `StateMachine::merge`,
-//! which merges shards), and a *dump* is a Raft snapshot.
+//! In this crate's names, a *table* is an SSTable. The `Dump` of the `StateMachine` interface is a Raft snapshot, and
+//! the *merges* of the `store_*` metrics are compactions.
 //!
 //! # Invariants
 //!
@@ -37,22 +37,19 @@
 //!
 //! Each file has one owner that all its readers share, and no owner touches a file after the node has stopped.
 
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and damage files"))]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect and corrupt files"))]
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "most of what is public here is so only for the other parts of floe")]
 
 mod checkpoint;
 mod compactors;
-mod download;
-mod empty_ranges;
 mod error;
 mod estimate;
-mod export;
 mod flush;
 mod format;
+mod gaps;
 mod limiter;
 mod lsm_store;
-pub mod manifest;
 mod memtable;
 mod ranges;
 mod removal;
@@ -60,11 +57,10 @@ mod salvage;
 mod settings;
 mod shrinkage;
 mod snapshot_format;
-mod staging;
 mod state_hash;
 mod stores;
+mod transfer;
 mod tree;
-mod unflushed;
 mod view;
 
 #[cfg(test)]
@@ -74,6 +70,7 @@ pub use lsm_store::LsmStore;
 pub use salvage::salvage;
 pub use settings::{Compaction, Compression, Formats, LsmSettings};
 pub use stores::{BackgroundGuard, StoreMetrics, Stores};
+pub use transfer::manifest;
 
 /// The name that release 0.1.0 exposed.
 #[doc(hidden)]

@@ -17,10 +17,10 @@
 //! A compaction needs space for its output before it can free its inputs. It checks the free space at each step,
 //! and aborts rather than use the space that flushes and the WAL need.
 
-use super::memtable::Budget;
+use super::memtable::WriteBuffer;
 use super::tree::CompactionDebt;
 use crate::format::builder::TableFormat;
-use crate::format::filter::Layout;
+use crate::format::filter::FilterLayout;
 use crate::{Compaction, Compression, Formats};
 use floe_os::environment;
 use floe_os::space::{Measured, Needs};
@@ -32,14 +32,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The approximate space that a compaction needs at most: one slice of output, and the inputs that it has partly read.
-pub(super) const MERGE_BYTES_MAX: u64 = 1 << 30;
+pub(super) const COMPACTION_BYTES_MAX: u64 = 1 << 30;
 
 /// How often a sleeping writer checks whether it still has to wait.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// How far the node's shutdown has come.
 #[derive(Clone, Copy)]
-pub(super) enum Phase {
+pub(super) enum ShutdownPhase {
     Running,
     /// Compactions abort, and flushes ignore the rate.
     Stopping,
@@ -49,16 +49,16 @@ pub(super) enum Phase {
 
 /// A rate limit in bytes per second, without bursts: unused time is not saved up. It also holds the other node-wide
 /// settings and flags that SSTable writers need.
-pub(super) struct Limiter {
+pub(super) struct RateLimiter {
     bytes_per_second: AtomicU64,
     step_bytes: AtomicU64,
     compact_after_tables: AtomicU8,
     table_bytes: AtomicU64,
     /// The time until which earlier writes have used up the rate.
-    paid_until: Mutex<Instant>,
-    memory: Arc<Budget>,
+    reserved_until: Mutex<Instant>,
+    write_buffer: Arc<WriteBuffer>,
     /// The bytes written by the compaction slices that are currently running.
-    merged: AtomicU64,
+    compacted_bytes: AtomicU64,
     /// The total bytes written by flushes and by compactions, in that order.
     written: [AtomicU64; 2],
     wants_compression: AtomicBool,
@@ -69,37 +69,37 @@ pub(super) struct Limiter {
     pub(super) allowed_formats: OnceLock<Box<dyn Fn() -> Formats + Send + Sync>>,
     /// Whether the node's store has been unused for a while.
     pub(super) is_idle: AtomicBool,
-    /// The current [`Phase`].
+    /// The current [`ShutdownPhase`].
     phase: AtomicU8,
 }
 
-impl Limiter {
-    pub(super) fn new(bytes_per_second: u64, memory: Arc<Budget>) -> Self {
-        let paid_until = Mutex::new(environment::now());
-        let merged = AtomicU64::new(0);
+impl RateLimiter {
+    pub(super) fn new(bytes_per_second: u64, write_buffer: Arc<WriteBuffer>) -> Self {
+        let reserved_until = Mutex::new(environment::now());
+        let compacted_bytes = AtomicU64::new(0);
         let Compaction { step_bytes, after_tables, table_bytes, .. } = Compaction::default();
         Self {
             bytes_per_second: bytes_per_second.into(),
             step_bytes: step_bytes.into(),
             compact_after_tables: after_tables.into(),
             table_bytes: table_bytes.into(),
-            paid_until,
-            memory,
-            merged,
+            reserved_until,
+            write_buffer,
+            compacted_bytes,
             written: Default::default(),
             wants_compression: true.into(),
             key_version_bytes: 0.into(),
             formats: (Formats::V0_3 as u8).into(),
             allowed_formats: OnceLock::new(),
             is_idle: false.into(),
-            phase: (Phase::Running as u8).into(),
+            phase: (ShutdownPhase::Running as u8).into(),
         }
     }
 
     pub(super) fn tune(&self, bytes_per_second: u64, compaction: Compaction) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
             // The reservations were made at the old rate, which may have been far lower.
-            *self.paid_until.lock().unwrap_or_else(PoisonError::into_inner) = environment::now();
+            *self.reserved_until.lock().unwrap_or_else(PoisonError::into_inner) = environment::now();
         }
         self.step_bytes.store(compaction.step_bytes, Ordering::Relaxed);
         self.compact_after_tables.store(compaction.after_tables, Ordering::Relaxed);
@@ -114,7 +114,7 @@ impl Limiter {
         let has_0_5 = is_upgraded && self.may_write(Formats::V0_5);
         TableFormat {
             compresses: is_upgraded && self.wants_compression.load(Ordering::Relaxed),
-            layout: if is_upgraded { Layout::OneLine } else { Layout::Spread },
+            layout: if is_upgraded { FilterLayout::OneLine } else { FilterLayout::Spread },
             has_compact_index: has_0_5,
             key_version_bytes: if has_0_5 { self.key_version_bytes.load(Ordering::Relaxed) } else { 0 },
             has_prefix_markers: has_0_5 && self.may_write(Formats::V0_6),
@@ -180,14 +180,14 @@ impl Limiter {
     /// tree.
     pub(super) fn needs(&self, largest: u64) -> Needs {
         let compaction_bytes =
-            largest.min(MERGE_BYTES_MAX).saturating_sub(self.merged.load(Ordering::Relaxed));
-        Needs { flushes: self.memory.used(), merge: compaction_bytes }
+            largest.min(COMPACTION_BYTES_MAX).saturating_sub(self.compacted_bytes.load(Ordering::Relaxed));
+        Needs { flushes: self.write_buffer.used(), merge: compaction_bytes }
     }
 
     /// Whether a compaction can write `bytes` more and still leave enough space for flushes and the WAL.
     pub(super) fn has_room(&self, path: &DataPath, bytes: u64) -> io::Result<bool> {
         let disk = Measured::of(path)?;
-        Ok(disk.free > disk.kept() / 2 + self.memory.used() + bytes)
+        Ok(disk.free > disk.kept() / 2 + self.write_buffer.used() + bytes)
     }
 
     pub(super) fn check_room(&self, path: &DataPath) -> io::Result<()> {
@@ -197,36 +197,36 @@ impl Limiter {
         Err(io::Error::new(io::ErrorKind::StorageFull, "too little of the disk is free for a compaction"))
     }
 
-    pub(super) fn enter(&self, phase: Phase) {
+    pub(super) fn enter(&self, phase: ShutdownPhase) {
         self.phase.fetch_max(phase as u8, Ordering::Relaxed);
     }
 
-    fn has_reached(&self, phase: Phase) -> bool {
+    fn has_reached(&self, phase: ShutdownPhase) -> bool {
         self.phase.load(Ordering::Relaxed) >= phase as u8
     }
 
     /// Reserves `bytes` of the rate, and sleeps until all earlier reservations have elapsed.
-    pub(super) fn take(&self, bytes: u64) {
-        self.take_unless(bytes, || false);
+    pub(super) fn acquire(&self, bytes: u64) {
+        self.acquire_unless(bytes, || false);
     }
 
-    /// Like [`Limiter::take`], but neither reserves nor keeps sleeping once the writer `is_exempt`. The sleep also ends
-    /// when the rate changes or the node shuts down.
-    fn take_unless(&self, bytes: u64, is_exempt: impl Fn() -> bool) {
+    /// Like [`RateLimiter::acquire`], but neither reserves nor keeps sleeping once the writer `is_exempt`. The sleep
+    /// also ends when the rate changes or the node shuts down.
+    fn acquire_unless(&self, bytes: u64, is_exempt: impl Fn() -> bool) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let must_wait = || {
             !is_exempt()
-                && !self.has_reached(Phase::Stopping)
+                && !self.has_reached(ShutdownPhase::Stopping)
                 && self.bytes_per_second.load(Ordering::Relaxed) == rate
         };
         if !must_wait() {
             return;
         }
-        let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let due = {
-            let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
-            let due = (*paid_until).max(environment::now());
-            *paid_until = due + price;
+            let mut reserved_until = self.reserved_until.lock().unwrap_or_else(PoisonError::into_inner);
+            let due = (*reserved_until).max(environment::now());
+            *reserved_until = due + duration;
             due
         };
         while let Some(left) = due.checked_duration_since(environment::now())
@@ -239,40 +239,44 @@ impl Limiter {
 
 /// Why SSTables are being written.
 #[derive(Clone, Copy)]
-pub(super) enum Reason<'a> {
+pub(super) enum WriteReason<'a> {
     Flush,
     /// A compaction, with its tree's current [`CompactionDebt`].
     Compaction(&'a AtomicU8),
 }
 
 /// The rate limiting state of one flush or one compaction slice.
-pub(super) struct Writing<'a> {
-    limiter: &'a Limiter,
-    reason: Reason<'a>,
+pub(super) struct WritePacer<'a> {
+    limiter: &'a RateLimiter,
+    reason: WriteReason<'a>,
     /// Bytes written since the last step.
     bytes: u64,
-    /// The amount that this writer has added to [`Limiter::merged`].
-    merged: u64,
+    /// The amount that this writer has added to [`RateLimiter::compacted_bytes`].
+    compacted_bytes: u64,
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WritePacer<'_> {
     fn drop(&mut self) {
-        let total = self.limiter.merged.fetch_sub(self.merged, Ordering::Relaxed);
-        debug_assert!(total >= self.merged, "releases {} of {total} compacted bytes", self.merged);
+        let total = self.limiter.compacted_bytes.fetch_sub(self.compacted_bytes, Ordering::Relaxed);
+        debug_assert!(
+            total >= self.compacted_bytes,
+            "releases {} of {total} compacted bytes",
+            self.compacted_bytes
+        );
     }
 }
 
-impl<'a> Writing<'a> {
-    pub(super) fn new(limiter: &'a Limiter, reason: Reason<'a>) -> Self {
-        Self { limiter, reason, bytes: 0, merged: 0 }
+impl<'a> WritePacer<'a> {
+    pub(super) fn new(limiter: &'a RateLimiter, reason: WriteReason<'a>) -> Self {
+        Self { limiter, reason, bytes: 0, compacted_bytes: 0 }
     }
 
     /// Accounts for `bytes` more written to an SSTable. Once per step, waits for the disk and for the rate limit.
     pub(super) fn wrote(&mut self, bytes: u64, table: &File, dir: &DataPath) -> io::Result<()> {
         let [flushed_bytes, compacted_bytes] = &self.limiter.written;
         let total = match self.reason {
-            Reason::Flush => flushed_bytes,
-            Reason::Compaction(_) => compacted_bytes,
+            WriteReason::Flush => flushed_bytes,
+            WriteReason::Compaction(_) => compacted_bytes,
         };
         total.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
@@ -282,15 +286,15 @@ impl<'a> Writing<'a> {
 
         table.write_back(0)?;
         let aborts_at = match self.reason {
-            Reason::Flush => Phase::Stopped,
-            Reason::Compaction(_) => Phase::Stopping,
+            WriteReason::Flush => ShutdownPhase::Stopped,
+            WriteReason::Compaction(_) => ShutdownPhase::Stopping,
         };
         if self.limiter.has_reached(aborts_at) {
             return Err(io::Error::other("the node is stopping"));
         }
-        if let Reason::Compaction(_) = self.reason {
-            self.merged += self.bytes;
-            self.limiter.merged.fetch_add(self.bytes, Ordering::Relaxed);
+        if let WriteReason::Compaction(_) = self.reason {
+            self.compacted_bytes += self.bytes;
+            self.limiter.compacted_bytes.fetch_add(self.bytes, Ordering::Relaxed);
             self.limiter.check_room(dir)?;
         }
         self.end_step();
@@ -305,10 +309,12 @@ impl<'a> Writing<'a> {
             return;
         }
         match self.reason {
-            Reason::Flush => limiter.take_unless(bytes, || limiter.memory.pressure() != Pressure::None),
-            Reason::Compaction(debt) => {
+            WriteReason::Flush => {
+                limiter.acquire_unless(bytes, || limiter.write_buffer.pressure() != Pressure::None)
+            }
+            WriteReason::Compaction(debt) => {
                 let debt = || CompactionDebt(debt.load(Ordering::Relaxed));
-                limiter.take_unless(bytes / (1 + u64::from(debt().0)), || debt().is_urgent());
+                limiter.acquire_unless(bytes / (1 + u64::from(debt().0)), || debt().is_urgent());
             }
         }
     }
@@ -316,33 +322,33 @@ impl<'a> Writing<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::memtable::Charge;
+    use super::super::memtable::BufferCharge;
     use super::*;
     use std::thread;
 
     const STEP_BYTES: u64 = 64 << 10;
 
-    fn limiter(bytes_per_second: u64, memory: &Arc<Budget>) -> Arc<Limiter> {
-        let limiter = Limiter::new(u64::MAX, memory.clone());
+    fn limiter(bytes_per_second: u64, write_buffer: &Arc<WriteBuffer>) -> Arc<RateLimiter> {
+        let limiter = RateLimiter::new(u64::MAX, write_buffer.clone());
         limiter.tune(bytes_per_second, Compaction { step_bytes: STEP_BYTES, ..Compaction::default() });
         Arc::new(limiter)
     }
 
     #[test]
     fn concurrent_writers_share_one_rate_limit() {
-        let limiter = limiter(1 << 20, &Budget::new(1));
-        let begun = Instant::now();
+        let limiter = limiter(1 << 20, &WriteBuffer::new(1));
+        let started_at = Instant::now();
         thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {
                     for _ in 0..4 {
-                        limiter.take(32 << 10);
+                        limiter.acquire(32 << 10);
                     }
                 });
             }
         });
         // There are eight steps of 1/32 s each, and nothing waits for the last one.
-        assert!(begun.elapsed() >= Duration::from_millis(7 * 1000 / 32), "{:?}", begun.elapsed());
+        assert!(started_at.elapsed() >= Duration::from_millis(7 * 1000 / 32), "{:?}", started_at.elapsed());
     }
 
     #[test]
@@ -350,22 +356,22 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
         let table = dir.join("table").create().unwrap();
-        let memory = Budget::new(1000);
-        let limiter = limiter(1 << 40, &memory);
-        let lags = [3, 4].map(AtomicU8::new);
-        let keeps_to_the_rate = |reason| {
-            let before = *limiter.paid_until.lock().unwrap();
-            let mut writing = Writing::new(&limiter, reason);
+        let write_buffer = WriteBuffer::new(1000);
+        let limiter = limiter(1 << 40, &write_buffer);
+        let debts = [3, 4].map(AtomicU8::new);
+        let is_rate_limited = |reason| {
+            let before = *limiter.reserved_until.lock().unwrap();
+            let mut pacer = WritePacer::new(&limiter, reason);
             for _ in 0..2 {
-                writing.wrote(STEP_BYTES / 2, &table, &dir).unwrap();
+                pacer.wrote(STEP_BYTES / 2, &table, &dir).unwrap();
             }
-            *limiter.paid_until.lock().unwrap() > before
+            *limiter.reserved_until.lock().unwrap() > before
         };
-        assert!(keeps_to_the_rate(Reason::Flush));
-        let mut charge = Charge::new(&memory);
+        assert!(is_rate_limited(WriteReason::Flush));
+        let mut charge = BufferCharge::new(&write_buffer);
         charge.set(600);
-        assert!(!keeps_to_the_rate(Reason::Flush));
-        assert_eq!(lags.each_ref().map(Reason::Compaction).map(keeps_to_the_rate), [true, false]);
+        assert!(!is_rate_limited(WriteReason::Flush));
+        assert_eq!(debts.each_ref().map(WriteReason::Compaction).map(is_rate_limited), [true, false]);
     }
 
     #[test]
@@ -373,14 +379,14 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DataPath::open_root(temporary.path()).unwrap();
         let table = dir.join("table").create().unwrap();
-        let memory = Budget::new(1000);
-        let limiter = limiter(1 << 40, &memory);
+        let write_buffer = WriteBuffer::new(1000);
+        let limiter = limiter(1 << 40, &write_buffer);
         let debt = AtomicU8::new(4);
-        let begin = |reason| Writing::new(&limiter, reason);
-        let mut compaction = begin(Reason::Compaction(&debt));
-        let mut flush = begin(Reason::Flush);
+        let begin = |reason| WritePacer::new(&limiter, reason);
+        let mut compaction = begin(WriteReason::Compaction(&debt));
+        let mut flush = begin(WriteReason::Flush);
         compaction.wrote(STEP_BYTES, &table, &dir).unwrap();
-        let mut charge = Charge::new(&memory);
+        let mut charge = BufferCharge::new(&write_buffer);
         charge.set(1 << 60);
         assert_eq!(
             compaction.wrote(STEP_BYTES, &table, &dir).unwrap_err().kind(),

@@ -17,16 +17,16 @@ mod probes;
 mod restore;
 
 use super::checkpoint::{Checkpoint, suits_checkpoint};
-use super::empty_ranges::Deletions;
 use super::error::StoreError;
-use super::flush::{TreeFlush, body};
-use super::memtable::{Active, Charge, Memtable, Sealed};
+use super::flush::{TreeFlush, snapshot_body};
+use super::gaps::GapTracker;
+use super::memtable::{ActiveMemtable, BufferCharge, Memtable, SealedMemtable};
 use super::shrinkage;
-use super::snapshot_format::{self, WholeSnapshot};
-use super::staging::{StagedTree, Staging};
+use super::snapshot_format::{self, FullSnapshot};
 use super::state_hash::chain;
-use super::stores::{Home, Stores};
-use super::tree::{Tables, keys_in};
+use super::stores::{Stores, TreeHandle};
+use super::transfer::staging::{StagedTree, Staging};
+use super::tree::{Tables, stored_keys_of_range};
 use super::view::LsmView;
 use bytes::Bytes;
 use floe_os::clock;
@@ -54,20 +54,20 @@ pub struct LsmStore {
     stores: Arc<Stores>,
     /// Only the core takes this lock. It exists because reads through `&self` have to insert the buffered rows
     /// first.
-    active: Mutex<Active>,
-    deletions: Deletions,
+    active: Mutex<ActiveMemtable>,
+    gap_tracker: GapTracker,
     /// The share of the write buffer that `active` uses.
-    charge: Charge,
+    charge: BufferCharge,
     /// Immutable memtables that are waiting to be flushed or released, newest first.
-    sealed: Vec<Arc<Sealed>>,
-    home: Arc<Home>,
+    sealed: Vec<Arc<SealedMemtable>>,
+    tree_handle: Arc<TreeHandle>,
     /// The tree of the shard that this one was split from. It is used until the first flush has copied it.
-    origin: Option<Arc<Home>>,
+    origin: Option<Arc<TreeHandle>>,
     /// The shard's key range. Memtables and SSTables may contain rows outside it, which are ignored.
     range: KeyRange,
     /// Previous trees that the last durable snapshot may still refer to. They are deleted once a snapshot of
     /// another tree is installed, or by the next flush.
-    retired: Vec<Arc<Home>>,
+    retired: Vec<Arc<TreeHandle>>,
     /// A snapshot from the leader that has not been installed yet.
     staged: Option<Arc<StagedTree>>,
     hash: u64,
@@ -75,7 +75,7 @@ pub struct LsmStore {
     applied_bytes: u64,
     /// The snapshot header and the command results that a restore found in the tree. The results may be large, so
     /// they are handed out only once.
-    found: Option<Box<(DumpHead, Mutex<Bytes>)>>,
+    restored_head: Option<Box<(DumpHead, Mutex<Bytes>)>>,
     /// The counter values that the last batch computed.
     sums: Sums,
     fetched: Fetched,
@@ -86,7 +86,7 @@ pub struct LsmStore {
     has_failed_flush: bool,
     /// Whether the compaction debt was urgent when the last flush ended. If not, writes do not need to check the
     /// tree.
-    has_lagged: bool,
+    has_urgent_debt: bool,
     /// Why the last restore could not open its tree, unless the cause was corruption.
     open_error: Option<Box<StoreError>>,
 }
@@ -98,22 +98,22 @@ impl LsmStore {
             shard,
             stores: stores.clone(),
             active: Mutex::default(),
-            deletions: Deletions::default(),
-            charge: Charge::new(stores.budget()),
+            gap_tracker: GapTracker::default(),
+            charge: BufferCharge::new(stores.write_buffer()),
             sealed: Vec::new(),
-            home: stores.new_home(),
+            tree_handle: stores.new_tree_handle(),
             retired: Vec::new(),
             staged: None,
             hash: 0,
             applied_bytes: 0,
-            found: None,
+            restored_head: None,
             origin: None,
             range: KeyRange::all(),
             sums: Sums::default(),
             fetched: Fetched::default(),
             is_frozen: false,
             has_failed_flush: false,
-            has_lagged: false,
+            has_urgent_debt: false,
             open_error: None,
         }
     }
@@ -121,31 +121,33 @@ impl LsmStore {
     /// Returns a point-in-time view. The SSTables are captured last, so they contain every memtable that was
     /// released earlier.
     pub(super) fn current_view(&self) -> LsmView {
-        let (at, empty_ranges) = self.deletions.known();
+        let (at, gaps) = self.gap_tracker.for_new_view();
         LsmView {
-            active: self.active.lock().settled().clone(),
+            active: self.active.lock().drained().clone(),
             sealed: self.sealed.clone(),
             tables: self.published_tables(),
-            home: Arc::downgrade(&self.home),
+            tree_handle: Arc::downgrade(&self.tree_handle),
             at,
-            empty_ranges,
+            gaps,
         }
     }
 
     fn published_tables(&self) -> Option<Arc<Tables>> {
-        self.home.tables().or_else(|| self.origin.as_ref()?.tables())
+        self.tree_handle.tables().or_else(|| self.origin.as_ref()?.tables())
     }
 
     /// Returns views of the memtables that are not in the SSTables yet, newest first. The views do not count
     /// against the write buffer.
-    fn share_unflushed(&self) -> Vec<Arc<Sealed>> {
-        let share = |memtable: &Memtable| Sealed::new(memtable.clone(), Charge::new(self.stores.budget()));
+    fn share_unflushed(&self) -> Vec<Arc<SealedMemtable>> {
+        let share = |memtable: &Memtable| {
+            SealedMemtable::new(memtable.clone(), BufferCharge::new(self.stores.write_buffer()))
+        };
         let older = self.sealed.iter().filter(|sealed| !sealed.is_flushed());
         let older = older.map(|sealed| {
             if_planted!(Planted::HalvesShareFlush => return sealed.clone());
             share(&sealed.memtable)
         });
-        [share(self.active.lock().settled())].into_iter().chain(older).collect()
+        [share(self.active.lock().drained())].into_iter().chain(older).collect()
     }
 
     /// Releases the memtables whose contents are in the published SSTables.
@@ -172,7 +174,7 @@ impl LsmStore {
             return CommandResult::OutOfRange;
         }
         self.sums = Sums::default();
-        self.deletions.begin(at.index);
+        self.gap_tracker.begin(at.index);
         self.set_rows(at, std::iter::once((key, value)));
         self.end_command();
         CommandResult::Written
@@ -184,15 +186,15 @@ impl LsmStore {
         }
         // Evaluate the conditions from memory only. A key that cannot be resolved there makes the command
         // `Pending`.
-        let Self { active, sealed, home, fetched, .. } = self;
+        let Self { active, sealed, tree_handle, fetched, .. } = self;
         let evaluated = fetched.judge(batch, |key| {
             let key = key.to_bytes();
             let in_sealed = || sealed.iter().find_map(|sealed| sealed.memtable.get(&key));
-            let in_memtables = active.lock().settled().get(&key).or_else(in_sealed);
+            let in_memtables = active.lock().drained().get(&key).or_else(in_sealed);
             if in_memtables.is_some() {
                 return in_memtables;
             }
-            let is_absent = home.tables().is_none_or(|tables| tables.surely_lack(&key));
+            let is_absent = tree_handle.tables().is_none_or(|tables| tables.filters_rule_out(&key));
             is_absent.then_some(None)
         });
         let sums = match evaluated {
@@ -206,7 +208,7 @@ impl LsmStore {
     }
 
     fn apply_effects<'a>(&mut self, at: Mark, command: &'a CommandView, sums: &'a Sums, range: &KeyRange) {
-        self.deletions.begin(at.index);
+        self.gap_tracker.begin(at.index);
         let row = |(effect, position): (&'a EffectView, usize)| match effect {
             EffectView::Put { key, value } => Some((key.get(), Some(sums.value(position, value)))),
             EffectView::Delete { key } => Some((key.get(), None)),
@@ -223,7 +225,7 @@ impl LsmStore {
                 && let Some((low, high)) = range.clip(start, end)
             {
                 let range = (StoredKey::new(low), high.map(StoredKey::new));
-                self.deletions.on_delete_range(range.clone());
+                self.gap_tracker.on_delete_range(range.clone());
                 self.active.get_mut().delete_range(range.0, range.1);
             }
         }
@@ -234,7 +236,7 @@ impl LsmStore {
     #[inline]
     fn set_rows<'a>(&mut self, at: Mark, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone) {
         let active = self.active.get_mut();
-        self.deletions.on_rows(rows.clone());
+        self.gap_tracker.on_rows(rows.clone());
         for (key, value) in rows {
             active.set(key, at.index, value);
         }
@@ -242,12 +244,12 @@ impl LsmStore {
 
     #[inline]
     fn end_command(&mut self) {
-        self.active.get_mut().end_command(clock::now, self.stores.budget());
+        self.active.get_mut().end_command(clock::now, self.stores.write_buffer());
         // This comes last, because the search for gaps must see the state after the whole command.
-        if let Some(row) = self.deletions.take_to_look_around()
-            && self.deletions.tombstone_scanner().add(self.current_view(), row)
+        if let Some(row) = self.gap_tracker.take_sampled_delete()
+            && self.gap_tracker.tombstone_scanner().add(self.current_view(), row)
         {
-            self.stores.look(self.deletions.tombstone_scanner());
+            self.stores.search_gaps(self.gap_tracker.tombstone_scanner());
         }
     }
 
@@ -259,29 +261,29 @@ impl LsmStore {
         }
         self.origin = None;
         let range = self.range.clone();
-        let memtable = Sealed::merged(&self.sealed);
+        let memtable = SealedMemtable::combined(&self.sealed);
         Some(Checkpoint { hash: self.hash, index: head.mark.index, range, tree: None, memtable })
     }
 
     /// Whether flushes are failing or are blocked until compaction catches up.
-    fn is_stuck(&self) -> bool {
-        self.has_failed_flush || self.home.tables().is_some_and(|tables| tables.are_piled_up())
+    fn is_flush_stalled(&self) -> bool {
+        self.has_failed_flush || self.tree_handle.tables().is_some_and(|tables| tables.has_too_many_runs())
     }
 
     /// Switches to a new, empty tree, and keeps the old one until it is safe to delete.
-    fn retire_home(&mut self) {
+    fn retire_tree(&mut self) {
         self.origin = None;
-        let home = std::mem::replace(&mut self.home, self.stores.new_home());
+        let tree_handle = std::mem::replace(&mut self.tree_handle, self.stores.new_tree_handle());
         // A running flush may still create the tree.
-        if home.tables().is_some() || Arc::strong_count(&home) > 1 {
-            self.retired.push(home);
+        if tree_handle.tables().is_some() || Arc::strong_count(&tree_handle) > 1 {
+            self.retired.push(tree_handle);
         }
     }
 }
 
 /// Deletes a range that a shard merge is about to fill. The SSTables may still hold rows of that range from before an
 /// earlier split, which must not reappear.
-fn delete_stale_rows(active: &mut Active, range: &KeyRange) {
+fn delete_stale_rows(active: &mut ActiveMemtable, range: &KeyRange) {
     if_planted!(Bug::OldRowsNotDeleted => return);
     let end = (!range.end.is_empty()).then(|| StoredKey::new(&range.end));
     active.delete_range(StoredKey::new(&range.start), end);
@@ -301,7 +303,7 @@ impl StateMachine for LsmStore {
     }
 
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        let begun = at.index.is_multiple_of(APPLIED_PER_MEASURED).then(clock::now);
+        let started_at = at.index.is_multiple_of(APPLIED_PER_MEASURED).then(clock::now);
         self.release_flushed();
         let result = match as_plain(payload) {
             Some((key, value)) => self.apply_plain(at, key, value, range),
@@ -312,10 +314,10 @@ impl StateMachine for LsmStore {
         if result != CommandResult::Pending {
             self.hash = chain(self.hash, at, payload, result);
             self.applied_bytes += payload.len() as u64;
-            self.charge.follow(self.active.get_mut().bytes());
+            self.charge.set_lazily(self.active.get_mut().bytes());
         }
-        if let Some(begun) = begun {
-            self.stores.apply_latency().record_all([clock::now().saturating_sub(begun)]);
+        if let Some(started_at) = started_at {
+            self.stores.apply_latency().record_all([clock::now().saturating_sub(started_at)]);
         }
         result
     }
@@ -348,7 +350,7 @@ impl StateMachine for LsmStore {
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        Box::new(WholeSnapshot::new(self.current_view(), self.range.clone(), self.hash))
+        Box::new(FullSnapshot::new(self.current_view(), self.range.clone(), self.hash))
     }
 
     fn has_files(&self) -> bool {
@@ -370,31 +372,31 @@ impl StateMachine for LsmStore {
         if let Some(checkpoint) = self.checkpoint_for_backup(head) {
             return Some(Box::new(checkpoint));
         }
-        if self.home.tables().is_some_and(|tables| !tables.take_flushes()) {
-            self.stores.compact(&self.home);
+        if self.tree_handle.tables().is_some_and(|tables| !tables.accepts_flushes()) {
+            self.stores.compact(&self.tree_handle);
             return None;
         }
 
         self.applied_bytes = 0;
-        if let Some(tree) = self.home.tree() {
+        if let Some(tree) = self.tree_handle.tree() {
             tree.shrinkage.reset();
         }
         let active = self.active.get_mut().take();
         if !active.is_empty() {
             self.charge.set(active.bytes());
-            let charge = std::mem::replace(&mut self.charge, Charge::new(self.stores.budget()));
-            self.sealed.insert(0, Sealed::new(active, charge));
+            let charge = std::mem::replace(&mut self.charge, BufferCharge::new(self.stores.write_buffer()));
+            self.sealed.insert(0, SealedMemtable::new(active, charge));
         }
 
         Some(Box::new(TreeFlush {
             stores: self.stores.clone(),
-            home: self.home.clone(),
+            tree_handle: self.tree_handle.clone(),
             sealed: self.sealed.clone(),
             head: head.clone(),
             results,
             origin: self.origin.clone(),
             retired: std::mem::take(&mut self.retired),
-            body: body(self.hash, &self.home),
+            body: snapshot_body(self.hash, &self.tree_handle),
             is_frozen: self.is_frozen,
         }))
     }
@@ -403,11 +405,11 @@ impl StateMachine for LsmStore {
     /// split has left work for a flush.
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.release_flushed();
-        let flushed = self.home.tables().and_then(|tables| tables.flushed.clone());
+        let flushed = self.tree_handle.tables().and_then(|tables| tables.flushed.clone());
         let active = self.active.get_mut();
         // Only a flush lets the shard use hashed rows again, so in that case only a very small memtable qualifies.
         let applied_bytes = if active.has_left_hashed_rows() { 0 } else { self.applied_bytes };
-        let memtable = active.settled();
+        let memtable = active.drained();
         self.charge.set(memtable.bytes());
 
         let is_small = suits_checkpoint(memtable.row_bytes(), applied_bytes);
@@ -426,23 +428,23 @@ impl StateMachine for LsmStore {
             hash: self.hash,
             index: head.mark.index,
             range: head.descriptor.range.clone(),
-            tree: flushed.map(|flushed| (self.home.number(), flushed.index)),
+            tree: flushed.map(|flushed| (self.tree_handle.number(), flushed.index)),
             memtable: memtable.clone(),
         }))
     }
 
     fn flush_ended(&mut self) {
         // Once this shard has a tree of its own, it no longer reads its parent's.
-        if self.origin.is_some() && self.home.tables().is_some() {
+        if self.origin.is_some() && self.tree_handle.tables().is_some() {
             self.origin = None;
         }
         self.release_flushed();
         self.has_failed_flush = !self.sealed.is_empty();
-        self.has_lagged = self.home.debt().is_urgent();
+        self.has_urgent_debt = self.tree_handle.debt().is_urgent();
     }
 
     fn stage(&mut self) -> Box<dyn Stage> {
-        let tree = StagedTree::new(&self.stores, &self.home);
+        let tree = StagedTree::new(&self.stores, &self.tree_handle);
         self.staged = Some(tree.clone());
         Box::new(Staging::new(tree))
     }
@@ -458,17 +460,17 @@ impl StateMachine for LsmStore {
     }
 
     fn is_mostly_deleted(&self) -> bool {
-        let Some(tables) = self.home.tables() else { return false };
+        let Some(tables) = self.tree_handle.tables() else { return false };
         let mut active = self.active.lock();
         let (rows, ranges) = active.deletions();
         // Estimating many ranges would stall the core.
         ranges.len() > RANGES_MAX
-            || tables.may_lose_much_by(rows, ranges.to_vec().iter().map(keys_in))
-            || shrinkage::frees_much(&self.home, &mut active)
+            || tables.may_free_much_by(rows, ranges.to_vec().iter().map(stored_keys_of_range))
+            || shrinkage::frees_much(&self.tree_handle, &mut active)
     }
 
     fn pressure(&self) -> Pressure {
-        self.stores.budget().pressure()
+        self.stores.write_buffer().pressure()
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
@@ -477,30 +479,32 @@ impl StateMachine for LsmStore {
 
     fn installed(&mut self) {
         self.stores.remove_staged(|shard, _| shard == self.shard);
-        for home in self.retired.drain(..) {
-            self.stores.remove(home);
+        for tree_handle in self.retired.drain(..) {
+            self.stores.remove(tree_handle);
         }
     }
 
     fn newer(&self) -> Option<DumpHead> {
-        self.found.as_deref().map(|(head, _)| head.clone())
+        self.restored_head.as_deref().map(|(head, _)| head.clone())
     }
 
     fn newer_results(&self) -> Option<Bytes> {
-        let Some((_, results)) = self.found.as_deref() else { return Some(Bytes::new()) };
+        let Some((_, results)) = self.restored_head.as_deref() else { return Some(Bytes::new()) };
         Some(std::mem::take(&mut results.lock()))
     }
 
     fn destroy(&mut self) {
         self.unstage();
         self.drop_memtables();
-        self.retire_home();
+        self.retire_tree();
         self.installed();
     }
 
     fn size_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.memtable.row_bytes()).sum();
-        self.active.lock().row_bytes() + sealed + self.home.tables().map_or(0, |tables| tables.live_bytes())
+        self.active.lock().row_bytes()
+            + sealed
+            + self.tree_handle.tables().map_or(0, |tables| tables.live_bytes())
     }
 
     fn state_hash(&self) -> u64 {
@@ -510,7 +514,7 @@ impl StateMachine for LsmStore {
     /// The child shares the parent's memtables and SSTables. Each of the two tracks separately which memtables it
     /// has flushed.
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
-        let origin = Some(self.origin.as_ref().unwrap_or(&self.home).clone());
+        let origin = Some(self.origin.as_ref().unwrap_or(&self.tree_handle).clone());
         let sealed = self.share_unflushed();
         let range = range.clone();
         Some(Box::new(Self { sealed, origin, range, hash: self.hash, ..Self::new(shard, &self.stores) }))
@@ -526,8 +530,8 @@ impl StateMachine for LsmStore {
 
     fn merge(&mut self, at: Mark, range: &KeyRange, snapshot: &Bytes) -> Result<(), BadPayload> {
         // Forget the known gaps, because they may extend into the absorbed range.
-        self.deletions = Deletions::default();
-        self.deletions.begin(at.index);
+        self.gap_tracker = GapTracker::default();
+        self.gap_tracker.begin(at.index);
         let active = self.active.get_mut();
         let mut rows = snapshot_format::RowReader::default();
         delete_stale_rows(active, range);
@@ -542,13 +546,13 @@ impl StateMachine for LsmStore {
         self.range.end = range.end.clone();
         self.hash = chain(self.hash, at, snapshot, CommandResult::Written);
         self.end_command();
-        self.charge.follow(self.active.get_mut().bytes());
+        self.charge.set_lazily(self.active.get_mut().bytes());
         Ok(())
     }
 
     fn rows(&self) -> Option<Rows> {
         let view = self.current_view();
-        Some(Box::new(move |see| Ok(view.sample(see)?)))
+        Some(Box::new(move |visitor| Ok(view.sample(visitor)?)))
     }
 
     fn span(&self, payload: &[u8]) -> Option<KeyRange> {

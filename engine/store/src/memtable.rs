@@ -22,15 +22,15 @@
 //! memtables and then the SSTables.
 
 mod active;
-mod budget;
 mod hashed;
 mod packed;
+mod write_buffer;
 
-pub(super) use active::Active;
-pub(super) use budget::{Budget, Charge};
+pub(super) use active::ActiveMemtable;
 pub(super) use hashed::HashedRows;
+pub(super) use write_buffer::{BufferCharge, WriteBuffer};
 
-use super::ranges::Ranges;
+use super::ranges::RangeTombstones;
 use bytes::Bytes;
 use floe_shard::{KeyRange, RowTree, StoredKey, Versioned};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ const OVERHEAD_BYTES: u64 = 128;
 pub(super) type Entry = Option<Versioned>;
 
 /// A borrowed `Entry`: a version and a value, or `None` for a tombstone.
-pub(super) type Lent<'a> = Option<(u64, &'a [u8])>;
+pub(super) type EntryRef<'a> = Option<(u64, &'a [u8])>;
 
 /// A key range with an inclusive start and an exclusive end. An end of `None` means the end of the key space.
 pub(super) type Range = (StoredKey, Option<StoredKey>);
@@ -67,7 +67,7 @@ pub(super) fn successor(key: &StoredKey) -> StoredKey {
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
     rows: RowTree<Entry>,
-    ranges: Ranges,
+    ranges: RangeTombstones,
     hashed: Option<Arc<HashedRows>>,
     /// The memory used by the tree and the ranges.
     bytes: u64,
@@ -113,7 +113,7 @@ impl Memtable {
         &self.rows
     }
 
-    pub(super) fn ranges(&self) -> &Ranges {
+    pub(super) fn ranges(&self) -> &RangeTombstones {
         &self.ranges
     }
 
@@ -171,32 +171,33 @@ impl Memtable {
         self.rows.get(&key).or_else(|| self.ranges.covering(&key).map(|_| &None))
     }
 
-    /// Calls `see` with the newest row of each key in `range`, in key order, until it returns false. Rows hidden by
+    /// Calls `visitor` with the newest row of each key in `range`, in key order, until it returns false. Rows hidden by
     /// a deleted range are skipped. This may sort the hashed rows, so the core must not call it.
-    pub(super) fn visit(&self, range: &KeyRange, see: &mut dyn FnMut(&[u8], Lent) -> bool) {
+    pub(super) fn visit(&self, range: &KeyRange, visitor: &mut dyn FnMut(&[u8], EntryRef) -> bool) {
         let range =
             (StoredKey::new(&range.start), (!range.end.is_empty()).then(|| StoredKey::new(&range.end)));
 
         let sorted = self.hashed().map(|hashed| (hashed, hashed.order()));
         let below = sorted.iter().flat_map(|(hashed, order)| hashed.in_order(order, &range));
         let mut below = below.filter(|(key, _)| self.ranges.covering(key).is_none()).peekable();
-        let mut goes_on = true;
+        let mut wants_more = true;
         let mut buffer = Vec::new();
         // Merge the two row layers. Before each row of the tree, emit the hashed rows that sort before it, and skip
         // a hashed row with the same key because it is older.
         self.rows.visit(&range.0, range.1.as_ref(), false, &mut |key, entry| {
-            while goes_on && let Some((older, row)) = below.next_if(|(older, _)| *older <= key) {
-                goes_on = older == key || row.lend(&mut buffer, see);
+            while wants_more && let Some((older, row)) = below.next_if(|(older, _)| *older <= key) {
+                wants_more = older == key || row.with_entry(&mut buffer, visitor);
             }
             buffer.clear();
             key.write_to(|part| buffer.extend_from_slice(part));
-            goes_on = goes_on && see(&buffer, entry.as_ref().map(|row| (row.version, &row.value[..])));
-            goes_on
+            wants_more =
+                wants_more && visitor(&buffer, entry.as_ref().map(|row| (row.version, &row.value[..])));
+            wants_more
         });
 
         // Emit the hashed rows that follow the tree's last key.
-        while goes_on && let Some((_, row)) = below.next() {
-            goes_on = row.lend(&mut buffer, see);
+        while wants_more && let Some((_, row)) = below.next() {
+            wants_more = row.with_entry(&mut buffer, visitor);
         }
     }
 
@@ -206,7 +207,7 @@ impl Memtable {
     }
 
     /// Applies the contents of a newer memtable to this one.
-    fn lay_over(&mut self, newer: &Self) {
+    fn apply_newer(&mut self, newer: &Self) {
         // Apply the ranges first, because the rows that `visit` yields are newer than any range that covers them.
         for (low, high) in newer.ranges.to_vec() {
             self.delete_range(low, high);
@@ -239,15 +240,15 @@ pub(super) fn value(version: u64, value: &[u8]) -> Entry {
 }
 
 /// An immutable memtable. Its memory counts against the write buffer until the last view of it is dropped.
-pub(super) struct Sealed {
+pub(super) struct SealedMemtable {
     pub(super) memtable: Memtable,
     /// Whether all of its contents are in the published SSTables.
     is_flushed: AtomicBool,
-    _charge: Option<Charge>,
+    _charge: Option<BufferCharge>,
 }
 
-impl Sealed {
-    pub(super) fn new(memtable: Memtable, mut charge: Charge) -> Arc<Self> {
+impl SealedMemtable {
+    pub(super) fn new(memtable: Memtable, mut charge: BufferCharge) -> Arc<Self> {
         charge.seal();
         Arc::new(Self { memtable, is_flushed: AtomicBool::new(false), _charge: Some(charge) })
     }
@@ -276,12 +277,12 @@ impl Sealed {
         }
     }
 
-    /// Merges several memtables into one.
-    pub(super) fn merged(newest_first: &[Arc<Self>]) -> Memtable {
+    /// Combines several memtables into one.
+    pub(super) fn combined(newest_first: &[Arc<Self>]) -> Memtable {
         let mut oldest_first = newest_first.iter().rev();
         let mut all = oldest_first.next().map(|oldest| oldest.memtable.clone()).unwrap_or_default();
         for newer in oldest_first {
-            all.lay_over(&newer.memtable);
+            all.apply_newer(&newer.memtable);
         }
         all
     }
@@ -339,36 +340,36 @@ mod tests {
 
     #[test]
     fn write_buffer_counts_sealed_memtable_until_last_view_is_dropped() {
-        let budget = Budget::new(1000);
-        let mut charge = Charge::new(&budget);
+        let write_buffer = WriteBuffer::new(1000);
+        let mut charge = BufferCharge::new(&write_buffer);
         charge.set(600);
         charge.set(510);
-        assert_eq!(budget.pressure(), Pressure::Tight);
-        let sealed = Sealed::new(Memtable::default(), charge);
+        assert_eq!(write_buffer.pressure(), Pressure::Tight);
+        let sealed = SealedMemtable::new(Memtable::default(), charge);
         let view = sealed.clone();
         drop(sealed);
-        assert_eq!(budget.used(), 510);
+        assert_eq!(write_buffer.used(), 510);
         drop(view);
-        assert_eq!(budget.used(), 0);
+        assert_eq!(write_buffer.used(), 0);
     }
 
     #[test]
     fn charge_tracks_memtable_size_closely_with_few_updates() {
-        let budget = Budget::new(1);
-        let mut charge = Charge::new(&budget);
+        let write_buffer = WriteBuffer::new(1);
+        let mut charge = BufferCharge::new(&write_buffer);
         let mut steps = 0;
         for bytes in (0..20_000).chain((0..20_000).rev()).map(|rows| rows * 200) {
-            let before = budget.used();
-            charge.follow(bytes);
-            steps += u64::from(budget.used() != before);
-            assert!(budget.used().abs_diff(bytes) <= (bytes / 32).min(32 << 10), "{bytes}");
+            let before = write_buffer.used();
+            charge.set_lazily(bytes);
+            steps += u64::from(write_buffer.used() != before);
+            assert!(write_buffer.used().abs_diff(bytes) <= (bytes / 32).min(32 << 10), "{bytes}");
         }
         assert!(steps < 1000, "{steps}");
     }
 
     #[test]
     fn combining_memtables_keeps_newest_entry_of_each_key() {
-        let charge = || Charge::new(&Budget::new(1));
+        let charge = || BufferCharge::new(&WriteBuffer::new(1));
         let mut old = Memtable::default();
         let mut new = Memtable::default();
         old.set(b"a", value(1, b"1"));
@@ -376,7 +377,10 @@ mod tests {
         old.set(b"c", value(3, b"3"));
         new.set(b"a", None);
         new.delete_range(key("b"), Some(key("c")));
-        let all = Sealed::merged(&[Sealed::new(new, charge()), Sealed::new(old, charge())]);
+        let all = SealedMemtable::combined(&[
+            SealedMemtable::new(new, charge()),
+            SealedMemtable::new(old, charge()),
+        ]);
         assert_eq!((all.get(b"a"), all.get(b"b")), (Some(None), Some(None)));
         assert_eq!(all.get(b"c").unwrap().unwrap().version, 3);
     }

@@ -1,4 +1,4 @@
-//! [`Ranges`]: a memtable's range tombstones.
+//! [`RangeTombstones`]: a memtable's range tombstones.
 //!
 //! One batch may delete hundreds of thousands of ranges in any order, and a view may be taken after every command.
 //! The ranges are therefore stored in a copy-on-write [`RowTree`], like the rows, so adding one takes O(log n) and
@@ -11,9 +11,9 @@ use floe_shard::{RowTree, StoredKey};
 
 /// Maps the start of each range to its end.
 #[derive(Clone, Default)]
-pub(super) struct Ranges(RowTree<Option<StoredKey>>);
+pub(super) struct RangeTombstones(RowTree<Option<StoredKey>>);
 
-impl Ranges {
+impl RangeTombstones {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -79,15 +79,15 @@ mod tests {
     fn range_tombstones_cover_exactly_the_added_keys_and_never_touch() {
         let key = |number: usize| StoredKey::new(format!("{number:05}").as_bytes());
         let mut random = Random::new(1);
-        let mut ranges = Ranges::default();
+        let mut ranges = RangeTombstones::default();
         let mut covered = [false; 9_000];
-        for round in 1..=3_000 {
+        for pass in 1..=3_000 {
             let low = random.index(8_000);
-            let high = low + 1 + random.index(if round % 200 == 0 { 400 } else { 3 });
+            let high = low + 1 + random.index(if pass % 200 == 0 { 400 } else { 3 });
             covered[low..high].fill(true);
             ranges.add((key(low), Some(key(high))));
-            if round % 100 == 0 {
-                assert!((0..9_000).all(|at| ranges.covering(&key(at)).is_some() == covered[at]), "{round}");
+            if pass % 100 == 0 {
+                assert!((0..9_000).all(|at| ranges.covering(&key(at)).is_some() == covered[at]), "{pass}");
                 let runs = covered.chunk_by(|one, next| one == next).filter(|run| run[0]).count();
                 assert_eq!(ranges.to_vec().len(), runs);
             }

@@ -14,13 +14,13 @@ use std::io;
 
 const STEP_BYTES: u64 = 1 << 20;
 /// The pause after a step is this many times as long as the step.
-const PAUSE_PART: u32 = 2;
+const PAUSE_FACTOR: u32 = 2;
 /// With less than `1 / FREE_PART_MIN` of the disk free, space matters more than latency.
-const FREE_PART_MIN: u64 = 8;
+const FREE_DIVISOR: u64 = 8;
 
 /// Whether the disk has enough free space that a tree can be deleted slowly.
-pub(super) fn can_space_wait(dir: &DataPath) -> bool {
-    dir.disk_bytes().is_ok_and(|(free, total)| free >= total / FREE_PART_MIN)
+pub(super) fn can_remove_slowly(dir: &DataPath) -> bool {
+    dir.disk_bytes().is_ok_and(|(free, total)| free >= total / FREE_DIVISOR)
 }
 
 /// Deletes a tree's directory. Once `has_time` returns false, the rest is deleted without pauses.
@@ -29,10 +29,10 @@ pub(super) fn remove_tree(dir: &DataPath, mut has_time: impl FnMut() -> bool) {
         // A file that fails here is deleted with the directory below.
         let _ = remove_table(&table, &mut has_time);
     }
-    remove_at_once(dir);
+    remove_immediately(dir);
 }
 
-pub(super) fn remove_at_once(dir: &DataPath) {
+pub(super) fn remove_immediately(dir: &DataPath) {
     if let Err(error) = if_found(dir.remove_all()) {
         throttled!(WARN, "unreferenced tables could not be removed", path = %dir, %error);
     }
@@ -47,9 +47,9 @@ fn remove_table(path: &DataPath, mut has_time: impl FnMut() -> bool) -> io::Resu
             if !has_time() {
                 break;
             }
-            let began = environment::now();
+            let started_at = environment::now();
             file.set_len(steps_left * STEP_BYTES)?;
-            environment::sleep(PAUSE_PART * environment::since(began));
+            environment::sleep(PAUSE_FACTOR * environment::since(started_at));
         }
     }
     Ok(())

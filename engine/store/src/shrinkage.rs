@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::memtable::Active;
-use crate::stores::Home;
+use crate::memtable::ActiveMemtable;
+use crate::stores::TreeHandle;
 use crate::tree::Tables;
 
 /// A tree's sample, for comparing with its shard's active memtable.
@@ -36,8 +36,8 @@ impl Shrinkage {
 
 /// Returns whether a sample shows that flushing `active` would free much space. If that is possible but there is no
 /// sample, it requests one for a later call. Never waits for the disk.
-pub(crate) fn frees_much(home: &Arc<Home>, active: &mut Active) -> bool {
-    let Some(tree) = home.tree() else { return false };
+pub(crate) fn frees_much(tree_handle: &Arc<TreeHandle>, active: &mut ActiveMemtable) -> bool {
+    let Some(tree) = tree_handle.tree() else { return false };
     let tables = tree.tables();
     let bytes = active.row_bytes();
     if !tables.may_shrink_much_by(active.row_count(), bytes) {
@@ -48,25 +48,25 @@ pub(crate) fn frees_much(home: &Arc<Home>, active: &mut Active) -> bool {
     if let Some((sampled, keys)) = &state.sample
         && sampled.as_ptr() == Arc::as_ptr(&tables)
     {
-        let memtable = active.settled();
+        let memtable = active.drained();
         let replaced = keys.iter().filter(|key| memtable.version(key).is_some()).count();
         return tables.shrink_much_by(bytes, replaced, keys.len());
     }
     if !state.is_sampling {
         #[cfg(test)]
         SAMPLES_REQUESTED.set(SAMPLES_REQUESTED.get() + 1);
-        let weak = Arc::downgrade(home);
-        state.is_sampling = home.run_later(move || {
-            if let Some(home) = weak.upgrade() {
-                sample(&home);
+        let weak = Arc::downgrade(tree_handle);
+        state.is_sampling = tree_handle.run_later(move || {
+            if let Some(tree_handle) = weak.upgrade() {
+                sample(&tree_handle);
             }
         });
     }
     false
 }
 
-fn sample(home: &Home) {
-    let Some(tree) = home.tree() else { return };
+fn sample(tree_handle: &TreeHandle) {
+    let Some(tree) = tree_handle.tree() else { return };
     let tables = tree.tables();
     // The tree itself reports files that cannot be read.
     let keys =

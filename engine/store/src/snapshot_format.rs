@@ -17,19 +17,19 @@ use floe_shard::kinds::LSM_SNAPSHOT_MAGIC;
 use floe_shard::{Dump, KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
 use std::io::{self, Read, Write};
 
-const HEAD_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 /// The size of a row's header, which precedes its key and value.
-const ROW_HEAD_BYTES: usize = 16;
+const ROW_HEADER_BYTES: usize = 16;
 const ROWS: u32 = 1;
 const TREE: u32 = 2;
 
 /// Encodes a snapshot body that refers to a tree.
-pub(super) fn of_tree(hash: u64, tree: u64) -> [u8; HEAD_BYTES] {
-    head(TREE, hash, tree)
+pub(super) fn encode_tree_reference(hash: u64, tree: u64) -> [u8; HEADER_BYTES] {
+    header(TREE, hash, tree)
 }
 
-fn head(kind: u32, hash: u64, number: u64) -> [u8; HEAD_BYTES] {
-    let mut bytes = [0; HEAD_BYTES];
+fn header(kind: u32, hash: u64, number: u64) -> [u8; HEADER_BYTES] {
+    let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(LSM_SNAPSHOT_MAGIC);
     bytes[8..12].copy_from_slice(&kind.to_le_bytes());
     bytes[16..24].copy_from_slice(&hash.to_le_bytes());
@@ -38,16 +38,16 @@ fn head(kind: u32, hash: u64, number: u64) -> [u8; HEAD_BYTES] {
 }
 
 /// Returns the state hash and the number in a header, or `None` if the bytes are not a header of this kind.
-fn open(kind: u32, bytes: &[u8; HEAD_BYTES]) -> Option<(u64, u64)> {
+fn decode_header(kind: u32, bytes: &[u8; HEADER_BYTES]) -> Option<(u64, u64)> {
     let u64_at = |at: usize| bytes[at..at + 8].first_chunk().map(|chunk| u64::from_le_bytes(*chunk));
     let hash = u64_at(16)?;
     let number = u64_at(24)?;
-    (head(kind, hash, number) == *bytes).then_some((hash, number))
+    (header(kind, hash, number) == *bytes).then_some((hash, number))
 }
 
 /// Returns the state hash and the tree number, or `None` if the body does not refer to a tree.
-pub(super) fn tree_of(bytes: &[u8]) -> Option<(u64, u64)> {
-    open(TREE, bytes.try_into().ok()?)
+pub(super) fn decode_tree_reference(bytes: &[u8]) -> Option<(u64, u64)> {
+    decode_header(TREE, bytes.try_into().ok()?)
 }
 
 /// An incremental parser for a snapshot of rows, which arrives in parts that may be split at any byte.
@@ -61,12 +61,12 @@ pub(super) struct RowReader {
 
 impl RowReader {
     /// Creates a reader whose buffer has an initial capacity of `bytes`.
-    pub(super) fn with_room(bytes: usize) -> Self {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), ..Self::default() }
     }
 
     /// Returns the number of buffered bytes.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -77,28 +77,28 @@ impl RowReader {
     pub(super) fn add(&mut self, part: &[u8]) -> Result<(), StoreError> {
         self.bytes.extend_from_slice(part);
         if self.hash.is_none()
-            && let Some(head) = self.bytes.first_chunk()
+            && let Some(header) = self.bytes.first_chunk()
         {
-            let (hash, _) = open(ROWS, head).ok_or_else(|| {
+            let (hash, _) = decode_header(ROWS, header).ok_or_else(|| {
                 StoreError::other(
                     "the leader's snapshot holds no rows of the durable store: all nodes must have the same \
                      `store.kind`",
                 )
             })?;
             self.hash = Some(hash);
-            self.bytes.drain(..HEAD_BYTES);
+            self.bytes.drain(..HEADER_BYTES);
         }
         Ok(())
     }
 
-    /// Consumes the complete rows in the buffer, and calls `see` with the key, version and value of each, in key
+    /// Consumes the complete rows in the buffer, and calls `visitor` with the key, version and value of each, in key
     /// order.
     ///
     /// # Errors
-    /// Stops at the first error from `see`, or at a row that is malformed or out of order.
+    /// Stops at the first error from `visitor`, or at a row that is malformed or out of order.
     pub(super) fn read(
         &mut self,
-        mut see: impl FnMut(&[u8], u64, &[u8]) -> Result<(), StoreError>,
+        mut visitor: impl FnMut(&[u8], u64, &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         if self.hash.is_none() {
             return Ok(());
@@ -112,7 +112,7 @@ impl RowReader {
             }
             last_key.clear();
             last_key.extend_from_slice(key);
-            see(key, version, value)?;
+            visitor(key, version, value)?;
         }
         let read = self.bytes.len() - rest.len();
         self.bytes.drain(..read);
@@ -147,11 +147,11 @@ pub(super) type RawRow<'a> = (&'a [u8], u64, &'a [u8]);
 
 /// Splits the first row off `rest`. Returns `None` if `rest` does not contain a complete row.
 pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, StoreError> {
-    let Some((head, after)) = rest.split_first_chunk::<ROW_HEAD_BYTES>() else { return Ok(None) };
-    let (key_len, value_len, version) = open_row_head(head);
+    let Some((header, after)) = rest.split_first_chunk::<ROW_HEADER_BYTES>() else { return Ok(None) };
+    let (key_len, value_len, version) = decode_row_header(header);
     if key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
         return Err(StoreError::corruption(format!(
-            "the snapshot is damaged: a row has a key of {key_len} bytes and a value of {value_len}"
+            "the snapshot is corrupt: a row has a key of {key_len} bytes and a value of {value_len}"
         )));
     }
     let Some((row, after)) = after.split_at_checked(key_len + value_len) else { return Ok(None) };
@@ -162,9 +162,9 @@ pub(super) fn split_row<'a>(rest: &mut &'a [u8]) -> Result<Option<RawRow<'a>>, S
 /// Reads the next row into `buffer`. The buffer grows only as data arrives, so a corrupt length cannot cause a huge
 /// allocation.
 pub(super) fn read_row<'a>(from: &mut impl Read, buffer: &'a mut Vec<u8>) -> io::Result<RawRow<'a>> {
-    let mut head = [0; ROW_HEAD_BYTES];
-    from.read_exact(&mut head)?;
-    let (key_len, value_len, version) = open_row_head(&head);
+    let mut header = [0; ROW_HEADER_BYTES];
+    from.read_exact(&mut header)?;
+    let (key_len, value_len, version) = decode_row_header(&header);
     buffer.clear();
     if from.take((key_len + value_len) as u64).read_to_end(buffer)? < key_len + value_len {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -173,27 +173,27 @@ pub(super) fn read_row<'a>(from: &mut impl Read, buffer: &'a mut Vec<u8>) -> io:
 }
 
 /// Decodes a row's header into the key length, the value length and the version.
-fn open_row_head(head: &[u8; ROW_HEAD_BYTES]) -> (usize, usize, u64) {
-    let len = |at: usize| u32::from_le_bytes(head.as_chunks().0[at]) as usize;
-    (len(0), len(1), u64::from_le_bytes(head.as_chunks().0[1]))
+fn decode_row_header(header: &[u8; ROW_HEADER_BYTES]) -> (usize, usize, u64) {
+    let len = |at: usize| u32::from_le_bytes(header.as_chunks().0[at]) as usize;
+    (len(0), len(1), u64::from_le_bytes(header.as_chunks().0[1]))
 }
 
 /// A snapshot that contains all rows of a view within a key range.
-pub(super) struct WholeSnapshot {
+pub(super) struct FullSnapshot {
     view: LsmView,
     range: KeyRange,
     hash: u64,
 }
 
-impl WholeSnapshot {
+impl FullSnapshot {
     pub(super) fn new(view: LsmView, range: KeyRange, hash: u64) -> Self {
         Self { view, range, hash }
     }
 }
 
-impl Dump for WholeSnapshot {
+impl Dump for FullSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&head(ROWS, self.hash, 0))?;
+        out.write_all(&header(ROWS, self.hash, 0))?;
         let mut written = Ok(());
         let KeyRange { start, end } = &self.range;
         let read =
@@ -220,10 +220,10 @@ mod tests {
     use super::*;
     use floe_shard::StoredKey;
 
-    fn whole(rows: Vec<(StoredKey, super::super::memtable::Entry)>) -> Box<WholeSnapshot> {
+    fn whole(rows: Vec<(StoredKey, super::super::memtable::Entry)>) -> Box<FullSnapshot> {
         let mut active = Memtable::default();
         active.set_all(rows);
-        Box::new(WholeSnapshot::new(LsmView { active, ..LsmView::default() }, KeyRange::all(), 77))
+        Box::new(FullSnapshot::new(LsmView { active, ..LsmView::default() }, KeyRange::all(), 77))
     }
 
     fn sample() -> Vec<u8> {
@@ -271,37 +271,37 @@ mod tests {
         for at in (0..bytes.len()).filter(|at| !row_ends(at)) {
             assert!(read([&bytes[..at]]).is_err(), "cut at {at}");
         }
-        assert!(read([&of_tree(77, 5)[..]]).is_err(), "a tree");
+        assert!(read([&encode_tree_reference(77, 5)[..]]).is_err(), "a tree");
         let swapped = [&bytes[..32], &bytes[54..74], &bytes[32..54], &bytes[74..]].concat();
         assert!(read([&swapped[..]]).is_err(), "not in order");
-        let mut endless = bytes[..40].to_vec();
-        endless[36..40].fill(0xFF);
-        endless.extend_from_slice(&[0; 8]);
-        assert!(read([&endless[..]]).unwrap_err().to_string().contains("4294967295"), "an oversized row");
+        let mut oversized = bytes[..40].to_vec();
+        oversized[36..40].fill(0xFF);
+        oversized.extend_from_slice(&[0; 8]);
+        assert!(read([&oversized[..]]).unwrap_err().to_string().contains("4294967295"), "an oversized row");
     }
 
     #[test]
     fn tree_reference_round_trips_and_rejects_corrupt_header() {
-        let bytes = of_tree(77, 5);
-        assert_eq!(tree_of(&bytes), Some((77, 5)));
-        assert_eq!(tree_of(&sample()[..32]), None);
+        let bytes = encode_tree_reference(77, 5);
+        assert_eq!(decode_tree_reference(&bytes), Some((77, 5)));
+        assert_eq!(decode_tree_reference(&sample()[..32]), None);
         for at in 0..16 {
-            let mut damaged = bytes;
-            damaged[at] ^= 0x20;
-            assert_eq!(tree_of(&damaged), None, "byte {at} flipped");
-            assert_eq!(tree_of(&bytes[..at]), None, "cut at {at}");
+            let mut corrupted = bytes;
+            corrupted[at] ^= 0x20;
+            assert_eq!(decode_tree_reference(&corrupted), None, "byte {at} flipped");
+            assert_eq!(decode_tree_reference(&bytes[..at]), None, "cut at {at}");
         }
     }
 
     /// A writer that accepts only a few bytes and counts the calls.
-    struct Narrow {
+    struct LimitedWriter {
         room: usize,
-        asked: usize,
+        calls: usize,
     }
 
-    impl Write for Narrow {
+    impl Write for LimitedWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.asked += 1;
+            self.calls += 1;
             self.room = self.room.checked_sub(bytes.len()).ok_or(io::ErrorKind::StorageFull)?;
             Ok(bytes.len())
         }
@@ -313,9 +313,9 @@ mod tests {
     #[test]
     fn full_snapshot_streams_rows_and_stops_at_first_write_error() {
         let key = |at: u64| (StoredKey::new(&at.to_be_bytes()), value(at, &[7; 100]));
-        let mut out = Narrow { room: 1000, asked: 0 };
+        let mut out = LimitedWriter { room: 1000, calls: 0 };
         let error = whole((0..10_000).map(key).collect()).write(&mut out).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert!(out.asked < 50, "{} writes to a writer that accepts only 1,000 bytes", out.asked);
+        assert!(out.calls < 50, "{} writes to a writer that accepts only 1,000 bytes", out.calls);
     }
 }

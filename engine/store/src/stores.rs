@@ -10,13 +10,13 @@
 //! count against the write buffer until they are freed, so the thread that frees them does nothing else.
 
 use super::compactors::Compactors;
-use super::download::{Download, Folders, UNUSED_MAX};
-use super::empty_ranges::TombstoneScanner;
 use super::error::StoreError;
-use super::limiter::Phase;
-use super::manifest::Manifest;
-use super::memtable::Budget;
+use super::gaps::TombstoneScanner;
+use super::limiter::ShutdownPhase;
+use super::memtable::WriteBuffer;
 use super::removal;
+use super::transfer::download::{Download, StagingFolders, UNUSED_MAX};
+use super::transfer::manifest::Manifest;
 use super::tree::{CompactionDebt, CompactionStep, Scrub, Tables, Tree, TreeResources};
 use crate::{Compaction, Formats, LsmSettings};
 use floe_os::environment;
@@ -46,7 +46,7 @@ const CLAIM_LOCKS: usize = 251;
 pub struct Stores {
     dir: DataPath,
     shared: TreeResources,
-    budget: Arc<Budget>,
+    write_buffer: Arc<WriteBuffer>,
     /// The time taken to apply a sample of the commands, in nanoseconds.
     apply_latency: Latency,
     next: AtomicU64,
@@ -57,7 +57,7 @@ pub struct Stores {
     /// The shard that owns each opened tree, striped by tree number.
     claims: Vec<Mutex<BTreeMap<u64, ShardId>>>,
     scrub: Arc<Scrub>,
-    staging_folders: Arc<Folders>,
+    staging_folders: Arc<StagingFolders>,
     /// Frees memtables. When the write buffer is full, writers depend on this thread.
     deallocator: Arc<Pool>,
     /// Searches for gaps, sorts and samples memtables, probes failing files and deletes staging folders.
@@ -117,16 +117,16 @@ impl Stores {
             strays.extend(name.to_str().and_then(|name| name.strip_prefix('t')?.parse::<u64>().ok()));
         }
 
-        let budget = Budget::new(settings.write_buffer_bytes);
-        let shared = TreeResources::new(settings, &budget);
+        let write_buffer = WriteBuffer::new(settings.write_buffer_bytes);
+        let shared = TreeResources::new(settings, &write_buffer);
         let stores = Arc::new(Self {
             scrub: Scrub::new(&dir, &shared.files),
             are_strays_known: OnceLock::new(),
             claims: (0..CLAIM_LOCKS).map(|_| Mutex::default()).collect(),
-            staging_folders: Folders::open(&dir)?,
+            staging_folders: StagingFolders::open(&dir)?,
             dir,
             shared,
-            budget,
+            write_buffer,
             apply_latency: Latency::default(),
             next: AtomicU64::new(strays.last().map_or(1, |last| last + 1)),
             strays: Mutex::new(strays),
@@ -166,8 +166,8 @@ impl Stores {
     }
 
     /// Returns the write buffer.
-    pub(crate) fn budget(&self) -> &Arc<Budget> {
-        &self.budget
+    pub(crate) fn write_buffer(&self) -> &Arc<WriteBuffer> {
+        &self.write_buffer
     }
 
     pub(super) fn apply_latency(&self) -> &Latency {
@@ -176,8 +176,8 @@ impl Stores {
 
     /// Reserves a number for a new tree. The tree itself is created by the first flush, because that requires
     /// syncs.
-    pub(super) fn new_home(&self) -> Arc<Home> {
-        Arc::new(Home::new(self.next.fetch_add(1, Ordering::Relaxed), &self.cleanup))
+    pub(super) fn new_tree_handle(&self) -> Arc<TreeHandle> {
+        Arc::new(TreeHandle::new(self.next.fetch_add(1, Ordering::Relaxed), &self.cleanup))
     }
 
     /// Opens the tree that a shard's snapshot refers to. If `take` accepts it, the tree belongs to that shard from
@@ -189,7 +189,7 @@ impl Stores {
         &self,
         number: u64,
         shard: ShardId,
-        take: impl FnOnce(Arc<Home>) -> Result<(), StoreError>,
+        take: impl FnOnce(Arc<TreeHandle>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         // Even if the tree is missing, no new tree may reuse its number.
         self.next.fetch_max(number.saturating_add(1), Ordering::Relaxed);
@@ -198,10 +198,10 @@ impl Stores {
             return Err(StoreError::corruption(format!("tree {number} does not belong to shard {shard}")));
         }
 
-        let home = Home::new(number, &self.cleanup);
+        let tree_handle = TreeHandle::new(number, &self.cleanup);
         let tree = Tree::open(&self.path(number), &self.shared)?;
-        home.tree.get_or_init(|| Box::new(tree));
-        take(Arc::new(home))?;
+        tree_handle.tree.get_or_init(|| Box::new(tree));
+        take(Arc::new(tree_handle))?;
         claims.insert(number, shard);
         if_planted!(Bug::LiveTreeDeleted => return Ok(()));
         self.strays.lock().remove(&number);
@@ -209,8 +209,8 @@ impl Stores {
     }
 
     /// Returns a counter that increases when a tree is found to be corrupt, and when its I/O errors begin or end.
-    pub(super) fn damage_count(&self) -> u64 {
-        self.shared.files.damage_count.load(Ordering::Acquire)
+    pub(super) fn health_changes(&self) -> u64 {
+        self.shared.files.health_changes.load(Ordering::Acquire)
     }
 
     /// Records the error of a flush or of an incoming snapshot for the tree in `dir`, if it is an I/O error.
@@ -219,8 +219,8 @@ impl Stores {
     }
 
     /// The I/O error that the tree's files currently fail with.
-    pub(super) fn io_error(&self, home: &Home) -> Option<StoreError> {
-        self.shared.files.io_error(|| self.path(home.number))
+    pub(super) fn io_error(&self, tree_handle: &TreeHandle) -> Option<StoreError> {
+        self.shared.files.io_error(|| self.path(tree_handle.number))
     }
 
     /// Probes which I/O errors have cleared by `now`. Blocks on disk I/O.
@@ -255,11 +255,11 @@ impl Stores {
         Download::new(self.staging_folders.clone(), self.shared.limiter.clone(), shard, manifest)
     }
 
-    /// Deletes the staging folders that `goes` selects by shard and idle time.
-    pub(super) fn remove_staged(&self, goes: impl Fn(ShardId, Duration) -> bool) {
-        for path in self.staging_folders.take(goes) {
+    /// Deletes the staging folders that `should_remove` selects by shard and idle time.
+    pub(super) fn remove_staged(&self, should_remove: impl Fn(ShardId, Duration) -> bool) {
+        for path in self.staging_folders.take(should_remove) {
             // If no thread is available, the folder stays until the next startup.
-            let _ = self.cleanup.run(move || removal::remove_at_once(&path));
+            let _ = self.cleanup.run(move || removal::remove_immediately(&path));
         }
     }
 
@@ -268,9 +268,13 @@ impl Stores {
     }
 
     /// Deletes a tree that nothing refers to any more, once no flush, compaction or view is using it.
-    pub(super) fn remove(self: &Arc<Self>, home: Arc<Home>) {
-        assert!(home.removed_by.set(Arc::downgrade(self)).is_ok(), "tree {} is removed once", home.number);
-        self.free(home);
+    pub(super) fn remove(self: &Arc<Self>, tree_handle: Arc<TreeHandle>) {
+        assert!(
+            tree_handle.removed_by.set(Arc::downgrade(self)).is_ok(),
+            "tree {} is removed once",
+            tree_handle.number
+        );
+        self.free(tree_handle);
     }
 
     fn remove_directory(&self, tree: u64) {
@@ -278,13 +282,13 @@ impl Stores {
         let compactors = self.compactors.clone();
         // If no thread is available, the tree stays until the next startup.
         let _ = self.tree_remover.run(move || {
-            removal::remove_tree(&dir, || removal::can_space_wait(&dir) && !compactors.have_stopped());
+            removal::remove_tree(&dir, || removal::can_remove_slowly(&dir) && !compactors.have_stopped());
         });
     }
 
     /// Queues a tree, so that it is compacted if a compaction is due.
-    pub(super) fn compact(&self, home: &Arc<Home>) {
-        self.compactors.compact(home);
+    pub(super) fn compact(&self, tree_handle: &Arc<TreeHandle>) {
+        self.compactors.compact(tree_handle);
     }
 
     /// Drops a large value in the background, because freeing a memtable takes milliseconds.
@@ -294,11 +298,11 @@ impl Stores {
     }
 
     /// Searches for gaps in the background.
-    pub(super) fn look(&self, tombstone_scanner: &Arc<TombstoneScanner>) {
+    pub(super) fn search_gaps(&self, tombstone_scanner: &Arc<TombstoneScanner>) {
         let tombstone_scanner = tombstone_scanner.clone();
         let _ = self.cleanup.run(move || {
             // Gaps only speed up scans, and the tree itself reports files that can't be read.
-            if let Err(error) = tombstone_scanner.look() {
+            if let Err(error) = tombstone_scanner.search_gaps() {
                 tracing::debug!(%error, "cannot search for ranges of deleted rows");
             }
         });
@@ -327,7 +331,7 @@ impl BackgroundGuard {
             let (last_counters, changed_at) = &mut *last_activity;
             // Writes, flushes and SSTable reads each change one of these counters.
             let [flushed_bytes, _] = limiter.written();
-            let counters = Some((stores.budget.used(), flushed_bytes, files.cache.lookups()));
+            let counters = Some((stores.write_buffer.used(), flushed_bytes, files.cache.lookups()));
             if counters != *last_counters {
                 *last_counters = counters;
                 *changed_at = environment::now();
@@ -373,7 +377,7 @@ impl BackgroundGuard {
 
     /// Returns the bytes that all memtables currently use.
     pub fn write_buffer_bytes(&self) -> u64 {
-        self.stores.budget.used()
+        self.stores.write_buffer.used()
     }
 
     /// Deletes the staging folders of shards that have no replica on this node. Call this after all shards are
@@ -401,12 +405,12 @@ impl BackgroundGuard {
     /// Prepares for a shutdown: aborts compactions, and lets flushes run at full speed.
     pub fn begin_stop(&self) {
         self.stores.compactors.stop();
-        self.stores.shared.limiter.enter(Phase::Stopping);
+        self.stores.shared.limiter.enter(ShutdownPhase::Stopping);
     }
 
     /// Aborts the running flushes. Call this once no core will use their results.
     pub fn abort_flushes(&self) {
-        self.stores.shared.limiter.enter(Phase::Stopped);
+        self.stores.shared.limiter.enter(ShutdownPhase::Stopped);
     }
 
     /// Aborts running compactions and stops the threads. A view that outlives this call can no longer open or
@@ -436,7 +440,7 @@ pub(super) fn tree_path(store_dir: &DataPath, number: u64) -> DataPath {
 }
 
 /// A handle to a shard's tree, which may not have been created yet.
-pub(super) struct Home {
+pub(super) struct TreeHandle {
     number: u64,
     /// Boxed to save memory, because a shard that was never flushed has no tree.
     tree: OnceLock<Box<Tree>>,
@@ -447,7 +451,7 @@ pub(super) struct Home {
     cleanup: Arc<Pool>,
 }
 
-impl Drop for Home {
+impl Drop for TreeHandle {
     fn drop(&mut self) {
         let Some(stores) = self.removed_by.take() else { return };
         let number = self.number;
@@ -463,7 +467,7 @@ impl Drop for Home {
     }
 }
 
-impl Home {
+impl TreeHandle {
     fn new(number: u64, cleanup: &Arc<Pool>) -> Self {
         let tree = OnceLock::new();
         let removed_by = OnceLock::new();
@@ -489,8 +493,8 @@ impl Home {
     }
 
     /// Returns the first corruption that was found in the tree.
-    pub(super) fn damage(&self) -> Option<StoreError> {
-        self.tables()?.damage().cloned()
+    pub(super) fn corruption(&self) -> Option<StoreError> {
+        self.tables()?.corruption().cloned()
     }
 
     pub(super) fn debt(&self) -> CompactionDebt {
@@ -528,7 +532,7 @@ impl Home {
         self.tree_or_copy(stores, None)
     }
 
-    /// Like [`Home::tree_or_new`], but a new tree starts with the SSTables of `origin`.
+    /// Like [`TreeHandle::tree_or_new`], but a new tree starts with the SSTables of `origin`.
     pub(super) fn tree_or_copy(&self, stores: &Stores, origin: Option<&Self>) -> Result<&Tree, StoreError> {
         if self.tree.get().is_none() {
             let path = stores.path(self.number);
@@ -539,7 +543,7 @@ impl Home {
             }
             let tree = match origin.and_then(|origin| origin.tree.get()) {
                 Some(origin) => {
-                    origin.copy(&path, &stores.shared).inspect_err(|_| removal::remove_at_once(&path))?
+                    origin.copy(&path, &stores.shared).inspect_err(|_| removal::remove_immediately(&path))?
                 }
                 None => Tree::create(&path, &stores.shared)?,
             };

@@ -129,9 +129,9 @@ fn all_rows(view: &dyn View) -> Vec<Row> {
 }
 
 /// Generates random write batches and queries.
-struct Asker(Random);
+struct RandomWorkload(Random);
 
-impl Asker {
+impl RandomWorkload {
     fn below(&mut self, bound: u64) -> u64 {
         self.0.below(bound)
     }
@@ -203,7 +203,7 @@ fn model_run(seed: u64) {
     let (mut stores_now, mut background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &stores_now);
     let mut model = MemoryStore::new();
-    let mut random = Asker(Random::new(seed));
+    let mut random = RandomWorkload(Random::new(seed));
     let mut log = Vec::new();
     let mut snapshot = None;
     let mut waited = 0;
@@ -355,7 +355,7 @@ fn restore_reports_tree_ahead_of_snapshot_and_rejects_missing_table_list() {
     let (first, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     put(&mut store, 2, "a", "2");
     // The rows reach the tree, but the process exits before the snapshot is saved.
     drop(saved(store.flush(&head(2)).unwrap()));
@@ -363,7 +363,7 @@ fn restore_reports_tree_ahead_of_snapshot_and_rejects_missing_table_list() {
     drop((store, first, background));
     let (second, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &second);
-    store.restore(&named).unwrap();
+    store.restore(&snapshot).unwrap();
     assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
     assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
     drop((store, second, background));
@@ -371,8 +371,8 @@ fn restore_reports_tree_ahead_of_snapshot_and_rejects_missing_table_list() {
         std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap();
     }
     let (third, _background) = stores(dir.path());
-    let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
-    assert!(refused.contains("store/t1/list.0 is missing"), "{refused}");
+    let rejected = format!("{:?}", LsmStore::new(shard(), &third).restore(&snapshot).unwrap_err());
+    assert!(rejected.contains("store/t1/list.0 is missing"), "{rejected}");
 }
 
 /// Corrupts the table list at many offsets. The tree must not open if both copies are corrupt. If one is intact, it
@@ -382,19 +382,19 @@ fn corrupt_table_list_is_repaired_from_its_copy_or_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     let paths = [0, 1].map(|file| dir.path().join(format!("store/t1/list.{file}")));
-    let sound = std::fs::read(&paths[0]).unwrap();
-    let opens = || LsmStore::new(shard(), &stores(dir.path()).0).restore(&named).is_ok();
-    for at in (0..sound.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
-        let mut rotted = sound.clone();
-        rotted[at] ^= 4;
+    let intact = std::fs::read(&paths[0]).unwrap();
+    let opens = || LsmStore::new(shard(), &stores(dir.path()).0).restore(&snapshot).is_ok();
+    for at in (0..intact.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
+        let mut corrupted = intact.clone();
+        corrupted[at] ^= 4;
         for path in paths.iter() {
-            std::fs::write(path, &rotted).unwrap();
+            std::fs::write(path, &corrupted).unwrap();
         }
         assert!(!opens(), "byte {at}");
-        std::fs::write(&paths[at % 2], &sound).unwrap();
-        assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == sound, "byte {at}");
+        std::fs::write(&paths[at % 2], &intact).unwrap();
+        assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == intact, "byte {at}");
     }
 }
 
@@ -404,7 +404,7 @@ fn corrupt_legacy_table_list_is_rejected() {
     let (first, background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     drop((store, first, background));
     let tree = dir.path().join("store/t1");
     let is_manifest = |name: &str| name.strip_prefix('v').is_some_and(|n| n.parse::<u64>().is_ok());
@@ -416,19 +416,19 @@ fn corrupt_legacy_table_list_is_rejected() {
     // Older table lists may still be in the directory, but only the last one is used.
     for name in [&names[0], &names[names.len() - 1]] {
         let path = tree.join(name);
-        let sound = std::fs::read(tree.join(name)).unwrap();
-        for at in 0..sound.len() {
-            let mut rotted = sound.clone();
-            rotted[at] ^= 4;
-            std::fs::write(&path, &rotted).unwrap();
+        let intact = std::fs::read(tree.join(name)).unwrap();
+        for at in 0..intact.len() {
+            let mut corrupted = intact.clone();
+            corrupted[at] ^= 4;
+            std::fs::write(&path, &corrupted).unwrap();
             let (again, _background) = stores(dir.path());
-            let refused = LsmStore::new(shard(), &again).restore(&named);
-            assert!(refused.is_err(), "byte {at} of {name}");
+            let rejected = LsmStore::new(shard(), &again).restore(&snapshot);
+            assert!(rejected.is_err(), "byte {at} of {name}");
         }
-        std::fs::write(&path, &sound).unwrap();
+        std::fs::write(&path, &intact).unwrap();
     }
     let (last, _background) = stores(dir.path());
-    LsmStore::new(shard(), &last).restore(&named).unwrap();
+    LsmStore::new(shard(), &last).restore(&snapshot).unwrap();
 }
 
 #[test]
@@ -460,9 +460,9 @@ fn startup_removes_only_trees_that_no_snapshot_refers_to() {
     store.restore(&snapshots[1]).unwrap();
     background.remove_strays();
     let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while exists(1) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the stray tree was not removed");
+        assert!(started_at.elapsed() < Duration::from_secs(20), "the stray tree was not removed");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(exists(2));
@@ -488,9 +488,9 @@ fn write_buffer_is_released_only_by_successful_flush() {
     saved(store.flush(&head(index)).unwrap());
     // The memory must be freed without another command, because none is accepted while memory is full.
     store.flush_ended();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while store.pressure() != floe_shard::Pressure::None {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} bytes", stores.budget().used());
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{} bytes", stores.write_buffer().used());
         std::thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(rows(read(&store, &scan("", "", 0, false))).len() as u64, index);

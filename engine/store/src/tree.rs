@@ -13,7 +13,7 @@
 //! | `list`, `folder`, `opening`, `copies` | the table list and the tree's directory |
 //! | `compat` | the table list format of releases up to 0.3.0 |
 //! | `policy`, `garbage`, `sample`, `choice`, `compaction` | choosing and running compactions |
-//! | `verify`, `damage`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
+//! | `verify`, `corruption`, `scrub`, `io_faults` | detecting corruption and tracking I/O errors |
 //! | `salvage` | dropping corrupt data at an operator's request |
 //!
 //! Rows are stored as follows. Keys that start with `0xFF` are escaped so that `END` sorts after every user key.
@@ -34,8 +34,8 @@ mod choice;
 mod compaction;
 mod compat;
 mod copies;
+mod corruption;
 mod cursor;
-mod damage;
 mod extent;
 mod files;
 mod folder;
@@ -56,21 +56,21 @@ mod verify;
 mod writer;
 
 pub(super) use choice::CompactionStep;
-pub(super) use cursor::{Cursor, Reading};
-pub(super) use extent::common;
-pub(super) use files::{Reach, read_at};
-pub(super) use list::Head;
+pub(super) use cursor::{Cursor, ReadOptions};
+pub(super) use extent::intersection;
+pub(super) use files::{ReadTier, read_at};
+pub(super) use list::FlushRecord;
 pub use list::tables_of_tree;
 pub(super) use policy::{CompactionDebt, RUNS_MAX};
 pub use salvage::Corruption;
-pub(super) use sample::Fate;
+pub(super) use sample::RowStatus;
 pub(super) use scrub::Scrub;
 pub(super) use tables::Tables;
-pub(super) use verify::check_whole;
-pub(super) use writer::Rows;
+pub(super) use verify::check_file_checksum;
+pub(super) use writer::RunWriter;
 
-use super::limiter::{Limiter, Reason};
-use super::memtable::{Budget, Range};
+use super::limiter::{RateLimiter, WriteReason};
+use super::memtable::{Range, WriteBuffer};
 use crate::LsmSettings;
 use crate::error::StoreError;
 use crate::format::Keys;
@@ -78,13 +78,13 @@ use crate::shrinkage::Shrinkage;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use choice::CompactionState;
-use extent::{Extent, Run, disk_bytes, overlapping_by, replaced};
-use files::Files;
+use extent::{Extent, Run, disk_bytes, overlapping_by, replace_extents};
+use files::TableFiles;
 use floe_os::environment;
 use floe_os::space::Needs;
 use floe_shard::{KeyRange, StoredKey};
-use folder::Folder;
-use list::List;
+use folder::TreeFolder;
+use list::TableList;
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -100,19 +100,19 @@ pub(super) const TABLES: &str = "tables";
 
 /// Resources that all trees of a node share.
 pub(super) struct TreeResources {
-    pub(super) files: Arc<Files>,
-    pub(super) limiter: Arc<Limiter>,
+    pub(super) files: Arc<TableFiles>,
+    pub(super) limiter: Arc<RateLimiter>,
     /// How many more bytes startup may read to verify SSTables whose identities are not recorded
     /// (`compat.rs`).
-    unknown_bytes_left: AtomicU64,
+    verify_bytes_left: AtomicU64,
 }
 
 impl TreeResources {
-    pub(super) fn new(settings: &LsmSettings, memory: &Arc<Budget>) -> Self {
+    pub(super) fn new(settings: &LsmSettings, write_buffer: &Arc<WriteBuffer>) -> Self {
         Self {
-            files: Files::new(settings),
-            limiter: Arc::new(Limiter::new(settings.background_bytes_per_second, memory.clone())),
-            unknown_bytes_left: opening::UNKNOWN_BYTES_MAX.into(),
+            files: TableFiles::new(settings),
+            limiter: Arc::new(RateLimiter::new(settings.background_bytes_per_second, write_buffer.clone())),
+            verify_bytes_left: opening::VERIFY_BYTES_MAX.into(),
         }
     }
 
@@ -125,10 +125,10 @@ impl TreeResources {
 
 /// One shard's SSTables. Only one thread at a time may flush into a tree, but any number may compact it.
 pub(super) struct Tree {
-    folder: Arc<Folder>,
+    folder: Arc<TreeFolder>,
     tables: Arc<ArcSwap<Tables>>,
     /// This lock serializes commits: it must be held to publish a new version.
-    list: Mutex<List>,
+    list: Mutex<TableList>,
     compactions: Mutex<CompactionState>,
     /// The [`CompactionDebt`] of the published version.
     debt: AtomicU8,
@@ -137,12 +137,12 @@ pub(super) struct Tree {
     /// Whether the passing of time may make a compaction of garbage due. It keeps the periodic check of an idle tree
     /// down to one load.
     may_await_garbage: AtomicBool,
-    limiter: Arc<Limiter>,
+    limiter: Arc<RateLimiter>,
     pub(super) shrinkage: Shrinkage,
 }
 
 impl Tree {
-    fn new(list: List, tables: Tables, shared: &TreeResources) -> Self {
+    fn new(list: TableList, tables: Tables, shared: &TreeResources) -> Self {
         let folder = tables.folder.clone();
         let limiter = shared.limiter.clone();
         let debt = tables.picker(limiter.compact_after_tables()).debt().0.into();
@@ -173,7 +173,7 @@ impl Tree {
 
     /// Returns the compaction debt. A corrupt tree is never compacted, so it reports 0 and throttles nobody.
     pub(super) fn debt(&self) -> CompactionDebt {
-        CompactionDebt(if self.folder.damage.get().is_none() { self.debt.load(Relaxed) } else { 0 })
+        CompactionDebt(if self.folder.corruption.get().is_none() { self.debt.load(Relaxed) } else { 0 })
     }
 
     /// Returns the snapshot file that was stored with the last flush.
@@ -184,13 +184,13 @@ impl Tree {
     /// Atomically and durably adds the rows that `write` produces, in ascending order, and `head` if it is given.
     pub(super) fn ingest(
         &self,
-        write: impl FnOnce(&mut Rows) -> Result<(), StoreError>,
-        head: Option<Head>,
+        write: impl FnOnce(&mut RunWriter) -> Result<(), StoreError>,
+        head: Option<FlushRecord>,
     ) -> Result<(), StoreError> {
         self.add_run(self.write_run(write)?, 0, head)
     }
 
-    fn add_run(&self, run: Run, joins_from_bytes: u64, head: Option<Head>) -> Result<(), StoreError> {
+    fn add_run(&self, run: Run, joins_from_bytes: u64, head: Option<FlushRecord>) -> Result<(), StoreError> {
         let mut list = self.list.lock();
         self.commit_run(&mut list, self.tables(), run, joins_from_bytes, head)
     }
@@ -201,21 +201,21 @@ impl Tree {
     pub(super) fn flush(
         &self,
         deleted: &[Range],
-        write: impl FnOnce(&Tables, &mut Rows) -> Result<(), StoreError>,
-        head: Head,
+        write: impl FnOnce(&Tables, &mut RunWriter) -> Result<(), StoreError>,
+        head: FlushRecord,
     ) -> Result<u64, StoreError> {
         // If the last list write failed, resolve that first. Otherwise every failed attempt would leave its
         // SSTables behind.
-        self.maybe_end_doubt()?;
+        self.resolve_list_in_doubt()?;
 
         // Hold the list lock while cutting. A compaction that committed in between would keep the rows that are
         // cut.
         let mut list = self.list.lock();
         let tables = self.tables();
-        let deleted = Vec::from_iter(deleted.iter().map(keys_in));
-        let takes_cuts = list.takes_cuts(self);
-        let within_range = list.fit(&tables.runs, &head.flushed.keys);
-        let trimmed_runs = replaced(&within_range, |extent| self.cut(extent, &deleted, takes_cuts));
+        let deleted = Vec::from_iter(deleted.iter().map(stored_keys_of_range));
+        let supports_cuts = list.supports_cuts(self);
+        let within_range = list.trim_to_range(&tables.runs, &head.flushed.keys);
+        let trimmed_runs = replace_extents(&within_range, |extent| self.cut(extent, &deleted, supports_cuts));
         drop(within_range);
         let trimmed = Tables::new(&self.folder, trimmed_runs, None);
         let is_unchanged =
@@ -254,49 +254,55 @@ impl Tree {
     /// An extent that is deleted entirely is always dropped. A partial deletion is left to tombstones in three
     /// cases: it covers a few rows in the middle, so cutting would only lengthen the table list; the extent is being
     /// compacted, and the compaction would have to restart after each cut; or the list's format cannot express cuts
-    /// (`takes_cuts` is false).
+    /// (`supports_cuts` is false).
     ///
     /// Writing tombstones reads the deleted rows. A corrupt tree may not be able to, so it cuts small ranges too.
-    fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], takes_cuts: bool) -> Run {
-        let bytes_min = if self.folder.damage.get().is_some() { 0 } else { self.limiter.cut_bytes_min() };
+    fn cut(&self, extent: &Arc<Extent>, deleted: &[Keys], supports_cuts: bool) -> Run {
+        let bytes_min = if self.folder.corruption.get().is_some() { 0 } else { self.limiter.cut_bytes_min() };
         let is_large = |keys: &Keys| extent.table.size_of(keys).map_or(true, |size| size.bytes >= bytes_min);
         let is_at_an_end = |keys: &Keys| keys.start == extent.keys.start || keys.end == extent.keys.end;
         let is_cut = |keys: &Keys| {
             if *keys == extent.keys {
                 return true;
             }
-            takes_cuts && (is_at_an_end(keys) || is_large(keys)) && !self.compactions.lock().has(extent)
+            supports_cuts
+                && (is_at_an_end(keys) || is_large(keys))
+                && !self.compactions.lock().is_busy(extent)
         };
 
-        let within =
-            overlapping_by(deleted, |keys| keys, &extent.keys).iter().map(|keys| common(keys, &extent.keys));
-        let mut left = Run::new();
+        let within = overlapping_by(deleted, |keys| keys, &extent.keys)
+            .iter()
+            .map(|keys| intersection(keys, &extent.keys));
+        let mut remaining = Run::new();
         let mut start = extent.keys.start.clone();
         for keys in within.filter(is_cut) {
-            left.extend(extent.with(start..keys.start));
+            remaining.extend(extent.with_keys(start..keys.start));
             start = keys.end;
         }
-        left.extend(extent.with(start..extent.keys.end.clone()));
-        left
+        remaining.extend(extent.with_keys(start..extent.keys.end.clone()));
+        remaining
     }
 
-    fn write_run(&self, write: impl FnOnce(&mut Rows) -> Result<(), StoreError>) -> Result<Run, StoreError> {
-        let mut rows = Rows::new(self, Reason::Flush);
-        write(&mut rows).and_then(|()| rows.finish()).map_err(|error| self.explain(error))
+    fn write_run(
+        &self,
+        write: impl FnOnce(&mut RunWriter) -> Result<(), StoreError>,
+    ) -> Result<Run, StoreError> {
+        let mut rows = RunWriter::new(self, WriteReason::Flush);
+        write(&mut rows).and_then(|()| rows.finish()).map_err(|error| self.diagnose(error))
     }
 
-    /// Commits `below` with a flush's run on top. See [`Tables::below`] for `joins_from_bytes`.
+    /// Commits `below` with a flush's run on top. See [`Tables::with_newer_run`] for `joins_from_bytes`.
     fn commit_run(
         &self,
-        list: &mut List,
+        list: &mut TableList,
         below: Arc<Tables>,
         run: Run,
         joins_from_bytes: u64,
-        head: Option<Head>,
+        head: Option<FlushRecord>,
     ) -> Result<(), StoreError> {
         let size = run.iter().map(|extent| extent.size).sum();
         let bytes_below = below.size.bytes;
-        let runs = below.below(run, joins_from_bytes);
+        let runs = below.with_newer_run(run, joins_from_bytes);
         drop(below);
         self.commit(list, runs, head)?;
         self.compactions.lock().on_flushed(size, bytes_below, self.folder.scans.load(Relaxed) > 0);
@@ -305,8 +311,8 @@ impl Tree {
 
     /// Looks for the cause of a failed write. If the tree's files or its directory are missing, records and returns
     /// that corruption instead of `error`.
-    fn explain(&self, error: StoreError) -> StoreError {
-        let missing = self.tables().check_names().err();
+    fn diagnose(&self, error: StoreError) -> StoreError {
+        let missing = self.tables().check_identities().err();
         let cause = missing.or_else(|| verify::open(&self.folder.path.join(TABLES)).err());
         match cause {
             Some(cause) if cause.is_corruption() => {
@@ -319,7 +325,7 @@ impl Tree {
 
     /// Rewrites the table list if the last attempt to write it failed. After that, the failed attempt's SSTables
     /// can be deleted.
-    fn maybe_end_doubt(&self) -> Result<(), StoreError> {
+    fn resolve_list_in_doubt(&self) -> Result<(), StoreError> {
         let mut list = self.list.lock();
         if !list.is_in_doubt() {
             return Ok(());
@@ -330,7 +336,12 @@ impl Tree {
 
     /// Durably makes `runs` the tree's contents, and publishes them. If `head` is `None`, the previous head is
     /// kept.
-    fn commit(&self, list: &mut List, runs: Vec<Run>, head: Option<Head>) -> Result<(), StoreError> {
+    fn commit(
+        &self,
+        list: &mut TableList,
+        runs: Vec<Run>,
+        head: Option<FlushRecord>,
+    ) -> Result<(), StoreError> {
         debug_assert!(
             runs.iter().all(extent::is_sorted),
             "{}: the extents of a run overlap",
@@ -342,7 +353,7 @@ impl Tree {
         // thread. Their space is then free by the time the caller continues.
         if let Err(error) = list.write(self, after.runs.clone(), head) {
             after.take_files();
-            return Err(self.explain(error));
+            return Err(self.diagnose(error));
         }
 
         self.has_changed.store(true, Relaxed);
@@ -357,16 +368,16 @@ impl Tree {
 
 /// Converts a range of user keys to stored keys. `low` is inclusive, `high` is exclusive, and `None` means
 /// unbounded.
-fn keys_from(low: &[u8], high: Option<&[u8]>) -> Keys {
-    stored(low).into()..high.map_or(END.into(), |high| stored(high).into())
+fn stored_keys_between(low: &[u8], high: Option<&[u8]>) -> Keys {
+    escape_key(low).into()..high.map_or(END.into(), |high| escape_key(high).into())
 }
 
-pub(super) fn keys_of(KeyRange { start, end }: &KeyRange) -> Keys {
-    keys_from(start, (!end.is_empty()).then_some(end))
+pub(super) fn stored_keys_of(KeyRange { start, end }: &KeyRange) -> Keys {
+    stored_keys_between(start, (!end.is_empty()).then_some(end))
 }
 
-pub(super) fn keys_in((low, high): &Range) -> Keys {
-    keys_from(&low.to_bytes(), high.as_ref().map(StoredKey::to_bytes).as_deref())
+pub(super) fn stored_keys_of_range((low, high): &Range) -> Keys {
+    stored_keys_between(&low.to_bytes(), high.as_ref().map(StoredKey::to_bytes).as_deref())
 }
 
 /// Returns an identity for a new file, which is the current time in nanoseconds.
@@ -375,7 +386,7 @@ fn new_identity() -> u64 {
 }
 
 /// Escapes a user key for storage. The encoding preserves the order of keys.
-fn stored(key: &[u8]) -> Cow<'_, [u8]> {
+fn escape_key(key: &[u8]) -> Cow<'_, [u8]> {
     match key {
         [0xFF, rest @ ..] => Cow::Owned([&[0xFF, 0], rest].concat()),
         _ => Cow::Borrowed(key),
@@ -383,7 +394,7 @@ fn stored(key: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Converts a stored key back to the user's key.
-fn users(key: &[u8]) -> Cow<'_, [u8]> {
+fn user_key(key: &[u8]) -> Cow<'_, [u8]> {
     match key {
         [0xFF, 0, rest @ ..] => Cow::Owned([&[0xFF], rest].concat()),
         _ => Cow::Borrowed(key),

@@ -4,17 +4,17 @@
 //! It never changes, so later flushes and compactions do not affect it.
 //!
 //! A get stops at the first layer that knows the key. A scan merges all layers. It seeks past deleted ranges and
-//! known gaps (`empty_ranges.rs`), but has to step through other tombstones one at a time. To bound the work per
+//! known gaps (`gaps.rs`), but has to step through other tombstones one at a time. To bound the work per
 //! request, a page ends after [`DELETED_MAX`] tombstones and tells the client where to resume.
 
 mod layer;
 
-use self::layer::{Buffer, Empty, FoundRow, Layer, Source, advance, hiding_range, mark_next};
-use super::empty_ranges::{EmptyRanges, Search};
+use self::layer::{FoundRow, HidingRanges, Layer, LayerSource, PageBuffer, advance, hiding_range, mark_next};
 use super::error::StoreError;
-use super::memtable::{Entry, Memtable, Range, Sealed, successor};
-use super::stores::Home;
-use super::tree::{Reach, Reading, Tables};
+use super::gaps::{GapSearch, Gaps};
+use super::memtable::{Entry, Memtable, Range, SealedMemtable, successor};
+use super::stores::TreeHandle;
+use super::tree::{ReadOptions, ReadTier, Tables};
 use bytes::Bytes;
 use floe_os::environment;
 use floe_raft::Index;
@@ -27,7 +27,7 @@ const ROWS_EXPECTED: usize = 128;
 const DELETED_MAX: u64 = 1 << 13;
 /// A background search for the gap around a deleted key walks at most this many pages in each direction, which
 /// takes a few tenths of a second.
-const PAGES_PER_LOOK: usize = 16;
+const PAGES_PER_SEARCH: usize = 16;
 /// The minimum number of consecutive tombstones that is remembered as a gap.
 const GAP_MIN: u32 = if cfg!(test) { 3 } else { 64 };
 
@@ -36,20 +36,20 @@ const GAP_MIN: u32 = if cfg!(test) { 3 } else { 64 };
 pub(super) struct LsmView {
     pub(super) active: Memtable,
     /// The immutable memtables, newest first.
-    pub(super) sealed: Vec<Arc<Sealed>>,
+    pub(super) sealed: Vec<Arc<SealedMemtable>>,
     pub(super) tables: Option<Arc<Tables>>,
     /// The live tree, which is used to detect that this view is outdated.
-    pub(super) home: Weak<Home>,
+    pub(super) tree_handle: Weak<TreeHandle>,
     /// The index of the last command that the view contains.
     pub(super) at: Index,
-    pub(super) empty_ranges: Arc<EmptyRanges>,
+    pub(super) gaps: Arc<Gaps>,
 }
 
 /// The result of a walk through a view.
 #[derive(Default)]
-pub(super) struct Walk {
+pub(super) struct WalkResult {
     /// The number of keys examined, including deleted ones.
-    pub(super) looked_at: u64,
+    pub(super) keys_examined: u64,
     /// The last key examined, if the walk stopped because it met too many tombstones.
     pub(super) stopped_at: Option<StoredKey>,
 }
@@ -59,18 +59,18 @@ impl LsmView {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Calls `see` with a sample of keys and the bytes that they take, or will take, on disk. See
+    /// Calls `visitor` with a sample of keys and the bytes that they take, or will take, on disk. See
     /// [`floe_shard::Rows`].
-    pub(super) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
+    pub(super) fn sample(&self, visitor: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
         for memtable in self.memtables() {
             memtable.visit(&KeyRange::all(), &mut |key, entry| {
                 if let Some((_, value)) = entry.as_ref() {
-                    see(key, (key.len() + value.len()) as u64);
+                    visitor(key, (key.len() + value.len()) as u64);
                 }
                 true
             });
         }
-        self.tables.as_ref().map_or(Ok(()), |tables| tables.sample(see))
+        self.tables.as_ref().map_or(Ok(()), |tables| tables.sample(visitor))
     }
 
     /// Whether a scan can start without sorting many hashed rows, which would take milliseconds.
@@ -80,50 +80,50 @@ impl LsmView {
 
     /// Looks up a key in the memtables. Returns `None` if the SSTables have to be consulted.
     pub(super) fn get_in_memory(&self, key: &[u8]) -> Option<Entry> {
-        let said = self.memtables().find_map(|memtable| memtable.get(key));
+        let entry = self.memtables().find_map(|memtable| memtable.get(key));
         // If there are no SSTables, the key does not exist.
-        said.or_else(|| self.tables.is_none().then_some(None))
+        entry.or_else(|| self.tables.is_none().then_some(None))
     }
 
-    /// Calls `see` with the live rows within `bounds`, in ascending or descending order, until it returns false or
+    /// Calls `visitor` with the live rows within `bounds`, in ascending or descending order, until it returns false or
     /// `deleted_max` tombstones have been passed. An upper bound of `None` is unbounded. May block on disk I/O.
     pub(super) fn visit(
         &self,
         bounds: (&[u8], Option<&[u8]>),
         reverse: bool,
         deleted_max: u64,
-        see: &mut dyn FnMut(Bytes, Versioned) -> bool,
-    ) -> Result<Walk, StoreError> {
-        self.walk(Reading { reverse, ..Reading::FORWARD }, bounds, deleted_max, &mut |found| {
-            found.take().map(|row| see(row.key, row.value))
+        visitor: &mut dyn FnMut(Bytes, Versioned) -> bool,
+    ) -> Result<WalkResult, StoreError> {
+        self.walk(ReadOptions { reverse, ..ReadOptions::FORWARD }, bounds, deleted_max, &mut |found| {
+            found.take().map(|row| visitor(row.key, row.value))
         })
     }
 
-    /// Like [`LsmView::visit`], but leaves it to `see` whether to read each row. It fails at a block that is
-    /// not in the read tier of `how`.
+    /// Like [`LsmView::visit`], but leaves it to `visitor` whether to read each row. It fails at a block that is
+    /// not in the read tier of `options`.
     fn walk(
         &self,
-        how: Reading,
+        options: ReadOptions,
         (low, high): (&[u8], Option<&[u8]>),
         deleted_max: u64,
-        see: &mut dyn FnMut(FoundRow<'_, '_>) -> Result<bool, StoreError>,
-    ) -> Result<Walk, StoreError> {
+        visitor: &mut dyn FnMut(FoundRow<'_, '_>) -> Result<bool, StoreError>,
+    ) -> Result<WalkResult, StoreError> {
         let bounds = (StoredKey::new(low), high.map(StoredKey::new));
-        let known = self.empty_ranges.of(self.at, &bounds);
-        let mut layers = self.layers(&known, &bounds, how)?;
+        let known_gaps = self.gaps.overlapping(self.at, &bounds);
+        let mut layers = self.layers(&known_gaps, &bounds, options)?;
         let mut key = Vec::new();
-        let mut buffer = Buffer::default();
-        let mut walk = Walk::default();
-        let mut deleted = Deleted::new(self, bounds, how.reverse);
+        let mut buffer = PageBuffer::default();
+        let mut walk = WalkResult::default();
+        let mut deleted = TombstoneStreak::new(self, bounds, options.reverse);
 
-        while let Some(next) = mark_next(&mut layers, how.reverse) {
+        while let Some(next) = mark_next(&mut layers, options.reverse) {
             // Take the key out of that layer instead of copying it, because the layer is about to advance.
             std::mem::swap(&mut key, &mut layers[next].key);
-            walk.looked_at += 1;
+            walk.keys_examined += 1;
             let hiding = hiding_range(&layers, next, &key);
             if hiding.is_none() && !layers[next].is_deleted() {
                 deleted.end(StreakEnd::LiveRow(&key));
-                if !see(FoundRow { key: &key, layer: &mut layers[next], buffer: &mut buffer })? {
+                if !visitor(FoundRow { key: &key, layer: &mut layers[next], buffer: &mut buffer })? {
                     return Ok(walk);
                 }
             } else if deleted.add() == deleted_max {
@@ -131,7 +131,7 @@ impl LsmView {
                 walk.stopped_at = Some(StoredKey::new(&key));
                 return Ok(walk);
             }
-            walk.looked_at += advance(&mut layers, hiding)?;
+            walk.keys_examined += advance(&mut layers, hiding)?;
         }
         deleted.end(StreakEnd::Bound);
         Ok(walk)
@@ -141,25 +141,27 @@ impl LsmView {
     /// whole and therefore override every other layer.
     fn layers<'a>(
         &'a self,
-        known: &'a [Range],
+        known_gaps: &'a [Range],
         bounds: &Range,
-        how: Reading,
+        options: ReadOptions,
     ) -> Result<Vec<Layer<'a>>, StoreError> {
         let of_memtable = |memtable: &'a Memtable| {
-            let tree = (Empty::Deleted(memtable.ranges()), Source::Memtable(memtable.rows()));
-            let hashed = memtable.hashed().map(|hashed| (Empty::Gaps(&[]), Source::Hashed(hashed)));
+            let tree = (HidingRanges::Deleted(memtable.ranges()), LayerSource::Memtable(memtable.rows()));
+            let hashed =
+                memtable.hashed().map(|hashed| (HidingRanges::Gaps(&[]), LayerSource::Hashed(hashed)));
             std::iter::once(tree).chain(hashed)
         };
         let memtables = self.memtables().filter(|memtable| !memtable.is_empty()).flat_map(of_memtable);
-        let tables = self.tables.as_deref().map(|tables| (Empty::Gaps(&[]), Source::Tables(tables)));
-        let empty_ranges = (!known.is_empty()).then_some((Empty::Gaps(known), Source::Nothing));
-        let all = empty_ranges.into_iter().chain(memtables).chain(tables);
-        all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), how)).collect()
+        let tables =
+            self.tables.as_deref().map(|tables| (HidingRanges::Gaps(&[]), LayerSource::Tables(tables)));
+        let gaps = (!known_gaps.is_empty()).then_some((HidingRanges::Gaps(known_gaps), LayerSource::Nothing));
+        let all = gaps.into_iter().chain(memtables).chain(tables);
+        all.map(|(ranges, source)| Layer::new(ranges, source, bounds.clone(), options)).collect()
     }
 
     /// Reads one page of a scan. For a get, which only arrives here if its key is out of range, it returns no
     /// value.
-    fn page(&self, query: &Query, range: &KeyRange, reach: Reach) -> Result<QueryResult, StoreError> {
+    fn page(&self, query: &Query, range: &KeyRange, tier: ReadTier) -> Result<QueryResult, StoreError> {
         let Query::Scan { start, end, limit, bytes_max, reverse, .. } = query else {
             return Ok(QueryResult::Value(None));
         };
@@ -167,7 +169,7 @@ impl LsmView {
             return Ok(QueryResult::Rows(Vec::new(), false));
         };
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
-        let how = Reading { reverse: *reverse, reach, is_keys_only: query.is_keys_only() };
+        let options = ReadOptions { reverse: *reverse, tier, is_keys_only: query.is_keys_only() };
         let mut rows = Vec::with_capacity(limit.min(ROWS_EXPECTED));
         let mut bytes = 0;
         let mut more = false;
@@ -178,7 +180,7 @@ impl LsmView {
                 Some(key) => (&key[..], bounds.1),
                 None => bounds,
             };
-            let walk = self.walk(how, bounds, DELETED_MAX, &mut |found| {
+            let walk = self.walk(options, bounds, DELETED_MAX, &mut |found| {
                 // The first row that does not fit only shows that there are more, so avoid reading its value.
                 let is_over = |bytes: usize| bytes > *bytes_max as usize && !rows.is_empty();
                 more = rows.len() >= limit || is_over(bytes + found.bytes_min());
@@ -215,26 +217,26 @@ impl LsmView {
     /// Has the hashed rows sorted in the background if scans keep needing that.
     fn maybe_sort_later(&self) {
         for task in self.memtables().filter_map(Memtable::sorting_task) {
-            if let Some(home) = self.home.upgrade() {
-                home.run_later(task);
+            if let Some(tree_handle) = self.tree_handle.upgrade() {
+                tree_handle.run_later(task);
             }
         }
     }
 
     /// Finds the empty range around a deleted key. The walks record it as a gap.
-    pub(super) fn look_around(&self, deleted: &StoredKey) -> Result<(), StoreError> {
+    pub(super) fn search_gap_around(&self, deleted: &StoredKey) -> Result<(), StoreError> {
         let mut low = deleted.to_bytes();
         let mut high = successor(deleted).to_bytes();
-        let forward = Reading { is_keys_only: true, ..Reading::FORWARD };
-        let backward = Reading { reverse: true, ..forward };
+        let forward = ReadOptions { is_keys_only: true, ..ReadOptions::FORWARD };
+        let backward = ReadOptions { reverse: true, ..forward };
         // The walks skip the gaps that earlier searches found, and step only through what was deleted since.
-        for _ in 0..PAGES_PER_LOOK {
+        for _ in 0..PAGES_PER_SEARCH {
             match self.walk(forward, (&low, None), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => low = key.to_bytes(),
                 None => break,
             }
         }
-        for _ in 0..PAGES_PER_LOOK {
+        for _ in 0..PAGES_PER_SEARCH {
             match self.walk(backward, (b"", Some(&high)), DELETED_MAX, &mut |_| Ok(false))?.stopped_at {
                 Some(key) => high = successor(&key).to_bytes(),
                 None => break,
@@ -256,7 +258,7 @@ impl View for LsmView {
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
         match query {
             Query::Get { key } if range.contains(key) => self.get(key).map(QueryResult::Value),
-            _ => Ok(self.page(query, range, Reach::Disk)?),
+            _ => Ok(self.page(query, range, ReadTier::Disk)?),
         }
     }
 
@@ -274,13 +276,13 @@ impl View for LsmView {
         match query {
             Query::Get { key } if range.contains(key) => self.get_now(key).map(QueryResult::Value),
             Query::Scan { .. } if !self.is_quick_to_scan() => None,
-            _ => self.page(query, range, Reach::Memory).ok(),
+            _ => self.page(query, range, ReadTier::PageCache).ok(),
         }
     }
 
     fn version(&self, key: &[u8]) -> Result<Option<u64>, String> {
         match (self.memtables().find_map(|memtable| memtable.version(key)), &self.tables) {
-            (None, Some(tables)) => Ok(tables.version(key, Reach::Disk)?),
+            (None, Some(tables)) => Ok(tables.version(key, ReadTier::Disk)?),
             (version, _) => Ok(version.flatten()),
         }
     }
@@ -307,12 +309,12 @@ impl View for LsmView {
     }
 
     fn is_damaged(&self) -> bool {
-        self.tables.as_ref().is_some_and(|tables| tables.damage().is_some())
+        self.tables.as_ref().is_some_and(|tables| tables.corruption().is_some())
     }
 
     /// Every flush and every compaction makes a view outdated.
     fn is_outdated(&self) -> bool {
-        let newest = self.home.upgrade().and_then(|home| home.tables());
+        let newest = self.tree_handle.upgrade().and_then(|tree_handle| tree_handle.tables());
         newest.as_ref().map(Arc::as_ptr) != self.tables.as_ref().map(Arc::as_ptr)
     }
 }
@@ -328,7 +330,7 @@ enum StreakEnd<'a> {
 }
 
 /// Tracks the consecutive tombstones that a walk has just passed, in order to record them as a gap.
-struct Deleted<'a> {
+struct TombstoneStreak<'a> {
     view: &'a LsmView,
     bounds: Range,
     reverse: bool,
@@ -337,23 +339,23 @@ struct Deleted<'a> {
     /// The number of consecutive tombstones.
     count: u32,
     /// The number of tombstones in the whole walk.
-    all: u64,
-    search: Option<Search>,
+    total: u64,
+    search: Option<GapSearch>,
 }
 
-impl<'a> Deleted<'a> {
+impl<'a> TombstoneStreak<'a> {
     fn new(view: &'a LsmView, bounds: Range, reverse: bool) -> Self {
-        Self { view, bounds, reverse, before: None, count: 0, all: 0, search: None }
+        Self { view, bounds, reverse, before: None, count: 0, total: 0, search: None }
     }
 
     /// Counts one more tombstone, and returns the total for the whole walk.
     fn add(&mut self) -> u64 {
         self.count += 1;
-        self.all += 1;
+        self.total += 1;
         if u64::from(self.count) == environment::limit(GAP_MIN.into()) {
-            self.search = self.view.empty_ranges.search(self.view.at);
+            self.search = self.view.gaps.search(self.view.at);
         }
-        self.all
+        self.total
     }
 
     /// Ends the current sequence of tombstones, and records it as a gap if it was long enough.
@@ -374,7 +376,7 @@ impl<'a> Deleted<'a> {
             } else {
                 (before.as_ref().map_or(low, successor), boundary.or(high))
             };
-            search.found(gap);
+            search.record_gap(gap);
         }
         self.count = 0;
         if let StreakEnd::LiveRow(key) | StreakEnd::LastTombstone(key) = end {

@@ -22,19 +22,19 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::MAGIC;
 
-pub(crate) const HEAD_BYTES: usize = 33;
+pub(crate) const HEADER_BYTES: usize = 33;
 pub(super) const TRAILER_BYTES: usize = 31;
 /// Marks the end of the entries. No entry starts with this byte.
 pub(super) const END_MARK: u8 = 0xFF;
 /// A block is stored compressed only if that saves more than `1 / SAVED_PART` of its size.
-const SAVED_PART: usize = 6;
+const SAVING_DIVISOR: usize = 6;
 /// For incompressible data, compression is attempted on about one in this many blocks.
 const SKIPPED_MAX: u32 = 64;
 /// This much of a large block is compressed on trial. LZ4 finds no repetition that is further apart.
 const SAMPLE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum BlockKind {
     Rows,
     Index,
     Filter,
@@ -43,7 +43,7 @@ pub(crate) enum Kind {
 
 /// Which of an SSTable's blocks of one kind are compressed with LZ4.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Compressed {
+pub(crate) enum BlockCompression {
     None,
     /// Every block. Only the lsm-tree crate writes this.
     All,
@@ -51,18 +51,18 @@ pub(crate) enum Compressed {
     Some,
 }
 
-pub(crate) fn damaged() -> io::Error {
+pub(crate) fn corrupt_block() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "corrupt block (checksum mismatch)")
 }
 
 /// Appends a block whose content had `plain_len` bytes before compression.
-pub(super) fn write(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: usize) {
-    write_head(out, kind, content, plain_len);
+pub(super) fn write(out: &mut Vec<u8>, kind: BlockKind, content: &[u8], plain_len: usize) {
+    write_header(out, kind, content, plain_len);
     out.put_slice(content);
 }
 
 /// Like [`write`], but leaves it to the caller to output the content.
-pub(super) fn write_head(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_len: usize) {
+pub(super) fn write_header(out: &mut Vec<u8>, kind: BlockKind, content: &[u8], plain_len: usize) {
     let start = out.len();
     out.put_slice(MAGIC);
     out.put_u8(kind as u8);
@@ -73,54 +73,64 @@ pub(super) fn write_head(out: &mut Vec<u8>, kind: Kind, content: &[u8], plain_le
 }
 
 /// A block's header.
-pub(crate) struct Head {
+pub(crate) struct BlockHeader {
     kind: u8,
     checksum: u128,
     pub(crate) len: usize,
     plain_len: usize,
 }
 
-impl Head {
+impl BlockHeader {
     pub(crate) fn read(bytes: &[u8]) -> io::Result<Self> {
-        let (head, mut checksum) = bytes.get(..HEAD_BYTES).ok_or_else(damaged)?.split_at(HEAD_BYTES - 4);
-        if xxh3_128(head) as u32 != checksum.get_u32_le() {
-            return Err(damaged());
+        let (header, mut checksum) =
+            bytes.get(..HEADER_BYTES).ok_or_else(corrupt_block)?.split_at(HEADER_BYTES - 4);
+        if xxh3_128(header) as u32 != checksum.get_u32_le() {
+            return Err(corrupt_block());
         }
-        let mut head = head.strip_prefix(MAGIC).ok_or_else(damaged)?;
-        let kind = head.get_u8();
-        let checksum = head.get_u128_le();
-        Ok(Self { kind, checksum, len: head.get_u32_le() as usize, plain_len: head.get_u32_le() as usize })
+        let mut header = header.strip_prefix(MAGIC).ok_or_else(corrupt_block)?;
+        let kind = header.get_u8();
+        let checksum = header.get_u128_le();
+        Ok(Self {
+            kind,
+            checksum,
+            len: header.get_u32_le() as usize,
+            plain_len: header.get_u32_le() as usize,
+        })
     }
 
     /// Verifies and returns the block's content, which is at the start of `bytes`.
     pub(crate) fn content<'a>(&self, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
-        bytes.get(..self.len).filter(|content| xxh3_128(content) == self.checksum).ok_or_else(damaged)
+        bytes.get(..self.len).filter(|content| xxh3_128(content) == self.checksum).ok_or_else(corrupt_block)
     }
 }
 
 /// Verifies the block at the start of `bytes`, and returns its uncompressed content. An owned buffer is reused, so that
 /// a large block is not in memory twice.
-pub(crate) fn read(bytes: Cow<'_, [u8]>, kind: Kind, compressed: Compressed) -> io::Result<Vec<u8>> {
-    let head = Head::read(&bytes)?;
-    if head.kind != kind as u8 {
-        return Err(damaged());
+pub(crate) fn read(
+    bytes: Cow<'_, [u8]>,
+    kind: BlockKind,
+    compressed: BlockCompression,
+) -> io::Result<Vec<u8>> {
+    let header = BlockHeader::read(&bytes)?;
+    if header.kind != kind as u8 {
+        return Err(corrupt_block());
     }
-    let content = head.content(&bytes[HEAD_BYTES..])?;
-    if compressed == Compressed::All || head.len < head.plain_len {
-        return decompress(content, head.plain_len).map_err(|_| damaged());
+    let content = header.content(&bytes[HEADER_BYTES..])?;
+    if compressed == BlockCompression::All || header.len < header.plain_len {
+        return decompress(content, header.plain_len).map_err(|_| corrupt_block());
     }
     let Cow::Owned(mut buffer) = bytes else { return Ok(content.into()) };
-    buffer.truncate(HEAD_BYTES + head.len);
-    buffer.drain(..HEAD_BYTES);
+    buffer.truncate(HEADER_BYTES + header.len);
+    buffer.drain(..HEADER_BYTES);
     Ok(buffer)
 }
 
 /// Compresses a large block into a buffer of its own, if that pays. A sample is tried first, so that incompressible
 /// values take neither the time nor the memory.
-pub(super) fn shrink_large(plain: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn compress_large(plain: &[u8]) -> Option<Vec<u8>> {
     let try_compress = |plain: &[u8]| {
         let compressed = compress(plain);
-        pays(compressed.len(), plain.len()).then_some(compressed)
+        saves_enough(compressed.len(), plain.len()).then_some(compressed)
     };
     let second_half = &plain[plain.len() / 2..];
     let sample = &second_half[..second_half.len().min(SAMPLE_BYTES)];
@@ -128,8 +138,8 @@ pub(super) fn shrink_large(plain: &[u8]) -> Option<Vec<u8>> {
     try_compress(plain)
 }
 
-fn pays(compressed_len: usize, plain_len: usize) -> bool {
-    compressed_len < plain_len - plain_len / SAVED_PART
+fn saves_enough(compressed_len: usize, plain_len: usize) -> bool {
+    compressed_len < plain_len - plain_len / SAVING_DIVISOR
 }
 
 /// Compresses blocks with exponential backoff. After each block that does not shrink it skips about twice as many,
@@ -142,7 +152,7 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    pub(super) fn shrink<'a>(&'a mut self, plain: &'a [u8]) -> &'a [u8] {
+    pub(super) fn maybe_compress<'a>(&'a mut self, plain: &'a [u8]) -> &'a [u8] {
         if self.skips_left > 0 {
             self.skips_left -= 1;
             return plain;
@@ -150,7 +160,7 @@ impl Compressor {
         self.buffer.resize(self.buffer.len().max(get_maximum_output_size(plain.len())), 0);
         let len =
             compress_into(plain, &mut self.buffer).expect("the buffer fits the largest possible output");
-        if pays(len, plain.len()) {
+        if saves_enough(len, plain.len()) {
             self.skips = 0;
             return &self.buffer[..len];
         }
@@ -162,13 +172,13 @@ impl Compressor {
 
 /// The entries of a block that is being built. One in every `INTERVAL` is a restart point.
 #[derive(Default)]
-pub(super) struct Entries<const INTERVAL: u32> {
+pub(super) struct BlockEntries<const INTERVAL: u32> {
     pub(super) bytes: Vec<u8>,
     restarts: Vec<u32>,
     pub(super) count: u32,
 }
 
-impl<const INTERVAL: u32> Entries<INTERVAL> {
+impl<const INTERVAL: u32> BlockEntries<INTERVAL> {
     /// Starts an entry, and returns whether it is a restart point.
     #[inline]
     pub(super) fn begin(&mut self) -> bool {
@@ -180,15 +190,15 @@ impl<const INTERVAL: u32> Entries<INTERVAL> {
         is_restart
     }
 
-    /// Appends the trailer, passes the finished content to `see`, and resets for the next block.
-    pub(super) fn finish<T>(&mut self, see: impl FnOnce(&[u8]) -> T) -> T {
+    /// Appends the trailer, passes the finished content to `visitor`, and resets for the next block.
+    pub(super) fn finish<T>(&mut self, visitor: impl FnOnce(&[u8]) -> T) -> T {
         self.append_trailer();
-        let result = see(&self.bytes);
+        let result = visitor(&self.bytes);
         self.bytes.clear();
         result
     }
 
-    /// Like [`Entries::finish`], but gives the buffer away.
+    /// Like [`BlockEntries::finish`], but gives the buffer away.
     pub(super) fn finish_owned(&mut self) -> Vec<u8> {
         self.append_trailer();
         std::mem::take(&mut self.bytes)

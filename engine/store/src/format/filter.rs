@@ -27,19 +27,19 @@ pub(super) const KEYS_MAX: usize = 3276;
 
 /// How the bits of one key are distributed.
 #[derive(Clone, Copy)]
-pub(crate) enum Layout {
+pub(crate) enum FilterLayout {
     /// Across the whole partition, as releases up to 0.3.0 require.
     Spread = 0,
     /// Within one CPU cache line (a blocked Bloom filter).
     OneLine = 2,
 }
 
-impl Layout {
-    /// Calls `see` with the byte offset and mask of each bit of a key, until it returns false. Returns whether all
+impl FilterLayout {
+    /// Calls `visitor` with the byte offset and mask of each bit of a key, until it returns false. Returns whether all
     /// calls returned true.
     #[inline]
-    fn all(self, hash: u64, bits: u64, probes: u64, mut see: impl FnMut(usize, u8) -> bool) -> bool {
-        let mut see = |bit: u64| see((bit / 8) as usize, 0x80 >> (bit % 8));
+    fn all_bits(self, hash: u64, bits: u64, probes: u64, mut visitor: impl FnMut(usize, u8) -> bool) -> bool {
+        let mut visitor = |bit: u64| visitor((bit / 8) as usize, 0x80 >> (bit % 8));
         match self {
             Self::Spread => {
                 let mut at = hash;
@@ -48,14 +48,14 @@ impl Layout {
                     let bit = at % bits;
                     at = at.wrapping_add(stride);
                     stride = stride.wrapping_mul(probe);
-                    see(bit)
+                    visitor(bit)
                 })
             }
             Self::OneLine => {
                 // The hash's upper half selects the line, and each probe uses nine bits to select one of the line's
                 // 512.
                 let line = ((hash >> 32) * (bits / LINE_BITS)) >> 32;
-                (0..PROBES).all(|probe| see(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
+                (0..PROBES).all(|probe| visitor(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
             }
         }
     }
@@ -83,7 +83,7 @@ impl Layout {
             true
         };
         for &hash in hashes {
-            self.all(hash, bits, PROBES, &mut set);
+            self.all_bits(hash, bits, PROBES, &mut set);
         }
         out
     }
@@ -91,11 +91,11 @@ impl Layout {
 
 #[repr(align(64))]
 #[derive(Clone)]
-struct Line([u8; LINE_BYTES]);
+struct CacheLine([u8; LINE_BYTES]);
 
 pub(crate) struct Filter {
-    lines: Box<[Line]>,
-    layout: Layout,
+    lines: Box<[CacheLine]>,
+    layout: FilterLayout,
     bits: u64,
     probes: u64,
     prefixes: PrefixRule,
@@ -113,10 +113,10 @@ impl Filter {
             0 => None,
             _ => Some(Marker { byte: bytes.try_get_u8().ok()?, distance: bytes.try_get_u8().ok()? }),
         };
-        let layout = [Layout::Spread, Layout::OneLine]
+        let layout = [FilterLayout::Spread, FilterLayout::OneLine]
             .into_iter()
             .find(|known| *known as u8 == layout & !HAS_MARKER)?;
-        let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
+        let mut lines = vec![CacheLine([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
         for (line, chunk) in lines.iter_mut().zip(bytes.chunks(LINE_BYTES)) {
             line.0[..chunk.len()].copy_from_slice(chunk);
         }
@@ -128,7 +128,7 @@ impl Filter {
 
     pub(crate) fn may_have(&self, hash: u64) -> bool {
         let is_set = |byte: usize, mask: u8| self.lines[byte / LINE_BYTES].0[byte % LINE_BYTES] & mask != 0;
-        self.layout.all(hash, self.bits, self.probes, is_set)
+        self.layout.all_bits(hash, self.bits, self.probes, is_set)
     }
 
     /// Whether a key that starts with `prefix` may be among this partition's keys.

@@ -7,7 +7,7 @@ use bytes::Buf;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Keys;
-use super::block::{self, Compressed, HEAD_BYTES, Kind};
+use super::block::{self, BlockCompression, BlockKind, HEADER_BYTES};
 use super::rows::{ROWS_PER_RESTART, RowBlock, RowsBuilder};
 
 /// The name of an optional property, from cluster version 0.5 on.
@@ -56,7 +56,7 @@ impl Size {
 
 /// The metadata that is duplicated in the table list. The archived layout is part of that list's format.
 #[derive(Archive, Serialize, Deserialize, Clone)]
-pub(crate) struct Summary {
+pub(crate) struct TableSummary {
     /// The time in nanoseconds at which the SSTable was written, which serves to identify it.
     pub(crate) identity: u64,
     /// The key range. Its exclusive end is the last key with a zero byte appended.
@@ -66,11 +66,11 @@ pub(crate) struct Summary {
 }
 
 pub(crate) struct Metadata {
-    pub(crate) summary: Summary,
+    pub(crate) summary: TableSummary,
     /// The numbers of data, index and filter blocks.
     pub(crate) blocks: [u64; 3],
     /// How the data blocks and the index blocks are compressed.
-    pub(crate) compressed: [Compressed; 2],
+    pub(crate) compressed: [BlockCompression; 2],
     /// The setting with which the filter's prefixes were chosen, or 0 if it has none (`prefixes.rs`).
     pub(crate) key_version_bytes: u64,
 }
@@ -78,21 +78,21 @@ pub(crate) struct Metadata {
 impl Metadata {
     /// Verifies and decodes a metadata block, including its header.
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
-        Self::of(&RowBlock(block::read(bytes.into(), Kind::Metadata, Compressed::None)?))
-            .ok_or_else(block::damaged)
+        Self::of(&RowBlock(block::read(bytes.into(), BlockKind::Metadata, BlockCompression::None)?))
+            .ok_or_else(block::corrupt_block)
     }
 
     fn of(rows: &RowBlock) -> Option<Self> {
         let value = |name: &str| rows.get(name.as_bytes()).flatten();
         let count = |name| value(name)?.try_get_u64_le().ok();
-        let ways = [Compressed::None, Compressed::All, Compressed::Some];
+        let ways = [BlockCompression::None, BlockCompression::All, BlockCompression::Some];
         let compressed = |name| ways.into_iter().find(|way| value(name) == Some(&[*way as u8]));
         let blocks = [count("block_count#data")?, count("block_count#index")?, count("block_count#filter")?];
-        let bytes = count("user_data_size")? + blocks[0] * HEAD_BYTES as u64;
+        let bytes = count("user_data_size")? + blocks[0] * HEADER_BYTES as u64;
         let keys = count("item_count")?;
         let deleted = count("tombstone_count")?;
         let row_bytes_max = count("row_size#max").unwrap_or(bytes);
-        let summary = Summary {
+        let summary = TableSummary {
             identity: count("created_at")?,
             keys: value("key#min")?.into()..[value("key#max")?, &[0]].concat(),
             size: Size { bytes, disk_bytes: count("file_size")?, keys, deleted, row_bytes_max },
@@ -109,7 +109,8 @@ impl Metadata {
     /// Encodes the metadata block for the SSTable with this number. It includes all properties that the lsm-tree
     /// crate requires.
     pub(super) fn encode(&self, number: u64) -> Vec<u8> {
-        let Self { summary: Summary { identity, keys, size, sequence_max }, blocks, compressed, .. } = self;
+        let Self { summary: TableSummary { identity, keys, size, sequence_max }, blocks, compressed, .. } =
+            self;
         let named: [(&str, &[u8]); _] = [
             ("block_count#data", &blocks[0].to_le_bytes()),
             ("block_count#filter", &blocks[2].to_le_bytes()),
@@ -132,7 +133,7 @@ impl Metadata {
             ("table_id", &number.to_le_bytes()),
             ("table_version", &[3]),
             ("tombstone_count", &size.deleted.to_le_bytes()),
-            ("user_data_size", &(size.bytes - blocks[0] * HEAD_BYTES as u64).to_le_bytes()),
+            ("user_data_size", &(size.bytes - blocks[0] * HEADER_BYTES as u64).to_le_bytes()),
             ("weak_tombstone_count", &[0; 8]),
             ("weak_tombstone_reclaimable", &[0; 8]),
         ];
@@ -143,7 +144,7 @@ impl Metadata {
                 rows.add(name.as_bytes(), Some(&[value]));
             }
         }
-        rows.entries.finish(|content| block::write(&mut out, Kind::Metadata, content, content.len()));
+        rows.entries.finish(|content| block::write(&mut out, BlockKind::Metadata, content, content.len()));
         out
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use bytes::Buf;
 
-use super::block::{END_MARK, Entries, TRAILER_BYTES};
+use super::block::{BlockEntries, END_MARK, TRAILER_BYTES};
 use super::{put_var, shared_len, take_bytes, take_var};
 
 pub(super) const ROWS_PER_RESTART: u32 = 16;
@@ -21,7 +21,7 @@ const LOOPED_BYTES_MAX: usize = 16;
 /// Builds one data block.
 #[derive(Default)]
 pub(super) struct RowsBuilder {
-    pub(super) entries: Entries<ROWS_PER_RESTART>,
+    pub(super) entries: BlockEntries<ROWS_PER_RESTART>,
     restart_key: Vec<u8>,
 }
 
@@ -51,12 +51,12 @@ impl RowsBuilder {
 }
 
 /// The position of a row within its block. The key has two parts: the shared prefix and the rest.
-pub(crate) struct RowPlace {
+pub(crate) struct RowPosition {
     pub(crate) key: [Range<usize>; 2],
     pub(crate) value: Option<Range<usize>>,
 }
 
-impl RowPlace {
+impl RowPosition {
     /// The offset at which the row ends.
     pub(crate) fn end(&self) -> usize {
         self.value.as_ref().unwrap_or(&self.key[1]).end
@@ -72,21 +72,25 @@ impl RowBlock {
     }
 
     /// Returns a copy of a row's key.
-    pub(crate) fn key(&self, row: &RowPlace) -> Vec<u8> {
+    pub(crate) fn key(&self, row: &RowPosition) -> Vec<u8> {
         row.key.clone().map(|part| &self.0[part]).concat()
     }
 
     /// Compares a row's key with `other`, without concatenating its two parts.
     #[inline]
-    pub(crate) fn compare(&self, RowPlace { key: [shared, rest], .. }: &RowPlace, other: &[u8]) -> Ordering {
+    pub(crate) fn compare(
+        &self,
+        RowPosition { key: [shared, rest], .. }: &RowPosition,
+        other: &[u8],
+    ) -> Ordering {
         let (front, back) = other.split_at(shared.len().min(other.len()));
         compare_bytes(&self.0[shared.clone()], front).then_with(|| compare_bytes(&self.0[rest.clone()], back))
     }
 
     /// Iterates over the rows from `key` on, or over all rows if it is `None`.
     #[inline]
-    pub(crate) fn rows_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = RowPlace> {
-        let is_below = move |row: &RowPlace| key.is_some_and(|key| self.compare(row, key).is_lt());
+    pub(crate) fn rows_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = RowPosition> {
+        let is_below = move |row: &RowPosition| key.is_some_and(|key| self.compare(row, key).is_lt());
         self.rows_at(key.map_or(0, |key| self.restart_for(key))).skip_while(is_below)
     }
 
@@ -109,7 +113,7 @@ impl RowBlock {
     }
 
     #[inline]
-    fn rows_at(&self, mut at: usize) -> impl Iterator<Item = RowPlace> {
+    fn rows_at(&self, mut at: usize) -> impl Iterator<Item = RowPosition> {
         let bytes = &self.0[..];
         let mut until_restart = 0;
         let mut restart_key = 0;
@@ -129,7 +133,7 @@ impl RowBlock {
             }
             until_restart -= 1;
             let value = (kind == 0).then(|| take_bytes(bytes, &mut at));
-            Some(RowPlace { key: [restart_key..restart_key + shared, rest], value })
+            Some(RowPosition { key: [restart_key..restart_key + shared, rest], value })
         })
     }
 }

@@ -17,7 +17,7 @@ pub(crate) const TRAILER_BYTES: u64 = 38;
 const CONTENTS_BYTES_MAX: u64 = 4096;
 
 /// Encodes the table of contents and the trailer for sections with these names and lengths.
-pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>) -> Vec<u8> {
+pub(crate) fn encode_footer<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>) -> Vec<u8> {
     let mut contents = b"TOC!".to_vec();
     let mut offset = 0;
     contents.put_u32_le(sections.len() as u32);
@@ -28,12 +28,12 @@ pub(crate) fn ending<'a>(sections: impl ExactSizeIterator<Item = (&'a str, u64)>
         contents.put_slice(name.as_bytes());
         offset += len;
     }
-    let place = [offset, contents.len() as u64].map(u64::to_le_bytes);
-    [&contents, TRAILER_MAGIC, &xxh3_128(&contents).to_le_bytes(), place.as_flattened()].concat()
+    let span = [offset, contents.len() as u64].map(u64::to_le_bytes);
+    [&contents, TRAILER_MAGIC, &xxh3_128(&contents).to_le_bytes(), span.as_flattened()].concat()
 }
 
 /// Decodes a trailer that starts at offset `end`. Returns the position and the checksum of the table of contents.
-pub(crate) fn contents_by(trailer: &[u8], end: u64) -> Option<(FileSpan, u128)> {
+pub(crate) fn decode_trailer(trailer: &[u8], end: u64) -> Option<(FileSpan, u128)> {
     let mut trailer = trailer.strip_prefix(TRAILER_MAGIC)?;
     let checksum = trailer.get_u128_le();
     let offset = trailer.get_u64_le();

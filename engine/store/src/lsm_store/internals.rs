@@ -11,9 +11,9 @@ use floe_shard::{
 
 use super::LsmStore;
 use crate::estimate::estimate;
-use crate::export::{InMemory, TreeExport};
 use crate::memtable::Entry;
-use crate::tree::Reach;
+use crate::transfer::export::{TreeExport, UnflushedState};
+use crate::tree::ReadTier;
 use crate::view::LsmView;
 
 impl StoreInternals for LsmStore {
@@ -22,17 +22,18 @@ impl StoreInternals for LsmStore {
     }
 
     fn row_now(&self, key: &[u8]) -> Option<Entry> {
-        let active = self.active.lock().settled().get(key);
+        let active = self.active.lock().drained().get(key);
         let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.get(key));
         let in_tables = || self.published_tables().map_or(Some(None), |tables| tables.get_now(key));
         active.or_else(sealed).or_else(in_tables)
     }
 
     fn version_now(&self, key: &[u8]) -> Option<Option<u64>> {
-        let active = self.active.lock().settled().version(key);
+        let active = self.active.lock().drained().version(key);
         let sealed = || self.sealed.iter().find_map(|sealed| sealed.memtable.version(key));
-        let in_tables =
-            || self.published_tables().map_or(Some(None), |tables| tables.version(key, Reach::Memory).ok());
+        let in_tables = || {
+            self.published_tables().map_or(Some(None), |tables| tables.version(key, ReadTier::PageCache).ok())
+        };
         active.or_else(sealed).or_else(in_tables)
     }
 
@@ -45,17 +46,17 @@ impl StoreInternals for LsmStore {
     }
 
     fn damage(&self) -> Option<String> {
-        self.home.damage().or_else(|| self.origin.as_ref()?.damage()).map(String::from)
+        self.tree_handle.corruption().or_else(|| self.origin.as_ref()?.corruption()).map(String::from)
     }
 
     fn io_error(&self) -> Option<String> {
-        let mut trees = std::iter::once(&self.home).chain(&self.origin);
+        let mut trees = std::iter::once(&self.tree_handle).chain(&self.origin);
         let at_open = self.open_error.as_deref().cloned();
-        at_open.or_else(|| trees.find_map(|home| self.stores.io_error(home))).map(String::from)
+        at_open.or_else(|| trees.find_map(|tree_handle| self.stores.io_error(tree_handle))).map(String::from)
     }
 
     fn damage_count(&self) -> u64 {
-        self.stores.damage_count()
+        self.stores.health_changes()
     }
 
     fn preread(&self, command: &[u8]) -> Option<Job> {
@@ -64,27 +65,28 @@ impl StoreInternals for LsmStore {
 
     fn takes_despite_damage(&self, payload: &[u8]) -> bool {
         // A malformed payload is rejected by `check` instead.
-        !self.is_stuck() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
+        !self.is_flush_stalled() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
     }
 
     fn exceeds_share(&self) -> bool {
-        self.stores.budget().is_exceeded_by(|| self.unflushed_bytes(), || self.is_stuck())
+        self.stores.write_buffer().is_exceeded_by(|| self.unflushed_bytes(), || self.is_flush_stalled())
     }
 
     fn is_among_largest(&self) -> bool {
-        self.pressure() == Pressure::None || self.stores.budget().is_among_largest(self.unflushed_bytes())
+        self.pressure() == Pressure::None
+            || self.stores.write_buffer().is_among_largest(self.unflushed_bytes())
     }
 
     fn write_pressure(&self) -> u8 {
-        let from_memory = self.stores.budget().write_pressure();
-        let from_debt = if self.has_lagged { self.home.debt().write_pressure() } else { 0 };
+        let from_memory = self.stores.write_buffer().write_pressure();
+        let from_debt = if self.has_urgent_debt { self.tree_handle.debt().write_pressure() } else { 0 };
         from_memory.max(from_debt)
     }
 
     fn export(&self) -> Option<Arc<dyn Export>> {
         let state =
-            InMemory { memtables: self.share_unflushed(), range: self.range.clone(), hash: self.hash };
-        Some(Arc::new(TreeExport::of(&self.stores, &self.home, state)?))
+            UnflushedState { memtables: self.share_unflushed(), range: self.range.clone(), hash: self.hash };
+        Some(Arc::new(TreeExport::start(&self.stores, &self.tree_handle, state)?))
     }
 
     fn size_of(&self, range: KeyRange) -> Estimate {
@@ -96,7 +98,7 @@ impl StoreInternals for LsmStore {
     }
 
     fn compact(&mut self, up_to: Index) -> Compacting {
-        let Some(tree) = self.home.tree() else { return Compacting::Done };
+        let Some(tree) = self.tree_handle.tree() else { return Compacting::Done };
         if tree.tables().flushed.as_ref().is_none_or(|flushed| flushed.index < up_to) {
             // Report a failure only once, so that the operator's next request tries again.
             if std::mem::take(&mut self.has_failed_flush) {
@@ -105,7 +107,7 @@ impl StoreInternals for LsmStore {
             return Compacting::NeedsFlush;
         }
         let is_done = tree.rewrite_up_to(up_to);
-        self.stores.compact(&self.home);
+        self.stores.compact(&self.tree_handle);
         match is_done {
             Ok(true) => Compacting::Done,
             Ok(false) => Compacting::UnderWay,
@@ -115,6 +117,6 @@ impl StoreInternals for LsmStore {
 
     fn prefetch(&mut self) {
         self.active.get_mut().prefetch();
-        self.deletions.prefetch();
+        self.gap_tracker.prefetch();
     }
 }

@@ -1,4 +1,4 @@
-//! [`Active`]: the mutable memtable that commands write to. It chooses the layer for each new row.
+//! [`ActiveMemtable`]: the mutable memtable that commands write to. It chooses the layer for each new row.
 //!
 //! | state of the memtable | new rows go into |
 //! |---|---|
@@ -7,13 +7,13 @@
 //! | Its hashed rows were scanned or are full, or it received a range delete or a large row. | the tree, until the next flush |
 //!
 //! An insert into either layer causes CPU cache misses. Rows are therefore buffered, and inserted together when
-//! enough have accumulated or when somebody reads. Readers must go through `Active::settled`, which drains the
+//! enough have accumulated or when somebody reads. Readers must go through `ActiveMemtable::drained`, which drains the
 //! buffer.
 
-use super::hashed::{Batch, HashedRows};
-use super::packed::{Packed, fits};
-use super::{Budget, Entry, Memtable, row_bytes, value};
-use crate::ranges::Ranges;
+use super::hashed::{HashedRows, RowBatch};
+use super::packed::{PackedRow, fits};
+use super::{Entry, Memtable, WriteBuffer, row_bytes, value};
+use crate::ranges::RangeTombstones;
 use floe_raft::Nanos;
 use floe_shard::{Pressure, StoredKey};
 use std::num::NonZeroU64;
@@ -37,15 +37,15 @@ const HASHED_UP_TO: usize = if cfg!(test) { 30 } else { 2048 };
 
 /// The memtable that commands write to.
 #[derive(Default)]
-pub(crate) struct Active {
+pub(crate) struct ActiveMemtable {
     memtable: Memtable,
     /// The buffer for the hashed layer. It is `Some` while new rows go there, and then the tree and `unsorted` are
     /// empty.
-    batch: Option<Batch>,
+    batch: Option<RowBatch>,
     /// The buffer for the tree, oldest first. Its rows are newer than everything in `memtable`.
     unsorted: Vec<(StoredKey, Entry)>,
     /// The memory charged for the rows in `batch` or `unsorted`.
-    waiting_bytes: u64,
+    buffered_bytes: u64,
     /// Whether `unsorted` filled quickly the last time.
     is_busy: bool,
     /// Whether rows must go into the tree until the next flush.
@@ -54,7 +54,7 @@ pub(crate) struct Active {
     filled_at: Option<NonZeroU64>,
 }
 
-impl Active {
+impl ActiveMemtable {
     /// Creates a memtable from the rows of a checkpoint, at startup.
     pub(crate) fn restored(rows: Vec<(StoredKey, Entry)>) -> Self {
         let mut active = Self { stays_in_tree: !rows.iter().all(may_be_packed), ..Self::default() };
@@ -69,7 +69,7 @@ impl Active {
         if !fits(key.len(), bytes) {
             self.stay_in_tree();
         }
-        self.waiting_bytes += row_bytes(key.len(), bytes.map_or(0, <[u8]>::len));
+        self.buffered_bytes += row_bytes(key.len(), bytes.map_or(0, <[u8]>::len));
         let Some(batch) = &mut self.batch else {
             if self.unsorted.capacity() == 0 && self.filled_at.is_some() {
                 self.unsorted.reserve_exact(UNSORTED_SLOW);
@@ -78,7 +78,7 @@ impl Active {
         };
         batch.push(key, version, bytes);
         if self.memtable.hashed().is_some_and(|hashed| batch.is_full(hashed)) {
-            self.settled();
+            self.drained();
         }
     }
 
@@ -86,13 +86,13 @@ impl Active {
     pub(crate) fn delete_range(&mut self, low: StoredKey, high: Option<StoredKey>) {
         // Ranges hide the whole hashed layer beneath them, so later rows must go into the tree above.
         self.stay_in_tree();
-        self.settled().delete_range(low, high);
+        self.drained().delete_range(low, high);
     }
 
     /// Finishes a command, and inserts the buffered rows into the tree if the buffer is full. `now` is called only
     /// in that case, so most commands do not read the clock.
     #[inline]
-    pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, budget: &Budget) {
+    pub(crate) fn end_command(&mut self, now: impl FnOnce() -> Nanos, write_buffer: &WriteBuffer) {
         let rows = self.unsorted.len();
         let rows_max = if self.is_busy { UNSORTED_MAX } else { UNSORTED_SLOW };
         if rows >= rows_max {
@@ -100,12 +100,12 @@ impl Active {
             let allowed_ns = FILLED_WITHIN_NS / UNSORTED_MAX as Nanos * rows as Nanos;
             let before = std::mem::replace(&mut self.filled_at, NonZeroU64::new(now));
             self.is_busy = before.is_some_and(|at| now.saturating_sub(at.get()) <= allowed_ns);
-            self.settled();
-            if self.is_busy && budget.pressure() == Pressure::None {
+            self.drained();
+            if self.is_busy && write_buffer.pressure() == Pressure::None {
                 self.unsorted.reserve_exact(UNSORTED_MAX);
             }
-        } else if rows > 0 && self.waiting_bytes >= UNSORTED_BYTES_MAX {
-            self.settled();
+        } else if rows > 0 && self.buffered_bytes >= UNSORTED_BYTES_MAX {
+            self.drained();
         }
         self.maybe_hash(HASHED_UP_TO);
     }
@@ -113,15 +113,15 @@ impl Active {
     #[inline]
     fn maybe_hash(&mut self, rows_max: usize) {
         if !self.stays_in_tree && (HASHED_FROM..=rows_max).contains(&self.memtable.rows.len()) {
-            self.hash();
+            self.move_rows_to_hashed_layer();
         }
     }
 
     /// Moves the tree's rows into a new hashed layer, which also receives subsequent rows.
-    fn hash(&mut self) {
+    fn move_rows_to_hashed_layer(&mut self) {
         let mut hashed = HashedRows::new();
-        let mut batch = Batch::default();
-        let old = std::mem::take(self.settled());
+        let mut batch = RowBatch::default();
+        let old = std::mem::take(self.drained());
         // Only the tree's rows are moved, so anything else in the memtable would be lost.
         assert!(
             old.ranges.is_empty() && old.hashed.is_none(),
@@ -152,7 +152,7 @@ impl Active {
     }
 
     /// Inserts all buffered rows and returns the memtable. Also frees the memory of `unsorted`.
-    pub(crate) fn settled(&mut self) -> &mut Memtable {
+    pub(crate) fn drained(&mut self) -> &mut Memtable {
         if let (Some(batch), Some(hashed)) = (&mut self.batch, &mut self.memtable.hashed)
             && !batch.is_empty()
         {
@@ -161,19 +161,19 @@ impl Active {
                 "new hashed rows would be hidden by older rows or ranges above them"
             );
             // If a view shares the hashed rows, `make_mut` clones only their small handle, not the rows.
-            if hashed.takes_rows() { Arc::make_mut(hashed).add(batch) } else { self.stay_in_tree() }
+            if hashed.accepts_rows() { Arc::make_mut(hashed).add(batch) } else { self.stay_in_tree() }
         }
         let rows = std::mem::take(&mut self.unsorted);
         if !rows.is_empty() {
             self.memtable.set_all(rows);
         }
-        self.waiting_bytes = 0;
+        self.buffered_bytes = 0;
         &mut self.memtable
     }
 
     /// Returns the memtable and starts an empty one.
     pub(crate) fn take(&mut self) -> Memtable {
-        let memtable = std::mem::take(self.settled());
+        let memtable = std::mem::take(self.drained());
         self.batch = None;
         self.stays_in_tree = false;
         memtable
@@ -201,28 +201,28 @@ impl Active {
 
     /// Returns the number of rows. A key may count more than once.
     pub(crate) fn row_count(&self) -> u64 {
-        let waiting = self.unsorted.len() + self.batch.as_ref().map_or(0, Batch::len);
-        (self.memtable.rows.len() + self.memtable.hashed().map_or(0, HashedRows::len) + waiting) as u64
+        let buffered = self.unsorted.len() + self.batch.as_ref().map_or(0, RowBatch::len);
+        (self.memtable.rows.len() + self.memtable.hashed().map_or(0, HashedRows::len) + buffered) as u64
     }
 
     /// Returns the approximate memory used by rows and ranges.
     pub(crate) fn row_bytes(&self) -> u64 {
-        self.memtable.row_bytes() + self.waiting_bytes
+        self.memtable.row_bytes() + self.buffered_bytes
     }
 
     /// Like `row_bytes`, but includes garbage and the unused capacity of `unsorted`.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         let spare = self.unsorted.capacity() - self.unsorted.len();
-        self.memtable.bytes() + self.waiting_bytes + (spare * size_of::<(StoredKey, Entry)>()) as u64
+        self.memtable.bytes() + self.buffered_bytes + (spare * size_of::<(StoredKey, Entry)>()) as u64
     }
 
     /// Returns the approximate number of tombstones, and the deleted ranges.
-    pub(crate) fn deletions(&self) -> (u64, &Ranges) {
-        let packed = self.batch.iter().flat_map(|batch| batch.rows()).map(Packed::is_deleted);
-        let waiting = self.unsorted.iter().map(|(_, entry)| entry.is_none()).chain(packed);
+    pub(crate) fn deletions(&self) -> (u64, &RangeTombstones) {
+        let packed = self.batch.iter().flat_map(|batch| batch.rows()).map(PackedRow::is_deleted);
+        let buffered = self.unsorted.iter().map(|(_, entry)| entry.is_none()).chain(packed);
         let hashed = self.memtable.hashed().map_or(0, HashedRows::deleted);
-        (self.memtable.deleted + hashed + waiting.map(u64::from).sum::<u64>(), self.memtable.ranges())
+        (self.memtable.deleted + hashed + buffered.map(u64::from).sum::<u64>(), self.memtable.ranges())
     }
 }
 
@@ -233,22 +233,22 @@ fn may_be_packed((key, entry): &(StoredKey, Entry)) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memtable::Charge;
+    use crate::memtable::BufferCharge;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[test]
     fn only_busy_shard_gets_long_row_buffer_and_is_charged_for_it() {
-        let budget = Budget::new(1 << 20);
-        let mut active = Active::default();
+        let write_buffer = WriteBuffer::new(1 << 20);
+        let mut active = ActiveMemtable::default();
         let mut now = 0;
         // Writes rows with this pause between them. Returns the highest number of rows that were buffered.
-        let mut write = |active: &mut Active, rows: usize, pause_ns: Nanos| {
+        let mut write = |active: &mut ActiveMemtable, rows: usize, pause_ns: Nanos| {
             let one = |_| {
                 now += pause_ns;
                 active.set(b"a", 1, None);
-                let waiting = active.unsorted.len();
-                active.end_command(|| now, &budget);
-                waiting
+                let buffered = active.unsorted.len();
+                active.end_command(|| now, &write_buffer);
+                buffered
             };
             (0..rows).map(one).max()
         };
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(active.bytes(), active.row_bytes() + reserved);
         write(&mut active, UNSORTED_MAX, FILLED_WITHIN_NS);
         assert_eq!(active.unsorted.capacity(), 0, "a shard that is no longer busy reserves no buffer");
-        let mut charge = Charge::new(&budget);
+        let mut charge = BufferCharge::new(&write_buffer);
         charge.set(1 << 20);
         write(&mut active, UNSORTED_SLOW, 1);
         assert_eq!(active.unsorted.capacity(), 0, "no buffer is reserved while memory is short");
@@ -268,12 +268,12 @@ mod tests {
     const KEYS: u8 = 40;
 
     /// Overwrites every key with this version. The value consists of copies of the version, so that torn reads show up.
-    fn overwrite(active: &mut Active, version: u64) {
-        let budget = Budget::new(1 << 20);
+    fn overwrite(active: &mut ActiveMemtable, version: u64) {
+        let write_buffer = WriteBuffer::new(1 << 20);
         let value = [version.to_le_bytes(); 4];
         for key in 0..KEYS {
             active.set(&[key], version, Some(value.as_flattened()));
-            active.end_command(|| 1, &budget);
+            active.end_command(|| 1, &write_buffer);
         }
     }
 
@@ -286,19 +286,19 @@ mod tests {
 
     #[test]
     fn overwrites_leave_no_garbage_without_views_and_bounded_garbage_with_them() {
-        let mut active = Active::default();
+        let mut active = ActiveMemtable::default();
         overwrite(&mut active, 1);
-        let bytes = active.settled().bytes();
+        let bytes = active.drained().bytes();
         let mut most = 0;
         for version in 2..20 {
             overwrite(&mut active, version);
         }
-        assert_eq!(active.settled().bytes(), bytes);
+        assert_eq!(active.drained().bytes(), bytes);
         for version in 20..200 {
-            let view = active.settled().clone();
+            let view = active.drained().clone();
             overwrite(&mut active, version);
             assert_version(&view, version - 1);
-            most = most.max(active.settled().bytes());
+            most = most.max(active.drained().bytes());
         }
         assert!(bytes < most && most < 2 * bytes, "{most} bytes for rows of {bytes}");
         assert!(active.batch.is_some() && active.memtable.rows.is_empty());
@@ -306,13 +306,13 @@ mod tests {
 
     #[test]
     fn append_hashed_skips_deleted_and_shadowed_rows() {
-        let mut active = Active::default();
+        let mut active = ActiveMemtable::default();
         overwrite(&mut active, 7);
         active.set(&[1], 8, None);
-        active.settled();
+        active.drained();
         active.delete_range(StoredKey::new(&[2]), Some(StoredKey::new(&[3])));
         active.set(&[3], 9, Some(b"in the tree"));
-        let view = active.settled();
+        let view = active.drained();
         let mut out = vec![0xFF];
         let versions = [0, 1, 2, 3, KEYS].map(|key| view.append_hashed(&[key], &mut out));
         assert_eq!(versions, [Some(7), None, None, None, None]);
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn views_keep_their_rows_while_the_first_chunk_grows() {
         let mut rows = HashedRows::new();
-        let mut batch = Batch::default();
+        let mut batch = RowBatch::default();
         let mut views = Vec::new();
         for version in 1..50 {
             batch.push(&[version as u8 % 9], version, Some(b""));
@@ -339,13 +339,13 @@ mod tests {
 
     #[test]
     fn rows_written_after_scan_bypass_hashed_layer_until_flush() {
-        let mut active = Active::default();
+        let mut active = ActiveMemtable::default();
         overwrite(&mut active, 1);
-        let view = active.settled().clone();
+        let view = active.drained().clone();
         assert_eq!(view.hashed().unwrap().scan(&(StoredKey::new(&[10]), None), false, 0).count(), 30);
         overwrite(&mut active, 2);
         assert!(
-            std::ptr::eq(active.settled().hashed().unwrap(), view.hashed().unwrap())
+            std::ptr::eq(active.drained().hashed().unwrap(), view.hashed().unwrap())
                 && active.has_left_hashed_rows()
         );
         assert_version(&active.take(), 2);
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn view_on_another_thread_is_unaffected_by_concurrent_overwrites() {
-        let mut active = Active::default();
+        let mut active = ActiveMemtable::default();
         let is_done = AtomicBool::new(false);
         let published = parking_lot::Mutex::new(None);
         let read = || {
@@ -372,7 +372,7 @@ mod tests {
             for version in 1..2000 {
                 overwrite(&mut active, version);
                 if version % 3 == 0 {
-                    *published.lock() = Some((active.settled().clone(), version));
+                    *published.lock() = Some((active.drained().clone(), version));
                 }
             }
             is_done.store(true, Ordering::Relaxed);

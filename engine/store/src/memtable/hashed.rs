@@ -45,7 +45,7 @@
 
 mod select;
 
-use super::packed::{Packed, ROW_WORDS_MAX, fits, pack, row_words, rows_of, words_of};
+use super::packed::{PackedRow, ROW_WORDS_MAX, fits, pack, row_words, rows_of, words_of};
 use super::{Entry, Range};
 use floe_raft::prefetch;
 use floe_shard::StoredKey;
@@ -68,7 +68,7 @@ const COLLECTED_BYTES_MAX: u64 = if cfg!(test) { 10 << 10 } else { 2 << 20 };
 /// This many keys can be sorted in less than a millisecond, so any thread that scans may do it.
 const QUICKLY_SORTED_MAX: usize = if cfg!(test) { 32 } else { 4 << 10 };
 /// The initial number of index slots, and of entries in the chunk directory.
-const ROOM_MIN: usize = 4;
+const CAPACITY_MIN: usize = 4;
 /// Tests use only a few bits of the hash, so that keys collide.
 const HASH_MASK: u32 = if cfg!(test) { 0x3F } else { u32::MAX };
 /// The maximum number of rows in a batch. Rows are inserted in batches so that their cache misses overlap.
@@ -101,12 +101,12 @@ fn hash_of(key: &[u8]) -> u32 {
 /// Packed rows that are waiting to be inserted, oldest first. Until then, each row's link field holds its key's
 /// hash.
 #[derive(Default)]
-pub(super) struct Batch {
+pub(super) struct RowBatch {
     words: Vec<AtomicU64>,
     len: usize,
 }
 
-impl Batch {
+impl RowBatch {
     /// Appends a row. The caller has checked that it is small enough to be packed.
     #[inline]
     pub(super) fn push(&mut self, key: &[u8], version: u64, value: Option<&[u8]>) {
@@ -136,7 +136,7 @@ impl Batch {
         self.len >= rows_max || self.words.len() >= BATCH_WORDS
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = Packed<'_>> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = PackedRow<'_>> {
         rows_of(&self.words)
     }
 
@@ -149,20 +149,20 @@ impl Batch {
 
 /// The index and the chunk directory, which the writer shares with its views.
 ///
-/// When either is full, the writer switches to a larger `Shared` that refers to the same chunks. Existing views
+/// When either is full, the writer switches to a larger `SharedIndex` that refers to the same chunks. Existing views
 /// keep the old one, which already covers every row that they can see.
-struct Shared {
+struct SharedIndex {
     /// An open-addressing hash table with linear probing. A slot holds a key's hash in its upper half and the
     /// address of the key's newest row in its lower half. The length is a power of two, and at least a quarter of
     /// the slots are empty, so every probe terminates.
     slots: Box<[AtomicU64]>,
     chunks: Box<[OnceLock<Arc<[AtomicU64]>>]>,
-    /// Whether the rows have been scanned. Every `Shared` that refers to these chunks holds this `Arc`, so its
-    /// reference count also reveals views that still use an older `Shared`.
+    /// Whether the rows have been scanned. Every `SharedIndex` that refers to these chunks holds this `Arc`, so its
+    /// reference count also reveals views that still use an older `SharedIndex`.
     is_scanned: Arc<AtomicBool>,
 }
 
-impl Shared {
+impl SharedIndex {
     fn new(slots: usize, chunks: usize, is_scanned: Arc<AtomicBool>) -> Self {
         let slots = (0..slots).map(|_| AtomicU64::new(0)).collect();
         Self { slots, chunks: (0..chunks).map(|_| OnceLock::new()).collect(), is_scanned }
@@ -219,8 +219,8 @@ impl Shared {
     }
 
     #[inline]
-    fn row(&self, address: u32) -> Packed<'_> {
-        Packed::first_of(self.words_from(address))
+    fn row(&self, address: u32) -> PackedRow<'_> {
+        PackedRow::first_of(self.words_from(address))
     }
 
     #[inline]
@@ -232,7 +232,7 @@ impl Shared {
     /// Writes a row at `end`, or at the start of the next chunk if it does not fit. Then advances `end` past the
     /// row and points `slot` to it.
     #[inline]
-    fn append(&self, end: &mut usize, row: Packed<'_>, link: u32, (slot, hash): (&AtomicU64, u32)) {
+    fn append(&self, end: &mut usize, row: PackedRow<'_>, link: u32, (slot, hash): (&AtomicU64, u32)) {
         let fits_in_chunk = *end % CHUNK_WORDS + row.words.len() <= CHUNK_WORDS;
         let address = if fits_in_chunk { *end } else { end.next_multiple_of(CHUNK_WORDS) };
         debug_assert!((link as usize) < address, "the row at {address} links forward to {link}");
@@ -266,28 +266,28 @@ struct Counts {
 }
 
 impl Counts {
-    fn replace(&mut self, old: Option<Packed<'_>>, new: Packed<'_>) {
+    fn replace(&mut self, old: Option<PackedRow<'_>>, new: PackedRow<'_>) {
         self.keys += usize::from(old.is_none());
         self.words = self.words + new.words.len() - old.map_or(0, |old| old.words.len());
-        self.bytes = self.bytes + new.bytes() - old.map_or(0, Packed::bytes);
+        self.bytes = self.bytes + new.bytes() - old.map_or(0, PackedRow::bytes);
         self.deleted =
-            self.deleted + u64::from(new.is_deleted()) - u64::from(old.is_some_and(Packed::is_deleted));
+            self.deleted + u64::from(new.is_deleted()) - u64::from(old.is_some_and(PackedRow::is_deleted));
     }
 }
 
 /// The keys in ascending order, each with the address of its row.
-type Order = Vec<(StoredKey, u32)>;
+type SortedKeys = Vec<(StoredKey, u32)>;
 
 /// An unordered map from each key to its newest row. A clone is a point-in-time view.
 pub(crate) struct HashedRows {
-    shared: Arc<Shared>,
+    shared: Arc<SharedIndex>,
     /// Rows at this address or above were written after this view was taken. The writer appends here.
     end: usize,
     /// The length of the first chunk.
     first_words: usize,
     counts: Counts,
     /// The sorted keys, which all scans of this view share.
-    order: OnceLock<Order>,
+    order: OnceLock<SortedKeys>,
     /// The number of scans that have had to do without them (`hashed/select.rs`).
     selections: AtomicU32,
 }
@@ -301,11 +301,11 @@ impl Clone for HashedRows {
 
 impl HashedRows {
     pub(super) fn new() -> Self {
-        Self::with_room(ROOM_MIN, ROOM_MIN, 0)
+        Self::with_capacity(CAPACITY_MIN, CAPACITY_MIN, 0)
     }
 
-    fn with_room(slots: usize, chunks: usize, first_words: usize) -> Self {
-        let mut shared = Shared::new(slots, chunks, Arc::default());
+    fn with_capacity(slots: usize, chunks: usize, first_words: usize) -> Self {
+        let mut shared = SharedIndex::new(slots, chunks, Arc::default());
         shared.chunks[0] = new_chunk(&[], first_words).into();
         Self {
             shared: Arc::new(shared),
@@ -344,7 +344,7 @@ impl HashedRows {
 
     /// Whether more rows should be added. This is false after a scan, because each write would force the next scan
     /// to sort again.
-    pub(super) fn takes_rows(&self) -> bool {
+    pub(super) fn accepts_rows(&self) -> bool {
         self.counts.keys < KEYS_MAX && self.end < WORDS_MAX && !self.shared.is_scanned.load(Relaxed)
     }
 
@@ -356,13 +356,13 @@ impl HashedRows {
     /// Returns the entry for a key, or `None` if this layer has no row for it.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.find(key).map(Packed::entry)
+        self.find(key).map(PackedRow::entry)
     }
 
     #[inline]
-    pub(super) fn find(&self, key: &[u8]) -> Option<Packed<'_>> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<PackedRow<'_>> {
         let row_with_key = |newest| {
-            let row = self.shared.row(self.own(newest)?);
+            let row = self.shared.row(self.visible_address(newest)?);
             row.has_key(key).then_some(row)
         };
         let (_slot, row) = self.shared.probe(hash_of(key), row_with_key);
@@ -382,7 +382,7 @@ impl HashedRows {
     /// Given the address of a key's newest row, returns the address of the row that this view sees. Returns `None`
     /// if the key was first written after the view was taken.
     #[inline]
-    fn own(&self, mut address: u32) -> Option<u32> {
+    fn visible_address(&self, mut address: u32) -> Option<u32> {
         // Links always point to lower addresses, and `NO_ROW` is below every `end`, so the loop terminates.
         while address as usize >= self.end {
             address = self.shared.row(address).link();
@@ -391,11 +391,11 @@ impl HashedRows {
     }
 
     /// Inserts the rows of a batch and empties it. Only the core calls this.
-    pub(super) fn add(&mut self, batch: &mut Batch) {
+    pub(super) fn add(&mut self, batch: &mut RowBatch) {
         self.order = OnceLock::new();
-        self.make_room(batch);
+        self.reserve_for(batch);
 
-        // Overwriting in place is safe only if no view can reach the chunks. A view holds either this `Shared` or
+        // Overwriting in place is safe only if no view can reach the chunks. A view holds either this `SharedIndex` or
         // an older one, and the older ones share `is_scanned`, so both must be uniquely owned. No view can appear
         // during this call, because taking one would require cloning `self`.
         let has_views =
@@ -447,7 +447,7 @@ impl HashedRows {
 
         // Free the buffer, because a shard with few rows may not be written again for a long time.
         if self.is_small() {
-            *batch = Batch::default();
+            *batch = RowBatch::default();
         }
 
         // Collect garbage only once it exceeds the live rows by a chunk, which amortizes the cost of copying. A few
@@ -459,7 +459,7 @@ impl HashedRows {
     }
 
     /// Grows the index, the chunk directory and the first chunk, if necessary, so that the whole batch fits.
-    fn make_room(&mut self, batch: &Batch) {
+    fn reserve_for(&mut self, batch: &RowBatch) {
         // Assume the worst case: every key is new, and every chunk wastes a maximum-size row at its end.
         let slots = (self.counts.keys + batch.len) * 4 / 3 + 1;
         let chunks = self.end / CHUNK_WORDS + batch.words.len() / (CHUNK_WORDS - ROW_WORDS_MAX) + 2;
@@ -480,7 +480,8 @@ impl HashedRows {
     fn without_garbage(&self) -> Self {
         let chunks = self.shared.chunks.len().max(self.counts.words / (CHUNK_WORDS - ROW_WORDS_MAX) + 1);
         let counts = Counts { appended_words: self.counts.words, ..self.counts };
-        let mut new = Self { counts, ..Self::with_room(self.shared.slots.len(), chunks, self.first_words) };
+        let mut new =
+            Self { counts, ..Self::with_capacity(self.shared.slots.len(), chunks, self.first_words) };
 
         // The new index has the same size, so each key can keep its slot without being rehashed. `self` is the
         // writer, so every slot points to a live row.
@@ -501,16 +502,18 @@ impl HashedRows {
     }
 
     /// Returns the keys in order. Sorts them, without caching the result, unless the order is already cached.
-    pub(super) fn order(&self) -> Cow<'_, Order> {
+    pub(super) fn order(&self) -> Cow<'_, SortedKeys> {
         self.order.get().map_or_else(|| Cow::Owned(self.sort()), Cow::Borrowed)
     }
 
     /// Sorts the keys that this view sees, in O(n log n).
-    fn sort(&self) -> Order {
+    fn sort(&self) -> SortedKeys {
         let mut order = Vec::with_capacity(self.counts.keys);
         let mut buffer = Vec::new();
-        // The writer may be updating slots concurrently. `own` maps whichever address is loaded to this view's row.
-        let addresses = self.shared.slots.iter().filter_map(|slot| self.own(slot.load(Acquire) as u32));
+        // The writer may be updating slots concurrently. `visible_address` maps whichever address is loaded to this
+        // view's row.
+        let addresses =
+            self.shared.slots.iter().filter_map(|slot| self.visible_address(slot.load(Acquire) as u32));
         let addresses = Vec::from_iter(addresses);
         for (at, &address) in addresses.iter().enumerate() {
             if let Some(next) = addresses.get(at + ROWS_AHEAD) {
@@ -530,9 +533,9 @@ impl HashedRows {
     /// Iterates over the rows within a key range. `order` must come from [`HashedRows::order`].
     pub(super) fn in_order<'a>(
         &'a self,
-        order: &'a Order,
+        order: &'a SortedKeys,
         (low, high): &Range,
-    ) -> impl DoubleEndedIterator<Item = (&'a StoredKey, Packed<'a>)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (&'a StoredKey, PackedRow<'a>)> + use<'a> {
         let from_low = &order[order.partition_point(|(key, _)| key < low)..];
         // Skip the second binary search if the range extends beyond the last key.
         let cut = high.as_ref().filter(|high| from_low.last().is_some_and(|(last, _)| last >= *high));

@@ -11,7 +11,7 @@
 //! are `Relaxed` and compile to plain moves. `hashed.rs` provides the memory ordering and defines what the link
 //! means.
 
-use super::{Entry, Lent};
+use super::{Entry, EntryRef};
 use floe_shard::{StoredKey, Versioned};
 use std::cmp::Ordering;
 use std::sync::atomic::AtomicU64;
@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// values that takes longer than a tree lookup.
 pub(super) const ROW_BYTES_MAX: usize = if cfg!(test) { 200 } else { 2 << 10 };
 /// The maximum size of a row in words, including its header and padding.
-pub(super) const ROW_WORDS_MAX: usize = HEAD_WORDS + ROW_BYTES_MAX / 8 + 2;
-const HEAD_WORDS: usize = 2;
+pub(super) const ROW_WORDS_MAX: usize = HEADER_WORDS + ROW_BYTES_MAX / 8 + 2;
+const HEADER_WORDS: usize = 2;
 const DELETED: u16 = u16::MAX;
 
 const _: () = assert!(ROW_BYTES_MAX < DELETED as usize, "lengths fit their fields");
@@ -34,7 +34,7 @@ pub(super) fn fits(key_len: usize, value: Option<&[u8]>) -> bool {
 
 /// The number of words that a row takes.
 pub(super) fn row_words(key: &[u8], value: Option<&[u8]>) -> usize {
-    HEAD_WORDS + key.len().div_ceil(8) + value.map_or(0, <[u8]>::len).div_ceil(8)
+    HEADER_WORDS + key.len().div_ceil(8) + value.map_or(0, <[u8]>::len).div_ceil(8)
 }
 
 /// Appends a row that [`fits`].
@@ -42,8 +42,8 @@ pub(super) fn row_words(key: &[u8], value: Option<&[u8]>) -> usize {
 pub fn pack(out: &mut Vec<AtomicU64>, link: u32, key: &[u8], version: u64, value: Option<&[u8]>) {
     debug_assert!(key.len() + value.map_or(0, <[u8]>::len) < usize::from(DELETED), "the row is too long");
     let value_len = value.map_or(DELETED, |value| value.len() as u16);
-    let head = u64::from(link) | (key.len() as u64) << 32 | u64::from(value_len) << 48;
-    out.extend([head, version].map(AtomicU64::new));
+    let header = u64::from(link) | (key.len() as u64) << 32 | u64::from(value_len) << 48;
+    out.extend([header, version].map(AtomicU64::new));
     extend_padded(out, key);
     extend_padded(out, value.unwrap_or_default());
 }
@@ -68,12 +68,12 @@ pub(super) fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
 }
 
 /// Iterates over the rows that are stored back to back in `words`.
-pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = Packed<'_>> {
+pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = PackedRow<'_>> {
     std::iter::from_fn(move || {
         if words.is_empty() {
             return None;
         }
-        let row = Packed::first_of(words);
+        let row = PackedRow::first_of(words);
         words = &words[row.words.len()..];
         Some(row)
     })
@@ -81,39 +81,39 @@ pub(super) fn rows_of(mut words: &[AtomicU64]) -> impl Iterator<Item = Packed<'_
 
 /// A reference to a packed row.
 #[derive(Clone, Copy)]
-pub(super) struct Packed<'a> {
-    head: u64,
+pub(super) struct PackedRow<'a> {
+    header: u64,
     /// The whole row, including its header.
     pub(super) words: &'a [AtomicU64],
 }
 
-impl<'a> Packed<'a> {
+impl<'a> PackedRow<'a> {
     /// Returns the row at the start of `words`.
     #[inline]
     pub(super) fn first_of(words: &'a [AtomicU64]) -> Self {
-        let row = Self { head: words[0].load(Relaxed), words };
+        let row = Self { header: words[0].load(Relaxed), words };
         Self { words: &words[..row.value_at() + row.value_len().unwrap_or(0).div_ceil(8)], ..row }
     }
 
     pub(super) fn link(self) -> u32 {
-        self.head as u32
+        self.header as u32
     }
 
     fn key_len(self) -> usize {
-        usize::from((self.head >> 32) as u16)
+        usize::from((self.header >> 32) as u16)
     }
 
     fn value_len(self) -> Option<usize> {
-        let len = (self.head >> 48) as u16;
+        let len = (self.header >> 48) as u16;
         (len != DELETED).then_some(usize::from(len))
     }
 
     fn value_at(self) -> usize {
-        HEAD_WORDS + self.key_len().div_ceil(8)
+        HEADER_WORDS + self.key_len().div_ceil(8)
     }
 
     fn key_words(self) -> impl Iterator<Item = u64> {
-        self.words[HEAD_WORDS..self.value_at()].iter().map(|word| word.load(Relaxed))
+        self.words[HEADER_WORDS..self.value_at()].iter().map(|word| word.load(Relaxed))
     }
 
     pub(super) fn version(self) -> u64 {
@@ -135,13 +135,13 @@ impl<'a> Packed<'a> {
     }
 
     #[inline]
-    pub(super) fn has_key_of(self, other: Packed<'_>) -> bool {
+    pub(super) fn has_key_of(self, other: PackedRow<'_>) -> bool {
         self.key_len() == other.key_len() && self.key_words().eq(other.key_words())
     }
 
     /// Compares the keys of two rows.
     #[inline]
-    pub(super) fn compare_keys(self, other: Packed<'_>) -> Ordering {
+    pub(super) fn compare_keys(self, other: PackedRow<'_>) -> Ordering {
         for (own, others) in self.key_words().zip(other.key_words()) {
             if own != others {
                 return own.swap_bytes().cmp(&others.swap_bytes());
@@ -158,15 +158,19 @@ impl<'a> Packed<'a> {
         StoredKey::new(&buffer[..self.key_len()])
     }
 
-    /// Calls `see` with the row's key, version and value, and returns its result. `buffer` is scratch space.
-    pub(super) fn lend(self, buffer: &mut Vec<u8>, see: &mut dyn FnMut(&[u8], Lent) -> bool) -> bool {
+    /// Calls `visitor` with the row's key, version and value, and returns its result. `buffer` is scratch space.
+    pub(super) fn with_entry(
+        self,
+        buffer: &mut Vec<u8>,
+        visitor: &mut dyn FnMut(&[u8], EntryRef) -> bool,
+    ) -> bool {
         buffer.resize(8 * self.words.len(), 0);
         let words = buffer.as_chunks_mut().0.iter_mut().zip(self.words);
         for (bytes, word) in words {
             *bytes = word.load(Relaxed).to_le_bytes();
         }
         let value = self.value_len().map(|len| (self.version(), &buffer[8 * self.value_at()..][..len]));
-        see(&buffer[8 * HEAD_WORDS..][..self.key_len()], value)
+        visitor(&buffer[8 * HEADER_WORDS..][..self.key_len()], value)
     }
 
     /// Copies out the version and value, so that a caller who keeps them does not pin the chunk.
@@ -196,11 +200,11 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// Copies the row to the start of `place`, replacing its link.
+    /// Copies the row to the start of `destination`, replacing its link.
     #[inline]
-    pub(super) fn copy_to(self, place: &[AtomicU64], link: u32) {
-        place[0].store(self.head >> 32 << 32 | u64::from(link), Relaxed);
-        for (to, from) in place[1..self.words.len()].iter().zip(&self.words[1..]) {
+    pub(super) fn copy_to(self, destination: &[AtomicU64], link: u32) {
+        destination[0].store(self.header >> 32 << 32 | u64::from(link), Relaxed);
+        for (to, from) in destination[1..self.words.len()].iter().zip(&self.words[1..]) {
             to.store(from.load(Relaxed), Relaxed);
         }
     }

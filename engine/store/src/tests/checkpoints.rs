@@ -21,13 +21,13 @@ fn checkpoint_creates_no_tree_and_restores_rows_and_buffer_usage() {
     put(&mut store, 2, "empty", "");
     let checkpoint = store.checkpoint(&head(2)).unwrap();
     let before = state(&store);
-    let used = stores.budget().used();
+    let used = stores.write_buffer().used();
     put(&mut store, 3, "a", "too late");
     let snapshot = saved(checkpoint);
     drop(store);
     assert_eq!(std::fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
     let store = restored(&stores, &snapshot);
-    assert_eq!((state(&store), stores.budget().used(), store.newer().is_none()), (before, used, true));
+    assert_eq!((state(&store), stores.write_buffer().used(), store.newer().is_none()), (before, used, true));
     for cut in [8, 39, 40, snapshot.len() - 1] {
         assert!(LsmStore::new(shard(), &stores).restore(&snapshot.slice(..cut)).is_err(), "cut at {cut}");
     }
@@ -39,7 +39,7 @@ fn backup_of_small_shard_creates_no_tree_and_ignores_later_flushes() {
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     apply(&mut store, 1, &payload(WriteBatch::new().put("a", "1").put("gone", "1")));
-    let _under_way = store.flush(&head(1));
+    let _flush_in_progress = store.flush(&head(1));
     apply(&mut store, 2, &payload(WriteBatch::new().put("gone too", "2").delete_range("g", "h")));
     let mut copy = store.split(shard(), &KeyRange::all()).unwrap();
     let before = state(&store);
@@ -89,8 +89,8 @@ fn checkpoint_overlays_its_tree_yields_to_newer_tree_and_rejects_older_tree() {
     put(&mut store, 1, "gone", "1");
     saved(store.flush(&head(1)).unwrap());
     drop(store);
-    let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
-    assert!(refused.contains("tree 1 is at index 1, but was flushed up to 2"), "{refused}");
+    let rejected = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
+    assert!(rejected.contains("tree 1 is at index 1, but was flushed up to 2"), "{rejected}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! time.
 
 use super::*;
-use crate::tree::Reading;
+use crate::tree::ReadOptions;
 use crate::view::LsmView;
 use floe_shard::StoredKey;
 
@@ -45,7 +45,7 @@ fn first(view: &LsmView, reverse: bool) -> (Option<Bytes>, u64) {
         first = Some(key);
         false
     });
-    (first, walk.unwrap().looked_at)
+    (first, walk.unwrap().keys_examined)
 }
 
 #[test]
@@ -53,18 +53,18 @@ fn scan_finds_queue_head_without_visiting_deleted_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
-    store.look_now();
+    store.search_gaps_now();
     let view = store.current_view();
-    let (found, looked_at) = first(&view, false);
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 10));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
     // The same holds for a reverse scan.
     delete_rows(&mut store, (ROWS - 10..ROWS).rev(), index);
     put(&mut store, index + 20, &name(0), "value");
-    store.look_now();
-    let (found, looked_at) = first(&store.current_view(), true);
+    store.search_gaps_now();
+    let (found, keys_examined) = first(&store.current_view(), true);
     assert_eq!(found.unwrap(), name(0));
-    assert!(looked_at < 50, "{looked_at} keys for the last row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the last row");
     assert_eq!(first(&view, false).0.unwrap(), name(ROWS - 10), "an older view stays as it was");
 }
 
@@ -74,9 +74,9 @@ fn scan_skips_deleted_range_before_and_after_flush() {
     let (_stores, mut store) = queue(dir.path());
     delete(&mut store, ROWS + 1, WriteBatch::new().delete_range(name(0), name(ROWS - 1)));
     for flushed in [false, true] {
-        let (found, looked_at) = first(&store.current_view(), false);
+        let (found, keys_examined) = first(&store.current_view(), false);
         assert_eq!(found.unwrap(), name(ROWS - 1), "flushed: {flushed}");
-        assert!(looked_at < 50, "{looked_at} keys for the first row; flushed: {flushed}");
+        assert!(keys_examined < 50, "{keys_examined} keys for the first row; flushed: {flushed}");
         saved(store.flush(&head(ROWS + 1)).unwrap());
         store.flush_ended();
     }
@@ -84,9 +84,9 @@ fn scan_skips_deleted_range_before_and_after_flush() {
     let dir = tempfile::tempdir().unwrap();
     let mut view = queue(dir.path()).1.current_view();
     view.active.delete_range(StoredKey::new(b"job/"), Some(StoredKey::new(name(ROWS - 1).as_bytes())));
-    let (found, looked_at) = first(&view, false);
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 1));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn page_ends_at_tombstone_limit_with_resume_marker() {
     let value = || crate::memtable::value(1, b"value");
     view.active.set_all([0, MANY].map(|row| (key(row), value())).into());
     // Record a put that is newer than the view, so that scans of the view cannot remember any gaps.
-    view.empty_ranges.on_put(1, [&b"z"[..]].into_iter());
+    view.gaps.on_put(1, [&b"z"[..]].into_iter());
     let even = 1 << 20;
     for reverse in [false, true] {
         let all = pages(&view, even - 1, reverse);
@@ -159,10 +159,10 @@ fn one_gap_search_covers_several_pages_of_tombstones() {
     let key = |row: u64| StoredKey::new(name(row).as_bytes());
     view.active.set_all((0..MANY).map(|row| (key(row), None)).collect());
     view.active.set_all(vec![(key(MANY), crate::memtable::value(1, b"value"))]);
-    view.look_around(&key(MANY - 1)).unwrap();
-    let (found, looked_at) = first(&view, false);
+    view.search_gap_around(&key(MANY - 1)).unwrap();
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(MANY));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn fully_deleted_tree_is_compacted_to_nothing() {
     store.flush_ended();
     while store.compact_now() {}
     let tables = store.current_view().tables.unwrap();
-    let left = partitions::keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len();
+    let left = partitions::keys_of(tables.rows(b"", None, ReadOptions::FORWARD).ok()).len();
     assert_eq!(left, 0, "tombstones are dropped with the rows that they hide");
     assert!(tables.size.bytes < 4096, "an empty tree takes {} bytes", tables.size.bytes);
     assert!(tables.flushed.is_some(), "the position of the last flush is kept");
@@ -236,7 +236,7 @@ fn two_threads_compacting_one_tree_do_not_deadlock() {
         ends.recv_timeout(Duration::from_secs(60)).expect("the compactions are deadlocked");
     }
     assert_eq!(
-        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, Reading::FORWARD).ok())
+        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, ReadOptions::FORWARD).ok())
             .len(),
         80
     );

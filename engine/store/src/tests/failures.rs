@@ -6,7 +6,7 @@ mod shapes;
 use super::file_calls::{Call, watch};
 use super::power::Durable;
 use super::*;
-use crate::memtable::Charge;
+use crate::memtable::BufferCharge;
 use crate::tree::CompactionStep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
@@ -17,21 +17,21 @@ const FLUSHES: u64 = 4;
 /// The format of a tree's table list.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Format {
-    Released,
+    Legacy,
     /// The operation under test is the first after the upgrade, so it converts the list.
     Converted,
     Current,
 }
 
-const FORMATS: [Format; 3] = [Format::Released, Format::Converted, Format::Current];
+const FORMATS: [Format; 3] = [Format::Legacy, Format::Converted, Format::Current];
 
 /// A store that has been flushed several times, and the rows that it held at each flush.
-struct Flushed {
+struct FlushedStore {
     store: LsmStore,
     stores: Arc<Stores>,
     rows: BTreeMap<u64, Vec<Row>>,
     /// The last snapshot that was saved.
-    named: Bytes,
+    snapshot: Bytes,
 }
 
 /// Opens stores that cache nothing, so that every read goes to the files.
@@ -41,14 +41,14 @@ fn cold_stores(dir: &Path) -> Arc<Stores> {
     Stores::open(dir, &settings).unwrap().0
 }
 
-impl Flushed {
+impl FlushedStore {
     fn new(dir: &Path, format: Format, prepare: fn(&mut Self)) -> Self {
         let stores = cold_stores(dir);
         if format == Format::Current {
             stores.finish_upgrade();
         }
         let store = LsmStore::new(shard(), &stores);
-        let mut flushed = Self { store, stores, rows: BTreeMap::new(), named: Bytes::new() };
+        let mut flushed = Self { store, stores, rows: BTreeMap::new(), snapshot: Bytes::new() };
         for index in 1..=FLUSHES {
             flushed.write(index);
             flushed.flush(index).unwrap();
@@ -72,25 +72,25 @@ impl Flushed {
     fn flush(&mut self, index: u64) -> io::Result<()> {
         let mut bytes = Vec::new();
         self.store.flush(&head(index)).expect("the tree accepts flushes").write(&mut bytes)?;
-        self.named = bytes.into();
+        self.snapshot = bytes.into();
         Ok(())
     }
 
     /// Runs `step` on the store in the directory `node`. Before each file call, it simulates a kill or a power cut and
     /// checks that a restart loses nothing. After the step, the last snapshot must be durable.
-    fn survive_crashes(&mut self, node: &Path, mut durable: Durable, step: Work, when: &str) {
+    fn survive_crashes(&mut self, node: &Path, mut durable: Durable, step: Operation, when: &str) {
         let image = node.with_extension("image");
-        let named = self.named.clone();
+        let snapshot = self.snapshot.clone();
         let known = self.rows.clone();
         let crash = |call: &Call| {
             if call.is_change {
                 copy(node, &image);
-                check_start(&image, &named, &known, &format!("{when}, killed at call {}", call.number));
+                check_restart(&image, &snapshot, &known, &format!("{when}, killed at call {}", call.number));
             } else if let Some(path) = &call.synced {
                 durable.copy(node, &image);
-                check_start(
+                check_restart(
                     &image,
-                    &named,
+                    &snapshot,
                     &known,
                     &format!("{when}, without power at call {}", call.number),
                 );
@@ -101,7 +101,7 @@ impl Flushed {
         let Some(outcome) = watch(|| step(self), crash) else { return };
         assert_eq!(outcome, Ok(()), "{when}");
         durable.copy(node, &image);
-        assert_eq!(Some(&check_start(&image, &self.named, &known, when)), known.keys().last(), "{when}");
+        assert_eq!(Some(&check_restart(&image, &self.snapshot, &known, when)), known.keys().last(), "{when}");
     }
 }
 
@@ -125,10 +125,10 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// The operation to run on the store while its file calls are intercepted.
-type Work = fn(&mut Flushed) -> Result<(), String>;
+type Operation = fn(&mut FlushedStore) -> Result<(), String>;
 
 /// Fails each file call of `step` in turn. After each failure, it retries the step and simulates a crash at each call.
-fn fail_and_kill(prepare: fn(&mut Flushed), step: Work) {
+fn fail_and_kill(prepare: fn(&mut FlushedStore), step: Operation) {
     for format in FORMATS {
         let mut call = 1;
         while fail_at(call, format, prepare, step).is_some() {
@@ -138,10 +138,10 @@ fn fail_and_kill(prepare: fn(&mut Flushed), step: Work) {
 }
 
 /// Tests a failure of the file call with number `fails_at`. Returns `None` if the step makes fewer calls.
-fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut Flushed), step: Work) -> Option<()> {
+fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut FlushedStore), step: Operation) -> Option<()> {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let node = dir.path().join("node");
-    let mut flushed = Flushed::new(&node, format, prepare);
+    let mut flushed = FlushedStore::new(&node, format, prepare);
     let view = flushed.store.view().unwrap();
     let mut calls = 0;
     let mut has_tables = false;
@@ -162,7 +162,7 @@ fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut Flushed), step: Work)
     let when = format!("{format:?}, after an error at call {fails_at}");
     if calls < fails_at {
         assert!(has_tables && outcome.is_ok(), "{calls} calls, then {outcome:?}");
-        assert_eq!(node.join("store/t1/current").exists(), format == Format::Released);
+        assert_eq!(node.join("store/t1/current").exists(), format == Format::Legacy);
         return None;
     }
     assert_eq!(all_rows(&*view), rows, "a view {when}");
@@ -184,7 +184,7 @@ fn listed(node: &Path) -> BTreeSet<u64> {
 }
 
 /// Deletes more rows than remain in the tree, which makes a rewrite due.
-fn delete_most(flushed: &mut Flushed) {
+fn delete_most(flushed: &mut FlushedStore) {
     let mut batches = [WriteBatch::new(), WriteBatch::new()];
     for key in 0..200 {
         batches[0].put(format!("row{key}"), "");
@@ -196,15 +196,15 @@ fn delete_most(flushed: &mut Flushed) {
         flushed.flush(index).unwrap();
     }
     // Run the pending search for gaps, which holds a view until it has run.
-    flushed.store.look_now();
+    flushed.store.search_gaps_now();
     assert!(flushed.store.is_rewrite_due());
 }
 
 /// Restarts from a directory, checks the rows, and removes the directory. Returns the index of its last flush.
-fn check_start(dir: &Path, named: &Bytes, rows: &BTreeMap<u64, Vec<Row>>, when: &str) -> u64 {
+fn check_restart(dir: &Path, snapshot: &Bytes, rows: &BTreeMap<u64, Vec<Row>>, when: &str) -> u64 {
     let stores = cold_stores(dir);
     let mut store = LsmStore::new(shard(), &stores);
-    store.restore(named).unwrap_or_else(|error| panic!("{when}: {error:?}"));
+    store.restore(snapshot).unwrap_or_else(|error| panic!("{when}: {error:?}"));
     let index = store.newer().expect("a restored tree reports its last flush").mark.index;
     assert_eq!(all_rows(&*store.view().unwrap()), rows[&index], "{when}, at {index}");
     fs::remove_dir_all(dir).unwrap();
@@ -219,7 +219,7 @@ fn files(node: &Path) -> BTreeSet<u64> {
 
 #[test]
 fn flush_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
-    let prepare = |flushed: &mut Flushed| flushed.write(FLUSHES + 1);
+    let prepare = |flushed: &mut FlushedStore| flushed.write(FLUSHES + 1);
     fail_and_kill(prepare, |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string()));
 }
 
@@ -230,7 +230,7 @@ fn compaction_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
 
 #[test]
 fn sliced_compaction_survives_crash_at_any_file_call() {
-    let prepare = |flushed: &mut Flushed| {
+    let prepare = |flushed: &mut FlushedStore| {
         flushed.stores.tune(&LsmSettings::default(), Compaction { table_bytes: 1, ..Compaction::default() });
         assert!(
             flushed.store.compact_now() && flushed.store.table_numbers().len() > 5,
@@ -244,7 +244,7 @@ fn sliced_compaction_survives_crash_at_any_file_call() {
     for format in FORMATS {
         let dir = tempfile::tempdir().unwrap();
         let node = dir.path().join("node");
-        let mut flushed = Flushed::new(&node, format, prepare);
+        let mut flushed = FlushedStore::new(&node, format, prepare);
         flushed.survive_crashes(
             &node,
             synced(&node),
@@ -262,30 +262,32 @@ fn both_halves_of_split_survive_crash_at_any_file_call() {
     for format in FORMATS {
         let dir = tempfile::tempdir().unwrap();
         let [node, image] = ["node", "image"].map(|name| dir.path().join(name));
-        let Flushed { mut store, named, mut rows, stores } =
-            Flushed::new(&node, format, |flushed| flushed.write(FLUSHES + 1));
+        let FlushedStore { mut store, snapshot, mut rows, stores } =
+            FlushedStore::new(&node, format, |flushed| flushed.write(FLUSHES + 1));
         stores.tune(&LsmSettings::default(), Compaction { after_tables: 2, ..Compaction::default() });
         let [mut left, mut right] = [(); 2].map(|()| head(FLUSHES + 1));
         left.descriptor.range.end = "k3".into();
         right.descriptor.range.start = "k3".into();
         let of_child = BTreeMap::from([(FLUSHES + 1, rows.get_mut(&(FLUSHES + 1)).unwrap().split_off(3))]);
-        let child_named = std::sync::OnceLock::new();
+        let child_snapshot = std::sync::OnceLock::new();
         let mut durable = synced(&node);
         let split = || {
             let mut child = store.split(shard(), &right.descriptor.range).unwrap();
             store.shrink(&left.descriptor.range);
-            child_named.get_or_init(|| saved(child.flush(&right).unwrap()));
+            child_snapshot.get_or_init(|| saved(child.flush(&right).unwrap()));
             saved(store.flush(&left).unwrap());
             assert!(store.compact_now());
         };
         let crash = |call: &Call| {
-            for (named, rows) in child_named.get().zip(Some(&of_child)).into_iter().chain([(&named, &rows)]) {
+            for (snapshot, rows) in
+                child_snapshot.get().zip(Some(&of_child)).into_iter().chain([(&snapshot, &rows)])
+            {
                 if call.is_change {
                     copy(&node, &image)
                 } else {
                     durable.copy(&node, &image)
                 }
-                check_start(&image, named, rows, &format!("{format:?}, at call {}", call.number));
+                check_restart(&image, snapshot, rows, &format!("{format:?}, at call {}", call.number));
             }
             if let Some(path) = &call.synced {
                 durable.sync(path);
@@ -298,7 +300,7 @@ fn both_halves_of_split_survive_crash_at_any_file_call() {
 
 #[test]
 fn flush_of_range_delete_survives_error_and_crash_at_any_file_call() {
-    let prepare = |flushed: &mut Flushed| {
+    let prepare = |flushed: &mut FlushedStore| {
         apply(
             &mut flushed.store,
             FLUSHES + 1,
@@ -320,19 +322,19 @@ fn rewrite_leaks_no_files_and_loses_no_rows_after_any_error_and_crash() {
 
 /// Runs a flush in which the call right after the rename of `current` fails, as does every later call that `fails`
 /// selects. Then flushes again, with a simulated crash at each call.
-fn fail_once_named(fails: fn(&Call) -> bool) {
+fn fail_after_rename(fails: fn(&Call) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let node = dir.path().join("node");
-    let mut flushed = Flushed::new(&node, Format::Released, |flushed| flushed.write(FLUSHES + 1));
+    let mut flushed = FlushedStore::new(&node, Format::Legacy, |flushed| flushed.write(FLUSHES + 1));
     let list = current(&node);
-    let mut since_named = None;
+    let mut calls_since_rename = None;
     let fail = |call: &Call| {
-        since_named = since_named.map(|calls: u64| calls + 1).or(call.is_rename.then_some(0));
-        (since_named == Some(1) || since_named > Some(1) && fails(call)).then_some(libc::ENOSPC)
+        calls_since_rename = calls_since_rename.map(|calls: u64| calls + 1).or(call.is_rename.then_some(0));
+        (calls_since_rename == Some(1) || calls_since_rename > Some(1) && fails(call)).then_some(libc::ENOSPC)
     };
-    let step: Work = |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string());
+    let step: Operation = |flushed| flushed.flush(FLUSHES + 1).map_err(|error| error.to_string());
     let Some(outcome) = watch(|| step(&mut flushed), fail) else { return };
-    assert!(outcome.is_err(), "{since_named:?}");
+    assert!(outcome.is_err(), "{calls_since_rename:?}");
     assert_ne!(current(&node), list);
     assert!(node.join(format!("store/t1/v{list}")).exists(), "a power cut may undo the rename");
     flushed.survive_crashes(&node, synced(&node), step, "after an error that followed the rename");
@@ -347,22 +349,22 @@ fn current(node: &Path) -> u64 {
 
 #[test]
 fn legacy_list_in_doubt_survives_failure_of_all_calls_after_rename() {
-    fail_once_named(|_| true);
+    fail_after_rename(|_| true);
 }
 
 #[test]
 fn legacy_list_in_doubt_survives_failure_to_create_files() {
-    fail_once_named(|call| call.creates);
+    fail_after_rename(|call| call.creates);
 }
 
 #[test]
 fn compaction_does_not_start_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
     flushed.write(FLUSHES + 1);
     flushed.flush(FLUSHES + 1).unwrap();
     // Pretend that the unflushed memtables need all the free disk space.
-    let mut charge = Charge::new(flushed.stores.budget());
+    let mut charge = BufferCharge::new(flushed.stores.write_buffer());
     charge.set(1 << 60);
     let before = files(dir.path());
     let error = flushed.store.try_compact().unwrap_err();
@@ -375,10 +377,10 @@ fn compaction_does_not_start_without_disk_space() {
 #[test]
 fn rewrite_is_blocked_without_disk_space() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
-    let mut charge = Charge::new(flushed.stores.budget());
+    let mut charge = BufferCharge::new(flushed.stores.write_buffer());
     charge.set(1 << 60);
     assert_eq!(flushed.store.try_compact(), Ok(CompactionStep::Blocked), "nothing smaller is due");
     drop(charge);
@@ -388,7 +390,7 @@ fn rewrite_is_blocked_without_disk_space() {
 #[test]
 fn failed_rewrite_yields_one_step_to_smaller_compactions() {
     let dir = tempfile::tempdir().unwrap();
-    let mut flushed = Flushed::new(dir.path(), Format::Current, |_| ());
+    let mut flushed = FlushedStore::new(dir.path(), Format::Current, |_| ());
     while flushed.store.compact_now() {}
     delete_most(&mut flushed);
     let fail = |call: &Call| call.creates.then_some(libc::EIO);

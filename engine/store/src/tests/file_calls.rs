@@ -54,7 +54,7 @@ const RENAMES: &[libc::c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_rename,
 ];
-const LOOKS: &[libc::c_long] = &[
+const READS_AND_SYNCS: &[libc::c_long] = &[
     libc::SYS_read,
     libc::SYS_pread64,
     libc::SYS_getdents64,
@@ -84,7 +84,7 @@ impl Call {
         let flags = if call == libc::SYS_openat { data.args[2] } else { data.args[1] } as libc::c_int;
         let is_open = OPENS.contains(&call);
         let creates = is_open && flags & (libc::O_CREAT | libc::O_TRUNC) != 0;
-        let is_change = creates || !is_open && !LOOKS.contains(&call);
+        let is_change = creates || !is_open && !READS_AND_SYNCS.contains(&call);
         let is_sync = [libc::SYS_sync_file_range, libc::SYS_fdatasync, libc::SYS_fsync].contains(&call);
         let is_durable = is_sync && call != libc::SYS_sync_file_range;
         let synced =
@@ -111,7 +111,7 @@ pub(super) fn watch<T: Send>(
         match filtered.recv().expect("the worker reports whether it has a listener") {
             Ok(listener) => {
                 let mut number = 1;
-                while answer_next(&listener, |call| on_call(&Call::new(number, call))).is_some() {
+                while respond_to_next(&listener, |call| on_call(&Call::new(number, call))).is_some() {
                     number += 1;
                 }
             }
@@ -155,7 +155,7 @@ fn listen() -> io::Result<OwnedFd> {
 }
 
 /// Waits for the next call and responds to it. Returns `None` once the thread has exited.
-fn answer_next(
+fn respond_to_next(
     listener: &OwnedFd,
     verdict: impl FnOnce(&libc::seccomp_data) -> Option<libc::c_int>,
 ) -> Option<()> {
@@ -175,10 +175,10 @@ fn answer_next(
         Some(error) => (-error, 0),
         None => (0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),
     };
-    let answer = libc::seccomp_notif_resp { id: call.id, val: 0, error, flags };
-    // SAFETY: the kernel reads a single struct from `answer`.
+    let response = libc::seccomp_notif_resp { id: call.id, val: 0, error, flags };
+    // SAFETY: the kernel reads a single struct from `response`.
     let sent =
-        unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const answer) };
+        unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const response) };
     assert_eq!(sent, 0, "answering a file call: {}", io::Error::last_os_error());
     Some(())
 }

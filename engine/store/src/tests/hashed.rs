@@ -4,7 +4,7 @@
 use super::*;
 
 /// A store and its model, with the views that were taken of both.
-struct Pair {
+struct StoreAndModel {
     store: LsmStore,
     model: MemoryStore,
     views: Vec<(Arc<dyn View>, Arc<dyn View>)>,
@@ -22,7 +22,7 @@ fn key(number: u64) -> Vec<u8> {
     key
 }
 
-impl Pair {
+impl StoreAndModel {
     fn key(&mut self) -> Vec<u8> {
         key(self.random.below(self.keys))
     }
@@ -107,7 +107,7 @@ fn run(seed: u64) -> (u64, u64) {
     let random = Random::new(seed);
     let keys = [20, 50, 90, 130][seed as usize % 4];
     let lengths = [1, 9, 150][seed as usize % 3];
-    let mut pair = Pair { store, model, views: Vec::new(), random, keys, lengths, seed };
+    let mut pair = StoreAndModel { store, model, views: Vec::new(), random, keys, lengths, seed };
     let mut all_hashed = 0;
     let mut some_hashed = 0;
     for index in 1..3_000 {

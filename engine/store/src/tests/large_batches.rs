@@ -111,7 +111,7 @@ fn range_delete_under_view_copies_few_existing_range_tombstones() {
 }
 
 /// Returns the CPU time that `work` takes on this thread, in milliseconds.
-fn processor_ms(work: impl FnOnce()) -> u64 {
+fn cpu_ms(work: impl FnOnce()) -> u64 {
     let now = || {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
         text.split(' ').next().unwrap().parse::<u64>().unwrap()
@@ -136,13 +136,12 @@ fn print_apply_times_of_largest_batches() {
             let mut durable = store_with(&stores, &rows);
             let mut memory = MemoryStore::new();
             memory.apply(Mark::new(1, 1), &rows, &range);
-            let in_memory =
-                processor_ms(|| assert_eq!(memory.apply(at, &batch, &range), CommandResult::Written));
+            let in_memory = cpu_ms(|| assert_eq!(memory.apply(at, &batch, &range), CommandResult::Written));
             let mut result = CommandResult::Pending;
-            let mut on_core = processor_ms(|| result = durable.apply(at, &batch, &range));
+            let mut on_core = cpu_ms(|| result = durable.apply(at, &batch, &range));
             if result == CommandResult::Pending {
                 durable.fetch()().unwrap();
-                on_core += processor_ms(|| result = durable.apply(at, &batch, &range));
+                on_core += cpu_ms(|| result = durable.apply(at, &batch, &range));
             }
             assert_eq!(result, CommandResult::Written);
             println!("{items} {name}: {on_core} ms durable, {in_memory} ms in memory");

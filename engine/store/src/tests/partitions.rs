@@ -1,14 +1,14 @@
 //! Partitioned filters and indexes: how much a get reads, and that gets, scans and samples all work across partitions.
 
-use super::super::memtable::Budget;
-use super::super::tree::{CompactionStep, Cursor, Reach, Tables, Tree, TreeResources};
+use super::super::memtable::WriteBuffer;
+use super::super::tree::{CompactionStep, Cursor, ReadTier, Tables, Tree, TreeResources};
 use super::*;
-use crate::tree::Reading;
+use crate::tree::ReadOptions;
 use lsm_tree::AnyTree;
 use std::ops::Range;
 
 fn resources(cache_bytes: u64) -> TreeResources {
-    TreeResources::new(&LsmSettings { cache_bytes, ..LsmSettings::default() }, &Budget::new(1 << 30))
+    TreeResources::new(&LsmSettings { cache_bytes, ..LsmSettings::default() }, &WriteBuffer::new(1 << 30))
 }
 
 fn key(number: u64) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn ingest(tree: &Tree, numbers: Range<u64>, value_bytes: usize) {
 }
 
 /// Creates a tree as [`ingest`] did up to release 0.2.0 (64bff7d), with a filter and an index of one block each.
-fn create_as_released(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
+fn create_legacy_tree(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
     let tree: AnyTree = lsm_tree::Config::new(dir, Default::default(), Default::default()).open().unwrap();
     let mut rows = tree.ingestion().unwrap();
     let value = [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat();
@@ -84,10 +84,10 @@ fn get_reads_few_blocks_when_filter_and_index_exceed_cache() {
     }
     while tree.compact().unwrap() == CompactionStep::Done {}
     assert_eq!(tree.tables().runs(), 1);
-    let merged = bytes_read_per_get(&tree.tables(), END);
+    let compacted = bytes_read_per_get(&tree.tables(), END);
     drop(tree);
     let reopened = bytes_read_per_get(&Tree::open(&data_path(&path), &shared).unwrap().tables(), END);
-    let read = [ingested, merged, reopened];
+    let read = [ingested, compacted, reopened];
     assert!(read.iter().all(|bytes| (1000..12_000).contains(bytes)), "bytes per get: {read:?}");
 }
 
@@ -96,7 +96,7 @@ fn legacy_table_is_readable_and_gets_partitioned_by_compaction() {
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(32 << 10);
-    create_as_released(dir.path(), 0..END, 100);
+    create_legacy_tree(dir.path(), 0..END, 100);
     let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
     while tree.compact().unwrap() == CompactionStep::Done {}
     drop(tree);
@@ -122,7 +122,7 @@ fn cached_filter_partition_rules_out_only_absent_keys() {
         let tables = tree.tables();
         let mut reads = 0;
         for number in 0..2 * rows {
-            if tables.surely_lack(&key(number)) {
+            if tables.filters_rule_out(&key(number)) {
                 assert_eq!(number % 2, 1, "key {number} of {rows} rows exists, but was ruled out");
             } else if number % 2 == 1 {
                 assert_eq!(tables.get(&key(number)), Ok(None));
@@ -146,7 +146,11 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
         let mut expected =
             Vec::from_iter((low..END.min(low + len)).filter(|number| number % 2 == 0).map(key));
         for reverse in [false, true] {
-            let rows = tables.rows(&key(low), Some(&key(low + len)), Reading { reverse, ..Reading::FORWARD });
+            let rows = tables.rows(
+                &key(low),
+                Some(&key(low + len)),
+                ReadOptions { reverse, ..ReadOptions::FORWARD },
+            );
             assert_eq!(keys_of(rows.ok()), expected);
             expected.reverse();
         }
@@ -202,8 +206,12 @@ fn non_blocking_reads_succeed_only_from_page_cache() {
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
     let scan = |reverse| {
-        keys_of(tables.rows(b"", None, Reading { reverse, reach: Reach::Memory, is_keys_only: false }).ok())
-            .len()
+        keys_of(
+            tables
+                .rows(b"", None, ReadOptions { reverse, tier: ReadTier::PageCache, is_keys_only: false })
+                .ok(),
+        )
+        .len()
     };
     // The kernel may move or drop a page at any time, and a read then misses.
     let is_missed = |number: &u64| {
@@ -214,7 +222,7 @@ fn non_blocking_reads_succeed_only_from_page_cache() {
     let missed = (0..END).filter(is_missed).count();
     assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
     let are_whole = |_| {
-        keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len() == scan(false)
+        keys_of(tables.rows(b"", None, ReadOptions::FORWARD).ok()).len() == scan(false)
             && scan(true) == END as usize / 2
     };
     assert!((0..5).any(are_whole));
@@ -243,12 +251,12 @@ fn replaced_table_is_deleted_by_remover_thread_instead_of_last_reader() {
     }
     let held = tree.tables();
     while tree.compact().unwrap() == CompactionStep::Done {}
-    let (go_on, gate) = std::sync::mpsc::channel::<()>();
+    let (unblock_remover, gate) = std::sync::mpsc::channel::<()>();
     shared.files.remover.run(move || _ = gate.recv()).unwrap();
     let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();
     drop(held);
     assert_eq!(files(), 5, "no file is deleted while the remover is blocked");
-    drop(go_on);
+    drop(unblock_remover);
     shared.files.remover.finish();
     assert_eq!(files(), 1);
 }

@@ -2,9 +2,9 @@
 
 use super::file_calls::{Call, watch};
 use super::*;
-use crate::flush::Overlay;
-use crate::memtable::Budget;
-use crate::tree::{CompactionStep, Head, Reading, Tables, Tree, TreeResources};
+use crate::flush::FlushWriter;
+use crate::memtable::WriteBuffer;
+use crate::tree::{CompactionStep, FlushRecord, ReadOptions, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
 use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
@@ -21,17 +21,19 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn resources(table_bytes: u64) -> TreeResources {
-    let shared =
-        TreeResources::new(&LsmSettings { cache_bytes: 64 << 10, ..<_>::default() }, &Budget::new(1 << 30));
+    let shared = TreeResources::new(
+        &LsmSettings { cache_bytes: 64 << 10, ..<_>::default() },
+        &WriteBuffer::new(1 << 30),
+    );
     shared.limiter.tune(u64::MAX, Compaction { table_bytes, ..Compaction::default() });
     shared
 }
 
 /// Returns the snapshot header of a shard whose range ends at key number `end`.
-fn flushed(index: u64, end: u64) -> Head {
+fn flushed(index: u64, end: u64) -> FlushRecord {
     let mut head = head(index);
     head.descriptor.range.end = key(end).into();
-    Head::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
+    FlushRecord::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
 }
 
 fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {
@@ -57,22 +59,23 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
         let deleted_keys = key(keys.start)..key(keys.end);
         model.retain(|key, _value| !deleted_keys.contains(key));
     }
-    let write = |overlay: &mut Overlay| {
+    let write = |writer: &mut FlushWriter| {
         written.step_by(1 + random.index(3)).try_for_each(|number| {
             let value = random.percent(85).then(|| vec![version as u8; random.index(200)]);
             match &value {
                 Some(value) => model.insert(key(number), [&version.to_le_bytes()[..], value].concat()),
                 None => model.remove(&key(number)),
             };
-            overlay.set(&key(number), value.as_deref().map(|value| (version, value)))
+            writer.set(&key(number), value.as_deref().map(|value| (version, value)))
         })
     };
-    Overlay::flush(tree, deleted.map(range).as_slice(), flushed(version, KEYS), write).unwrap();
+    FlushWriter::flush(tree, deleted.map(range).as_slice(), flushed(version, KEYS), write).unwrap();
 }
 
 fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut cursor =
-        tables.rows(&key(keys.start), Some(&key(keys.end)), Reading { reverse, ..Reading::FORWARD }).unwrap();
+    let mut cursor = tables
+        .rows(&key(keys.start), Some(&key(keys.end)), ReadOptions { reverse, ..ReadOptions::FORWARD })
+        .unwrap();
     let mut rows = Vec::new();
     while let Some(key) = cursor.key() {
         rows.extend(cursor.value().map(|value| (key.into_owned(), value.to_vec())));
@@ -126,22 +129,22 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
         let mut model = Model::new();
         let mut random = Random::new(seed);
         let mut tree = Tree::create(&data_path(&path), &shared).unwrap();
-        for round in 0..24 {
-            if round > 8 * (seed % 3) {
+        for pass in 0..24 {
+            if pass > 8 * (seed % 3) {
                 shared.limiter.upgrade_to(Formats::V0_4);
             }
             std::thread::scope(|scope| {
-                let mergers = [(); 2]
+                let compactors = [(); 2]
                     .map(|()| scope.spawn(|| while tree.compact().unwrap() == CompactionStep::Done {}));
-                for version in 4 * round..4 * round + 4 {
+                for version in 4 * pass..4 * pass + 4 {
                     flush_any(&tree, &mut model, &mut random, version);
                     compare(&tree.tables(), &model, &mut Random::new(version));
                 }
-                while !mergers.iter().all(|thread| thread.is_finished()) {
-                    compare(&tree.tables(), &model, &mut Random::new(round));
+                while !compactors.iter().all(|thread| thread.is_finished()) {
+                    compare(&tree.tables(), &model, &mut Random::new(pass));
                 }
             });
-            if round % 8 == 7 {
+            if pass % 8 == 7 {
                 drop(tree);
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
@@ -150,7 +153,7 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
                     visit_by_lsm_tree(&path, &model);
                 }
                 tree = Tree::open(&data_path(&path), &shared).unwrap();
-                assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * round + 3, "seed {seed}");
+                assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * pass + 3, "seed {seed}");
             }
         }
     }
@@ -165,9 +168,9 @@ fn ascending_keys_are_written_once_and_range_delete_drops_whole_tables() {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
         while tree.compact().unwrap() == CompactionStep::Done {}
     }
-    let [ingested, merged] = shared.limiter.written();
-    assert!(merged < ingested / 20 && tree.tables().runs() < 5, "{merged} of {ingested} bytes");
-    Overlay::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
+    let [ingested, compacted] = shared.limiter.written();
+    assert!(compacted < ingested / 20 && tree.tables().runs() < 5, "{compacted} of {ingested} bytes");
+    FlushWriter::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
     let tables = tree.tables();
     assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (20, 780));
     assert!(tables.size.bytes < ingested / 8);
@@ -263,7 +266,7 @@ fn requested_rewrite_runs_only_once() {
 /// compaction's result must respect that change.
 #[test]
 fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
-    let keep_to = |tree: &Tree, end| Overlay::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
+    let keep_to = |tree: &Tree, end| FlushWriter::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
     for (is_widened, rows) in [(false, 100), (true, 300)] {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources(1 << 20);
@@ -279,7 +282,7 @@ fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
                 if is_widened {
                     keep_to(&tree, 300);
                 } else {
-                    Overlay::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap();
+                    FlushWriter::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap();
                 }
             }
             None
@@ -297,7 +300,7 @@ fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();
-    Overlay::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
+    FlushWriter::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
     assert_eq!(shared.limiter.written(), written);
     drop(tree);
     let tree = Tree::open(&data_path(&dir.path().join("tree")), &shared).unwrap();

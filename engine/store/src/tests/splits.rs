@@ -112,7 +112,7 @@ fn each_split_half_counts_sends_and_keeps_only_its_own_rows() {
         }
         while half.compact_now() {}
         assert_eq!(count(&half, range), rows as usize);
-        let (_, tree) = super::super::snapshot_format::tree_of(&snapshot).unwrap();
+        let (_, tree) = super::super::snapshot_format::decode_tree_reference(&snapshot).unwrap();
         let files = std::fs::read_dir(dir.path().join(format!("store/t{tree}/tables"))).unwrap();
         let on_disk: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
         assert!(on_disk < 1500 * rows, "{on_disk} bytes of files for {rows} rows");
@@ -121,7 +121,7 @@ fn each_split_half_counts_sends_and_keeps_only_its_own_rows() {
 
 /// The parent's flush fails, it splits, and then the child flushes. Returns how many of its five rows the parent still
 /// has.
-fn left_to_the_parent() -> usize {
+fn parent_rows_after_child_flush() -> usize {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -135,14 +135,14 @@ fn left_to_the_parent() -> usize {
 
 #[test]
 fn flush_of_split_child_does_not_release_parent_memtable() {
-    assert_eq!(left_to_the_parent(), 5);
+    assert_eq!(parent_rows_after_child_flush(), 5);
 }
 
 #[test]
 #[cfg(feature = "planted")]
 fn planted_flush_flag_shared_by_split_halves_loses_rows() {
     floe_raft::plant(Some(floe_raft::Planted::HalvesShareFlush));
-    assert_eq!(left_to_the_parent(), 0);
+    assert_eq!(parent_rows_after_child_flush(), 0);
 }
 
 #[test]
@@ -160,7 +160,9 @@ fn split_while_memtables_are_marked_flushed_resurrects_no_row() {
         let child = parent.split(ShardId(2), &KeyRange::all()).unwrap();
         seen.push(child.view().unwrap().get(b"k").unwrap().unwrap().value);
     };
-    super::super::memtable::Sealed::set_flushed(parent.current_view().sealed.iter().inspect(split_now));
+    super::super::memtable::SealedMemtable::set_flushed(
+        parent.current_view().sealed.iter().inspect(split_now),
+    );
     assert_eq!(seen, ["value 3"; 3]);
 }
 

@@ -11,10 +11,10 @@ fn leaders_snapshot(leader: &mut LsmStore) -> Bytes {
     saved(leader.dump())
 }
 
-fn await_gone(path: &Path) {
-    let begun = Instant::now();
+fn await_removal(path: &Path) {
+    let started_at = Instant::now();
     while path.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} was not removed", path.display());
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{} was not removed", path.display());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -41,7 +41,7 @@ fn staged_snapshot_installs_without_disk_access_and_survives_restart() {
     let before = dir.path().join("store/t2");
     assert!(before.exists(), "the WAL still refers to the old tree");
     follower.installed();
-    await_gone(&before);
+    await_removal(&before);
     assert_eq!(all_rows(&*follower.view().unwrap()), all_rows(&*leader.view().unwrap()));
     assert_eq!((follower.state_hash(), follower.newer()), (leader.state_hash(), None));
     assert_eq!(follower.unflushed_bytes(), 0);
@@ -54,7 +54,7 @@ fn staged_snapshot_installs_without_disk_access_and_survives_restart() {
     background.remove_strays();
     assert_eq!((follower.newer().unwrap(), follower.state_hash()), (head(3), hash));
     assert_eq!(all_rows(&*follower.view().unwrap()).len(), 3);
-    await_gone(&dir.path().join("store/t1"));
+    await_removal(&dir.path().join("store/t1"));
     assert!(tree.exists());
 }
 
@@ -72,7 +72,7 @@ fn uninstalled_staged_tree_is_removed_after_unstage_destroy_or_crash() {
     stage(&mut follower);
     assert!(tree(3).exists());
     follower.unstage();
-    await_gone(&tree(3));
+    await_removal(&tree(3));
 
     // The replica is destroyed while a background thread is still writing the staged tree.
     let mut into_files = follower.stage_in_batches_of(1);
@@ -80,19 +80,19 @@ fn uninstalled_staged_tree_is_removed_after_unstage_destroy_or_crash() {
     into_files.take(rows.clone())().unwrap();
     assert!(tree(4).exists());
     drop(into_files);
-    await_gone(&tree(4));
+    await_removal(&tree(4));
 
     // The process crashes before any snapshot refers to the staged tree.
     let mut follower = LsmStore::new(shard(), &first);
     stage(&mut follower);
-    let number = dir.path().join("store").join("t7");
-    assert!(number.exists());
+    let staged_tree = dir.path().join("store").join("t7");
+    assert!(staged_tree.exists());
     std::mem::forget(follower);
     drop((first, background));
     let (_second, background) = stores(dir.path());
-    assert!(number.exists());
+    assert!(staged_tree.exists());
     background.remove_strays();
-    await_gone(&number);
+    await_removal(&staged_tree);
 }
 
 #[test]
@@ -102,10 +102,10 @@ fn staging_rejects_empty_truncated_or_tree_snapshot() {
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &stores));
     let mut follower = LsmStore::new(shard(), &stores);
     let cut = rows.slice(..rows.len() - 1);
-    let of_a_tree = Bytes::copy_from_slice(&snapshot_format::of_tree(1, 1));
+    let of_a_tree = Bytes::copy_from_slice(&snapshot_format::encode_tree_reference(1, 1));
     for (number, bytes) in [Bytes::new(), cut, of_a_tree].into_iter().enumerate() {
-        let refused = staged(follower.stage_in_batches_of(1), &head(3), &bytes, 50);
-        assert!(refused.is_err(), "{number}: {refused:?}");
+        let rejected = staged(follower.stage_in_batches_of(1), &head(3), &bytes, 50);
+        assert!(rejected.is_err(), "{number}: {rejected:?}");
     }
     staged(follower.stage_in_batches_of(1), &head(3), &rows, 50).unwrap();
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::file_calls::{Call, watch};
 use super::*;
-use crate::manifest::Manifest;
+use crate::transfer::manifest::Manifest;
 use crate::tree::CompactionStep;
 
 const CHUNK: u64 = 4096;
@@ -79,8 +79,8 @@ impl Node {
             .chunks(5)
             .try_for_each(|part| stage.take(offer.manifest.slice_ref(part))().map(drop))?;
         loop {
-            if let JobDone::Staged(name) = stage.finish(&offer.head)()? {
-                return Ok(Some(name));
+            if let JobDone::Staged(body) = stage.finish(&offer.head)()? {
+                return Ok(Some(body));
             }
             for (mut place, end) in stage.take_lacking() {
                 while place.offset < end {
@@ -94,10 +94,10 @@ impl Node {
     }
 
     fn install(&mut self, offer: &Offer) -> Result<Bytes, String> {
-        let name = self.pull(offer, &mut (1 << 30))?.unwrap();
-        self.store.restore(&name).unwrap();
+        let body = self.pull(offer, &mut (1 << 30))?.unwrap();
+        self.store.restore(&body).unwrap();
         self.store.installed();
-        Ok(name)
+        Ok(body)
     }
 }
 
@@ -132,11 +132,11 @@ fn resumed_transfer_resends_no_bytes_after_restarts_or_newer_manifest() {
     let second = leader.offer(head(201));
     let mut rest = second.decoded().files().map(|file| file.len).sum::<u64>() - cuts.iter().sum::<u64>();
     assert!(follower.pull(&second, &mut rest).unwrap().is_some());
-    let name = follower.install(&second).unwrap();
+    let body = follower.install(&second).unwrap();
 
     let mut follower = follower.restart();
     assert!(!follower.folder().exists());
-    follower.store.restore(&name).unwrap();
+    follower.store.restore(&body).unwrap();
     assert_eq!(follower.store.newer(), Some(head(201)));
     assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
 }
@@ -179,7 +179,7 @@ fn transferred_shard_equals_source_for_random_memtable_contents() {
         node.store.compact_now();
     }
 
-    let mut random = Asker(Random::new(1));
+    let mut random = RandomWorkload(Random::new(1));
     for index in 202..3000 {
         apply(&mut node.store, index, &payload(&random.batch(index)));
         match random.below(300) {
@@ -250,28 +250,28 @@ fn mismatched_manifest_and_out_of_bounds_pull_are_rejected() {
 fn export_defers_compaction_until_debt_is_urgent() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
-    let home = leader.store.current_view().home.upgrade().unwrap();
+    let tree_handle = leader.store.current_view().tree_handle.upgrade().unwrap();
     // This thread is the only one that compacts.
     drop(leader.background);
     let flushes = (201..300).position(|index| {
         put(&mut leader.store, index, "k001", "newer");
         saved(leader.store.flush(&head(index)).unwrap());
-        home.compact().unwrap() != CompactionStep::Blocked
+        tree_handle.compact().unwrap() != CompactionStep::Blocked
     });
     assert!((6..10).contains(&flushes.unwrap()));
-    assert_eq!(home.compact(), Ok(CompactionStep::Blocked));
+    assert_eq!(tree_handle.compact(), Ok(CompactionStep::Blocked));
     Node::empty().install(&offer).unwrap();
     drop(offer);
-    assert_ne!(home.compact(), Ok(CompactionStep::Blocked));
+    assert_ne!(tree_handle.compact(), Ok(CompactionStep::Blocked));
 }
 
 #[test]
 fn truncated_or_corrupt_manifest_causes_no_panic() {
-    let sound = Node::leader().offer(head(200)).manifest;
-    for at in 0..sound.len() {
-        let mut damaged = sound.to_vec();
-        damaged[at] ^= 0xFF;
-        for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
+    let intact = Node::leader().offer(head(200)).manifest;
+    for at in 0..intact.len() {
+        let mut corrupted = intact.to_vec();
+        corrupted[at] ^= 0xFF;
+        for manifest in [&corrupted, &intact[..at]].into_iter().filter_map(Manifest::decode) {
             assert!(manifest.files().all(|file| file.len > 0 && file.len < 1 << 40), "byte {at}");
         }
     }

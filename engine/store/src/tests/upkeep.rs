@@ -60,14 +60,14 @@ fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
 fn write_pressure_grows_with_run_count_and_clears_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
-    let strains = Vec::from_iter((1..=RUNS_MAX as u64).map(|index| {
+    let pressures = Vec::from_iter((1..=RUNS_MAX as u64).map(|index| {
         put(&mut store, index, "k", "v");
         saved(store.flush(&head(index)).unwrap());
         store.flush_ended();
         store.write_pressure()
     }));
-    assert!(strains[6] == 0 && strains[RUNS_MAX - 1] > 240, "{strains:?}");
-    assert!(strains.windows(2).all(|pair| pair[1] - pair[0] < 32), "{strains:?}");
+    assert!(pressures[6] == 0 && pressures[RUNS_MAX - 1] > 240, "{pressures:?}");
+    assert!(pressures.windows(2).all(|pair| pair[1] - pair[0] < 32), "{pressures:?}");
     assert!(store.compact_now() && store.write_pressure() == 0);
 }
 

@@ -163,7 +163,7 @@ fn garbage_sampling_detects_periodic_deletes_at_every_offset() {
         }
         shard.flush();
         // The pending search for gaps holds a view until it has run.
-        shard.store.look_now();
+        shard.store.search_gaps_now();
         shard.store.settle();
         assert!(shard.file_bytes() < 600_000, "{} bytes with row {kept} of four", shard.file_bytes());
     }
@@ -227,18 +227,18 @@ fn space_amplification_stays_below_two() {
     for deletes_one_in in [u64::MAX, 2] {
         let mut shard = Shard::new(Compaction::default());
         shard.put(names(0..ROWS), 4000);
-        for round in 1..30 {
-            for row in (round..ROWS).step_by(40) {
-                if round % deletes_one_in == 0 {
+        for pass in 1..30 {
+            for row in (pass..ROWS).step_by(40) {
+                if pass % deletes_one_in == 0 {
                     shard.write(WriteBatch::new().delete(format!("row/{row:08}")));
                 } else {
                     shard.put(names(row..row + 1), 0);
                 }
             }
             shard.flush();
-            shard.store.look_now();
+            shard.store.search_gaps_now();
             shard.store.settle();
-            let live = ROWS / 40 * (40 - round) * 4012;
+            let live = ROWS / 40 * (40 - pass) * 4012;
             assert!(shard.file_bytes() < 2 * live, "{} bytes for {live} of rows", shard.file_bytes());
         }
     }
@@ -391,7 +391,7 @@ fn new_rows_trigger_only_one_shrinkage_sample_in_tree_with_large_row() {
         assert!(!store.is_mostly_deleted());
         // Wait for the sample, so that the next call could request another.
         let (done, wait) = std::sync::mpsc::channel();
-        assert!(stores.new_home().run_later(move || done.send(()).unwrap()));
+        assert!(stores.new_tree_handle().run_later(move || done.send(()).unwrap()));
         wait.recv().unwrap();
     }
     assert_eq!(crate::shrinkage::SAMPLES_REQUESTED.get(), 1);

@@ -16,7 +16,7 @@ use quick_cache::Weighter;
 use rustc_hash::FxBuildHasher;
 
 use crate::format::filter::Filter;
-use crate::format::listing::Listing;
+use crate::format::index_block::IndexBlock;
 use crate::format::rows::RowBlock;
 
 /// The usual size of a block.
@@ -32,21 +32,21 @@ const MISSED_MAX: u64 = 1 << 22;
 type Key = (u64, u64);
 
 /// A decoded block. `Table::decode` checks each block's kind, so readers can rely on the variant.
-pub(super) enum Decoded {
+pub(super) enum DecodedBlock {
     Rows(RowBlock),
-    Index(Listing),
+    Index(IndexBlock),
     Filter(Filter),
 }
 
-impl Decoded {
+impl DecodedBlock {
     pub(super) fn rows(&self) -> &RowBlock {
         let Self::Rows(rows) = self else { unreachable!("the block is not a data block") };
         rows
     }
 
-    pub(super) fn listing(&self) -> &Listing {
-        let Self::Index(listing) = self else { unreachable!("the block is not an index block") };
-        listing
+    pub(super) fn index_block(&self) -> &IndexBlock {
+        let Self::Index(index_block) = self else { unreachable!("the block is not an index block") };
+        index_block
     }
 
     /// Whether this is a filter that proves the absence of the key with this hash.
@@ -62,7 +62,7 @@ impl Decoded {
     pub(super) fn bytes(&self) -> u64 {
         let content = match self {
             Self::Rows(rows) => rows.0.len(),
-            Self::Index(listing) => listing.bytes(),
+            Self::Index(index_block) => index_block.bytes(),
             Self::Filter(filter) => filter.bytes(),
         };
         (content + OVERHEAD_BYTES) as u64
@@ -71,7 +71,7 @@ impl Decoded {
 
 /// A caching hint: how often a block is expected to be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum CacheHint {
     /// The block is read once, for example by a compaction, and is not cached.
     Once,
     Sometimes,
@@ -82,27 +82,27 @@ pub(super) enum Use {
 #[derive(Clone)]
 struct ByBytes;
 
-impl Weighter<Key, Arc<Decoded>> for ByBytes {
-    fn weight(&self, _: &Key, block: &Arc<Decoded>) -> u64 {
+impl Weighter<Key, Arc<DecodedBlock>> for ByBytes {
+    fn weight(&self, _: &Key, block: &Arc<DecodedBlock>) -> u64 {
         block.bytes()
     }
 }
 
-pub(crate) struct Cache {
-    blocks: quick_cache::sync::Cache<Key, Arc<Decoded>, ByBytes, FxBuildHasher>,
+pub(crate) struct BlockCache {
+    blocks: quick_cache::sync::Cache<Key, Arc<DecodedBlock>, ByBytes, FxBuildHasher>,
     bytes_max: u64,
     /// The size of all pinned partitions, and of the large blocks that cursors hold.
-    held_bytes: AtomicU64,
+    pinned_bytes: AtomicU64,
     /// The bytes inserted so far. Counting stops at `bytes_max`, which is when the admission policy starts to
     /// apply.
-    entered_bytes: AtomicU64,
+    inserted_bytes: AtomicU64,
     /// A direct-mapped table with the hashes of recently missed blocks.
     missed: Box<[AtomicU32]>,
 }
 
 /// A share of the cache's memory for a block outside the cache. Dropping it returns the share.
 pub(super) struct CacheShare<'a> {
-    cache: &'a Cache,
+    cache: &'a BlockCache,
     bytes: u64,
 }
 
@@ -112,14 +112,14 @@ impl Drop for CacheShare<'_> {
     }
 }
 
-impl Cache {
+impl BlockCache {
     pub(super) fn new(bytes_max: u64) -> Self {
         let count = (bytes_max / BLOCK_BYTES).clamp(1, MISSED_MAX) as usize;
         Self {
             blocks: quick_cache::sync::Cache::with(count, bytes_max, ByBytes, FxBuildHasher, <_>::default()),
             bytes_max,
-            held_bytes: AtomicU64::new(0),
-            entered_bytes: AtomicU64::new(0),
+            pinned_bytes: AtomicU64::new(0),
+            inserted_bytes: AtomicU64::new(0),
             missed: (0..count).map(|_| AtomicU32::new(0)).collect(),
         }
     }
@@ -127,8 +127,8 @@ impl Cache {
     pub(super) fn get_or_load<E>(
         &self,
         key: Key,
-        load: impl FnOnce() -> Result<Arc<Decoded>, E>,
-    ) -> Result<Arc<Decoded>, E> {
+        load: impl FnOnce() -> Result<Arc<DecodedBlock>, E>,
+    ) -> Result<Arc<DecodedBlock>, E> {
         if let Some(block) = self.blocks.get(&key) {
             return Ok(block);
         }
@@ -139,9 +139,9 @@ impl Cache {
         Ok(block)
     }
 
-    fn admits(&self, key: Key, block: &Decoded) -> bool {
-        if self.entered_bytes.load(Relaxed) < self.bytes_max {
-            self.entered_bytes.fetch_add(block.bytes(), Relaxed);
+    fn admits(&self, key: Key, block: &DecodedBlock) -> bool {
+        if self.inserted_bytes.load(Relaxed) < self.bytes_max {
+            self.inserted_bytes.fetch_add(block.bytes(), Relaxed);
             return true;
         }
 
@@ -149,36 +149,37 @@ impl Cache {
         // a block early or late.
         let hash = FxBuildHasher.hash_one(key);
         let tag = (hash >> 32) as u32;
-        !matches!(block, Decoded::Rows(_))
+        !matches!(block, DecodedBlock::Rows(_))
             || self.missed[hash as usize % self.missed.len()].swap(tag, Relaxed) == tag
     }
 
     /// Whether an SSTable may pin `bytes` more. Frequently used filters may fill three quarters of the memory, and
     /// other partitions half, so at least a quarter always adapts to the workload.
-    pub(super) fn spares(&self, bytes: u64, used: Use) -> bool {
-        let quarters = if used == Use::Often { 3 } else { 2 };
-        self.held_bytes.load(Relaxed) + bytes <= self.bytes_max / 4 * quarters
+    pub(super) fn can_pin(&self, bytes: u64, hint: CacheHint) -> bool {
+        let quarters = if hint == CacheHint::Often { 3 } else { 2 };
+        self.pinned_bytes.load(Relaxed) + bytes <= self.bytes_max / 4 * quarters
     }
 
-    pub(super) fn hold(&self, bytes: u64) {
-        let before = self.held_bytes.fetch_add(bytes, Relaxed);
-        self.follow(before, before + bytes);
+    pub(super) fn pin(&self, bytes: u64) {
+        let before = self.pinned_bytes.fetch_add(bytes, Relaxed);
+        self.resize_for_pinned(before, before + bytes);
     }
 
     pub(super) fn share(&self, bytes: u64) -> CacheShare<'_> {
-        self.hold(bytes);
+        self.pin(bytes);
         CacheShare { cache: self, bytes }
     }
 
     pub(super) fn release(&self, bytes: u64) {
-        let before = self.held_bytes.fetch_sub(bytes, Relaxed);
+        let before = self.pinned_bytes.fetch_sub(bytes, Relaxed);
         debug_assert!(before >= bytes, "releases {bytes} bytes, but only {before} are pinned");
-        self.follow(before, before - bytes);
+        self.resize_for_pinned(before, before - bytes);
     }
 
     /// Resizes the cache after the pinned bytes changed from `before` to `after`.
-    fn follow(&self, before: u64, after: u64) {
-        let [before, after] = [before, after].map(|held| held.next_multiple_of(1 + self.bytes_max / STEPS));
+    fn resize_for_pinned(&self, before: u64, after: u64) {
+        let [before, after] =
+            [before, after].map(|pinned| pinned.next_multiple_of(1 + self.bytes_max / STEPS));
         if before != after {
             self.blocks.set_capacity(self.bytes_max.saturating_sub(after));
         }
@@ -186,7 +187,7 @@ impl Cache {
 
     /// Returns the memory used by cached blocks and pinned partitions.
     pub(crate) fn bytes(&self) -> u64 {
-        self.blocks.weight() + self.held_bytes.load(Relaxed)
+        self.blocks.weight() + self.pinned_bytes.load(Relaxed)
     }
 
     /// Returns the numbers of hits and misses so far. Reads of pinned partitions count as neither.

@@ -23,12 +23,12 @@ use parking_lot::MutexGuard;
 
 use super::compaction::CompactionJob;
 use super::extent::{Extent, Run};
-use super::garbage::{GarbageWatch, SampleDue};
+use super::garbage::{GarbageTracker, SampleDue};
 use super::policy::SizeTieredPicker;
 use super::{Tables, Tree};
 use crate::error::StoreError;
 use crate::format::metadata::Size;
-use crate::limiter::MERGE_BYTES_MAX;
+use crate::limiter::COMPACTION_BYTES_MAX;
 
 /// The rate at which the budget for scans grows without flushes, so that a tree that is only read improves too.
 const SCAN_BUDGET_BYTES_PER_SECOND: u64 = 64 << 10;
@@ -59,7 +59,7 @@ pub(super) struct CompactionState {
     has_failed: bool,
     /// Whether a rewrite is running. Its last output is published before it ends, and must not be rewritten again.
     is_rewriting: bool,
-    pub(super) garbage: GarbageWatch,
+    pub(super) garbage: GarbageTracker,
     /// How many bytes scans may have compacted, as of `scan_budget_at`.
     scan_budget_bytes: u64,
     scan_budget_at: Option<Instant>,
@@ -68,14 +68,14 @@ pub(super) struct CompactionState {
     flushed_at: Option<Instant>,
     /// The log index up to which an operator requested a rewrite. `rewritten` is the index up to which one has
     /// finished.
-    ordered: Index,
+    requested: Index,
     rewritten: Index,
     /// Why the operator's request was abandoned.
-    refusal: Option<StoreError>,
+    abandon_reason: Option<StoreError>,
 }
 
 impl CompactionState {
-    pub(super) fn has(&self, extent: &Extent) -> bool {
+    pub(super) fn is_busy(&self, extent: &Extent) -> bool {
         self.busy.contains(&extent.id)
     }
 
@@ -99,14 +99,14 @@ impl CompactionState {
         self.scan_budget_bytes
     }
 
-    fn is_ordered(&self) -> bool {
-        self.ordered > self.rewritten
+    fn is_rewrite_requested(&self) -> bool {
+        self.requested > self.rewritten
     }
 
-    fn give_order_up(&mut self, why: &StoreError) {
-        if self.is_ordered() {
-            self.ordered = 0;
-            self.refusal = Some(why.clone());
+    fn abandon_request(&mut self, error: &StoreError) {
+        if self.is_rewrite_requested() {
+            self.requested = 0;
+            self.abandon_reason = Some(error.clone());
         }
     }
 }
@@ -124,7 +124,7 @@ impl Tables {
             }
             _ => 50,
         };
-        SizeTieredPicker { sizes, free: self.runs(), width: width.into(), newer_percent }
+        SizeTieredPicker { sizes, available: self.runs(), width: width.into(), newer_percent }
     }
 
     /// Returns the size of the runs whose compaction is due or running.
@@ -160,7 +160,7 @@ impl Tree {
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
-        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut(false).is_some()
+        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut_extent(false).is_some()
     }
 
     /// Whether garbage that was tolerated for a while should be examined now.
@@ -193,7 +193,7 @@ impl Tree {
     }
 
     fn due_for_reads(&self, picker: &SizeTieredPicker, budget_bytes: u64) -> Option<Range<usize>> {
-        let due_for_scans = picker.due_after(self.folder.scans.load(Relaxed), budget_bytes);
+        let due_for_scans = picker.due_for_scans(self.folder.scans.load(Relaxed), budget_bytes);
         if due_for_scans.is_none() && self.is_idle() {
             return picker.due_when_idle();
         }
@@ -204,17 +204,18 @@ impl Tree {
     /// caller polls. Fails if the tree is corrupt or the request was abandoned.
     pub(crate) fn rewrite_up_to(&self, index: Index) -> Result<bool, StoreError> {
         let mut compactions = self.compactions.lock();
-        let abandoned = compactions.refusal.take();
-        if let Some(error) = self.folder.damage.get().cloned().or(abandoned) {
+        let abandoned = compactions.abandon_reason.take();
+        if let Some(error) = self.folder.corruption.get().cloned().or(abandoned) {
             return Err(error);
         }
-        compactions.ordered = compactions.ordered.max(index);
+        compactions.requested = compactions.requested.max(index);
         Ok(compactions.rewritten >= index)
     }
 
     /// Runs one compaction, if one is due. A corrupt tree is never compacted.
     pub(crate) fn compact(&self) -> Result<CompactionStep, StoreError> {
-        let step = if self.folder.damage.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
+        let step =
+            if self.folder.corruption.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
         if let Err(error) = &step {
             self.folder.files.record_io_error(&self.folder.path, None, error);
         }
@@ -223,11 +224,11 @@ impl Tree {
         // basis of an older version.
         let mut compactions = self.compactions.lock();
         self.may_await_garbage.store(true, Relaxed);
-        step.inspect_err(|error| compactions.give_order_up(error))
+        step.inspect_err(|error| compactions.abandon_request(error))
     }
 
     fn step(&self) -> Result<CompactionStep, StoreError> {
-        self.maybe_end_doubt()?;
+        self.resolve_list_in_doubt()?;
         let is_sampled = self.maybe_sample()?;
         // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
         let index = self.tables().flushed.as_ref().map_or(0, |flushed| flushed.index);
@@ -236,8 +237,8 @@ impl Tree {
             Err(step) => return Ok(if is_sampled { step } else { CompactionStep::Blocked }),
         };
 
-        // `is_whole` is false if a flush cut or dropped an input, which ends the compaction early.
-        let is_whole = if compaction.claimed.is_empty() { Ok(true) } else { compaction.run(self) };
+        // `is_complete` is false if a flush cut or dropped an input, which ends the compaction early.
+        let is_complete = if compaction.claimed.is_empty() { Ok(true) } else { compaction.run(self) };
 
         // Release the inputs before propagating any error.
         let mut compactions = self.compactions.lock();
@@ -247,11 +248,11 @@ impl Tree {
             compaction.claimed
         );
         compactions.busy.retain(|extent| !compaction.claimed.contains(extent));
-        compactions.has_failed = compaction.is_deepest && is_whole.is_err();
+        compactions.has_failed = compaction.is_bottommost && is_complete.is_err();
         if is_rewrite {
             compactions.is_rewriting = false;
         }
-        if is_whole? && is_rewrite {
+        if is_complete? && is_rewrite {
             compactions.garbage.on_rewritten();
             if compaction.rewrites_all {
                 compactions.rewritten = index;
@@ -262,14 +263,14 @@ impl Tree {
 
     /// Updates the estimate of the garbage. Returns false if a new sample is needed but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
-        let begun = environment::now();
+        let started_at = environment::now();
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
-        let due = compactions.garbage.sample_due(&tables, begun);
+        let due = compactions.garbage.sample_due(&tables, started_at);
         if due == SampleDue::Now {
             compactions.garbage.begin_sample();
             let is_large = MutexGuard::unlocked(&mut compactions, || tables.sample_garbage());
-            compactions.garbage.end_sample(&tables, is_large.as_ref().ok().copied(), begun);
+            compactions.garbage.end_sample(&tables, is_large.as_ref().ok().copied(), started_at);
             is_large?;
         }
         Ok(due != SampleDue::Soon)
@@ -283,19 +284,20 @@ impl Tree {
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
         if !has_room {
-            compactions.give_order_up(&StoreError::other("too little of the disk is free for a compaction"));
+            compactions
+                .abandon_request(&StoreError::other("too little of the disk is free for a compaction"));
         }
 
         let mut picker = tables.picker(self.limiter.compact_after_tables());
         let run_count = tables.runs();
-        let is_available = |run: &&Run| !run.iter().any(|extent| compactions.has(extent));
-        picker.free = tables.runs.iter().take_while(is_available).count();
-        let is_rewrite_due = compactions.garbage.is_large || compactions.is_ordered();
+        let is_available = |run: &&Run| !run.iter().any(|extent| compactions.is_busy(extent));
+        picker.available = tables.runs.iter().take_while(is_available).count();
+        let is_rewrite_due = compactions.garbage.is_large || compactions.is_rewrite_requested();
         let has_failed = std::mem::take(&mut compactions.has_failed);
         let is_rewrite = is_rewrite_due
             && !compactions.is_rewriting
             && !has_failed
-            && picker.free == run_count
+            && picker.available == run_count
             && has_room;
 
         let for_reads = || {
@@ -310,7 +312,7 @@ impl Tree {
         // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
         // run, so that the number of runs still goes down.
         if has_failed {
-            picker.free = picker.free.min(run_count.saturating_sub(1));
+            picker.available = picker.available.min(run_count.saturating_sub(1));
             due = picker.due().or(due);
         }
 
@@ -319,11 +321,12 @@ impl Tree {
             if compactions.garbage.is_rolling() && !is_rewrite {
                 leave_out_front(&mut inputs);
             }
-            let is_deepest = runs.end == run_count;
-            let rewrites_all = is_rewrite && compactions.is_ordered();
-            CompactionJob::new(inputs, is_deepest, rewrites_all)
-        } else if let Some(extent) =
-            tables.most_cut(compactions.garbage.is_rolling()).filter(|extent| !compactions.has(extent))
+            let is_bottommost = runs.end == run_count;
+            let rewrites_all = is_rewrite && compactions.is_rewrite_requested();
+            CompactionJob::new(inputs, is_bottommost, rewrites_all)
+        } else if let Some(extent) = tables
+            .most_cut_extent(compactions.garbage.is_rolling())
+            .filter(|extent| !compactions.is_busy(extent))
         {
             CompactionJob::new(vec![vec![extent.clone()]], false, true)
         } else {
@@ -343,9 +346,9 @@ impl Tree {
     /// row of the maximum size.
     fn has_room_to_rewrite(&self, tables: &Tables) -> bool {
         let Size { bytes, disk_bytes, deleted, row_bytes_max, .. } = tables.size;
-        let freed = deleted.saturating_mul(row_bytes_max).max(tables.hidden_bytes());
+        let freed = deleted.saturating_mul(row_bytes_max).max(tables.garbage_bytes());
         let left = bytes.saturating_sub(freed).min(disk_bytes);
-        self.limiter.has_room(&self.folder.path, left.min(MERGE_BYTES_MAX)).unwrap_or(false)
+        self.limiter.has_room(&self.folder.path, left.min(COMPACTION_BYTES_MAX)).unwrap_or(false)
     }
 }
 

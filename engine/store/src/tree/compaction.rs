@@ -1,4 +1,4 @@
-//! Runs one compaction, which merges adjacent runs into the oldest of them.
+//! Runs one compaction, which combines adjacent runs into the oldest of them.
 //!
 //! A compaction proceeds through the key space in *slices*. Each ends when a few SSTables have been written, and is
 //! committed on its own: the output joins the oldest run, and all inputs are cut off at that key. A compaction
@@ -28,18 +28,18 @@ use floe_raft::if_planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::cache::Use;
-use super::cursor::{Cursor, Reading, ScanSpec};
-use super::extent::{Extent, Run, disk_bytes, overlapping, replaced};
-use super::{END, Rows, Tree};
+use super::cache::CacheHint;
+use super::cursor::{Cursor, ReadOptions, ScanSpec};
+use super::extent::{Extent, Run, disk_bytes, overlapping, replace_extents};
+use super::{END, RunWriter, Tree};
 use crate::error::StoreError;
-use crate::limiter::Reason;
+use crate::limiter::WriteReason;
 
 /// A slice ends when it has written this many SSTables.
 const SLICE_TABLES: u64 = 4;
 /// A part of an extent is moved only if it is at least `1 / MOVED_PART` of its SSTable, so that scattered updates do
 /// not break a run into many small pieces.
-const MOVED_PART: u64 = 16;
+const MOVED_DIVISOR: u64 = 16;
 
 /// A running compaction.
 pub(super) struct CompactionJob {
@@ -48,38 +48,38 @@ pub(super) struct CompactionJob {
     /// The ids of all extents that have been inputs.
     pub(super) claimed: BTreeSet<u64>,
     /// Whether the inputs include the tree's oldest run, which allows tombstones to be dropped.
-    pub(super) is_deepest: bool,
+    pub(super) is_bottommost: bool,
     /// Whether trivial moves are disabled, so that every SSTable is rewritten.
     pub(super) rewrites_all: bool,
     /// Whether the table list can refer to parts of SSTables.
-    takes_cuts: bool,
+    supports_cuts: bool,
     /// The id of the last extent that was committed as output.
     last_output: Option<u64>,
 }
 
 /// The output for all remaining keys below `end`, which is not in the table list yet.
-struct Slice {
+struct CompactionSlice {
     output: Run,
     end: Vec<u8>,
 }
 
 impl CompactionJob {
-    pub(super) fn new(inputs: Vec<Run>, is_deepest: bool, rewrites_all: bool) -> Self {
+    pub(super) fn new(inputs: Vec<Run>, is_bottommost: bool, rewrites_all: bool) -> Self {
         let claimed = inputs.iter().flatten().map(|extent| extent.id).collect();
-        Self { inputs, claimed, is_deepest, rewrites_all, takes_cuts: false, last_output: None }
+        Self { inputs, claimed, is_bottommost, rewrites_all, supports_cuts: false, last_output: None }
     }
 
     /// Runs the compaction to its end. Returns false if it stopped early because a flush cut or dropped one of its
     /// inputs.
     pub(super) fn run(&mut self, tree: &Tree) -> Result<bool, StoreError> {
         // Check for replaced files first, because compaction would give their rows a valid checksum.
-        tree.tables().check_names()?;
+        tree.tables().check_identities()?;
         tree.limiter
             .check_room(&tree.folder.path)
             .map_err(|error| StoreError::io(&tree.folder.path, &error))?;
-        self.takes_cuts = tree.list.lock().takes_cuts(tree);
+        self.supports_cuts = tree.list.lock().supports_cuts(tree);
 
-        let begun = environment::now();
+        let started_at = environment::now();
         let runs = self.inputs.len();
         let input_bytes: u64 = self.inputs.iter().map(disk_bytes).sum();
         let mut output_bytes = 0;
@@ -97,23 +97,29 @@ impl CompactionJob {
         let is_complete = start == END;
         tracing::debug!(
             dir = %tree.folder.path, runs, input_bytes, output_bytes, complete = is_complete,
-            duration_ms = environment::since(begun).as_millis() as u64, "compaction finished"
+            duration_ms = environment::since(started_at).as_millis() as u64, "compaction finished"
         );
         Ok(is_complete)
     }
 
-    /// Merges all inputs into new SSTables, without committing them.
+    /// Compacts all inputs into new SSTables, without committing them.
     pub(super) fn write_all(&self, tree: &Tree) -> Result<Run, StoreError> {
         self.write_slice(tree, Vec::new(), u64::MAX).map(|slice| slice.output)
     }
 
-    /// Merges the input rows from `start` on, until about `bytes_max` have been written.
-    fn write_slice(&self, tree: &Tree, start: Vec<u8>, bytes_max: u64) -> Result<Slice, StoreError> {
+    /// Compacts the input rows from `start` on, until about `bytes_max` have been written.
+    fn write_slice(
+        &self,
+        tree: &Tree,
+        start: Vec<u8>,
+        bytes_max: u64,
+    ) -> Result<CompactionSlice, StoreError> {
         let seek = |start| {
-            let spec = ScanSpec { keys: start..END.to_vec(), how: Reading::FORWARD, used: Use::Once };
+            let spec =
+                ScanSpec { keys: start..END.to_vec(), options: ReadOptions::FORWARD, hint: CacheHint::Once };
             Cursor::new(&self.inputs, spec)
         };
-        let mut rows = Rows::new(tree, Reason::Compaction(&tree.debt));
+        let mut rows = RunWriter::new(tree, WriteReason::Compaction(&tree.debt));
         let mut cursor = seek(start)?;
         let moved_bytes_min = tree.moved_bytes_min(&tree.tables());
         // The end of the last stretch that was examined for a move.
@@ -121,7 +127,7 @@ impl CompactionJob {
 
         while let Some(key) = cursor.stored_key() {
             if rows.written_bytes >= bytes_max && self.may_end_slice_at(key) {
-                return Ok(Slice { end: key.to_vec(), output: rows.finish()? });
+                return Ok(CompactionSlice { end: key.to_vec(), output: rows.finish()? });
             }
 
             if let Some((extent, next)) = cursor.undisturbed_block()
@@ -138,7 +144,7 @@ impl CompactionJob {
 
             // A tombstone can be dropped only if no older run remains in which it could hide a row.
             let is_tombstone = cursor.is_deleted();
-            let mut is_dropped = is_tombstone && self.is_deepest;
+            let mut is_dropped = is_tombstone && self.is_bottommost;
             if_planted!(Bug::TombstoneDroppedEarly if is_tombstone && !is_dropped => is_dropped = true);
             if !is_dropped {
                 cursor.load_value()?;
@@ -147,30 +153,30 @@ impl CompactionJob {
             }
             cursor.step()?;
         }
-        Ok(Slice { output: rows.finish()?, end: END.to_vec() })
+        Ok(CompactionSlice { output: rows.finish()?, end: END.to_vec() })
     }
 
     /// Without cuts, the output must not overlap an SSTable that stays in the oldest run.
     fn may_end_slice_at(&self, key: &[u8]) -> bool {
         let surrounds = |extent: &Arc<Extent>| *extent.keys.start < *key && *key < *extent.keys.end;
-        self.takes_cuts || !self.inputs.last().is_some_and(|oldest| oldest.iter().any(surrounds))
+        self.supports_cuts || !self.inputs.last().is_some_and(|oldest| oldest.iter().any(surrounds))
     }
 
     /// Returns the part of an extent from `start` to `end`, if it should be moved instead of being rewritten. No other
     /// input has a key there.
     fn movable(&self, extent: &Arc<Extent>, start: &[u8], end: &[u8], bytes_min: u64) -> Option<Arc<Extent>> {
         let table_size = extent.table.summary.size;
-        if extent.size.bytes < bytes_min || self.is_deepest && table_size.deleted > 0 {
+        if extent.size.bytes < bytes_min || self.is_bottommost && table_size.deleted > 0 {
             return None;
         }
-        if !self.takes_cuts {
+        if !self.supports_cuts {
             let is_alone =
                 extent.is_whole() && *start == *extent.keys.start && overlaps(&self.inputs, extent) == 1;
             return is_alone.then(|| extent.clone());
         }
-        let part = extent.with(start.to_vec()..end.to_vec())?;
+        let part = extent.with_keys(start.to_vec()..end.to_vec())?;
         let is_all = part.size.disk_bytes == extent.size.disk_bytes;
-        let is_large = part.size.bytes >= bytes_min.max(table_size.bytes / MOVED_PART).max(1);
+        let is_large = part.size.bytes >= bytes_min.max(table_size.bytes / MOVED_DIVISOR).max(1);
         (is_all || is_large).then_some(part)
     }
 
@@ -196,8 +202,8 @@ impl CompactionJob {
         let remainders = self.remainders(end);
         let remainder =
             |extent: &Arc<Extent>| remainders.get(&extent.id).cloned().unwrap_or(Some(extent.clone()));
-        self.inputs = replaced(&self.inputs, remainder);
-        let mut runs = replaced(&tables.runs, remainder);
+        self.inputs = replace_extents(&self.inputs, remainder);
+        let mut runs = replace_extents(&tables.runs, remainder);
         runs[target].extend(output);
         runs[target].sort_by(|one, other| one.keys.start.cmp(&other.keys.start));
 
@@ -222,8 +228,8 @@ impl CompactionJob {
         for run in self.inputs.iter().rev() {
             let mut kept_of_run = Run::new();
             for extent in run.iter().take_while(|extent| *extent.keys.start < *end) {
-                if self.takes_cuts {
-                    remainders.insert(extent.id, extent.with(end.to_vec()..extent.keys.end.clone()));
+                if self.supports_cuts {
+                    remainders.insert(extent.id, extent.with_keys(end.to_vec()..extent.keys.end.clone()));
                 } else if *extent.keys.end <= *end && overlaps(&kept, extent) == 0 {
                     remainders.insert(extent.id, None);
                 } else {

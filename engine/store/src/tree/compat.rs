@@ -33,12 +33,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::error::StoreError;
 use crate::format::sections;
 use crate::tree::extent::{Extent, Run, tables_of};
-use crate::tree::folder::Folder;
-use crate::tree::list::{Head, check_order};
-use crate::tree::lookup::{around, find};
+use crate::tree::folder::TreeFolder;
+use crate::tree::list::{FlushRecord, check_order};
+use crate::tree::lookup::{find, tables_covering};
 use crate::tree::table::Table;
 use crate::tree::verify::{self, Sections};
-use crate::tree::{END, Reach};
+use crate::tree::{END, ReadTier};
 
 pub(super) const CURRENT: &str = "current";
 /// The temporary file that is renamed to `current`.
@@ -64,7 +64,7 @@ pub(super) fn write(dir: &DataPath, number: u64, runs: &[Run]) -> io::Result<()>
     Ok(())
 }
 
-pub(super) fn lay_out(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
+pub(super) fn write_initial_files(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
     dir.join(name_of(number)).write(list)?;
     dir.join(CURRENT).write(&current_for(number, list))
 }
@@ -83,15 +83,15 @@ pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
 
 /// Opens the listed SSTables, and checks that each file is the one that the list refers to.
 pub(super) fn open(
-    folder: &Arc<Folder>,
+    folder: &Arc<TreeFolder>,
     listed: Listed,
-    unknown_bytes_left: &AtomicU64,
+    verify_bytes_left: &AtomicU64,
 ) -> Result<Vec<Run>, StoreError> {
     let recorded = read_identities(&folder.path).unwrap_or_default();
     let recorded = |table: &Table| recorded.get(&(table.checksum as u64)).copied();
     let open = |(number, checksum)| {
         let table = Table::open(folder, number, checksum)?;
-        check(&table, recorded(&table), unknown_bytes_left)?;
+        check(&table, recorded(&table), verify_bytes_left)?;
         Ok(Extent::whole(&Arc::new(table)))
     };
     let runs = listed
@@ -105,24 +105,24 @@ pub(super) fn open(
     Ok(runs)
 }
 
-pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<Head>, StoreError> {
-    let found = find(around(runs, &END), &END, Reach::Disk, Bytes::copy_from_slice)?;
+pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<FlushRecord>, StoreError> {
+    let found = find(tables_covering(runs, &END), &END, ReadTier::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
     let (head, ..) = open_dump_with(&snapshot)
         .map_err(|error| StoreError::corruption(format!("{dir}: its flush is {error}")))?;
-    Ok(Some(Head::new(&head, snapshot)))
+    Ok(Some(FlushRecord::new(&head, snapshot)))
 }
 
 /// Fails if the file contains a different SSTable. A corrupt block is only recorded, because it does not affect
 /// other rows.
-fn check(table: &Table, recorded: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), StoreError> {
+fn check(table: &Table, recorded: Option<u64>, verify_bytes_left: &AtomicU64) -> Result<(), StoreError> {
     let afford = |left: u64| left.checked_sub(table.summary.size.disk_bytes);
     match recorded {
         Some(recorded) if recorded == table.summary.identity => {}
-        Some(_) => verify::check_whole(&table.path(), table.checksum)?,
+        Some(_) => verify::check_file_checksum(&table.path(), table.checksum)?,
         // The startup budget for reading SSTables is used up, so this one is left to the scrub.
-        None if unknown_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
-        None => match verify::check_whole(&table.path(), table.checksum) {
+        None if verify_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
+        None => match verify::check_file_checksum(&table.path(), table.checksum) {
             Err(error) if verify::check_blocks(&table.path()).is_err() => table.folder.record_error(&error),
             checked => checked?,
         },
@@ -188,7 +188,7 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
         ("blob_files", &[0; 4]),
         ("blob_gc_stats", &[0; 4]),
     ];
-    let ending = sections::ending(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
+    let ending = sections::encode_footer(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
     [named.map(|(_, bytes)| bytes).concat(), ending].concat()
 }
 
@@ -218,7 +218,7 @@ pub(super) fn read(dir: &DataPath) -> Result<(u64, Listed), StoreError> {
     if current_for(number, &list) != current {
         return Err(StoreError::corrupt_at(&named, 0, "it has the wrong checksum").or_in(&path));
     }
-    let offset = Sections::read(&verify::open(&named)?, &named)?.need("tables")?.offset;
+    let offset = Sections::read(&verify::open(&named)?, &named)?.require("tables")?.offset;
     let listed = list.get(offset as usize..).and_then(decode);
     Ok((number, listed.ok_or_else(|| StoreError::corrupt_at(&named, offset, "it lists no tables"))?))
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{TABLES, Tables, Tree, TreeResources, list};
 use crate::Formats;
 use crate::error::StoreError;
-use crate::manifest::{Content, TableFile, TreeVersion};
+use crate::transfer::manifest::{Content, TableFile, TreeVersion};
 
 /// The size of the pieces in which an SSTable is copied.
 const COPY_BYTES: usize = 256 << 10;
@@ -22,7 +22,9 @@ impl Tree {
             tables: Vec::new(),
         };
         dir.create_dir()
-            .and_then(|()| lay_out(dir, &empty, |_| unreachable!("an empty tree has no SSTables")))
+            .and_then(|()| {
+                write_initial_files(dir, &empty, |_| unreachable!("an empty tree has no SSTables"))
+            })
             .map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
@@ -34,7 +36,7 @@ impl Tree {
             let list = self.list.lock();
             (Arc::new(list.tables(&self.folder)), list.encode())
         };
-        held.check_names()?;
+        held.check_identities()?;
         let tables = held.files.iter().map(|table| {
             let len = table.path().stat().map_err(|error| StoreError::io(&table.path(), &error))?.len;
             Ok(TableFile { number: table.number, content: Content { len, checksum: table.checksum } })
@@ -46,13 +48,13 @@ impl Tree {
     /// flush.
     pub(crate) fn copy(&self, dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let (version, held) = self.version()?;
-        lay_out(dir, &version, |table| held.path_of(table.number))
+        write_initial_files(dir, &version, |table| held.path_of(table.number))
             .map_err(|error| StoreError::io(dir, &error))?;
         drop(held);
         // If the copy cannot be opened, verify the source, so that corruption in it is recorded.
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
-        if let Some(damage) = self.tables().damage() {
-            copy.folder.record_damage(damage.clone());
+        if let Some(corruption) = self.tables().corruption() {
+            copy.folder.record_corruption(corruption.clone());
         }
         Ok(copy)
     }
@@ -64,7 +66,7 @@ impl Tree {
         source: impl Fn(&TableFile) -> DataPath,
         shared: &TreeResources,
     ) -> Result<Self, StoreError> {
-        lay_out(dir, version, source).map_err(|error| StoreError::io(dir, &error))?;
+        write_initial_files(dir, version, source).map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
 
@@ -74,7 +76,11 @@ impl Tree {
     }
 }
 
-fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) -> DataPath) -> io::Result<()> {
+fn write_initial_files(
+    dir: &DataPath,
+    version: &TreeVersion,
+    source: impl Fn(&TableFile) -> DataPath,
+) -> io::Result<()> {
     dir.join(TABLES).create_dir_all()?;
     for table in &version.tables {
         let from = source(table);
@@ -87,7 +93,7 @@ fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) ->
             file.sync_all()?;
         }
     }
-    list::lay_out(dir, &version.list)?;
+    list::write_initial_files(dir, &version.list)?;
     if_planted!(Bug::LinksNotSynced => return dir.parent().sync());
     dir.join(TABLES).sync()?;
     if_planted!(Bug::TreeNameNotSynced => return Ok(()));

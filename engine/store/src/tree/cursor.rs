@@ -10,10 +10,10 @@
 mod run;
 
 use self::run::RunCursor;
-use super::cache::Use;
+use super::cache::CacheHint;
 use super::extent::{Extent, Run, overlapping};
-use super::files::Reach;
-use super::{Tables, keys_from, users};
+use super::files::ReadTier;
+use super::{Tables, stored_keys_between, user_key};
 use crate::error::StoreError;
 use crate::format::Keys;
 use std::borrow::Cow;
@@ -23,16 +23,16 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// How a scan reads.
 #[derive(Clone, Copy)]
-pub(crate) struct Reading {
+pub(crate) struct ReadOptions {
     pub(crate) reverse: bool,
-    pub(crate) reach: Reach,
+    pub(crate) tier: ReadTier,
     /// Whether long values will be skipped, so that they should not be read ahead.
     pub(crate) is_keys_only: bool,
 }
 
-impl Reading {
+impl ReadOptions {
     /// Reads whole rows in ascending order, and may block on the disk.
-    pub(crate) const FORWARD: Self = Self { reverse: false, reach: Reach::Disk, is_keys_only: false };
+    pub(crate) const FORWARD: Self = Self { reverse: false, tier: ReadTier::Disk, is_keys_only: false };
 }
 
 /// What the index says about a long row whose block has not been read.
@@ -50,10 +50,10 @@ impl Tables {
         &self,
         low: &[u8],
         high: Option<&[u8]>,
-        how: Reading,
+        options: ReadOptions,
     ) -> Result<Cursor<'_>, StoreError> {
-        let keys = keys_from(low, high);
-        let cursor = Cursor::new(&self.runs, ScanSpec { keys, how, used: Use::Sometimes })?;
+        let keys = stored_keys_between(low, high);
+        let cursor = Cursor::new(&self.runs, ScanSpec { keys, options, hint: CacheHint::Sometimes })?;
         // Count the scans that have to merge several runs, because enough of them trigger a compaction.
         if cursor.order.len() > 1 {
             self.folder.scans.fetch_add(1, Relaxed);
@@ -66,13 +66,13 @@ impl Tables {
 /// cache.
 pub(super) struct ScanSpec {
     pub(super) keys: Keys,
-    pub(super) how: Reading,
-    pub(super) used: Use,
+    pub(super) options: ReadOptions,
+    pub(super) hint: CacheHint,
 }
 
 impl ScanSpec {
     fn next<I: DoubleEndedIterator>(&self, left: &mut I) -> Option<I::Item> {
-        if self.how.reverse { left.next_back() } else { left.next() }
+        if self.options.reverse { left.next_back() } else { left.next() }
     }
 }
 
@@ -98,7 +98,7 @@ impl<'a> Cursor<'a> {
 
     /// Returns the current user key, or `None` at the end.
     pub(crate) fn key(&self) -> Option<Cow<'_, [u8]>> {
-        self.stored_key().map(users)
+        self.stored_key().map(user_key)
     }
 
     pub(super) fn stored_key(&self) -> Option<&[u8]> {
@@ -163,7 +163,7 @@ impl<'a> Cursor<'a> {
         }
         while let Some(&next) = self.order.get(at + 1) {
             let by_key = self.runs[next].compare(&self.runs[run]);
-            let in_scan_order = if self.spec.how.reverse { by_key.reverse() } else { by_key };
+            let in_scan_order = if self.spec.options.reverse { by_key.reverse() } else { by_key };
             // For equal keys the newer run, which has the lower index, comes first.
             if in_scan_order.then(next.cmp(&run)) != Ordering::Less {
                 break;

@@ -36,7 +36,7 @@ pub(super) struct Extent {
 impl Extent {
     pub(super) fn new(table: &Arc<Table>, keys: Keys, size: Size) -> Arc<Self> {
         Arc::new(Self {
-            id: table.folder.files.next_id.fetch_add(1, Relaxed),
+            id: table.folder.files.next_object_id.fetch_add(1, Relaxed),
             table: table.clone(),
             keys,
             size,
@@ -52,7 +52,7 @@ impl Extent {
     }
 
     /// Returns an extent of the same SSTable for `keys`, or `None` if that range is empty. May block on disk I/O.
-    pub(super) fn with(self: &Arc<Self>, keys: Keys) -> Option<Arc<Self>> {
+    pub(super) fn with_keys(self: &Arc<Self>, keys: Keys) -> Option<Arc<Self>> {
         if keys == self.keys {
             return Some(self.clone());
         }
@@ -66,7 +66,7 @@ impl Extent {
 }
 
 /// Returns the intersection of two key ranges.
-pub(crate) fn common(one: &Keys, other: &Keys) -> Keys {
+pub(crate) fn intersection(one: &Keys, other: &Keys) -> Keys {
     (&one.start).max(&other.start).clone()..(&one.end).min(&other.end).clone()
 }
 
@@ -81,7 +81,7 @@ pub(super) fn overlapping<'a>(run: &'a Run, keys: &Keys) -> &'a [Arc<Extent>] {
 }
 
 /// Returns the runs with each extent replaced by the extents that `by` returns for it.
-pub(super) fn replaced<I: IntoIterator<Item = Arc<Extent>>>(
+pub(super) fn replace_extents<I: IntoIterator<Item = Arc<Extent>>>(
     runs: &[Run],
     by: impl Fn(&Arc<Extent>) -> I,
 ) -> Vec<Run> {

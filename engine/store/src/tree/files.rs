@@ -1,12 +1,12 @@
 //! Opens, reads and deletes the SSTable files of a node, and caches their descriptors.
 //!
-//! A read that must not block ([`Reach::Memory`]) can still use the OS page cache (`page_cache.rs`). It opens a
+//! A read that must not block ([`ReadTier::PageCache`]) can still use the OS page cache (`page_cache.rs`). It opens a
 //! file only if the kernel can resolve the path from its caches (`RESOLVE_CACHED`).
 //!
 //! Kernel readahead is disabled, because a get needs only one block. Scans request readahead explicitly.
 
 use super::Tables;
-use super::cache::Cache;
+use super::cache::BlockCache;
 use super::io_faults::IoFaults;
 use super::page_cache::PageCache;
 use super::table::Table;
@@ -27,48 +27,48 @@ use std::sync::{Arc, Weak};
 /// to a reader thread.
 pub(super) const QUICK_BYTES_MAX: u64 = 256 << 10;
 
-pub(crate) fn read_at(file: &File, place: FileSpan) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; place.len as usize];
-    file.read_exact_at(&mut bytes, place.offset)?;
+pub(crate) fn read_at(file: &File, span: FileSpan) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; span.len as usize];
+    file.read_exact_at(&mut bytes, span.offset)?;
     Ok(bytes)
 }
 
 /// How far a read may go to find a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum ReadTier {
     /// Only the block cache. The read makes no system call.
-    Cache,
+    BlockCache,
     /// The block cache and the page cache. The read fails if it would have to block.
-    Memory,
+    PageCache,
     /// Both caches and the disk.
     Disk,
 }
 
 /// The caches and file handling that all trees of a node share.
-pub(crate) struct Files {
-    pub(crate) cache: Cache,
+pub(crate) struct TableFiles {
+    pub(crate) cache: BlockCache,
     /// Open files, keyed by SSTable id.
     open: quick_cache::sync::Cache<u64, Arc<File>, UnitWeighter, FxBuildHasher>,
     /// The id for the next SSTable or extent.
-    pub(super) next_id: AtomicU64,
+    pub(super) next_object_id: AtomicU64,
     /// The thread that deletes obsolete SSTables. Deleting a large file takes tens of milliseconds.
     pub(crate) remover: Arc<Pool>,
     page_cache: PageCache,
     /// The published version of each tree.
     trees: Mutex<Vec<Weak<ArcSwap<Tables>>>>,
     /// Incremented when a tree is found to be corrupt, and when its I/O errors begin or end.
-    pub(crate) damage_count: AtomicU64,
+    pub(crate) health_changes: AtomicU64,
     pub(super) io_faults: IoFaults,
     /// Set when the node has stopped, because another node may own the directory from then on. The read lock is
     /// held while a file is opened or deleted.
     is_closed: RwLock<bool>,
 }
 
-impl Files {
+impl TableFiles {
     pub(super) fn new(settings: &LsmSettings) -> Arc<Self> {
         let open_max = settings.open_files_max;
         Arc::new(Self {
-            cache: Cache::new(settings.cache_bytes),
+            cache: BlockCache::new(settings.cache_bytes),
             open: quick_cache::sync::Cache::with(
                 open_max.min(1 << 16),
                 open_max as u64,
@@ -76,11 +76,11 @@ impl Files {
                 FxBuildHasher,
                 <_>::default(),
             ),
-            next_id: AtomicU64::new(0),
+            next_object_id: AtomicU64::new(0),
             remover: Pool::new("floe-remove", 1),
             page_cache: PageCache::default(),
             trees: Mutex::default(),
-            damage_count: AtomicU64::new(0),
+            health_changes: AtomicU64::new(0),
             io_faults: IoFaults::default(),
             is_closed: RwLock::new(false),
         })
@@ -125,8 +125,8 @@ impl Files {
     }
 
     /// Returns an SSTable's open file, and caches it for the next read.
-    pub(super) fn get(&self, table: &Table, reach: Reach) -> io::Result<Arc<File>> {
-        if reach == Reach::Cache {
+    pub(super) fn get(&self, table: &Table, tier: ReadTier) -> io::Result<Arc<File>> {
+        if tier == ReadTier::BlockCache {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         if let Some(file) = self.open.get(&table.id) {
@@ -137,32 +137,32 @@ impl Files {
         if *is_closed {
             return Err(io::Error::other("the node has shut down"));
         }
-        let options = OpenOptions { is_cached_only: reach == Reach::Memory, ..OpenOptions::READ };
+        let options = OpenOptions { is_cached_only: tier == ReadTier::PageCache, ..OpenOptions::READ };
         let file = Arc::new(table.path().open_with(options)?);
         file.advise(Advice::Random);
         self.open.insert(table.id, file.clone());
         Ok(file)
     }
 
-    pub(super) fn read(&self, file: &File, place: FileSpan, reach: Reach) -> io::Result<Vec<u8>> {
+    pub(super) fn read(&self, file: &File, span: FileSpan, tier: ReadTier) -> io::Result<Vec<u8>> {
         let cache = &self.page_cache;
-        let offset = place.offset;
-        let len = place.len as usize;
-        let cached = match reach {
-            _ if place.len > QUICK_BYTES_MAX => None,
-            Reach::Memory => cache.read(clock::now(), file, offset, len),
-            Reach::Disk if cache.wants_tries() => cache.try_read(clock::now(), file, offset, len),
+        let offset = span.offset;
+        let len = span.len as usize;
+        let cached = match tier {
+            _ if span.len > QUICK_BYTES_MAX => None,
+            ReadTier::PageCache => cache.read(clock::now(), file, offset, len),
+            ReadTier::Disk if cache.should_try_first() => cache.try_read(clock::now(), file, offset, len),
             _ => None,
         };
-        match (cached, reach) {
+        match (cached, tier) {
             (Some(bytes), _) => Ok(bytes),
-            (None, Reach::Disk) => read_at(file, place),
+            (None, ReadTier::Disk) => read_at(file, span),
             (None, _) => Err(io::ErrorKind::WouldBlock.into()),
         }
     }
 }
 
 /// Asks the kernel to start reading this range of the file.
-pub(super) fn read_ahead(file: &File, place: FileSpan) {
-    file.advise(Advice::WillNeed { offset: place.offset, len: place.len });
+pub(super) fn read_ahead(file: &File, span: FileSpan) {
+    file.advise(Advice::WillNeed { offset: span.offset, len: span.len });
 }

@@ -1,4 +1,4 @@
-//! [`Folder`]: the owner of a tree's directory. Every SSTable holds a reference to it, so the directory outlives
+//! [`TreeFolder`]: the owner of a tree's directory. Every SSTable holds a reference to it, so the directory outlives
 //! them all.
 //!
 //! Invariant: no file is opened or deleted after the node has stopped. The next startup removes whatever is left.
@@ -11,39 +11,39 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::TABLES;
-use super::files::Files;
+use super::files::TableFiles;
 use crate::error::StoreError;
 
 /// A tree's directory, and the state that all versions of the tree share.
-pub(super) struct Folder {
+pub(super) struct TreeFolder {
     pub(super) path: DataPath,
-    pub(super) files: Arc<Files>,
+    pub(super) files: Arc<TableFiles>,
     /// The file number for the next SSTable.
     pub(super) next_table: AtomicU64,
     /// The number of scans that had to read several runs since scans or idleness last triggered a compaction.
     pub(super) scans: AtomicU64,
     /// How many bytes were overwritten or deleted rows at the last sample, less what compactions have freed since.
-    pub(super) hidden_bytes: AtomicU64,
+    pub(super) garbage_bytes: AtomicU64,
     /// Held while the table list is written or verified.
-    pub(super) naming: Mutex<()>,
+    pub(super) list_files_lock: Mutex<()>,
     /// The first corruption that was found in the tree.
-    pub(super) damage: OnceLock<StoreError>,
-    /// Deletes the directory when the `Folder` is dropped. It is set once nothing refers to the tree.
+    pub(super) corruption: OnceLock<StoreError>,
+    /// Deletes the directory when the `TreeFolder` is dropped. It is set once nothing refers to the tree.
     pub(super) removal: OnceLock<Box<dyn FnOnce() + Send + Sync>>,
     /// Files that could not be deleted yet.
     leftovers: Mutex<Vec<DataPath>>,
 }
 
-impl Folder {
-    pub(super) fn new(path: &DataPath, files: &Arc<Files>) -> Arc<Self> {
+impl TreeFolder {
+    pub(super) fn new(path: &DataPath, files: &Arc<TableFiles>) -> Arc<Self> {
         Arc::new(Self {
             path: path.clone(),
             files: files.clone(),
             next_table: AtomicU64::new(0),
             scans: AtomicU64::new(0),
-            hidden_bytes: AtomicU64::new(0),
-            naming: Mutex::default(),
-            damage: OnceLock::new(),
+            garbage_bytes: AtomicU64::new(0),
+            list_files_lock: Mutex::default(),
+            corruption: OnceLock::new(),
             removal: OnceLock::new(),
             leftovers: Mutex::default(),
         })
@@ -69,7 +69,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TreeFolder {
     fn drop(&mut self) {
         if let Some(remove) = self.removal.take() {
             remove();

@@ -17,26 +17,26 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use super::extent::{Extent, overlapping};
-use super::sample::Fate;
-use super::{END, Reach, Tables};
+use super::sample::RowStatus;
+use super::{END, ReadTier, Tables};
 use crate::error::StoreError;
 use crate::format::Keys;
 
 /// Up to this share of a tree's bytes may be overwritten or deleted rows. It is just above what the compaction policy
 /// allows when rows keep their size, so that such workloads are not compacted more often.
-const HIDDEN_PERCENT_MAX: u64 = 42;
+const GARBAGE_PERCENT_MAX: u64 = 42;
 /// Overwritten rows are sampled only after this delay, because under load a regular compaction soon removes them.
 const OVERWRITTEN_DELAY: Duration = Duration::from_secs(10);
 /// After a sample, the next one waits this many times as long as the sample took.
-const SAMPLE_PAUSE_PART: u32 = 100;
+const SAMPLE_PAUSE_FACTOR: u32 = 100;
 const SAMPLE_PAUSE_MAX: Duration = Duration::from_secs(20);
 /// A range delete counts as *rolling* for this long after it was last extended.
 const ROLLING_FOR: Duration = Duration::from_secs(300);
 /// Up to `1 / KEPT_PART` of a tree's bytes may be deleted rows.
-const KEPT_PART: u64 = 4;
+const DELETED_DIVISOR: u64 = 4;
 /// The corresponding share for rows that were cut away. It is lower, because reclaiming them rewrites only single
 /// SSTables.
-const CUT_PART: u64 = 32;
+const CUT_DIVISOR: u64 = 32;
 /// Bounds on the threshold for reclaiming space. Less than the first is never worth a write. The second is always
 /// worth one, unless it requires a full compaction.
 const FREED_BYTES: [u64; 2] = [256 << 10, 64 << 20];
@@ -58,7 +58,7 @@ pub(super) enum SampleDue {
 
 /// What a tree knows about its garbage.
 #[derive(Default)]
-pub(super) struct GarbageWatch {
+pub(super) struct GarbageTracker {
     /// Whether the last sample found enough to compact all runs.
     pub(super) is_large: bool,
     /// The tree's number of tombstones at the last sample.
@@ -73,7 +73,7 @@ pub(super) struct GarbageWatch {
     rolled_at: Option<Instant>,
 }
 
-impl GarbageWatch {
+impl GarbageTracker {
     pub(super) fn on_flushed(&mut self, keys: u64) {
         self.unsampled_keys = self.unsampled_keys.map(|before| before + keys);
     }
@@ -107,7 +107,7 @@ impl GarbageWatch {
     /// Updates the state for the tree's current version, and returns whether that should be sampled.
     pub(super) fn sample_due(&mut self, tables: &Tables, now: Instant) -> SampleDue {
         let may_be_deleted = tables.may_have_much_deleted();
-        let may_be_overwritten = tables.may_have_much_hidden(self.unsampled_keys);
+        let may_be_overwritten = tables.may_have_much_garbage(self.unsampled_keys);
         self.is_large &= may_be_deleted || may_be_overwritten;
         if !may_be_deleted {
             self.sampled_tombstones = None;
@@ -131,7 +131,7 @@ impl GarbageWatch {
     }
 
     /// Records the result of [`Tables::sample_garbage`], which is `None` if that has failed.
-    pub(super) fn end_sample(&mut self, tables: &Tables, is_large: Option<bool>, begun: Instant) {
+    pub(super) fn end_sample(&mut self, tables: &Tables, is_large: Option<bool>, started_at: Instant) {
         let Some(is_large) = is_large else {
             self.unsampled_keys = None;
             return;
@@ -139,7 +139,8 @@ impl GarbageWatch {
         self.is_large = is_large;
         self.sampled_tombstones = Some(tables.size.deleted);
         self.suspected_since = None;
-        self.not_before = Some(begun + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_PART * environment::since(begun)));
+        self.not_before =
+            Some(started_at + SAMPLE_PAUSE_MAX.min(SAMPLE_PAUSE_FACTOR * environment::since(started_at)));
     }
 
     #[cfg(test)]
@@ -160,15 +161,15 @@ impl GarbageWatch {
 impl Tables {
     /// Returns the uncompressed size of the rows, without the garbage that the last sample found.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.size.bytes.saturating_sub(self.hidden_bytes())
+        self.size.bytes.saturating_sub(self.garbage_bytes())
     }
 
-    pub(super) fn hidden_bytes(&self) -> u64 {
-        self.folder.hidden_bytes.load(Relaxed).min(self.hidden_bytes_max())
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        self.folder.garbage_bytes.load(Relaxed).min(self.garbage_bytes_max())
     }
 
     /// An upper bound on the garbage. Every key outside the oldest run hides at most one row.
-    fn hidden_bytes_max(&self) -> u64 {
+    fn garbage_bytes_max(&self) -> u64 {
         let newer = self.runs.split_last().map_or(&[][..], |(_, newer)| newer);
         let keys: u64 = newer.iter().flatten().map(|extent| extent.size.keys).sum();
         (keys + self.size.deleted).saturating_mul(self.size.row_bytes_max).min(self.size.bytes)
@@ -177,8 +178,8 @@ impl Tables {
     /// Accounts for the garbage that a compaction has removed from a tree of `bytes_before`.
     pub(super) fn on_compacted(&self, bytes_before: u64) {
         let freed = bytes_before.saturating_sub(self.size.bytes);
-        let hidden = self.folder.hidden_bytes.load(Relaxed).saturating_sub(freed);
-        self.folder.hidden_bytes.store(hidden.min(self.hidden_bytes_max()), Relaxed);
+        let hidden = self.folder.garbage_bytes.load(Relaxed).saturating_sub(freed);
+        self.folder.garbage_bytes.store(hidden.min(self.garbage_bytes_max()), Relaxed);
     }
 
     fn is_worth_freeing(&self, bytes: u64, part: u64) -> bool {
@@ -187,24 +188,24 @@ impl Tables {
 
     /// Whether flushing this many tombstones and these deleted ranges may free a significant amount of space. Never
     /// blocks.
-    pub(crate) fn may_lose_much_by(&self, tombstones: u64, ranges: impl Iterator<Item = Keys>) -> bool {
+    pub(crate) fn may_free_much_by(&self, tombstones: u64, ranges: impl Iterator<Item = Keys>) -> bool {
         let mut freed = tombstones.saturating_mul(self.size.row_bytes_max).min(self.size.bytes);
         for keys in ranges {
             let extents = self.runs.iter().flat_map(|run| overlapping(run, &keys));
             let range_bytes: u64 = extents.map(|extent| extent.bytes_around(&keys)).sum();
             freed = self.size.bytes.min(freed + range_bytes);
-            if self.is_worth_freeing(freed, KEPT_PART) {
+            if self.is_worth_freeing(freed, DELETED_DIVISOR) {
                 return true;
             }
         }
-        self.is_worth_freeing(freed, KEPT_PART)
+        self.is_worth_freeing(freed, DELETED_DIVISOR)
     }
 
     /// Whether this many new rows, of `bytes` in all, may replace rows that are much larger. Never blocks.
     pub(crate) fn may_shrink_much_by(&self, rows: u64, bytes: u64) -> bool {
         let replaced = rows.saturating_mul(self.size.row_bytes_max).min(self.size.bytes);
         let freed = replaced.saturating_sub(2 * bytes);
-        freed >= (self.size.bytes / KEPT_PART).max(FREED_BYTES[0])
+        freed >= (self.size.bytes / DELETED_DIVISOR).max(FREED_BYTES[0])
     }
 
     /// Draws keys that each stand for an equal share of the tree's bytes. Blocks on disk I/O.
@@ -217,14 +218,14 @@ impl Tables {
     /// if they have `hits` of the `sampled` keys.
     pub(crate) fn shrink_much_by(&self, bytes: u64, hits: usize, sampled: usize) -> bool {
         let replaced = self.size.bytes / sampled.max(1) as u64 * hits as u64;
-        replaced >= (self.size.bytes / KEPT_PART).max(2 * bytes)
+        replaced >= (self.size.bytes / DELETED_DIVISOR).max(2 * bytes)
     }
 
     /// If cuts have left enough garbage, returns an extent of the SSTable with the smallest share of live bytes. Under
     /// a rolling range delete, that takes as much garbage as there are rows.
-    pub(super) fn most_cut(&self, is_rolling: bool) -> Option<&Arc<Extent>> {
+    pub(super) fn most_cut_extent(&self, is_rolling: bool) -> Option<&Arc<Extent>> {
         let cut_bytes = self.size_of_files.bytes.saturating_sub(self.size.bytes);
-        if !self.is_worth_freeing(cut_bytes, CUT_PART) || is_rolling && cut_bytes < self.size.bytes {
+        if !self.is_worth_freeing(cut_bytes, CUT_DIVISOR) || is_rolling && cut_bytes < self.size.bytes {
             return None;
         }
         let cut_extents = || self.extents().filter(|extent| !extent.is_whole());
@@ -240,15 +241,15 @@ impl Tables {
     /// A cheap check of whether tombstones can hide enough for a compaction.
     pub(super) fn may_have_much_deleted(&self) -> bool {
         let bytes = self.size.deleted.saturating_mul(self.size.row_bytes_max);
-        bytes >= self.size.bytes / KEPT_PART
+        bytes >= self.size.bytes / DELETED_DIVISOR
             && (bytes >= FREED_BYTES[0] || self.size.deleted >= TOMBSTONES_MIN)
     }
 
     /// A cheap check of whether rows of any kind can, given how many keys were flushed since the last sample.
-    fn may_have_much_hidden(&self, unsampled_keys: Option<u64>) -> bool {
+    fn may_have_much_garbage(&self, unsampled_keys: Option<u64>) -> bool {
         let unsampled = unsampled_keys.unwrap_or(u64::MAX).saturating_mul(self.size.row_bytes_max);
-        let bytes = self.hidden_bytes().saturating_add(unsampled).min(self.hidden_bytes_max());
-        bytes >= (self.size.bytes / 100 * HIDDEN_PERCENT_MAX).max(FREED_BYTES[0])
+        let bytes = self.garbage_bytes().saturating_add(unsampled).min(self.garbage_bytes_max());
+        bytes >= (self.size.bytes / 100 * GARBAGE_PERCENT_MAX).max(FREED_BYTES[0])
     }
 
     /// Measures the garbage, and returns whether there is enough to compact all runs. Blocks on disk I/O.
@@ -257,11 +258,12 @@ impl Tables {
         let count = (self.size.bytes / SAMPLE_STRIDE_MIN).clamp(SAMPLES / 16, SAMPLES);
         let rows = self.sample_rows(&(Vec::new()..END.to_vec()), count)?;
         let all = rows.len().max(1) as u64;
-        let count = |fates: &[Fate]| rows.iter().filter(|row| fates.contains(&row.fate)).count() as u64;
-        let deleted = count(&[Fate::Deleted, Fate::Tombstone]);
-        let hidden = deleted + count(&[Fate::Overwritten]);
-        self.folder.hidden_bytes.store((self.size.bytes * hidden).div_ceil(all), Relaxed);
-        Ok(deleted * KEPT_PART >= all || hidden * 100 >= all * HIDDEN_PERCENT_MAX)
+        let count =
+            |statuses: &[RowStatus]| rows.iter().filter(|row| statuses.contains(&row.status)).count() as u64;
+        let deleted = count(&[RowStatus::Deleted, RowStatus::Tombstone]);
+        let hidden = deleted + count(&[RowStatus::Overwritten]);
+        self.folder.garbage_bytes.store((self.size.bytes * hidden).div_ceil(all), Relaxed);
+        Ok(deleted * DELETED_DIVISOR >= all || hidden * 100 >= all * GARBAGE_PERCENT_MAX)
     }
 }
 
@@ -269,12 +271,14 @@ impl Extent {
     /// Estimates the bytes covered by the index partitions that overlap `keys`, without I/O. Returns the extent's
     /// whole size if the top-level index is not in memory.
     fn bytes_around(&self, keys: &Keys) -> u64 {
-        let Ok(layout) = self.table.layout(Reach::Cache) else { return self.size.bytes };
-        let Ok(top_level) = layout.index.listing(&self.table, Reach::Cache) else { return self.size.bytes };
+        let Ok(layout) = self.table.layout(ReadTier::BlockCache) else { return self.size.bytes };
+        let Ok(top_level) = layout.index.top_level(&self.table, ReadTier::BlockCache) else {
+            return self.size.bytes;
+        };
         let size = self.table.summary.size;
         let partition_bytes =
             (size.bytes / top_level.len() as u64).max(PARTITION_BLOCKS * size.row_bytes_max);
-        let partitions = top_level.span(keys).len() as u64;
+        let partitions = top_level.blocks_for(keys).len() as u64;
         (partitions * partition_bytes).min(self.size.bytes)
     }
 }

@@ -19,7 +19,7 @@ use floe_os::vfs::DataPath;
 use parking_lot::Mutex;
 
 use super::TABLES;
-use super::files::Files;
+use super::files::TableFiles;
 use super::list;
 use crate::error::{ErrorKind, StoreError};
 
@@ -45,13 +45,13 @@ struct IoFault {
     bad_sector_probes: u32,
 }
 
-enum Probed {
+enum ProbeResult {
     Healthy,
     Failing,
     BadSector(StoreError),
 }
 
-impl Files {
+impl TableFiles {
     /// Records an error of the tree in `dir` if it is an I/O error. `table` is the file that could not be read.
     pub(crate) fn record_io_error(&self, dir: &DataPath, table: Option<DataPath>, error: &StoreError) {
         if !matches!(error.kind(), ErrorKind::Io | ErrorKind::ReadFailed) {
@@ -60,7 +60,7 @@ impl Files {
         let probe_at = environment::now() + PROBE_AFTER;
         let mut faults = self.io_faults.0.lock();
         let fault = faults.entry(dir.clone()).or_insert_with(|| {
-            self.damage_count.fetch_add(1, Release);
+            self.health_changes.fetch_add(1, Release);
             IoFault { error: error.clone(), probe_at, tables: BTreeMap::new(), bad_sector_probes: 0 }
         });
         // While errors keep coming, no probe is needed. The exception is `EIO`, whose probes must be counted.
@@ -95,49 +95,49 @@ impl Files {
             };
             fault.probe_at = now + PROBE_AFTER;
             match probed {
-                Probed::Failing => fault.bad_sector_probes = 0,
-                Probed::BadSector(_) if fault.bad_sector_probes + 1 < BAD_SECTOR_PROBES => {
+                ProbeResult::Failing => fault.bad_sector_probes = 0,
+                ProbeResult::BadSector(_) if fault.bad_sector_probes + 1 < BAD_SECTOR_PROBES => {
                     fault.bad_sector_probes += 1;
                 }
-                Probed::BadSector(error) => {
+                ProbeResult::BadSector(error) => {
                     faults.remove(&dir);
                     drop(faults);
                     for tree in self.trees().iter().filter(|tree| tree.folder.path == dir) {
-                        tree.folder.record_damage(error.clone());
+                        tree.folder.record_corruption(error.clone());
                     }
                 }
-                Probed::Healthy => {
+                ProbeResult::Healthy => {
                     faults.remove(&dir);
-                    self.damage_count.fetch_add(1, Release);
+                    self.health_changes.fetch_add(1, Release);
                 }
             }
         }
     }
 }
 
-fn probe(dir: &DataPath, tables: &BTreeMap<DataPath, bool>) -> Probed {
+fn probe(dir: &DataPath, tables: &BTreeMap<DataPath, bool>) -> ProbeResult {
     // A full disk is handled by backpressure, and must not keep an unrelated error from clearing.
     if probe_writes(dir).is_err_and(|error| StoreError::io(dir, &error).kind() != ErrorKind::DiskFull) {
-        return Probed::Failing;
+        return ProbeResult::Failing;
     }
     for (path, &has_failed_read) in tables {
         let mut file = match path.open() {
             Ok(file) => file,
             // A compaction or a repair has removed the table. If it is lost instead, the next read finds that.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(_) => return Probed::Failing,
+            Err(_) => return ProbeResult::Failing,
         };
         if has_failed_read && let Err(error) = io::copy(&mut file, &mut io::sink()) {
             let offset = file.position();
             return match StoreError::read(path, offset, &error).kind() {
                 ErrorKind::ReadFailed | ErrorKind::Corruption => {
-                    Probed::BadSector(StoreError::corrupt_at(path, offset, error))
+                    ProbeResult::BadSector(StoreError::corrupt_at(path, offset, error))
                 }
-                _ => Probed::Failing,
+                _ => ProbeResult::Failing,
             };
         }
     }
-    Probed::Healthy
+    ProbeResult::Healthy
 }
 
 /// Checks that a flush could write the tree's files, or create the tree.

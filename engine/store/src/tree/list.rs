@@ -3,7 +3,7 @@
 //! atomically.
 //!
 //! ```text
-//! magic "FLOELST1" | rkyv archive of `Content`
+//! magic "FLOELST1" | rkyv archive of `ListContent`
 //! ```
 //!
 //! The whole list is rewritten on every change, into two alternating files (`pair`). It holds enough metadata about
@@ -27,27 +27,27 @@ use floe_shard::archive::{pack_behind, unpack_behind};
 use floe_shard::{DumpHead, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use self::pair::{Found, Pair};
+use self::pair::{ListFilePair, NewestCopy};
 use super::compat;
-use super::extent::{Extent, Run, common, is_sorted, replaced, tables_of};
-use super::folder::Folder;
+use super::extent::{Extent, Run, intersection, is_sorted, replace_extents, tables_of};
+use super::folder::TreeFolder;
 use super::table::{ListedTable, Table};
 use super::verify;
-use super::{END, Rows, Tables, Tree, keys_of};
+use super::{END, RunWriter, Tables, Tree, stored_keys_of};
 use crate::Formats;
 use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
-use crate::limiter::Reason;
+use crate::limiter::WriteReason;
 
 const MAGIC: &[u8; 8] = b"FLOELST1";
 
 #[derive(Archive, Serialize, Deserialize)]
-struct Content {
+struct ListContent {
     /// Sorted by number.
     tables: Vec<ListedTable>,
     runs: Vec<Vec<ListedExtent>>,
-    head: Option<Head>,
+    head: Option<FlushRecord>,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -59,56 +59,59 @@ struct ListedExtent {
 
 /// What a flush stores in addition to its rows.
 #[derive(Archive, Serialize, Deserialize, Clone)]
-pub(crate) struct Head {
-    pub(super) flushed: Flushed,
+pub(crate) struct FlushRecord {
+    pub(super) flushed: FlushPosition,
     /// The complete snapshot file. It is empty in a copy of the tree.
     pub(super) snapshot: Bytes,
 }
 
-impl Head {
+impl FlushRecord {
     pub(crate) fn new(head: &DumpHead, snapshot: impl Into<Bytes>) -> Self {
-        let flushed =
-            Flushed { shard: head.shard.0, index: head.mark.index, keys: keys_of(&head.descriptor.range) };
+        let flushed = FlushPosition {
+            shard: head.shard.0,
+            index: head.mark.index,
+            keys: stored_keys_of(&head.descriptor.range),
+        };
         Self { flushed, snapshot: snapshot.into() }
     }
 }
 
 /// The shard, log index and key range of a tree's last flush.
 #[derive(Archive, Serialize, Deserialize, Clone)]
-pub(crate) struct Flushed {
+pub(crate) struct FlushPosition {
     pub(crate) shard: u64,
     pub(crate) index: Index,
     /// The shard's key range. No extent extends beyond it.
     pub(super) keys: Keys,
 }
 
-impl Flushed {
+impl FlushPosition {
     pub(crate) fn has_range(&self, range: &KeyRange) -> bool {
-        self.keys == keys_of(range)
+        self.keys == stored_keys_of(range)
     }
 }
 
-enum Format {
-    Pair(Pair),
+enum ListFormat {
+    Pair(ListFilePair),
     /// The old format, with the last list number that was used.
-    Released(u64),
+    Legacy(u64),
 }
 
 /// An open tree's knowledge of its table list on disk.
-pub(super) struct List {
-    format: Format,
+pub(super) struct TableList {
+    format: ListFormat,
     /// The runs in the last list that was written successfully.
     runs: Vec<Run>,
-    pub(super) head: Option<Head>,
+    pub(super) head: Option<FlushRecord>,
     /// Set after a failed write, which may still have reached the disk. A restart could then find a list that
     /// refers to these SSTables, so they must not be deleted.
     in_doubt: Option<Vec<Arc<Table>>>,
-    has_released_files: bool,
+    has_legacy_files: bool,
 }
 
-impl List {
+impl TableList {
     /// Reads the list of a tree.
-    pub(super) fn open(folder: &Arc<Folder>, unknown_bytes_left: &AtomicU64) -> Result<Self, StoreError> {
+    pub(super) fn open(folder: &Arc<TreeFolder>, verify_bytes_left: &AtomicU64) -> Result<Self, StoreError> {
         let dir = &folder.path;
         let (format, head, runs) = if let Some(found) = find_pair(dir)? {
             let (head, runs) = decode(folder, &found.content)?;
@@ -122,35 +125,30 @@ impl List {
                     %dir
                 );
             }
-            found.settle(dir).map_err(|error| StoreError::io(dir, &error))?;
-            (Format::Pair(found.pair), head, runs)
+            found.repair_other_copy(dir).map_err(|error| StoreError::io(dir, &error))?;
+            (ListFormat::Pair(found.pair), head, runs)
         } else {
             let (number, listed) = compat::read(dir)?;
-            let runs = compat::open(folder, listed, unknown_bytes_left)?;
-            (Format::Released(number), compat::head_in(dir, &runs)?, runs)
+            let runs = compat::open(folder, listed, verify_bytes_left)?;
+            (ListFormat::Legacy(number), compat::head_in(dir, &runs)?, runs)
         };
-        Ok(Self {
-            format,
-            runs,
-            head,
-            in_doubt: None,
-            has_released_files: dir.join(compat::CURRENT).exists(),
-        })
+        Ok(Self { format, runs, head, in_doubt: None, has_legacy_files: dir.join(compat::CURRENT).exists() })
     }
 
     /// Returns the version that the list describes.
-    pub(super) fn tables(&self, folder: &Arc<Folder>) -> Tables {
+    pub(super) fn tables(&self, folder: &Arc<TreeFolder>) -> Tables {
         Tables::new(folder, self.runs.clone(), self.head.as_ref().map(|head| head.flushed.clone()))
     }
 
     /// Serializes the list for a copy of the tree.
     pub(super) fn encode(&self) -> Vec<u8> {
         match self.format {
-            Format::Pair(_) => {
-                let without_snapshot = self.head.clone().map(|head| Head { snapshot: Bytes::new(), ..head });
+            ListFormat::Pair(_) => {
+                let without_snapshot =
+                    self.head.clone().map(|head| FlushRecord { snapshot: Bytes::new(), ..head });
                 encode(&self.runs, without_snapshot).into()
             }
-            Format::Released(_) => compat::encode(&self.runs),
+            ListFormat::Legacy(_) => compat::encode(&self.runs),
         }
     }
 
@@ -159,16 +157,16 @@ impl List {
     }
 
     /// Whether the next list can refer to arbitrary parts of an SSTable, which the old format cannot.
-    pub(super) fn takes_cuts(&self, tree: &Tree) -> bool {
-        matches!(self.format, Format::Pair(_)) || tree.limiter.may_write(Formats::V0_4)
+    pub(super) fn supports_cuts(&self, tree: &Tree) -> bool {
+        matches!(self.format, ListFormat::Pair(_)) || tree.limiter.may_write(Formats::V0_4)
     }
 
     /// Trims runs to the shard's key range, giving the extents that startup would derive from a list in this
     /// format.
-    pub(super) fn fit(&self, runs: &[Run], keys: &Keys) -> Vec<Run> {
-        replaced(runs, |extent| match self.format {
-            Format::Pair(_) => extent.with(common(&extent.keys, keys)),
-            Format::Released(_) => extent.with(common(&extent.table.summary.keys, keys)),
+    pub(super) fn trim_to_range(&self, runs: &[Run], keys: &Keys) -> Vec<Run> {
+        replace_extents(runs, |extent| match self.format {
+            ListFormat::Pair(_) => extent.with_keys(intersection(&extent.keys, keys)),
+            ListFormat::Legacy(_) => extent.with_keys(intersection(&extent.table.summary.keys, keys)),
         })
     }
 
@@ -178,15 +176,15 @@ impl List {
         &mut self,
         tree: &Tree,
         mut runs: Vec<Run>,
-        head: Option<Head>,
+        head: Option<FlushRecord>,
     ) -> Result<(), StoreError> {
         match (&self.format, &head) {
-            (Format::Released(_), _) if tree.limiter.may_write(Formats::V0_4) => {
-                self.format = Format::Pair(Pair::new())
+            (ListFormat::Legacy(_), _) if tree.limiter.may_write(Formats::V0_4) => {
+                self.format = ListFormat::Pair(ListFilePair::new())
             }
             // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
-            (Format::Released(_), Some(head)) => {
-                let mut rows = Rows::new(tree, Reason::Flush);
+            (ListFormat::Legacy(_), Some(head)) => {
+                let mut rows = RunWriter::new(tree, WriteReason::Flush);
                 rows.add(&END, Some(&[&head.snapshot]))?;
                 runs.insert(0, rows.finish()?);
             }
@@ -195,19 +193,19 @@ impl List {
 
         // Protect the new SSTables from deletion before writing, because even a failed write may become durable.
         let folder = &tree.folder;
-        let named = tables_of(&runs);
+        let new_tables = tables_of(&runs);
         let in_doubt = self.in_doubt.get_or_insert_default();
-        for table in &named {
+        for table in &new_tables {
             if !table.is_listed() {
                 table.set_listed(true);
                 in_doubt.push(table.clone());
             }
         }
 
-        let _naming = folder.naming.lock();
+        let _list_files_guard = folder.list_files_lock.lock();
         let written = match &mut self.format {
-            Format::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
-            Format::Released(number) => {
+            ListFormat::Pair(pair) => pair.write(&folder.path, &encode(&runs, head.clone())),
+            ListFormat::Legacy(number) => {
                 *number += 1;
                 compat::write(&folder.path, *number, &runs)
             }
@@ -222,13 +220,14 @@ impl List {
         // The new list is durable, so no restart can find an earlier one. SSTables that only earlier lists referred
         // to are now deleted as soon as their last reader drops them.
         let former = tables_of(&self.runs).into_iter().chain(self.in_doubt.take().unwrap_or_default());
-        let is_replaced =
-            |table: &Arc<Table>| named.binary_search_by_key(&table.number, |other| other.number).is_err();
+        let is_replaced = |table: &Arc<Table>| {
+            new_tables.binary_search_by_key(&table.number, |other| other.number).is_err()
+        };
         for table in former.filter(is_replaced) {
             table.set_listed(false);
         }
         debug_assert!(
-            named.iter().all(|table| table.is_listed()),
+            new_tables.iter().all(|table| table.is_listed()),
             "{}: an SSTable of the new list would be deleted",
             folder.path
         );
@@ -236,18 +235,18 @@ impl List {
         self.head = head;
 
         folder.remove_leftovers();
-        if self.has_released_files {
+        if self.has_legacy_files {
             for path in self.outdated_files(&folder.path) {
                 folder.remove(path);
             }
-            self.has_released_files = matches!(self.format, Format::Released(_));
+            self.has_legacy_files = matches!(self.format, ListFormat::Legacy(_));
         }
         Ok(())
     }
 
     /// Returns the obsolete list files in the old format.
     pub(super) fn outdated_files(&self, dir: &DataPath) -> impl Iterator<Item = DataPath> {
-        let kept = if let Format::Released(number) = self.format { Some(number) } else { None };
+        let kept = if let ListFormat::Legacy(number) = self.format { Some(number) } else { None };
         let entries = dir.list().unwrap_or_default().into_iter();
         let outdated =
             entries.filter(move |path| compat::is_outdated(&path.file_name().to_string_lossy(), kept));
@@ -257,32 +256,32 @@ impl List {
 
 /// Reads the pair of list files. Returns `None` if the tree has a list in the old format, next to which a crash may
 /// have left an incomplete pair.
-fn find_pair(dir: &DataPath) -> Result<Option<Found>, StoreError> {
+fn find_pair(dir: &DataPath) -> Result<Option<NewestCopy>, StoreError> {
     // If it is unknown whether a file exists, reading it reports the actual error.
     let may_exist = |name| dir.join(name).try_exists().unwrap_or(true);
-    let has_released = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
-    match Found::read(dir) {
+    let has_legacy_files = || may_exist(compat::CURRENT) || may_exist(compat::IDENTITIES);
+    match NewestCopy::read(dir) {
         Ok(found) => Ok(Some(found)),
-        Err(error) if error.is_corruption() && has_released() => Ok(None),
+        Err(error) if error.is_corruption() && has_legacy_files() => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn encode(runs: &[Run], head: Option<Head>) -> Bytes {
+fn encode(runs: &[Run], head: Option<FlushRecord>) -> Bytes {
     let listed = |extent: &Arc<Extent>| ListedExtent {
         table: extent.table.number,
         part: (!extent.is_whole()).then(|| (extent.keys.clone(), extent.size).into()),
     };
     let tables = tables_of(runs).iter().map(|table| table.listed()).collect();
     let runs = runs.iter().map(|run| run.iter().map(listed).collect()).collect();
-    pack_behind(MAGIC, &Content { tables, runs, head })
+    pack_behind(MAGIC, &ListContent { tables, runs, head })
 }
 
-fn decode(folder: &Arc<Folder>, bytes: &[u8]) -> Result<(Option<Head>, Vec<Run>), StoreError> {
+fn decode(folder: &Arc<TreeFolder>, bytes: &[u8]) -> Result<(Option<FlushRecord>, Vec<Run>), StoreError> {
     let path = pair::path_of(&folder.path, 0);
     let unknown =
         || StoreError::corrupt_at(&path, 0, "it is not a table list in a format that this release knows");
-    let Content { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
+    let ListContent { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
     let extent = |ListedExtent { table, part }| {
         let table = &tables[tables.binary_search_by_key(&table, |table| table.number).ok()?];
@@ -299,7 +298,7 @@ pub(super) fn check_order(list: &DataPath, runs: &[Run]) -> Result<(), StoreErro
     let Some(run) = runs.iter().find(|run| !is_sorted(run)) else { return Ok(()) };
     // Verify the SSTables first, so that the error names a replaced file if that is the cause.
     for extent in run {
-        verify::check_whole(&extent.table.path(), extent.table.checksum)?;
+        verify::check_file_checksum(&extent.table.path(), extent.table.checksum)?;
     }
     Err(StoreError::corrupt_at(list, 0, "the tables of a run overlap"))
 }
@@ -310,16 +309,20 @@ pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
 }
 
 /// Writes the list of a new tree, without syncing it.
-pub(super) fn lay_out(dir: &DataPath, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
-    if list.starts_with(MAGIC) { Pair::lay_out(dir, list) } else { compat::lay_out(dir, *number, list) }
+pub(super) fn write_initial_files(dir: &DataPath, (number, list): &(u64, Vec<u8>)) -> io::Result<()> {
+    if list.starts_with(MAGIC) {
+        ListFilePair::write_initial_files(dir, list)
+    } else {
+        compat::write_initial_files(dir, *number, list)
+    }
 }
 
 /// Verifies the list of an open tree. If one of its two files is corrupt, restores it from the other.
-pub(super) fn examine(dir: &DataPath) -> Result<(), StoreError> {
+pub(super) fn verify_and_repair(dir: &DataPath) -> Result<(), StoreError> {
     let Some(found) = find_pair(dir)? else { return compat::read(dir).map(drop) };
     let Some(error) = found.invalid_copy() else { return Ok(()) };
     throttled!(WARN, "restoring a table list from its copy", %error);
-    found.settle(dir).map_err(|error| StoreError::io(dir, &error))
+    found.repair_other_copy(dir).map_err(|error| StoreError::io(dir, &error))
 }
 
 /// Checks that the list's files can be opened for writing.
@@ -335,9 +338,11 @@ pub(super) fn check_writable(dir: &DataPath) -> io::Result<()> {
 pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
     let dir = &DataPath::open_root(dir).ok()?;
     Some(match find_pair(dir).ok()? {
-        Some(found) => {
-            unpack_behind::<Content>(MAGIC, &found.content)?.tables.iter().map(|table| table.number).collect()
-        }
+        Some(found) => unpack_behind::<ListContent>(MAGIC, &found.content)?
+            .tables
+            .iter()
+            .map(|table| table.number)
+            .collect(),
         None => compat::read(dir).ok()?.1.into_iter().flatten().map(|(number, _)| number).collect(),
     })
 }

@@ -8,32 +8,32 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::folder::Folder;
-use super::list::List;
+use super::folder::TreeFolder;
+use super::list::TableList;
 use super::{TABLES, Tables, Tree, TreeResources};
 use crate::Formats;
 use crate::error::StoreError;
 
 /// The most that one startup reads to verify SSTables without a recorded identity, for example after an upgrade.
 /// The scrub verifies the rest.
-pub(super) const UNKNOWN_BYTES_MAX: u64 = 1 << 30;
+pub(super) const VERIFY_BYTES_MAX: u64 = 1 << 30;
 
 impl Tree {
     /// Opens an existing tree.
     pub(crate) fn open(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
-        Self::load(dir, shared, &shared.unknown_bytes_left)
+        Self::load(dir, shared, &shared.verify_bytes_left)
     }
 
     pub(super) fn load(
         dir: &DataPath,
         shared: &TreeResources,
-        unknown_bytes_left: &AtomicU64,
+        verify_bytes_left: &AtomicU64,
     ) -> Result<Self, StoreError> {
-        let folder = Folder::new(dir, &shared.files);
-        let list = List::open(&folder, unknown_bytes_left)?;
+        let folder = TreeFolder::new(dir, &shared.files);
+        let list = TableList::open(&folder, verify_bytes_left)?;
         // This comes before the cleanup, so a tree that can't be opened keeps all its files.
         for table in &list.tables(&folder).files {
-            table.check_name()?;
+            table.check_identity()?;
         }
         Ok(Self::from_list(&folder, list, shared))
     }
@@ -41,23 +41,23 @@ impl Tree {
     /// Opens a tree for [`Tree::salvage`], even if SSTables are missing. New SSTables are written in the format
     /// generation of the tree's list.
     pub(crate) fn open_corrupt(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
-        let folder = Folder::new(dir, &shared.files);
-        let tree = Self::from_list(&folder, List::open(&folder, &0.into())?, shared);
-        if tree.list.lock().takes_cuts(&tree) {
+        let folder = TreeFolder::new(dir, &shared.files);
+        let tree = Self::from_list(&folder, TableList::open(&folder, &0.into())?, shared);
+        if tree.list.lock().supports_cuts(&tree) {
             shared.limiter.upgrade_to(Formats::V0_4);
         }
         Ok(tree)
     }
 
-    fn from_list(folder: &Arc<Folder>, list: List, shared: &TreeResources) -> Self {
+    fn from_list(folder: &Arc<TreeFolder>, list: TableList, shared: &TreeResources) -> Self {
         let mut tables = list.tables(folder);
         let listed = BTreeSet::from_iter(tables.numbers());
         folder.next_table.store(listed.last().map_or(0, |last| last.saturating_add(1)), Relaxed);
         if !folder.path.is_read_only() {
-            clear_up(folder, &list, &listed);
+            remove_obsolete_files(folder, &list, &listed);
         }
         if let Some(flushed) = tables.flushed.take() {
-            tables = Tables::new(folder, list.fit(&tables.runs, &flushed.keys), Some(flushed));
+            tables = Tables::new(folder, list.trim_to_range(&tables.runs, &flushed.keys), Some(flushed));
         }
         Self::new(list, tables, shared)
     }
@@ -67,7 +67,7 @@ impl Tree {
 /// may be an operator's copy and releases up to 0.3.0 fail on it.
 ///
 /// None of this affects the tree's contents, so errors are only logged, and the next startup tries again.
-fn clear_up(folder: &Folder, list: &List, listed: &BTreeSet<u64>) {
+fn remove_obsolete_files(folder: &TreeFolder, list: &TableList, listed: &BTreeSet<u64>) {
     let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
     let dir = &folder.path;
     let mut obsolete = Vec::from_iter(list.outdated_files(dir));

@@ -31,22 +31,22 @@ pub(super) struct PageCache {
     streak: AtomicU32,
     /// The time of a recent hit.
     hit_at: AtomicU64,
-    cannot_ask: AtomicBool,
+    lacks_cachestat: AtomicBool,
     is_on_tmpfs: AtomicBool,
 }
 
 impl PageCache {
     /// Reads a range of a file if all of it is in the page cache. Intended for threads that must not block.
     pub(super) fn read(&self, now: Nanos, file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
-        if self.is_warm(now) || self.is_on_tmpfs.load(Relaxed) || self.has(file, offset, len) {
+        if self.is_warm(now) || self.is_on_tmpfs.load(Relaxed) || self.is_cached(file, offset, len) {
             return self.try_read(now, file, offset, len);
         }
         None
     }
 
     /// Whether threads that may block should call [`PageCache::try_read`] first.
-    pub(super) fn wants_tries(&self) -> bool {
-        self.cannot_ask.load(Relaxed)
+    pub(super) fn should_try_first(&self) -> bool {
+        self.lacks_cachestat.load(Relaxed)
     }
 
     /// Like [`PageCache::read`], but does not ask the kernel first. A miss may start disk I/O.
@@ -82,17 +82,17 @@ impl PageCache {
     }
 
     /// Whether the kernel reports that the pages are cached.
-    fn has(&self, file: &File, offset: u64, len: usize) -> bool {
-        if self.cannot_ask.load(Relaxed) {
+    fn is_cached(&self, file: &File, offset: u64, len: usize) -> bool {
+        if self.lacks_cachestat.load(Relaxed) {
             return false;
         }
-        let answer = file.is_cached(offset, len as u64);
-        match answer {
+        let response = file.is_cached(offset, len as u64);
+        match response {
             Ok(true) => {}
             Ok(false) => self.streak.store(0, Relaxed),
-            Err(_) => self.cannot_ask.store(true, Relaxed),
+            Err(_) => self.lacks_cachestat.store(true, Relaxed),
         }
-        answer.unwrap_or(false)
+        response.unwrap_or(false)
     }
 }
 
@@ -108,9 +108,9 @@ mod tests {
         let file = DataPath::open_root(dir.path()).unwrap().join("table").create().unwrap();
         file.write_all_at(b"block", 0).unwrap();
         if file.read_cached(&mut [0], 0).is_err() {
-            return eprintln!("skipped: the file system refuses RWF_NOWAIT");
+            return eprintln!("skipped: the file system rejects RWF_NOWAIT");
         }
-        let cache = PageCache { cannot_ask: true.into(), ..PageCache::default() };
+        let cache = PageCache { lacks_cachestat: true.into(), ..PageCache::default() };
         let now = QUICK_SUCCESSION_NS;
         let block = Some(b"block".to_vec());
         for _ in 0..STREAK_MIN {

@@ -13,12 +13,12 @@
 //! 1. **Space amplification** (`due_for_space_amplification`). If there are at least `width` runs, and the
 //!    newer runs together are about half as large as the oldest, all runs are compacted. This bounds the space that
 //!    overwritten rows occupy.
-//! 2. **Similar size** (`alike`). If at least `width` adjacent runs have a similar size, they are
+//! 2. **Similar size** (`due_for_similar_size`). If at least `width` adjacent runs have a similar size, they are
 //!    compacted.
-//! 3. **Run count** (`cheapest`). If the tree has 20 runs or more, the `width` adjacent runs with the
+//! 3. **Run count** (`due_for_run_count`). If the tree has 20 runs or more, the `width` adjacent runs with the
 //!    smallest total size are compacted.
 //!
-//! Two more rules reduce read amplification: `due_after` compacts runs that have slowed down many scans, and
+//! Two more rules reduce read amplification: `due_for_scans` compacts runs that have slowed down many scans, and
 //! `due_when_idle` uses the time in which the node has nothing else to do.
 //!
 //! Invariant: only adjacent runs are compacted, so the runs stay ordered by age. Reads depend on that, because they
@@ -57,7 +57,7 @@ const BYTES_MIN: u64 = 16 << 10;
 /// Cost model for scans: seeking into one more run takes as long as compacting this many bytes.
 const BYTES_PER_SEEK: u64 = 1 << 10;
 /// An idle node compacts a run with all newer ones if they total at least `1 / IDLE_PART` of its size.
-const IDLE_PART: u64 = 4;
+const IDLE_DIVISOR: u64 = 4;
 /// The minimum cost that is assumed for a compaction triggered by scans, and the minimum size of an idle
 /// compaction.
 const SCANNED_BYTES_MIN: u64 = 16 << 20;
@@ -88,8 +88,8 @@ impl CompactionDebt {
 pub(super) struct SizeTieredPicker {
     /// The uncompressed size of each run in bytes, newest first.
     pub(super) sizes: Vec<u64>,
-    /// Only the newest `free` runs may be chosen, for example because the next one is already being compacted.
-    pub(super) free: usize,
+    /// Only the newest `available` runs may be chosen, for example because the next one is already being compacted.
+    pub(super) available: usize,
     /// How many runs of similar size trigger a compaction (`store.compact_after_tables`).
     pub(super) width: usize,
     /// All runs are compacted when the newer ones total this percentage of the oldest.
@@ -99,8 +99,15 @@ pub(super) struct SizeTieredPicker {
 impl SizeTieredPicker {
     /// Returns the runs that the three size rules want compacted, as indexes into `sizes`.
     pub(super) fn due(&self) -> Option<Range<usize>> {
-        let runs = self.due_for_space_amplification().or_else(|| self.alike()).or_else(|| self.cheapest())?;
-        debug_assert!(runs.end <= self.free, "picked runs {runs:?}, but only {} are available", self.free);
+        let runs = self
+            .due_for_space_amplification()
+            .or_else(|| self.due_for_similar_size())
+            .or_else(|| self.due_for_run_count())?;
+        debug_assert!(
+            runs.end <= self.available,
+            "picked runs {runs:?}, but only {} are available",
+            self.available
+        );
         Some(runs)
     }
 
@@ -108,7 +115,7 @@ impl SizeTieredPicker {
     pub(super) fn debt(&self) -> CompactionDebt {
         // A group of exactly `width` similar runs is normal. Each further run arrived before compaction could
         // finish.
-        let piled_up = self.alike().map_or(0, |runs| runs.len() - self.width);
+        let piled_up = self.due_for_similar_size().map_or(0, |runs| runs.len() - self.width);
         // This measure is offset so that it reaches `URGENT` at exactly `RUNS_CROWDED` runs.
         let crowded = (self.sizes.len() + usize::from(CompactionDebt::URGENT)).saturating_sub(RUNS_CROWDED);
         CompactionDebt(piled_up.max(crowded).min(CompactionDebt::MAX.into()) as u8)
@@ -119,21 +126,21 @@ impl SizeTieredPicker {
     ///
     /// For example, compacting 5 runs into one saves each scan 4 seeks, which are worth 4 KiB. If the runs total 40
     /// MiB, the compaction is due after 10,240 scans.
-    pub(super) fn due_after(&self, scans: u64, budget_bytes: u64) -> Option<Range<usize>> {
-        let pays = |runs: &Range<usize>| {
+    pub(super) fn due_for_scans(&self, scans: u64, budget_bytes: u64) -> Option<Range<usize>> {
+        let is_worthwhile = |runs: &Range<usize>| {
             let bytes = self.bytes(runs.clone());
             bytes <= budget_bytes
                 && scans * (runs.len() as u64 - 1) * BYTES_PER_SEEK >= bytes.max(SCANNED_BYTES_MIN)
         };
-        (2..=self.free).rev().map(|count| 0..count).find(pays)
+        (2..=self.available).rev().map(|count| 0..count).find(is_worthwhile)
     }
 
     /// Returns the runs that an idle node compacts to speed up later reads.
     pub(super) fn due_when_idle(&self) -> Option<Range<usize>> {
         // Find the oldest run that is worth rewriting, because enough newer data lies above it. This avoids
         // rewriting a large run for the sake of a few small flushes.
-        let pays = |oldest: &usize| self.bytes(0..*oldest) >= self.sizes[*oldest] / IDLE_PART;
-        let oldest = (1..self.free).rfind(pays)?;
+        let is_worthwhile = |oldest: &usize| self.bytes(0..*oldest) >= self.sizes[*oldest] / IDLE_DIVISOR;
+        let oldest = (1..self.available).rfind(is_worthwhile)?;
         let runs = 0..oldest + 1;
         (self.bytes(runs.clone()) >= SCANNED_BYTES_MIN).then_some(runs)
     }
@@ -147,40 +154,42 @@ impl SizeTieredPicker {
         let (oldest, newer) = self.sizes.split_last()?;
         // A full compaction needs every run to be available. Requiring `width` runs keeps a small tree from being
         // rewritten after every flush.
-        if self.free != self.sizes.len() || self.free < self.width {
+        if self.available != self.sizes.len() || self.available < self.width {
             return None;
         }
         let newer_bytes: u64 = newer.iter().sum();
-        (newer_bytes >= oldest * self.newer_percent / 100).then_some(0..self.free)
+        (newer_bytes >= oldest * self.newer_percent / 100).then_some(0..self.available)
     }
 
     /// Rule 2: returns the newest group of at least `width` adjacent runs of similar size.
     ///
     /// A run joins the group if it is at most twice as large as the largest run already in it. There is no lower
     /// bound, because including a small run is cheap, and skipping it would break the group.
-    fn alike(&self) -> Option<Range<usize>> {
+    fn due_for_similar_size(&self) -> Option<Range<usize>> {
         // The longest group whose newest run is `start`.
         let from = |start: usize| {
             let mut largest = self.sizes[start].max(BYTES_MIN);
-            let is_alike = |size: &&u64| {
+            let is_similar = |size: &&u64| {
                 let before = largest;
                 largest = largest.max(**size);
                 **size <= 2 * before
             };
-            start..start + self.sizes[start..self.free].iter().take_while(is_alike).count()
+            start..start + self.sizes[start..self.available].iter().take_while(is_similar).count()
         };
 
-        (0..self.free).map(from).find(|runs| runs.len() >= self.width)
+        (0..self.available).map(from).find(|runs| runs.len() >= self.width)
     }
 
     /// Rule 3: if the tree has too many runs, returns the adjacent runs that are cheapest to compact.
-    fn cheapest(&self) -> Option<Range<usize>> {
+    fn due_for_run_count(&self) -> Option<Range<usize>> {
         // Running compactions may leave fewer than `width` runs available. Any two still reduce the count.
-        let width = self.width.min(self.free);
+        let width = self.width.min(self.available);
         if width < 2 || self.sizes.len() < RUNS_CROWDED {
             return None;
         }
-        (0..=self.free - width).map(|start| start..start + width).min_by_key(|runs| self.bytes(runs.clone()))
+        (0..=self.available - width)
+            .map(|start| start..start + width)
+            .min_by_key(|runs| self.bytes(runs.clone()))
     }
 }
 
@@ -193,21 +202,22 @@ mod tests {
     /// Overwrites a shard of the given size, in flushes, twice. Returns the write amplification and the highest
     /// number of runs that remained after compaction.
     fn overwrite(flushes: u64, width: usize) -> (u64, usize) {
-        let mut picker = SizeTieredPicker { sizes: vec![flushes * FLUSH], free: 1, width, newer_percent: 50 };
-        let mut merged = 0;
+        let mut picker =
+            SizeTieredPicker { sizes: vec![flushes * FLUSH], available: 1, width, newer_percent: 50 };
+        let mut compacted = 0;
         let mut most = 0;
         for flush in 0..2 * flushes {
             picker.sizes.insert(0, FLUSH * (80 + flush * 17 % 41) / 100);
-            picker.free += 1;
+            picker.available += 1;
             while let Some(runs) = picker.due() {
                 let bytes = picker.bytes(runs.clone()).min(flushes * FLUSH);
                 picker.sizes.splice(runs, [bytes]);
-                merged += bytes;
-                picker.free = picker.sizes.len();
+                compacted += bytes;
+                picker.available = picker.sizes.len();
             }
-            most = most.max(picker.free);
+            most = most.max(picker.available);
         }
-        (1 + merged.div_ceil(2 * flushes * FLUSH), most)
+        (1 + compacted.div_ceil(2 * flushes * FLUSH), most)
     }
 
     #[test]
@@ -225,8 +235,9 @@ mod tests {
 
     #[test]
     fn runs_newer_than_running_compaction_can_be_compacted() {
-        let due = |free| {
-            SizeTieredPicker { sizes: vec![FLUSH; RUNS_CROWDED], free, width: 4, newer_percent: 50 }.due()
+        let due = |available| {
+            SizeTieredPicker { sizes: vec![FLUSH; RUNS_CROWDED], available, width: 4, newer_percent: 50 }
+                .due()
         };
         assert_eq!([0, 1, 2, 5].map(due), [None, None, Some(0..2), Some(0..5)]);
     }
@@ -236,7 +247,7 @@ mod tests {
         let due = |mib: [u64; 3]| {
             SizeTieredPicker {
                 sizes: mib.map(|size| size << 20).into(),
-                free: 3,
+                available: 3,
                 width: 4,
                 newer_percent: 50,
             }
@@ -252,14 +263,14 @@ mod tests {
     fn scans_trigger_compaction_of_small_runs_first() {
         let picker = SizeTieredPicker {
             sizes: vec![10 << 20, 30 << 20, 400 << 20],
-            free: 3,
+            available: 3,
             width: 4,
             newer_percent: 50,
         };
         assert_eq!(
-            [10_000, 100_000, 300_000].map(|scans| picker.due_after(scans, u64::MAX)),
+            [10_000, 100_000, 300_000].map(|scans| picker.due_for_scans(scans, u64::MAX)),
             [None, Some(0..2), Some(0..3)]
         );
-        assert_eq!([39, 40].map(|mib| picker.due_after(300_000, mib << 20)), [None, Some(0..2)]);
+        assert_eq!([39, 40].map(|mib| picker.due_for_scans(300_000, mib << 20)), [None, Some(0..2)]);
     }
 }

@@ -18,17 +18,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use floe_shard::KeyRange;
 
-use super::cache::Use;
+use super::cache::CacheHint;
 use super::compaction::CompactionJob;
-use super::extent::{Extent, Run, common, tables_of};
+use super::extent::{Extent, Run, intersection, tables_of};
 use super::opening::unused_stray_name;
 use super::table::Table;
-use super::{END, Reach, Rows, Tree, users, verify};
+use super::{END, ReadTier, RunWriter, Tree, user_key, verify};
 use crate::error::{ErrorKind, StoreError};
 use crate::format::Keys;
-use crate::format::block::Kind;
+use crate::format::block::BlockKind;
 use crate::format::rows::RowBlock;
-use crate::limiter::Reason;
+use crate::limiter::WriteReason;
 
 /// The corruption that was found in a shard's SSTables.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Tree {
         let mut errors = Vec::new();
         let mut corrupt = Vec::new();
         for table in tables_of(&runs) {
-            match verify::check_whole(&table.path(), table.checksum) {
+            match verify::check_file_checksum(&table.path(), table.checksum) {
                 Ok(()) => continue,
                 Err(error) if is_unreadable(&error) => errors.push(error.to_string()),
                 Err(error) => return Err(error),
@@ -84,7 +84,7 @@ impl Tree {
     }
 
     fn copy_readable_rows(&self, extent: &Extent, lost: &mut Vec<Keys>) -> Result<Run, StoreError> {
-        let mut rows = Rows::new(self, Reason::Flush);
+        let mut rows = RunWriter::new(self, WriteReason::Flush);
         read_blocks(extent, lost, |block| {
             for row in block.rows_from(None) {
                 let key = block.key(&row);
@@ -99,7 +99,7 @@ impl Tree {
     }
 
     fn replace_runs(&self, runs: Vec<Run>, corrupt: &[Arc<Table>]) -> Result<(), StoreError> {
-        let merged = CompactionJob::new(runs, true, true).write_all(self)?;
+        let compacted = CompactionJob::new(runs, true, true).write_all(self)?;
         // The corrupt files are kept under other names, in case an expert can get more out of them.
         for table in corrupt.iter().filter(|table| table.path().is_file()) {
             let aside = unused_stray_name(&self.folder.path, table.number.to_string().as_ref());
@@ -107,7 +107,7 @@ impl Tree {
                 tracing::warn!(path = %aside, %error, "cannot keep a corrupt table");
             }
         }
-        self.commit(&mut self.list.lock(), vec![merged], None)
+        self.commit(&mut self.list.lock(), vec![compacted], None)
     }
 }
 
@@ -131,8 +131,8 @@ fn read_blocks(
     mut visit: impl FnMut(&RowBlock) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let table = &*extent.table;
-    let index = table.layout(Reach::Disk).map(|layout| &layout.index);
-    let listed = index.and_then(|index| Ok((index, index.listing(table, Reach::Disk)?)));
+    let index = table.layout(ReadTier::Disk).map(|layout| &layout.index);
+    let listed = index.and_then(|index| Ok((index, index.top_level(table, ReadTier::Disk)?)));
     let Some((index, partitions)) = if_readable(listed)? else {
         lost.push(extent.keys.clone());
         return Ok(());
@@ -142,17 +142,17 @@ fn read_blocks(
     let mut keys_up_to = |last_key: &[u8]| {
         let end = [last_key, &[0]].concat();
         let previous_end = std::mem::replace(&mut start, end.clone());
-        common(&extent.keys, &(previous_end..end))
+        intersection(&extent.keys, &(previous_end..end))
     };
-    for at in partitions.span(&extent.keys) {
-        let Some(partition) = if_readable(index.get(table, at, Reach::Disk, Use::Once))? else {
+    for at in partitions.blocks_for(&extent.keys) {
+        let Some(partition) = if_readable(index.get(table, at, ReadTier::Disk, CacheHint::Once))? else {
             lost.push(keys_up_to(partitions.last_key(at)));
             continue;
         };
-        let blocks = partition.listing();
-        for at in blocks.span(&extent.keys) {
+        let blocks = partition.index_block();
+        for at in blocks.blocks_for(&extent.keys) {
             let keys = keys_up_to(blocks.last_key(at));
-            match if_readable(table.load(blocks.place(at), Kind::Rows, Reach::Disk))? {
+            match if_readable(table.load(blocks.block_span(at), BlockKind::Rows, ReadTier::Disk))? {
                 Some(block) => visit(block.rows())?,
                 None => lost.push(keys),
             }
@@ -164,11 +164,11 @@ fn read_blocks(
 fn without_keys(run: &Run, keys: &Keys) -> Run {
     let mut left = Run::new();
     for extent in run {
-        if common(&extent.keys, keys).is_empty() {
+        if intersection(&extent.keys, keys).is_empty() {
             left.push(extent.clone());
         } else {
-            left.extend(extent.with(extent.keys.start.clone()..keys.start.clone()));
-            left.extend(extent.with(keys.end.clone()..extent.keys.end.clone()));
+            left.extend(extent.with_keys(extent.keys.start.clone()..keys.start.clone()));
+            left.extend(extent.with_keys(keys.end.clone()..extent.keys.end.clone()));
         }
     }
     left
@@ -185,7 +185,7 @@ fn user_ranges(mut ranges: Vec<Keys>) -> Vec<KeyRange> {
             _ => joined.push(keys),
         }
     }
-    let user_key =
-        |key: &[u8]| if *key < END[..] { Bytes::from(users(key).into_owned()) } else { Bytes::new() };
-    joined.iter().map(|keys| KeyRange { start: user_key(&keys.start), end: user_key(&keys.end) }).collect()
+    let bound =
+        |key: &[u8]| if *key < END[..] { Bytes::from(user_key(key).into_owned()) } else { Bytes::new() };
+    joined.iter().map(|keys| KeyRange { start: bound(&keys.start), end: bound(&keys.end) }).collect()
 }

@@ -6,17 +6,17 @@
 
 use floe_raft::mix;
 
-use super::extent::{common, overlapping};
+use super::extent::{intersection, overlapping};
 use super::lookup::is_deleted_in;
 use super::table::Table;
-use super::{Reach, Tables, users};
+use super::{ReadTier, Tables, user_key};
 use crate::error::StoreError;
 use crate::format::Keys;
-use crate::format::block::Kind;
+use crate::format::block::BlockKind;
 
 /// What has become of a row in an SSTable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum RowStatus {
     Live,
     /// A newer run has another value for its key.
     Overwritten,
@@ -30,7 +30,7 @@ pub(crate) enum Fate {
 pub(crate) struct SampledRow {
     /// The user's key.
     pub(crate) key: Vec<u8>,
-    pub(crate) fate: Fate,
+    pub(crate) status: RowStatus,
     /// About how many bytes the row takes on disk.
     pub(crate) disk_bytes: u64,
 }
@@ -48,7 +48,7 @@ impl Tables {
         let mut passed = 0;
         for (age, run) in self.runs.iter().enumerate() {
             for extent in overlapping(run, keys) {
-                let keys = common(&extent.keys, keys);
+                let keys = intersection(&extent.keys, keys);
                 let start = extent.table.offset_of(&keys.start)?;
                 let len = extent.table.offset_of(&keys.end)?.saturating_sub(start);
                 while let Some(position) = positions.next_if(|position| *position < passed + len) {
@@ -57,12 +57,12 @@ impl Tables {
                     if !keys.contains(&row.key) {
                         continue;
                     }
-                    if row.fate == Fate::Live
+                    if row.status == RowStatus::Live
                         && let Some(is_deleted) = is_deleted_in(&self.runs[..age], &row.key)?
                     {
-                        row.fate = if is_deleted { Fate::Deleted } else { Fate::Overwritten };
+                        row.status = if is_deleted { RowStatus::Deleted } else { RowStatus::Overwritten };
                     }
-                    rows.push(SampledRow { key: users(&row.key).into_owned(), ..row });
+                    rows.push(SampledRow { key: user_key(&row.key).into_owned(), ..row });
                 }
                 passed += len;
             }
@@ -75,23 +75,23 @@ impl Table {
     /// Returns the row that contains the byte at `offset`, with its stored key and without regard to other runs.
     fn row_at(&self, offset: u64) -> Result<SampledRow, StoreError> {
         let entry = self.block_at(offset)?;
-        let place = entry.place();
+        let span = entry.span();
         if let Some(key) = entry.long_row_key() {
-            return Ok(SampledRow { key: key.to_vec(), fate: Fate::Live, disk_bytes: place.len });
+            return Ok(SampledRow { key: key.to_vec(), status: RowStatus::Live, disk_bytes: span.len });
         }
 
         // The block may be compressed, so positions within it are scaled.
-        let block = self.load(place, Kind::Rows, Reach::Disk)?;
+        let block = self.load(span, BlockKind::Rows, ReadTier::Disk)?;
         let block = block.rows();
         let rows = Vec::from_iter(block.rows_from(None));
         let plain_len = rows.last().expect("no block is empty").end() as u64;
-        let position = (offset - place.offset) * plain_len / place.len;
+        let position = (offset - span.offset) * plain_len / span.len;
         let at = rows.partition_point(|row| row.end() as u64 <= position).min(rows.len() - 1);
         let row_len = rows[at].end() - at.checked_sub(1).map_or(0, |before| rows[before].end());
         Ok(SampledRow {
             key: block.key(&rows[at]),
-            fate: if rows[at].value.is_some() { Fate::Live } else { Fate::Tombstone },
-            disk_bytes: (row_len as u64 * place.len).div_ceil(plain_len),
+            status: if rows[at].value.is_some() { RowStatus::Live } else { RowStatus::Tombstone },
+            disk_bytes: (row_len as u64 * span.len).div_ceil(plain_len),
         })
     }
 }

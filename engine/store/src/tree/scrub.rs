@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::files::Files;
+use super::files::TableFiles;
 use super::{Tables, verify};
 use floe_os::pool::Pool;
 
@@ -35,61 +35,74 @@ const RATE_MIN: f64 = (8 << 20) as f64;
 
 /// The scrub of one node. It uses a thread only while a step is running.
 pub(crate) struct Scrub {
-    files: Arc<Files>,
+    files: Arc<TableFiles>,
     path: DataPath,
     thread: Arc<Pool>,
-    plan: Mutex<Plan>,
+    schedule: Mutex<ScrubSchedule>,
     stopped: Condvar,
 }
 
-struct Plan {
+struct ScrubSchedule {
     /// `Duration::MAX` disables the scrub.
     period: Duration,
     cursor: u64,
     stepped_at: Instant,
     saved_at: Instant,
     is_stepping: bool,
-    stops: bool,
+    is_stopping: bool,
 }
 
 impl Scrub {
-    pub(crate) fn new(dir: &DataPath, files: &Arc<Files>) -> Arc<Self> {
+    pub(crate) fn new(dir: &DataPath, files: &Arc<TableFiles>) -> Arc<Self> {
         let path = dir.join(CURSOR);
         let now = environment::now();
         let saved = path.read().ok().and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-        let anywhere = || (clock::wall() / 1000).reverse_bits();
+        let random_cursor = || (clock::wall() / 1000).reverse_bits();
         let period = Duration::MAX;
-        let cursor = saved.unwrap_or_else(anywhere);
-        let plan = Plan { period, cursor, stepped_at: now, saved_at: now, is_stepping: false, stops: false };
+        let cursor = saved.unwrap_or_else(random_cursor);
+        let schedule = ScrubSchedule {
+            period,
+            cursor,
+            stepped_at: now,
+            saved_at: now,
+            is_stepping: false,
+            is_stopping: false,
+        };
         let thread = Pool::new("floe-scrub", 1);
-        Arc::new(Self { files: files.clone(), path, thread, plan: plan.into(), stopped: Condvar::new() })
+        Arc::new(Self {
+            files: files.clone(),
+            path,
+            thread,
+            schedule: schedule.into(),
+            stopped: Condvar::new(),
+        })
     }
 
     pub(crate) fn tune(&self, period: Duration) {
-        let mut plan = self.plan.lock();
-        if plan.period != period {
-            plan.period = period;
-            plan.stepped_at = environment::now();
+        let mut schedule = self.schedule.lock();
+        if schedule.period != period {
+            schedule.period = period;
+            schedule.stepped_at = environment::now();
         }
     }
 
     /// Starts the next step if it is due.
     pub(crate) fn maybe_step(self: &Arc<Self>) {
-        let mut plan = self.plan.lock();
-        let passed = environment::since(plan.stepped_at);
-        let period = plan.period;
-        if !plan.is_stepping && period < Duration::MAX && passed >= STEP_MAX.min(period / STEPS_MIN) {
+        let mut schedule = self.schedule.lock();
+        let passed = environment::since(schedule.stepped_at);
+        let period = schedule.period;
+        if !schedule.is_stepping && period < Duration::MAX && passed >= STEP_MAX.min(period / STEPS_MIN) {
             let span = (passed.div_duration_f64(period) * u64::MAX as f64) as u64;
             let this = self.clone();
-            let from = plan.cursor;
-            plan.stepped_at += passed;
-            plan.is_stepping = self.thread.run(move || this.step(from, span, period)).is_ok();
+            let from = schedule.cursor;
+            schedule.stepped_at += passed;
+            schedule.is_stepping = self.thread.run(move || this.step(from, span, period)).is_ok();
         }
     }
 
     /// Stops the scrub, and returns once it has stopped reading.
     pub(crate) fn stop(&self) {
-        self.plan.lock().stops = true;
+        self.schedule.lock().is_stopping = true;
         self.stopped.notify_all();
         self.thread.close();
     }
@@ -101,27 +114,27 @@ impl Scrub {
         for tree in self.files.published() {
             // Do not hold a version while reading, because it would pin the files that a compaction replaces.
             let newest =
-                || tree.upgrade().map(|tree| tree.load_full()).filter(|tables| tables.damage().is_none());
+                || tree.upgrade().map(|tree| tree.load_full()).filter(|tables| tables.corruption().is_none());
             for (number, checksum) in newest().map_or_else(Vec::new, |tables| tables.due(from, span)) {
                 let Some(path) = newest().map(|tables| tables.path_of(number)) else { break };
-                let is_sound = self.checksum_of(&path, rate).is_ok_and(|found| found == checksum);
-                if self.plan.lock().stops {
+                let is_intact = self.checksum_of(&path, rate).is_ok_and(|found| found == checksum);
+                if self.schedule.lock().is_stopping {
                     return;
                 }
                 if let Some(tables) = newest() {
-                    tables.on_scrubbed(number, is_sound);
+                    tables.on_scrubbed(number, is_intact);
                 }
             }
         }
 
-        let mut plan = self.plan.lock();
-        debug_assert_eq!(plan.cursor, from, "only one step of the scrub runs at a time");
+        let mut schedule = self.schedule.lock();
+        debug_assert_eq!(schedule.cursor, from, "only one step of the scrub runs at a time");
         let cursor = from.wrapping_add(span);
-        plan.cursor = cursor;
-        plan.is_stepping = false;
-        if environment::since(plan.saved_at) >= SAVED_EVERY {
-            plan.saved_at = environment::now();
-            drop(plan);
+        schedule.cursor = cursor;
+        schedule.is_stepping = false;
+        if environment::since(schedule.saved_at) >= SAVED_EVERY {
+            schedule.saved_at = environment::now();
+            drop(schedule);
             // If this fails, the next startup merely continues from a different position.
             _ = self.path.write(&cursor.to_le_bytes());
         }
@@ -139,11 +152,11 @@ impl Scrub {
         for offset in (0..file.stat()?.len).step_by(READ_BYTES) {
             let len = file.read_at(buffer, offset)?;
             sum.update(&buffer[..len]);
-            let mut plan = self.plan.lock();
-            if plan.stops {
+            let mut schedule = self.schedule.lock();
+            if schedule.is_stopping {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            environment::wait(&self.stopped, &mut plan, Duration::from_secs_f64(len as f64 / rate));
+            environment::wait(&self.stopped, &mut schedule, Duration::from_secs_f64(len as f64 / rate));
         }
         Ok(sum.digest128())
     }
@@ -158,8 +171,8 @@ impl Tables {
 
     /// Handles the result for one SSTable, and verifies the table list. A suspect SSTable is read again to locate
     /// the corruption, unless a compaction has removed it in the meantime.
-    fn on_scrubbed(&self, number: u64, is_sound: bool) {
-        if !is_sound {
+    fn on_scrubbed(&self, number: u64, is_intact: bool) {
+        if !is_intact {
             // Evict the file from the page cache, so that the second read also sees what is on the disk.
             if let Ok(file) = verify::open(&self.path_of(number)) {
                 file.advise(Advice::Evict);
@@ -168,6 +181,6 @@ impl Tables {
                 throttled!(ERROR, "the scrub cannot read an SSTable", %error);
             }
         }
-        self.folder.examine_list();
+        self.folder.verify_list();
     }
 }

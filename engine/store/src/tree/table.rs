@@ -12,36 +12,36 @@ use std::sync::{Arc, OnceLock};
 use floe_os::vfs::{DataPath, File};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::cache::{Cache, Decoded};
-use super::damage::stamp_of;
-use super::files::Reach;
-use super::folder::Folder;
+use super::cache::{BlockCache, DecodedBlock};
+use super::corruption::stamp_of;
+use super::files::ReadTier;
+use super::folder::TreeFolder;
 use super::index::Partitions;
 use super::verify::{self, Sections};
 use crate::error::StoreError;
 use crate::format::FileSpan;
-use crate::format::block::{self, Compressed, Kind};
+use crate::format::block::{self, BlockCompression, BlockKind};
 use crate::format::filter::Filter;
-use crate::format::listing::Listing;
-use crate::format::metadata::{Metadata, Summary};
+use crate::format::index_block::IndexBlock;
+use crate::format::metadata::{Metadata, TableSummary};
 use crate::format::rows::RowBlock;
 
 pub(super) struct Table {
-    pub(super) folder: Arc<Folder>,
+    pub(super) folder: Arc<TreeFolder>,
     /// The file's name.
     pub(super) number: u64,
     /// Identifies the SSTable in the node's caches.
     pub(super) id: u64,
     /// The checksum of the whole file.
     pub(super) checksum: u128,
-    pub(super) summary: Summary,
-    /// The file's stamp (see `damage.rs`) when its identity was last verified.
+    pub(super) summary: TableSummary,
+    /// The file's stamp (see `corruption.rs`) when its identity was last verified.
     pub(super) stamp: AtomicU64,
     /// The length of the file. The table list does not have it, so it is a lower bound until the file is first checked.
     pub(super) file_bytes: AtomicU64,
     /// The number of consecutive gets that found their key here, up to a cap.
     pub(super) hits: AtomicU8,
-    layout: OnceLock<Layout>,
+    layout: OnceLock<TableLayout>,
     /// Whether a table list may refer to the file. If not, dropping the `Table` deletes it.
     is_listed: AtomicBool,
 }
@@ -52,47 +52,47 @@ pub(super) struct ListedTable {
     pub(super) number: u64,
     checksum: u128,
     stamp: u64,
-    summary: Summary,
+    summary: TableSummary,
 }
 
 /// The positions of an SSTable's sections.
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) index: Partitions,
     pub(super) filter: Option<Partitions>,
     /// Whether the filter also contains key prefixes.
     pub(super) has_prefixes: bool,
     metadata: FileSpan,
     /// How the data blocks and the index blocks are compressed.
-    compressed: [Compressed; 2],
+    compressed: [BlockCompression; 2],
 }
 
-impl Layout {
-    fn read(file: &File, path: &DataPath) -> Result<(Self, Summary), StoreError> {
+impl TableLayout {
+    fn read(file: &File, path: &DataPath) -> Result<(Self, TableSummary), StoreError> {
         let sections = Sections::read(file, path)?;
         let Metadata { summary, blocks, compressed, key_version_bytes } = sections.metadata(file)?;
-        let partitions = |kind: Kind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
-            [Some(_), Some(listing)] if blocks[kind as usize] != 1 => {
-                Some(Partitions::listed_at(listing, kind))
+        let partitions = |kind: BlockKind, names: [&str; 2]| match names.map(|name| sections.find(name)) {
+            [Some(_), Some(index_block)] if blocks[kind as usize] != 1 => {
+                Some(Partitions::listed_at(index_block, kind))
             }
-            [all, listing] => all.or(listing).map(|place| Partitions::only(place, kind)),
+            [all, index_block] => all.or(index_block).map(|span| Partitions::only(span, kind)),
         };
         let index =
-            partitions(Kind::Index, ["index", "tli"]).ok_or_else(|| StoreError::foreign_table(path))?;
-        let filter = partitions(Kind::Filter, ["filter", "filter_tli"]);
+            partitions(BlockKind::Index, ["index", "tli"]).ok_or_else(|| StoreError::foreign_table(path))?;
+        let filter = partitions(BlockKind::Filter, ["filter", "filter_tli"]);
         let has_prefixes = key_version_bytes > 0;
-        Ok((Self { index, filter, has_prefixes, metadata: sections.need("meta")?, compressed }, summary))
+        Ok((Self { index, filter, has_prefixes, metadata: sections.require("meta")?, compressed }, summary))
     }
 }
 
 impl Table {
     pub(super) fn new(
-        folder: &Arc<Folder>,
+        folder: &Arc<TreeFolder>,
         ListedTable { number, checksum, stamp, summary }: ListedTable,
     ) -> Self {
         Self {
             folder: folder.clone(),
             number,
-            id: folder.files.next_id.fetch_add(1, Relaxed),
+            id: folder.files.next_object_id.fetch_add(1, Relaxed),
             checksum,
             file_bytes: summary.size.disk_bytes.into(),
             summary,
@@ -104,12 +104,12 @@ impl Table {
     }
 
     /// Opens an SSTable that has no entry in a table list to describe it, by reading its metadata.
-    pub(super) fn open(folder: &Arc<Folder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
+    pub(super) fn open(folder: &Arc<TreeFolder>, number: u64, checksum: u128) -> Result<Self, StoreError> {
         let path = folder.path_of(number);
         let file = verify::open(&path)?;
         let stat = file.stat();
         let stamp = stat.as_ref().map_or(0, stamp_of);
-        let (layout, summary) = Layout::read(&file, &path)?;
+        let (layout, summary) = TableLayout::read(&file, &path)?;
         let mut table = Self::new(folder, ListedTable { number, checksum, stamp, summary });
         table.layout = layout.into();
         if let Ok(stat) = stat {
@@ -124,18 +124,20 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn layout(&self, reach: Reach) -> Result<&Layout, StoreError> {
+    pub(super) fn layout(&self, tier: ReadTier) -> Result<&TableLayout, StoreError> {
         match self.layout.get() {
             Some(layout) => Ok(layout),
-            None if reach == Reach::Disk => self.read_layout().inspect_err(|error| self.record_error(error)),
+            None if tier == ReadTier::Disk => {
+                self.read_layout().inspect_err(|error| self.record_error(error))
+            }
             None => Err(StoreError::WOULD_BLOCK),
         }
     }
 
-    fn read_layout(&self) -> Result<&Layout, StoreError> {
+    fn read_layout(&self) -> Result<&TableLayout, StoreError> {
         let path = self.path();
-        let file = self.folder.files.get(self, Reach::Disk).map_err(StoreError::reading(&path, 0))?;
-        let (layout, Summary { identity, .. }) = Layout::read(&file, &path)?;
+        let file = self.folder.files.get(self, ReadTier::Disk).map_err(StoreError::reading(&path, 0))?;
+        let (layout, TableSummary { identity, .. }) = TableLayout::read(&file, &path)?;
         if identity != self.summary.identity {
             return Err(StoreError::foreign_table(&path));
         }
@@ -146,7 +148,7 @@ impl Table {
         self.folder.path_of(self.number)
     }
 
-    pub(super) fn cache(&self) -> &Cache {
+    pub(super) fn cache(&self) -> &BlockCache {
         &self.folder.files.cache
     }
 
@@ -161,52 +163,57 @@ impl Table {
     /// Returns a block from the cache, or else from the file.
     pub(super) fn block(
         &self,
-        place: FileSpan,
-        kind: Kind,
-        reach: Reach,
-    ) -> Result<Arc<Decoded>, StoreError> {
-        self.cache().get_or_load((self.id, place.offset), || self.load(place, kind, reach))
+        span: FileSpan,
+        kind: BlockKind,
+        tier: ReadTier,
+    ) -> Result<Arc<DecodedBlock>, StoreError> {
+        self.cache().get_or_load((self.id, span.offset), || self.load(span, kind, tier))
     }
 
     /// Reads a block from the file, bypassing the block cache.
-    pub(super) fn load(&self, place: FileSpan, kind: Kind, reach: Reach) -> Result<Arc<Decoded>, StoreError> {
-        self.decode(self.read(place, reach, |_| {})?.into(), place, kind, reach)
+    pub(super) fn load(
+        &self,
+        span: FileSpan,
+        kind: BlockKind,
+        tier: ReadTier,
+    ) -> Result<Arc<DecodedBlock>, StoreError> {
+        self.decode(self.read(span, tier, |_| {})?.into(), span, kind, tier)
     }
 
     /// Reads raw bytes from the file. `before_read` is called with the open file first, for example to request
     /// readahead.
     pub(super) fn read(
         &self,
-        place: FileSpan,
-        reach: Reach,
+        span: FileSpan,
+        tier: ReadTier,
         before_read: impl FnOnce(&File),
     ) -> Result<Vec<u8>, StoreError> {
-        let metadata = self.layout(reach)?.metadata;
+        let metadata = self.layout(tier)?.metadata;
         let read = || {
-            let file = self.folder.files.get(self, reach)?;
+            let file = self.folder.files.get(self, tier)?;
             before_read(&file);
-            let bytes = self.folder.files.read(&file, place, reach)?;
-            Ok(self.is_same(&file, metadata, reach)?.then_some(bytes))
+            let bytes = self.folder.files.read(&file, span, tier)?;
+            Ok(self.is_same(&file, metadata, tier)?.then_some(bytes))
         };
-        self.check_read(read(), place, reach)
+        self.check_read(read(), span, tier)
     }
 
     /// Verifies and decodes the block at the start of `bytes`.
     pub(super) fn decode(
         &self,
         bytes: Cow<'_, [u8]>,
-        place: FileSpan,
-        kind: Kind,
-        reach: Reach,
-    ) -> Result<Arc<Decoded>, StoreError> {
+        span: FileSpan,
+        kind: BlockKind,
+        tier: ReadTier,
+    ) -> Result<Arc<DecodedBlock>, StoreError> {
         let compressed =
-            self.layout(reach)?.compressed.get(kind as usize).copied().unwrap_or(Compressed::None);
+            self.layout(tier)?.compressed.get(kind as usize).copied().unwrap_or(BlockCompression::None);
         let decode = |content| match kind {
-            Kind::Rows | Kind::Metadata => Some(Decoded::Rows(RowBlock(content))),
-            Kind::Index => Some(Decoded::Index(Listing::of(&content))),
-            Kind::Filter => Filter::decode(&content).map(Decoded::Filter),
+            BlockKind::Rows | BlockKind::Metadata => Some(DecodedBlock::Rows(RowBlock(content))),
+            BlockKind::Index => Some(DecodedBlock::Index(IndexBlock::decode(&content))),
+            BlockKind::Filter => Filter::decode(&content).map(DecodedBlock::Filter),
         };
-        self.check_read(block::read(bytes, kind, compressed).map(decode), place, reach).map(Arc::new)
+        self.check_read(block::read(bytes, kind, compressed).map(decode), span, tier).map(Arc::new)
     }
 
     /// Converts the result of a read and records any error. `Ok(None)` means that the file is not the expected
@@ -214,14 +221,14 @@ impl Table {
     fn check_read<T>(
         &self,
         read: io::Result<Option<T>>,
-        place: FileSpan,
-        reach: Reach,
+        span: FileSpan,
+        tier: ReadTier,
     ) -> Result<T, StoreError> {
         let error = match read {
             Ok(Some(found)) => return Ok(found),
-            _ if reach != Reach::Disk => return Err(StoreError::WOULD_BLOCK),
+            _ if tier != ReadTier::Disk => return Err(StoreError::WOULD_BLOCK),
             Ok(None) => StoreError::foreign_table(&self.path()),
-            Err(error) => StoreError::read(&self.path(), place.offset, &error),
+            Err(error) => StoreError::read(&self.path(), span.offset, &error),
         };
         self.record_error(&error);
         Err(error)
@@ -231,8 +238,8 @@ impl Table {
 impl Drop for Table {
     fn drop(&mut self) {
         self.folder.files.forget(self);
-        if let Some(Layout { index, filter, .. }) = self.layout.get() {
-            self.cache().release(filter.iter().chain([index]).map(Partitions::held_bytes).sum());
+        if let Some(TableLayout { index, filter, .. }) = self.layout.get() {
+            self.cache().release(filter.iter().chain([index]).map(Partitions::pinned_bytes).sum());
         }
         if !self.is_listed() {
             self.folder.remove(self.path());

@@ -5,18 +5,18 @@ use floe_os::vfs::DataPath;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::extent::{Extent, Run, common, overlapping, tables_of};
-use super::folder::Folder;
-use super::list::Flushed;
+use super::extent::{Extent, Run, intersection, overlapping, tables_of};
+use super::folder::TreeFolder;
+use super::list::FlushPosition;
 use super::table::Table;
-use super::{RUNS_MAX, users};
+use super::{RUNS_MAX, user_key};
 use crate::error::StoreError;
 use crate::format::Keys;
 use crate::format::metadata::Size;
 
 /// The run limit for flushes into a corrupt tree, which rejects new writes from [`RUNS_MAX`] runs on. The old list
 /// format has room for 256 runs.
-const DAMAGED_RUNS_MAX: usize = 200;
+const CORRUPT_RUNS_MAX: usize = 200;
 
 pub(crate) struct Tables {
     /// The runs, newest first. None is empty.
@@ -27,9 +27,9 @@ pub(crate) struct Tables {
     pub(crate) size_of_files: Size,
     /// The length of those files, including their indexes and filters.
     pub(crate) file_bytes: u64,
-    pub(super) folder: Arc<Folder>,
+    pub(super) folder: Arc<TreeFolder>,
     /// `None` before the first flush.
-    pub(crate) flushed: Option<Flushed>,
+    pub(crate) flushed: Option<FlushPosition>,
 }
 
 /// The last holder of a replaced SSTable is usually a core or a caller's thread. Neither may block while the file
@@ -45,7 +45,7 @@ impl Drop for Tables {
 }
 
 impl Tables {
-    pub(super) fn new(folder: &Arc<Folder>, mut runs: Vec<Run>, flushed: Option<Flushed>) -> Self {
+    pub(super) fn new(folder: &Arc<TreeFolder>, mut runs: Vec<Run>, flushed: Option<FlushPosition>) -> Self {
         runs.retain(|run| !run.is_empty());
         let size = runs.iter().flatten().map(|extent| extent.size).sum();
         let files = tables_of(&runs);
@@ -62,7 +62,7 @@ impl Tables {
     /// Returns the runs with `newer` added on top. If its first extent has at least `bytes_min` bytes and starts
     /// after the end of the newest run, it extends that run instead, so sequential inserts create no additional
     /// runs.
-    pub(super) fn below(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
+    pub(super) fn with_newer_run(&self, newer: Run, bytes_min: u64) -> Vec<Run> {
         let mut runs = self.runs.clone();
         let first = newer.first().filter(|extent| extent.size.bytes >= bytes_min);
         let is_continued =
@@ -84,12 +84,12 @@ impl Tables {
 
     /// Whether another flush may add a run. A corrupt tree has a higher limit, because it is never compacted but
     /// must still flush so that the WAL can be truncated.
-    pub(crate) fn take_flushes(&self) -> bool {
-        !self.are_piled_up() || self.damage().is_some() && self.runs() < DAMAGED_RUNS_MAX
+    pub(crate) fn accepts_flushes(&self) -> bool {
+        !self.has_too_many_runs() || self.corruption().is_some() && self.runs() < CORRUPT_RUNS_MAX
     }
 
     /// Whether too many runs are waiting for compaction.
-    pub(crate) fn are_piled_up(&self) -> bool {
+    pub(crate) fn has_too_many_runs(&self) -> bool {
         self.runs() >= RUNS_MAX
     }
 
@@ -105,13 +105,15 @@ impl Tables {
     /// Estimates the size of a key range from the indexes. Blocks on disk I/O.
     pub(crate) fn size_of(&self, keys: &Keys) -> Result<Size, StoreError> {
         let extents = self.runs.iter().flat_map(|run| overlapping(run, keys));
-        extents.map(|extent| extent.table.size_of(&common(&extent.keys, keys))).sum()
+        extents.map(|extent| extent.table.size_of(&intersection(&extent.keys, keys))).sum()
     }
 
-    /// Calls `see` with one key per block and the number of bytes that it represents. Blocks on disk I/O.
-    pub(crate) fn sample(&self, see: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
+    /// Calls `visitor` with one key per block and the number of bytes that it represents. Blocks on disk I/O.
+    pub(crate) fn sample(&self, visitor: &mut dyn FnMut(&[u8], u64)) -> Result<(), StoreError> {
         for Extent { table, keys, .. } in self.extents().map(Arc::as_ref) {
-            table.visit_blocks(keys, |key, bytes| see(&users(key), table.summary.size.part(bytes).bytes))?;
+            table.visit_blocks(keys, |key, bytes| {
+                visitor(&user_key(key), table.summary.size.part(bytes).bytes)
+            })?;
         }
         Ok(())
     }

@@ -7,10 +7,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::read_at;
 use crate::error::StoreError;
-use crate::format::block::{HEAD_BYTES, Head};
+use crate::format::block::{BlockHeader, HEADER_BYTES};
 use crate::format::metadata::Metadata;
 use crate::format::{FileSpan, sections};
-use crate::manifest::SummedFile;
+use crate::transfer::manifest::ChecksummedFile;
 
 /// Opens a file for reading. `EIO` at this point does not count against the file, because the whole disk may be
 /// briefly unavailable.
@@ -31,14 +31,14 @@ pub(super) struct Sections<'a> {
 
 impl<'a> Sections<'a> {
     pub(super) fn read(file: &File, path: &'a DataPath) -> Result<Self, StoreError> {
-        let read = |place: FileSpan| read_at(file, place).map_err(StoreError::reading(path, place.offset));
+        let read = |span: FileSpan| read_at(file, span).map_err(StoreError::reading(path, span.offset));
         let len = file.stat().map_err(StoreError::reading(path, 0))?.len;
         let end = len.saturating_sub(sections::TRAILER_BYTES);
         let trailer = read(FileSpan { offset: end, len: sections::TRAILER_BYTES })?;
-        let Some((place, checksum)) = sections::contents_by(&trailer, end) else {
+        let Some((span, checksum)) = sections::decode_trailer(&trailer, end) else {
             return Err(StoreError::corrupt_at(path, end, "its trailer is missing, so it may be truncated"));
         };
-        let sections = Self { path, contents: read(place)?, offset: place.offset };
+        let sections = Self { path, contents: read(span)?, offset: span.offset };
         if xxh3_128(&sections.contents) == checksum { Ok(sections) } else { Err(sections.corruption()) }
     }
 
@@ -47,18 +47,18 @@ impl<'a> Sections<'a> {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<FileSpan> {
-        sections::find(&self.contents, name).filter(|place| place.end() <= self.offset)
+        sections::find(&self.contents, name).filter(|span| span.end() <= self.offset)
     }
 
-    pub(super) fn need(&self, name: &str) -> Result<FileSpan, StoreError> {
+    pub(super) fn require(&self, name: &str) -> Result<FileSpan, StoreError> {
         self.find(name).ok_or_else(|| self.corruption())
     }
 
     pub(super) fn metadata(&self, file: &File) -> Result<Metadata, StoreError> {
-        let place = self.need("meta")?;
-        read_at(file, place)
+        let span = self.require("meta")?;
+        read_at(file, span)
             .and_then(|bytes| Metadata::decode(&bytes))
-            .map_err(StoreError::reading(self.path, place.offset))
+            .map_err(StoreError::reading(self.path, span.offset))
     }
 }
 
@@ -68,9 +68,9 @@ pub(super) fn identity(path: &DataPath) -> Result<u64, StoreError> {
 }
 
 /// Reads a whole SSTable and compares it with the checksum from the table list.
-pub(crate) fn check_whole(path: &DataPath, checksum: u128) -> Result<(), StoreError> {
+pub(crate) fn check_file_checksum(path: &DataPath, checksum: u128) -> Result<(), StoreError> {
     let file = open(path)?;
-    match file.stat().and_then(|stat| SummedFile::new(file, stat.len)) {
+    match file.stat().and_then(|stat| ChecksummedFile::new(file, stat.len)) {
         Ok(summed) if summed.checksum() == checksum => Ok(()),
         read => {
             // Look for a corrupt block. If every block is valid, the file is a different SSTable.
@@ -85,7 +85,7 @@ pub(crate) fn check_whole(path: &DataPath, checksum: u128) -> Result<(), StoreEr
 pub(super) fn check_blocks(path: &DataPath) -> Result<(), StoreError> {
     let file = open(path)?;
     let mut offset = 0;
-    let end = Sections::read(&file, path)?.need("table_version")?.offset;
+    let end = Sections::read(&file, path)?.require("table_version")?.offset;
     while offset < end {
         offset = check_block(&file, offset).map_err(StoreError::reading(path, offset))?;
     }
@@ -94,8 +94,8 @@ pub(super) fn check_blocks(path: &DataPath) -> Result<(), StoreError> {
 
 /// Verifies the block at `offset`, and returns the offset of its end.
 fn check_block(file: &File, offset: u64) -> io::Result<u64> {
-    let head = Head::read(&read_at(file, FileSpan { offset, len: HEAD_BYTES as u64 })?)?;
-    let content = FileSpan { offset: offset + HEAD_BYTES as u64, len: head.len as u64 };
-    head.content(&read_at(file, content)?)?;
+    let header = BlockHeader::read(&read_at(file, FileSpan { offset, len: HEADER_BYTES as u64 })?)?;
+    let content = FileSpan { offset: offset + HEADER_BYTES as u64, len: header.len as u64 };
+    header.content(&read_at(file, content)?)?;
     Ok(content.end())
 }

@@ -1,4 +1,4 @@
-//! [`Rows`]: writes rows in ascending key order as a sorted run, starting a new SSTable whenever one is full.
+//! [`RunWriter`]: writes rows in ascending key order as a sorted run, starting a new SSTable whenever one is full.
 //! Flushes, compactions and snapshot staging all use it.
 
 use floe_os::vfs::OpenOptions;
@@ -8,23 +8,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::extent::{Extent, Run};
-use super::folder::Folder;
+use super::folder::TreeFolder;
 use super::table::Table;
-use super::{TABLES, Tree, new_identity, stored};
+use super::{TABLES, Tree, escape_key, new_identity};
 use crate::error::StoreError;
-use crate::format::builder::Builder;
-use crate::limiter::{Reason, Writing};
-use crate::manifest::SummedFile;
+use crate::format::builder::TableBuilder;
+use crate::limiter::{WritePacer, WriteReason};
+use crate::transfer::manifest::ChecksummedFile;
 
 /// Output is buffered until it reaches this size.
 const WRITE_BYTES: usize = 64 << 10;
 
 /// A writer for one run. Its files are deleted again unless they are committed to the table list.
-pub(crate) struct Rows<'a> {
+pub(crate) struct RunWriter<'a> {
     tree: &'a Tree,
-    writing: Writing<'a>,
+    pacer: WritePacer<'a>,
     done: Run,
-    draft: Option<Draft<'a>>,
+    draft: Option<TableDraft<'a>>,
     last_key: Vec<u8>,
     /// The uncompressed size of the SSTables that have been completed.
     pub(super) written_bytes: u64,
@@ -32,41 +32,41 @@ pub(crate) struct Rows<'a> {
 
 /// An SSTable that is being written. Dropping it deletes the file, unless `finish` has passed ownership to a
 /// `Table`.
-struct Draft<'a> {
-    folder: &'a Arc<Folder>,
+struct TableDraft<'a> {
+    folder: &'a Arc<TreeFolder>,
     number: u64,
-    file: SummedFile,
-    builder: Builder,
-    is_whole: bool,
+    file: ChecksummedFile,
+    builder: TableBuilder,
+    is_finished: bool,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> TableDraft<'a> {
     fn new(Tree { folder, limiter, .. }: &'a Tree, first: &[u8]) -> Result<Self, StoreError> {
         let number = folder.next_table.fetch_add(1, Relaxed);
         let path = folder.path_of(number);
         let file = path
             .open_with(OpenOptions::CREATE_NEW)
-            .and_then(|file| SummedFile::new(file, 0))
+            .and_then(|file| ChecksummedFile::new(file, 0))
             .map_err(|error| StoreError::io(&path, &error))?;
         Ok(Self {
             folder,
             number,
             file,
-            builder: Builder::new(first, limiter.table_format()),
-            is_whole: false,
+            builder: TableBuilder::new(first, limiter.table_format()),
+            is_finished: false,
         })
     }
 
-    fn write(&mut self, writing: &mut Writing) -> io::Result<()> {
+    fn write(&mut self, pacer: &mut WritePacer) -> io::Result<()> {
         for buffer in self.builder.buffers.drain(..) {
             // A large value is written in pieces, so that the rate limit applies within it.
             for piece in buffer.chunks(4 * WRITE_BYTES) {
                 self.file.write(piece)?;
-                writing.wrote(piece.len() as u64, &self.file.file, &self.folder.path)?;
+                pacer.wrote(piece.len() as u64, &self.file.file, &self.folder.path)?;
             }
         }
         self.file.write(&self.builder.out)?;
-        writing.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
+        pacer.wrote(self.builder.out.drain(..).len() as u64, &self.file.file, &self.folder.path)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -78,29 +78,29 @@ impl<'a> Draft<'a> {
         StoreError::io(&self.folder.path_of(self.number), error)
     }
 
-    fn finish(mut self, last: &[u8], writing: &mut Writing) -> Result<Table, StoreError> {
+    fn finish(mut self, last: &[u8], pacer: &mut WritePacer) -> Result<Table, StoreError> {
         self.builder.finish(last, self.number, new_identity());
-        self.write(writing).and_then(|()| self.sync()).map_err(|error| self.io_error(&error))?;
+        self.write(pacer).and_then(|()| self.sync()).map_err(|error| self.io_error(&error))?;
         let table = Table::open(self.folder, self.number, self.file.checksum())?;
         table.set_listed(false);
-        self.is_whole = true;
+        self.is_finished = true;
         Ok(table)
     }
 }
 
-impl Drop for Draft<'_> {
+impl Drop for TableDraft<'_> {
     fn drop(&mut self) {
-        if !self.is_whole {
+        if !self.is_finished {
             self.folder.remove(self.folder.path_of(self.number));
         }
     }
 }
 
-impl<'a> Rows<'a> {
-    pub(super) fn new(tree: &'a Tree, reason: Reason<'a>) -> Self {
+impl<'a> RunWriter<'a> {
+    pub(super) fn new(tree: &'a Tree, reason: WriteReason<'a>) -> Self {
         Self {
             tree,
-            writing: Writing::new(&tree.limiter, reason),
+            pacer: WritePacer::new(&tree.limiter, reason),
             done: Run::new(),
             draft: None,
             last_key: Vec::new(),
@@ -109,11 +109,11 @@ impl<'a> Rows<'a> {
     }
 
     pub(crate) fn put(&mut self, key: &[u8], version: u64, value: &[u8]) -> Result<(), StoreError> {
-        self.add(&stored(key), Some(&[&version.to_le_bytes(), value]))
+        self.add(&escape_key(key), Some(&[&version.to_le_bytes(), value]))
     }
 
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), StoreError> {
-        self.add(&stored(key), None)
+        self.add(&escape_key(key), None)
     }
 
     /// Adds a row in its stored form. The value is given in parts, and `None` writes a tombstone.
@@ -125,14 +125,14 @@ impl<'a> Rows<'a> {
         }
         let draft = match &mut self.draft {
             Some(draft) => draft,
-            none => none.insert(Draft::new(self.tree, key)?),
+            none => none.insert(TableDraft::new(self.tree, key)?),
         };
         draft.builder.add(&self.last_key, key, value);
         key.clone_into(&mut self.last_key);
         if draft.builder.bytes() >= self.tree.limiter.table_bytes() {
             self.end_table()?;
         } else if draft.builder.out.len() >= WRITE_BYTES || !draft.builder.buffers.is_empty() {
-            draft.write(&mut self.writing).map_err(|error| draft.io_error(&error))?;
+            draft.write(&mut self.pacer).map_err(|error| draft.io_error(&error))?;
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl<'a> Rows<'a> {
     /// Makes the SSTables and their directory entries durable, and returns the run.
     pub(super) fn finish(mut self) -> Result<Run, StoreError> {
         self.end_table()?;
-        self.writing.end_step();
+        self.pacer.end_step();
         let has_written_tables = !self.last_key.is_empty();
         if has_written_tables {
             if_planted!(Bug::TableNameNotSynced => return Ok(self.done));
@@ -160,7 +160,7 @@ impl<'a> Rows<'a> {
     fn end_table(&mut self) -> Result<(), StoreError> {
         if let Some(draft) = self.draft.take() {
             self.written_bytes += draft.builder.bytes();
-            let table = draft.finish(&self.last_key, &mut self.writing)?;
+            let table = draft.finish(&self.last_key, &mut self.pacer)?;
             self.done.push(Extent::whole(&Arc::new(table)));
         }
         Ok(())

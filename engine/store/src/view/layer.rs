@@ -3,8 +3,8 @@
 
 use crate::error::StoreError;
 use crate::memtable::{Entry, HashedRows, Range, covering, successor};
-use crate::ranges::Ranges;
-use crate::tree::{Cursor, Reading, Tables};
+use crate::ranges::RangeTombstones;
+use crate::tree::{Cursor, ReadOptions, Tables};
 use bytes::{Bytes, BytesMut};
 use floe_shard::{Row, RowTree, StoredKey, Versioned};
 use std::cmp::Ordering;
@@ -23,7 +23,7 @@ const SHARED_BYTES: [usize; 2] = [2 << 10, 16 << 10];
 pub(super) struct FoundRow<'r, 'a> {
     pub(super) key: &'r [u8],
     pub(super) layer: &'r mut Layer<'a>,
-    pub(super) buffer: &'r mut Buffer,
+    pub(super) buffer: &'r mut PageBuffer,
 }
 
 impl FoundRow<'_, '_> {
@@ -31,7 +31,7 @@ impl FoundRow<'_, '_> {
     #[inline]
     pub(super) fn bytes_min(&self) -> usize {
         let unread = match &self.layer.rows {
-            Rows::InTables(_, cursor) if !self.layer.how.is_keys_only => cursor.unread_value(),
+            LayerRows::InTables(_, cursor) if !self.layer.options.is_keys_only => cursor.unread_value(),
             _ => None,
         };
         self.key.len() + unread.map_or(0, |value| value.len_min)
@@ -47,28 +47,28 @@ impl FoundRow<'_, '_> {
 
 /// The shared buffer into which a walk copies keys and values.
 #[derive(Default)]
-pub(super) struct Buffer {
-    room: BytesMut,
+pub(super) struct PageBuffer {
+    spare: BytesMut,
     copied: usize,
 }
 
-impl Buffer {
+impl PageBuffer {
     #[inline]
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() >= SHARED_BYTES[0] {
             return Bytes::copy_from_slice(bytes);
         }
-        if self.room.capacity() < bytes.len() {
-            self.room = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
+        if self.spare.capacity() < bytes.len() {
+            self.spare = BytesMut::with_capacity(self.copied.clamp(SHARED_BYTES[0], SHARED_BYTES[1]));
         }
         self.copied += bytes.len();
-        self.room.extend_from_slice(bytes);
-        self.room.split().freeze()
+        self.spare.extend_from_slice(bytes);
+        self.spare.split().freeze()
     }
 }
 
 /// The remaining rows of one layer.
-enum Rows<'a> {
+enum LayerRows<'a> {
     None,
     /// The entry of the next row, and an iterator over the rows after it.
     InMemory(Entry, Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>),
@@ -77,7 +77,7 @@ enum Rows<'a> {
 
 /// Where a layer's rows are stored.
 #[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
+pub(super) enum LayerSource<'a> {
     Nothing,
     Memtable(&'a RowTree<Entry>),
     Hashed(&'a HashedRows),
@@ -85,17 +85,15 @@ pub(super) enum Source<'a> {
 }
 
 /// The ranges in which a layer hides all older ones.
-pub(super) enum Empty<'a> {
+pub(super) enum HidingRanges<'a> {
     Gaps(&'a [Range]),
-    Deleted(&'a Ranges),
+    Deleted(&'a RangeTombstones),
 }
 
-impl Empty<'_> {
+impl HidingRanges<'_> {
     fn covering(&self, key: &[u8]) -> Option<Range> {
         match self {
-            Self::Gaps(empty_ranges) if !empty_ranges.is_empty() => {
-                covering(empty_ranges, &StoredKey::new(key)).cloned()
-            }
+            Self::Gaps(gaps) if !gaps.is_empty() => covering(gaps, &StoredKey::new(key)).cloned(),
             Self::Deleted(ranges) if !ranges.is_empty() => ranges.covering(&StoredKey::new(key)),
             _ => None,
         }
@@ -104,11 +102,11 @@ impl Empty<'_> {
 
 /// One input of a scan's merge: rows, and ranges that hide the rows of all older layers.
 pub(super) struct Layer<'a> {
-    ranges: Empty<'a>,
-    source: Source<'a>,
+    ranges: HidingRanges<'a>,
+    source: LayerSource<'a>,
     bounds: Range,
-    how: Reading,
-    rows: Rows<'a>,
+    options: ReadOptions,
+    rows: LayerRows<'a>,
     /// How often the layer has been reopened behind a deleted range.
     seeks: u32,
     /// The key of the next row.
@@ -119,41 +117,42 @@ pub(super) struct Layer<'a> {
 
 impl<'a> Layer<'a> {
     pub(super) fn new(
-        ranges: Empty<'a>,
-        source: Source<'a>,
+        ranges: HidingRanges<'a>,
+        source: LayerSource<'a>,
         bounds: Range,
-        how: Reading,
+        options: ReadOptions,
     ) -> Result<Self, StoreError> {
-        let rows = source.rows(&bounds, how, 0)?;
-        let mut layer = Self { ranges, source, bounds, how, rows, seeks: 0, key: Vec::new(), is_next: false };
-        layer.fetch();
+        let rows = source.rows(&bounds, options, 0)?;
+        let mut layer =
+            Self { ranges, source, bounds, options, rows, seeks: 0, key: Vec::new(), is_next: false };
+        layer.load_next_row();
         Ok(layer)
     }
 
     fn peek(&self) -> Option<&[u8]> {
-        (!matches!(self.rows, Rows::None)).then_some(&self.key)
+        (!matches!(self.rows, LayerRows::None)).then_some(&self.key)
     }
 
     /// Whether the next row is a tombstone.
     pub(super) fn is_deleted(&self) -> bool {
         match &self.rows {
-            Rows::None => true,
-            Rows::InMemory(entry, _) => entry.is_none(),
-            Rows::InTables(_, cursor) => cursor.is_deleted(),
+            LayerRows::None => true,
+            LayerRows::InMemory(entry, _) => entry.is_none(),
+            LayerRows::InTables(_, cursor) => cursor.is_deleted(),
         }
     }
 
     /// Takes the value of the next row, which is not a tombstone.
-    fn take_value(&mut self, buffer: &mut Buffer) -> Result<Versioned, StoreError> {
+    fn take_value(&mut self, buffer: &mut PageBuffer) -> Result<Versioned, StoreError> {
         let without_value = |version| Versioned { version, value: Bytes::new() };
-        let is_keys_only = self.how.is_keys_only;
+        let is_keys_only = self.options.is_keys_only;
         match &mut self.rows {
-            Rows::None => unreachable!("an exhausted layer has no row"),
-            Rows::InMemory(entry, _) => {
+            LayerRows::None => unreachable!("an exhausted layer has no row"),
+            LayerRows::InMemory(entry, _) => {
                 let row = entry.take().expect("the row is not a tombstone");
                 Ok(if is_keys_only { without_value(row.version) } else { row })
             }
-            Rows::InTables(tables, cursor) => {
+            LayerRows::InTables(tables, cursor) => {
                 if is_keys_only && let Some(unread) = cursor.unread_value() {
                     return Ok(without_value(unread.version));
                 }
@@ -169,36 +168,36 @@ impl<'a> Layer<'a> {
     }
 
     fn step(&mut self) -> Result<(), StoreError> {
-        if let Rows::InTables(_, cursor) = &mut self.rows {
+        if let LayerRows::InTables(_, cursor) = &mut self.rows {
             cursor.step()?;
         }
-        self.fetch();
+        self.load_next_row();
         Ok(())
     }
 
-    fn fetch(&mut self) {
+    fn load_next_row(&mut self) {
         self.key.clear();
         match &mut self.rows {
-            Rows::None => {}
-            Rows::InMemory(entry, rest) => {
+            LayerRows::None => {}
+            LayerRows::InMemory(entry, rest) => {
                 if let Some((key, next)) = rest.next() {
                     key.write_to(|part| self.key.extend_from_slice(part));
                     *entry = next;
                     return;
                 }
             }
-            Rows::InTables(_, cursor) => {
+            LayerRows::InTables(_, cursor) => {
                 if let Some(key) = cursor.key() {
                     self.key.extend_from_slice(&key);
                     return;
                 }
             }
         }
-        self.rows = Rows::None;
+        self.rows = LayerRows::None;
     }
 
     /// Advances the layer past a range that a newer layer has deleted. Returns the number of rows examined.
-    fn pass(&mut self, range: &Range) -> Result<u64, StoreError> {
+    fn skip_range(&mut self, range: &Range) -> Result<u64, StoreError> {
         // Try a few steps first, which is cheaper than a seek if the range hides only a few rows.
         for steps in 0..STEPS_BEFORE_JUMP {
             let is_covered = |key| covering(std::slice::from_ref(range), &StoredKey::new(key)).is_some();
@@ -210,39 +209,44 @@ impl<'a> Layer<'a> {
 
         // Seek by narrowing the bounds and reopening the layer.
         let (low, high) = range;
-        if self.how.reverse {
+        if self.options.reverse {
             self.bounds.1 = Some(low.clone());
         } else if let Some(high) = high {
             self.bounds.0 = high.clone();
         } else {
-            self.source = Source::Nothing;
+            self.source = LayerSource::Nothing;
         }
         self.seeks += 1;
-        self.rows = self.source.rows(&self.bounds, self.how, self.seeks)?;
-        self.fetch();
+        self.rows = self.source.rows(&self.bounds, self.options, self.seeks)?;
+        self.load_next_row();
         Ok(STEPS_BEFORE_JUMP)
     }
 }
 
-impl<'a> Source<'a> {
-    fn rows(self, bounds @ (low, high): &Range, how: Reading, seeks: u32) -> Result<Rows<'a>, StoreError> {
-        let reverse = how.reverse;
+impl<'a> LayerSource<'a> {
+    fn rows(
+        self,
+        bounds @ (low, high): &Range,
+        options: ReadOptions,
+        seeks: u32,
+    ) -> Result<LayerRows<'a>, StoreError> {
+        let reverse = options.reverse;
         if high.as_ref().is_some_and(|high| high <= low) {
-            return Ok(Rows::None);
+            return Ok(LayerRows::None);
         }
         Ok(match self {
-            Self::Nothing => Rows::None,
-            Self::Hashed(rows) => Rows::InMemory(None, rows.scan(bounds, reverse, seeks)),
+            Self::Nothing => LayerRows::None,
+            Self::Hashed(rows) => LayerRows::InMemory(None, rows.scan(bounds, reverse, seeks)),
             Self::Memtable(rows) => {
                 let (low, high) = bounds.clone();
                 let ready = VecDeque::new();
                 let iterator =
-                    Steps { rows, low, high, reverse, ready, step_rows: STEP_ROWS[0], done: false };
-                Rows::InMemory(None, Box::new(iterator))
+                    TreeRowIter { rows, low, high, reverse, ready, step_rows: STEP_ROWS[0], done: false };
+                LayerRows::InMemory(None, Box::new(iterator))
             }
             Self::Tables(tables) => {
                 let high = high.as_ref().map(StoredKey::to_bytes);
-                Rows::InTables(tables, tables.rows(&low.to_bytes(), high.as_deref(), how)?)
+                LayerRows::InTables(tables, tables.rows(&low.to_bytes(), high.as_deref(), options)?)
             }
         })
     }
@@ -280,11 +284,11 @@ pub(super) fn advance(layers: &mut [Layer<'_>], hiding: Option<(usize, Range)>) 
         layer.step()?;
     }
     let Some((at, range)) = hiding else { return Ok(0) };
-    layers[at + 1..].iter_mut().map(|layer| layer.pass(&range)).sum()
+    layers[at + 1..].iter_mut().map(|layer| layer.skip_range(&range)).sum()
 }
 
 /// An iterator over a memtable's tree, which copies out a few rows at a time.
-struct Steps<'a> {
+struct TreeRowIter<'a> {
     rows: &'a RowTree<Entry>,
     /// The rows from `low` to `high` have not been copied yet.
     low: StoredKey,
@@ -295,7 +299,7 @@ struct Steps<'a> {
     done: bool,
 }
 
-impl Steps<'_> {
+impl TreeRowIter<'_> {
     fn step(&mut self) {
         self.rows.visit(&self.low, self.high.as_ref(), self.reverse, &mut |key, entry| {
             self.ready.push_back((key.clone(), entry.clone()));
@@ -311,7 +315,7 @@ impl Steps<'_> {
     }
 }
 
-impl Iterator for Steps<'_> {
+impl Iterator for TreeRowIter<'_> {
     type Item = (StoredKey, Entry);
 
     fn next(&mut self) -> Option<Self::Item> {

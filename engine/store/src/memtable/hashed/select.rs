@@ -7,7 +7,7 @@
 //! adds work to a write.
 
 use super::{CHUNK_WORDS, HashedRows, NO_ROW};
-use crate::memtable::packed::{Packed, ROW_BYTES_MAX, pack};
+use crate::memtable::packed::{PackedRow, ROW_BYTES_MAX, pack};
 use crate::memtable::{Entry, Range, successor};
 use floe_shard::StoredKey;
 use std::cmp::Ordering;
@@ -21,7 +21,7 @@ const SELECTIONS_MAX: u32 = 2;
 /// A prime that is larger than any number of chunks, so that its multiples visit each chunk once.
 const CHUNK_STRIDE: usize = 1_000_003;
 
-type Rows<'a> = Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>;
+type RowIter<'a> = Box<dyn Iterator<Item = (StoredKey, Entry)> + 'a>;
 
 /// Packs a scan's bound, so that rows can be compared with it. A bound may have any length, but only its first bytes
 /// matter: no packed row has a key that is as long as they are.
@@ -35,9 +35,9 @@ fn packed_bound(bound: &StoredKey) -> Vec<AtomicU64> {
 impl HashedRows {
     /// Iterates over the rows within a key range. The first scan signals the writer to stop adding rows to this layer.
     /// `seeks` is the number of times that the same scan has called this before.
-    pub(crate) fn scan<'a>(&'a self, range: &Range, reverse: bool, seeks: u32) -> Rows<'a> {
+    pub(crate) fn scan<'a>(&'a self, range: &Range, reverse: bool, seeks: u32) -> RowIter<'a> {
         if self.order.get().is_none() {
-            // This is only a performance hint for `takes_rows`, so it needs no ordering.
+            // This is only a performance hint for `accepts_rows`, so it needs no ordering.
             self.shared.is_scanned.store(true, Relaxed);
         }
         if self.is_quick_to_scan() || seeks >= SELECTIONS_MAX {
@@ -64,24 +64,24 @@ impl HashedRows {
         self.order.get_or_init(|| self.sort());
     }
 
-    fn scan_sorted<'a>(&'a self, range: &Range, reverse: bool) -> Rows<'a> {
+    fn scan_sorted<'a>(&'a self, range: &Range, reverse: bool) -> RowIter<'a> {
         let order = self.order.get_or_init(|| self.sort());
         let rows = self.in_order(order, range).map(|(key, row)| (key.clone(), row.entry()));
         if reverse { Box::new(rows.rev()) } else { Box::new(rows) }
     }
 
     /// Returns the first [`SELECTED_ROWS`] of a scan, in its order. It takes O(rows).
-    fn select(&self, (low, high): &Range, reverse: bool) -> Vec<Packed<'_>> {
+    fn select(&self, (low, high): &Range, reverse: bool) -> Vec<PackedRow<'_>> {
         let low = packed_bound(low);
         let high = high.as_ref().map(packed_bound);
-        let in_scan_order = |one: &Packed, other: &Packed| {
+        let in_scan_order = |one: &PackedRow, other: &PackedRow| {
             if reverse { other.compare_keys(*one) } else { one.compare_keys(*other) }
         };
         let has_garbage = self.counts.appended_words > self.counts.words;
 
         // Once enough rows are known, the last of them replaces the bound at which the scan ends.
-        let mut low = Packed::first_of(&low);
-        let mut high = high.as_deref().map(Packed::first_of);
+        let mut low = PackedRow::first_of(&low);
+        let mut high = high.as_deref().map(PackedRow::first_of);
         let mut selected = Vec::with_capacity(2 * SELECTED_ROWS);
         let mut buffer = Vec::new();
         self.for_each_row(|row| {
@@ -104,14 +104,14 @@ impl HashedRows {
     }
 
     /// Whether this view sees the row, rather than a later one with the same key.
-    fn is_newest(&self, row: Packed<'_>, buffer: &mut Vec<u8>) -> bool {
+    fn is_newest(&self, row: PackedRow<'_>, buffer: &mut Vec<u8>) -> bool {
         self.find(&row.key(buffer).to_bytes()).is_some_and(|newest| std::ptr::eq(newest.words, row.words))
     }
 
     /// Visits all rows below `end`, including replaced ones. The chunks are visited in a scattered order. Otherwise, if
     /// the keys were written in order, each row could displace one that was selected before.
     #[inline]
-    fn for_each_row<'a>(&'a self, mut visit: impl FnMut(Packed<'a>)) {
+    fn for_each_row<'a>(&'a self, mut visit: impl FnMut(PackedRow<'a>)) {
         let chunks = self.end.div_ceil(CHUNK_WORDS);
         for chunk in (0..chunks).map(|nth| nth * CHUNK_STRIDE % chunks) {
             let start = (chunk * CHUNK_WORDS).max(NO_ROW as usize + 1);
@@ -122,7 +122,7 @@ impl HashedRows {
             let mut words = &self.shared.words_from(start as u32)[..end - start];
             // A chunk's unused end is zero, and no row starts with a zero word.
             while words.first().is_some_and(|head| head.load(Relaxed) != 0) {
-                let row = Packed::first_of(words);
+                let row = PackedRow::first_of(words);
                 words = &words[row.words.len()..];
                 visit(row);
             }

@@ -60,7 +60,7 @@ fn compare_reads(store: &LsmStore, model: &MemoryStore, random: &mut Random, whe
 fn run(seed: u64) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let node = dir.path().join("node");
-    let mut flushed = Flushed::new(&node, FORMATS[seed as usize % 3], |_| ());
+    let mut flushed = FlushedStore::new(&node, FORMATS[seed as usize % 3], |_| ());
     let mut model = MemoryStore::new();
     let mut random = Random::new(seed);
     // The model lacks the rows that the store starts with.
@@ -82,7 +82,7 @@ fn run(seed: u64) {
         assert_eq!(apply(&mut flushed.store, index, &command).0, CommandResult::Written);
         flushed.rows.insert(index, all_rows(&*model.view().unwrap()));
 
-        let flush: Work =
+        let flush: Operation =
             |flushed| flushed.flush(*flushed.rows.keys().last().unwrap()).map_err(|error| error.to_string());
         flushed.survive_crashes(&node, synced(&node), flush, &when);
         flushed.store.flush_ended();

@@ -1,15 +1,15 @@
-//! [`RunCursor`] iterates over one run, and [`Reader`] reads its blocks.
+//! [`RunCursor`] iterates over one run, and [`BlockReader`] reads its blocks.
 
 use super::{ScanSpec, UnreadValue};
 use crate::error::StoreError;
-use crate::format::block::Kind;
+use crate::format::block::BlockKind;
 use crate::format::builder::ROW_BLOCK_OVERHEAD_BYTES;
-use crate::format::listing::Listing;
-use crate::format::rows::RowPlace;
+use crate::format::index_block::IndexBlock;
+use crate::format::rows::RowPosition;
 use crate::format::{FileSpan, Keys};
-use crate::tree::cache::{CacheShare, Decoded, Use};
-use crate::tree::extent::{Extent, common};
-use crate::tree::files::{QUICK_BYTES_MAX, Reach, read_ahead};
+use crate::tree::cache::{CacheHint, CacheShare, DecodedBlock};
+use crate::tree::extent::{Extent, intersection};
+use crate::tree::files::{QUICK_BYTES_MAX, ReadTier, read_ahead};
 use crate::tree::table::Table;
 use floe_os::vfs::File;
 use std::borrow::Cow;
@@ -35,23 +35,23 @@ pub(super) struct RunCursor<'a> {
     /// The scan's key range intersected with the current extent, if that extent is only part of its SSTable.
     narrowed: Option<Keys>,
     partitions: Range<usize>,
-    partition: Option<Cow<'a, Arc<Decoded>>>,
+    partition: Option<Cow<'a, Arc<DecodedBlock>>>,
     blocks: Range<usize>,
     /// The current block's position in `partition`.
     block_at: usize,
     /// Whether the cursor has left the first block that it entered in this extent.
     is_past_first_block: bool,
-    block: Option<Arc<Decoded>>,
+    block: Option<Arc<DecodedBlock>>,
     block_share: Option<CacheShare<'a>>,
     rows: Range<usize>,
-    row_places: Vec<RowPlace>,
+    row_positions: Vec<RowPosition>,
     /// Whether the current row is the first that was visited in its block.
     has_entered_block: bool,
     pub(super) key: Vec<u8>,
     /// The first 16 bytes of `key`, padded with zeros. They decide most comparisons.
     key_front: u128,
     value: Value,
-    reader: Reader,
+    reader: BlockReader,
 }
 
 /// The value of the current row.
@@ -82,7 +82,7 @@ impl<'a> RunCursor<'a> {
     pub(super) fn value(&self) -> Option<&[u8]> {
         match &self.value {
             Value::Deleted => None,
-            Value::InBlock(place) => Some(&self.block.as_ref()?.rows().0[place.clone()]),
+            Value::InBlock(span) => Some(&self.block.as_ref()?.rows().0[span.clone()]),
             Value::Unread(_) => panic!("a long value is used before it is loaded"),
         }
     }
@@ -104,7 +104,7 @@ impl<'a> RunCursor<'a> {
         if !self.has_entered_block {
             return None;
         }
-        Some((self.extent?, self.partition.as_ref()?.listing().last_key(self.block_at)))
+        Some((self.extent?, self.partition.as_ref()?.index_block().last_key(self.block_at)))
     }
 
     /// Advances to the next row. Returns false at the end of the run.
@@ -113,7 +113,7 @@ impl<'a> RunCursor<'a> {
         loop {
             if let Some((block, row)) = self.block.as_ref().zip(spec.next(&mut self.rows)) {
                 let bytes: &[u8] = &block.rows().0;
-                let RowPlace { key, value } = &self.row_places[row];
+                let RowPosition { key, value } = &self.row_positions[row];
                 self.key.clear();
                 for part in key.iter() {
                     self.key.extend_from_slice(&bytes[part.clone()]);
@@ -140,27 +140,29 @@ impl<'a> RunCursor<'a> {
     /// Moves to the next block, and on to the next index partition or extent when the current one is exhausted. Returns
     /// `None` at the end of the run, and otherwise the version of the block's long row if it has one.
     fn find_next_block(&mut self, spec: &ScanSpec) -> Result<Option<Option<u64>>, StoreError> {
-        let reach = spec.how.reach;
+        let tier = spec.options.tier;
         loop {
             if let Some((partition, at)) = self.partition.as_ref().zip(spec.next(&mut self.blocks)) {
                 self.block_at = at;
-                return Ok(Some(partition.listing().long_row(at)));
+                return Ok(Some(partition.index_block().long_row(at)));
             } else if let Some((extent, at)) = self.extent.zip(spec.next(&mut self.partitions)) {
                 let table = &*extent.table;
-                let partition = table.layout(reach)?.index.get(table, at, reach, spec.used)?;
-                self.blocks = partition.listing().span(self.keys(spec));
+                let partition = table.layout(tier)?.index.get(table, at, tier, spec.hint)?;
+                self.blocks = partition.index_block().blocks_for(self.keys(spec));
                 self.partition = Some(partition);
             } else {
                 let Some(extent) = spec.next(&mut self.extents) else { return Ok(None) };
                 let table = &*extent.table;
-                if spec.used != Use::Once && table.rules_out_range(&spec.keys, reach)? {
+                if spec.hint != CacheHint::Once && table.rules_out_range(&spec.keys, tier)? {
                     continue;
                 }
-                self.narrowed = (!extent.is_whole()).then(|| common(&extent.keys, &spec.keys));
-                self.partitions = table.layout(reach)?.index.listing(table, reach)?.span(self.keys(spec));
+                self.narrowed = (!extent.is_whole()).then(|| intersection(&extent.keys, &spec.keys));
+                self.partitions =
+                    table.layout(tier)?.index.top_level(table, tier)?.blocks_for(self.keys(spec));
                 self.extent = Some(extent);
                 self.is_past_first_block = false;
-                self.reader = Reader { bytes_passed: self.reader.bytes_passed, ..Reader::default() };
+                self.reader =
+                    BlockReader { bytes_passed: self.reader.bytes_passed, ..BlockReader::default() };
             }
         }
     }
@@ -171,34 +173,34 @@ impl<'a> RunCursor<'a> {
 
     /// Positions the cursor at the current block's long row, if that is within the bounds.
     fn enter_long_row(&mut self, version: u64, spec: &ScanSpec) -> bool {
-        let listing = self.partition.as_ref().expect("the cursor is at a block").listing();
+        let index_block = self.partition.as_ref().expect("the cursor is at a block").index_block();
         self.key.clear();
-        self.key.extend_from_slice(listing.last_key(self.block_at));
+        self.key.extend_from_slice(index_block.last_key(self.block_at));
         self.key_front =
             u128::from_be_bytes(std::array::from_fn(|at| self.key.get(at).copied().unwrap_or(0)));
-        let block_len = listing.place(self.block_at).len as usize;
+        let block_len = index_block.block_span(self.block_at).len as usize;
         let len_min = block_len.saturating_sub(self.key.len() + ROW_BLOCK_OVERHEAD_BYTES);
         self.value = Value::Unread(UnreadValue { version, len_min });
-        if spec.how.is_keys_only {
+        if spec.options.is_keys_only {
             // The scan is not sequential, so reading ahead would fetch the values that it skips.
             self.reader.bytes_passed = 0;
         }
         self.keys(spec).contains(&self.key)
     }
 
-    fn load_block(&mut self, spec: &ScanSpec) -> Result<Arc<Decoded>, StoreError> {
+    fn load_block(&mut self, spec: &ScanSpec) -> Result<Arc<DecodedBlock>, StoreError> {
         let (Some(extent), Some(partition)) = (self.extent, &self.partition) else {
             unreachable!("the cursor is at a block");
         };
         let table = &*extent.table;
-        let listing = partition.listing();
-        let place = listing.place(self.block_at);
-        let mut load = || self.reader.load(table, listing, self.block_at, self.blocks.clone(), spec);
-        let block = match spec.used {
-            Use::Once => load()?,
-            _ => table.cache().get_or_load((table.id, place.offset), load)?,
+        let index_block = partition.index_block();
+        let span = index_block.block_span(self.block_at);
+        let mut load = || self.reader.load(table, index_block, self.block_at, self.blocks.clone(), spec);
+        let block = match spec.hint {
+            CacheHint::Once => load()?,
+            _ => table.cache().get_or_load((table.id, span.offset), load)?,
         };
-        self.reader.bytes_passed += place.len;
+        self.reader.bytes_passed += span.len;
         self.block_share = (block.bytes() >= COUNTED_BYTES_MIN).then(|| table.cache().share(block.bytes()));
         Ok(block)
     }
@@ -207,18 +209,18 @@ impl<'a> RunCursor<'a> {
         let block = self.load_block(spec)?;
         // Only the first and last blocks can contain keys outside the bounds.
         let is_last = self.blocks.is_empty();
-        let is_lowest = if spec.how.reverse { is_last } else { is_first };
-        let is_highest = if spec.how.reverse { is_first } else { is_last };
+        let is_lowest = if spec.options.reverse { is_last } else { is_first };
+        let is_highest = if spec.options.reverse { is_first } else { is_last };
         let rows = block.rows();
         let keys = self.narrowed.as_ref().unwrap_or(&spec.keys);
-        self.row_places.clear();
-        self.row_places.reserve(rows.len());
-        self.row_places.extend(rows.rows_from(is_lowest.then_some(&keys.start)));
+        self.row_positions.clear();
+        self.row_positions.reserve(rows.len());
+        self.row_positions.extend(rows.rows_from(is_lowest.then_some(&keys.start)));
         if is_highest {
-            self.row_places
-                .truncate(self.row_places.partition_point(|row| rows.compare(row, &keys.end).is_lt()));
+            self.row_positions
+                .truncate(self.row_positions.partition_point(|row| rows.compare(row, &keys.end).is_lt()));
         }
-        self.rows = 0..self.row_places.len();
+        self.rows = 0..self.row_positions.len();
         self.block = Some(block);
         Ok(())
     }
@@ -233,7 +235,7 @@ fn front_of(block: &[u8], part: &Range<usize>) -> u128 {
 
 /// Reads the blocks of one SSTable. During a long scan it reads several at a time.
 #[derive(Default)]
-struct Reader {
+struct BlockReader {
     bytes_passed: u64,
     /// The bytes of the last read of several blocks, which started at `offset`.
     bytes: Vec<u8>,
@@ -242,47 +244,49 @@ struct Reader {
     ahead: FileSpan,
 }
 
-impl Reader {
-    /// Loads block `at` of `listing`. `following` are the blocks that the scan will visit after it.
+impl BlockReader {
+    /// Loads block `at` of `index_block`. `following` are the blocks that the scan will visit after it.
     fn load(
         &mut self,
         table: &Table,
-        listing: &Listing,
+        index_block: &IndexBlock,
         at: usize,
         following: Range<usize>,
         spec: &ScanSpec,
-    ) -> Result<Arc<Decoded>, StoreError> {
-        let reach = spec.how.reach;
-        let place = listing.place(at);
-        if !(FileSpan { offset: self.offset, len: self.bytes.len() as u64 }).covers(place) {
+    ) -> Result<Arc<DecodedBlock>, StoreError> {
+        let tier = spec.options.tier;
+        let span = index_block.block_span(at);
+        if !(FileSpan { offset: self.offset, len: self.bytes.len() as u64 }).covers(span) {
             if self.bytes_passed < READ_AHEAD_FROM {
-                return table.load(place, Kind::Rows, reach);
+                return table.load(span, BlockKind::Rows, tier);
             }
-            let wanted = self.widen(place, listing, following, spec);
-            let bytes = table.read(wanted, reach, |file| self.maybe_read_ahead(file, wanted, table, spec))?;
-            if wanted.len == place.len {
-                return table.decode(bytes.into(), place, Kind::Rows, reach);
+            let wanted = self.widen(span, index_block, following, spec);
+            let bytes = table.read(wanted, tier, |file| self.maybe_read_ahead(file, wanted, table, spec))?;
+            if wanted.len == span.len {
+                return table.decode(bytes.into(), span, BlockKind::Rows, tier);
             }
             self.bytes = bytes;
             self.offset = wanted.offset;
         }
-        table.decode(self.bytes[(place.offset - self.offset) as usize..].into(), place, Kind::Rows, reach)
+        table.decode(self.bytes[(span.offset - self.offset) as usize..].into(), span, BlockKind::Rows, tier)
     }
 
     /// Extends a read by whole blocks that the scan will need next.
     fn widen(
         &self,
-        place: FileSpan,
-        listing: &Listing,
+        span: FileSpan,
+        index_block: &IndexBlock,
         mut following: Range<usize>,
         spec: &ScanSpec,
     ) -> FileSpan {
         let len_max =
-            if place.len < READ_BYTES_MAX { place.len + self.bytes_passed.min(READ_BYTES_MAX) } else { 0 };
-        let mut wanted = place;
+            if span.len < READ_BYTES_MAX { span.len + self.bytes_passed.min(READ_BYTES_MAX) } else { 0 };
+        let mut wanted = span;
         while let Some(at) = spec.next(&mut following) {
-            let next = listing.place(at);
-            if wanted.len + next.len > len_max || spec.how.is_keys_only && listing.long_row(at).is_some() {
+            let next = index_block.block_span(at);
+            if wanted.len + next.len > len_max
+                || spec.options.is_keys_only && index_block.long_row(at).is_some()
+            {
                 break;
             }
             wanted = FileSpan { offset: wanted.offset.min(next.offset), len: wanted.len + next.len };
@@ -291,11 +295,11 @@ impl Reader {
     }
 
     fn maybe_read_ahead(&mut self, file: &File, wanted: FileSpan, table: &Table, spec: &ScanSpec) {
-        if spec.how.reach != Reach::Disk || self.ahead.covers(wanted) {
+        if spec.options.tier != ReadTier::Disk || self.ahead.covers(wanted) {
             return;
         }
         let more = READ_AHEAD_MAX.min(2 * self.bytes_passed);
-        self.ahead = if spec.how.reverse {
+        self.ahead = if spec.options.reverse {
             FileSpan { offset: wanted.offset.saturating_sub(more), len: wanted.len + more.min(wanted.offset) }
         } else {
             let left = table.summary.size.disk_bytes.saturating_sub(wanted.end());

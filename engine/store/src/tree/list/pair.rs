@@ -1,4 +1,4 @@
-//! [`Pair`]: stores a tree's table list in two files that are overwritten in place.
+//! [`ListFilePair`]: stores a tree's table list in two files that are overwritten in place.
 //!
 //! ```text
 //! list.0, list.1   XXH3-128 of the rest, without the padding | the pair's identity u64 | sequence number u64
@@ -33,26 +33,26 @@ const PAGE_BYTES: usize = 4096;
 const READ_RETRIES: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) struct Pair {
+pub(super) struct ListFilePair {
     identity: u64,
     sequence: u64,
     /// The file that the next change is written to first.
     next: usize,
     /// Whether this process has synced the other file and the directory entries of both.
-    is_settled: bool,
+    is_other_file_durable: bool,
 }
 
 pub(super) fn path_of(dir: &DataPath, file: usize) -> DataPath {
     dir.join(format!("list.{file}"))
 }
 
-impl Pair {
+impl ListFilePair {
     pub(super) fn new() -> Self {
-        Self { identity: new_identity(), sequence: 0, next: 0, is_settled: false }
+        Self { identity: new_identity(), sequence: 0, next: 0, is_other_file_durable: false }
     }
 
     /// Writes both files of a new tree, without syncing them.
-    pub(super) fn lay_out(dir: &DataPath, content: &[u8]) -> io::Result<()> {
+    pub(super) fn write_initial_files(dir: &DataPath, content: &[u8]) -> io::Result<()> {
         let bytes = Self::new().encode(content);
         path_of(dir, 0).write(&bytes)?;
         path_of(dir, 1).write(&bytes)
@@ -61,10 +61,10 @@ impl Pair {
     /// Durably writes new content. After an error, a restart may find either this content or an earlier one.
     pub(super) fn write(&mut self, dir: &DataPath, content: &[u8]) -> io::Result<()> {
         let [first, second] = [self.next, 1 - self.next].map(|file| path_of(dir, file));
-        self.is_settled &= first.exists();
+        self.is_other_file_durable &= first.exists();
         // The other file may exist only in the page cache, for example after a process crash. It must be durable
         // before `first` is overwritten.
-        if !self.is_settled {
+        if !self.is_other_file_durable {
             second.open_with(OpenOptions::WRITE_OR_CREATE)?.sync_data()?;
         }
 
@@ -72,12 +72,12 @@ impl Pair {
         let bytes = self.encode(content);
         let file = overwrite(&first, &bytes)?;
         sync_content(&file)?;
-        if !self.is_settled {
+        if !self.is_other_file_durable {
             sync_directory_entries(dir)?;
         }
 
         self.next = 1 - self.next;
-        self.is_settled = second.exists();
+        self.is_other_file_durable = second.exists();
         // The change is already durable, so an error here is ignored.
         _ = overwrite(&second, &bytes);
         Ok(())
@@ -113,14 +113,14 @@ fn overwrite(path: &DataPath, bytes: &[u8]) -> io::Result<File> {
 }
 
 /// The result of reading a pair: the contents of the newer valid file.
-pub(super) struct Found {
-    pub(super) pair: Pair,
+pub(super) struct NewestCopy {
+    pub(super) pair: ListFilePair,
     pub(super) content: Bytes,
     /// The other file's sequence number, or the error from reading it.
     other: Result<u64, StoreError>,
 }
 
-impl Found {
+impl NewestCopy {
     pub(super) fn read(dir: &DataPath) -> Result<Self, StoreError> {
         let mut both = [0, 1].map(|file| read_with_retries(dir, file));
         // Errors sort first, so the second element is the newest readable file, if there is one.
@@ -149,7 +149,7 @@ impl Found {
     }
 
     /// If the two files differ, syncs the newer one and copies it over the other.
-    pub(super) fn settle(&self, dir: &DataPath) -> io::Result<()> {
+    pub(super) fn repair_other_copy(&self, dir: &DataPath) -> io::Result<()> {
         if self.other == Ok(self.pair.sequence) || dir.is_read_only() {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl Found {
 }
 
 /// Retries after `EIO`, so that a transient error does not make the older file win.
-fn read_with_retries(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
+fn read_with_retries(dir: &DataPath, file: usize) -> Result<(ListFilePair, Bytes), StoreError> {
     for _ in 0..READ_RETRIES {
         match read_one(dir, file) {
             Err(error) if error.kind() == ErrorKind::ReadFailed => environment::sleep(RETRY_PAUSE),
@@ -172,17 +172,20 @@ fn read_with_retries(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), Store
     read_one(dir, file)
 }
 
-fn read_one(dir: &DataPath, file: usize) -> Result<(Pair, Bytes), StoreError> {
+fn read_one(dir: &DataPath, file: usize) -> Result<(ListFilePair, Bytes), StoreError> {
     let path = path_of(dir, file);
     let decode = |bytes: Bytes| {
-        let mut head = bytes.get(..40)?;
-        let checksum = head.get_u128_le();
-        let [identity, sequence, len] = [(); 3].map(|()| head.get_u64_le());
+        let mut header = bytes.get(..40)?;
+        let checksum = header.get_u128_le();
+        let [identity, sequence, len] = [(); 3].map(|()| header.get_u64_le());
         let summed = bytes.get(16..(len as usize).checked_add(40)?)?;
         if xxh3_128(summed) != checksum {
             return None;
         }
-        Some((Pair { identity, sequence, next: 1 - file, is_settled: false }, bytes.slice_ref(&summed[24..])))
+        Some((
+            ListFilePair { identity, sequence, next: 1 - file, is_other_file_durable: false },
+            bytes.slice_ref(&summed[24..]),
+        ))
     };
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "it has the wrong checksum");
     let mut bytes = Vec::with_capacity(2 * PAGE_BYTES);

@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use floe_raft::prefetch;
 
-use super::block::{END_MARK, Entries};
+use super::block::{BlockEntries, END_MARK};
 use super::{FileSpan, Keys, put_var, shared_len, take_bytes, take_var};
 
 /// The number of key prefixes that a search prefetches. An index partition has fewer entries than this.
@@ -23,10 +23,10 @@ const PREFETCHED_MAX: usize = 128;
 const LONG_ROW: u64 = 2;
 
 /// Adds an entry. `long_row` is the version of the block's only row, if that is a long row.
-pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: FileSpan, long_row: Option<u64>) {
+pub(super) fn add(entries: &mut BlockEntries<1>, last: &[u8], span: FileSpan, long_row: Option<u64>) {
     entries.begin();
     let kind = if long_row.is_some() { LONG_ROW } else { 0 };
-    for number in [kind, place.offset, place.len, long_row.unwrap_or(0), last.len() as u64] {
+    for number in [kind, span.offset, span.len, long_row.unwrap_or(0), last.len() as u64] {
         put_var(&mut entries.bytes, number);
     }
     entries.bytes.extend_from_slice(last);
@@ -34,13 +34,13 @@ pub(super) fn add(entries: &mut Entries<1>, last: &[u8], place: FileSpan, long_r
 
 /// A decoded index block: the positions and last keys of blocks that are contiguous in a file.
 #[derive(Clone)]
-pub(crate) struct Listing {
+pub(crate) struct IndexBlock {
     keys: Box<[u8]>,
     /// The length of the prefix that all keys share.
     shared: usize,
     /// The eight bytes that follow the shared prefix in each key. They decide most searches within a few CPU cache
     /// lines.
-    fronts: Box<[u64]>,
+    key_heads: Box<[u64]>,
     /// For each block, the position of its last key in `keys` and its offset in the file.
     blocks: Box<[(Range<u32>, u64)]>,
     /// The offset at which the last block ends.
@@ -49,12 +49,12 @@ pub(crate) struct Listing {
     long_rows: Box<[(usize, u64)]>,
 }
 
-impl Listing {
+impl IndexBlock {
     /// Decodes the content of a block whose checksum has been verified.
-    pub(crate) fn of(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
         let mut at = 0;
         let mut long_rows = Vec::new();
-        let listing = Self::new((0..).map_while(|block| {
+        let index_block = Self::new((0..).map_while(|block| {
             if bytes[at] == END_MARK {
                 return None;
             }
@@ -65,26 +65,26 @@ impl Listing {
             let last_key = &bytes[take_bytes(bytes, &mut at)];
             Some((last_key, FileSpan { offset, len }))
         }));
-        Self { long_rows: long_rows.into(), ..listing }
+        Self { long_rows: long_rows.into(), ..index_block }
     }
 
     pub(crate) fn new<'a>(listed: impl Iterator<Item = (&'a [u8], FileSpan)>) -> Self {
         let mut keys = Vec::new();
         let mut blocks = Vec::new();
         let mut end = 0;
-        for (last, place) in listed {
-            blocks.push((keys.len() as u32..(keys.len() + last.len()) as u32, place.offset));
+        for (last, span) in listed {
+            blocks.push((keys.len() as u32..(keys.len() + last.len()) as u32, span.offset));
             keys.extend_from_slice(last);
-            end = place.end();
+            end = span.end();
         }
         let all = || blocks.iter().map(|(at, _)| &keys[at.start as usize..at.end as usize]);
         let [first, last] = [all().next(), all().next_back()].map(Option::unwrap_or_default);
         let shared = shared_len(first, last);
-        let fronts = all().map(|key| front_of(&key[shared..])).collect();
+        let key_heads = all().map(|key| head_of(&key[shared..])).collect();
         Self {
             keys: keys[..].into(),
             shared,
-            fronts,
+            key_heads,
             blocks: blocks[..].into(),
             end,
             long_rows: Box::default(),
@@ -93,7 +93,7 @@ impl Listing {
 
     pub(crate) fn bytes(&self) -> usize {
         self.keys.len()
-            + size_of_val(&*self.fronts)
+            + size_of_val(&*self.key_heads)
             + size_of_val(&*self.blocks)
             + size_of_val(&*self.long_rows)
     }
@@ -102,7 +102,7 @@ impl Listing {
         self.blocks.len()
     }
 
-    /// Returns the version of the block's only row, if that is a long row. Its key is then [`Listing::last_key`].
+    /// Returns the version of the block's only row, if that is a long row. Its key is then [`IndexBlock::last_key`].
     #[inline]
     pub(crate) fn long_row(&self, block: usize) -> Option<u64> {
         let at = self.long_rows.binary_search_by_key(&block, |(block, _)| *block).ok()?;
@@ -118,7 +118,7 @@ impl Listing {
         &self.keys[at.start as usize..at.end as usize]
     }
 
-    pub(crate) fn place(&self, block: usize) -> FileSpan {
+    pub(crate) fn block_span(&self, block: usize) -> FileSpan {
         let offset = self.blocks[block].1;
         let end = self.blocks.get(block + 1).map_or(self.end, |(_, next_offset)| *next_offset);
         FileSpan { offset, len: end.saturating_sub(offset) }
@@ -126,15 +126,15 @@ impl Listing {
 
     /// Returns the only block that can contain the key, which is the first whose last key is not smaller.
     pub(crate) fn find(&self, key: &[u8]) -> Option<usize> {
-        prefetch(&self.fronts[..self.len().min(PREFETCHED_MAX)]);
-        let at = match key.strip_prefix(&self.keys[..self.shared]).map(front_of) {
+        prefetch(&self.key_heads[..self.len().min(PREFETCHED_MAX)]);
+        let at = match key.strip_prefix(&self.keys[..self.shared]).map(head_of) {
             // A key without the shared prefix sorts before or after all listed keys.
             None if *key < self.keys[..self.shared] => 0,
             None => self.len(),
-            Some(front) => {
-                let low = self.fronts.partition_point(|listed| *listed < front);
+            Some(key_head) => {
+                let low = self.key_heads.partition_point(|listed| *listed < key_head);
                 // Full keys only need to be compared if the eight bytes are equal.
-                let is_tied = self.fronts.get(low) == Some(&front);
+                let is_tied = self.key_heads.get(low) == Some(&key_head);
                 if is_tied {
                     low + self.blocks[low..].partition_point(|(last_key, _)| self.key_at(last_key) < key)
                 } else {
@@ -146,14 +146,14 @@ impl Listing {
     }
 
     /// Returns the blocks that can contain keys of this range.
-    pub(crate) fn span(&self, keys: &Keys) -> Range<usize> {
+    pub(crate) fn blocks_for(&self, keys: &Keys) -> Range<usize> {
         let len = self.blocks.len();
         self.find(&keys.start).unwrap_or(len)..self.find(&keys.end).map_or(len, |last| last + 1)
     }
 }
 
 /// Returns the first eight bytes as a big-endian number, padded with zeros.
-fn front_of(bytes: &[u8]) -> u64 {
+fn head_of(bytes: &[u8]) -> u64 {
     let padded = || std::array::from_fn(|at| *bytes.get(at).unwrap_or(&0));
     u64::from_be_bytes(bytes.first_chunk().copied().unwrap_or_else(padded))
 }
@@ -167,9 +167,9 @@ mod tests {
         let keys = ["", "a", "b", "b\0", "b\0\0", "b12345678", "b12345678a", "b12345678b", "b2", "c"]
             .map(str::as_bytes);
         for listed in (1..keys.len()).flat_map(|len| keys.windows(len)) {
-            let listing = Listing::new(listed.iter().map(|key| (*key, FileSpan::default())));
+            let index_block = IndexBlock::new(listed.iter().map(|key| (*key, FileSpan::default())));
             assert_eq!(
-                keys.map(|key| listing.find(key)),
+                keys.map(|key| index_block.find(key)),
                 keys.map(|key| listed.iter().position(|last_key| *last_key >= key))
             );
         }

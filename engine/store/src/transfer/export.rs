@@ -17,11 +17,11 @@ use floe_raft::if_planted;
 use floe_shard::{Export, FilePlace, KeyRange};
 use parking_lot::Mutex;
 
-use super::manifest::{Manifest, SummedFile, TableFile};
-use super::memtable::Sealed;
-use super::stores::{Home, Stores};
-use super::tree::Tables;
-use super::unflushed::Unflushed;
+use super::manifest::{ChecksummedFile, Manifest, TableFile};
+use super::unflushed::UnflushedSource;
+use crate::memtable::SealedMemtable;
+use crate::stores::{Stores, TreeHandle};
+use crate::tree::Tables;
 
 /// A smaller tree is sent as rows, which costs the follower fewer syncs.
 const BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1 << 20 };
@@ -29,56 +29,60 @@ const BYTES_MIN: u64 = if cfg!(test) { 1 } else { 1 << 20 };
 const OPEN_MAX: usize = 8;
 
 /// The part of a shard's state that is not in its SSTables.
-pub(super) struct InMemory {
+pub(crate) struct UnflushedState {
     /// Newest first.
-    pub(super) memtables: Vec<Arc<Sealed>>,
-    pub(super) range: KeyRange,
-    pub(super) hash: u64,
+    pub(crate) memtables: Vec<Arc<SealedMemtable>>,
+    pub(crate) range: KeyRange,
+    pub(crate) hash: u64,
 }
 
-pub(super) struct TreeExport {
-    home: Arc<Home>,
+pub(crate) struct TreeExport {
+    tree_handle: Arc<TreeHandle>,
     stores: Arc<Stores>,
-    in_memory: InMemory,
+    in_memory: UnflushedState,
     /// Set when the manifest is written.
-    held: OnceLock<OfferedFiles>,
+    offered: OnceLock<OfferedFiles>,
     /// The SSTables that are partly read, each with its position in the manifest.
-    open: Mutex<Vec<(usize, SummedFile)>>,
+    open: Mutex<Vec<(usize, ChecksummedFile)>>,
 }
 
 /// The files that the manifest offers. Holding them keeps the SSTables on disk.
 struct OfferedFiles {
     manifest: Manifest,
     tables: Arc<Tables>,
-    unflushed: Unflushed,
+    unflushed: UnflushedSource,
 }
 
 impl TreeExport {
     /// Starts an export. Returns `None` if sending rows is better, because the tree is small, is corrupt, or its
     /// files mostly hold rows that were cut away, as after a split.
-    pub(super) fn of(stores: &Arc<Stores>, home: &Arc<Home>, in_memory: InMemory) -> Option<Self> {
+    pub(crate) fn start(
+        stores: &Arc<Stores>,
+        tree_handle: &Arc<TreeHandle>,
+        in_memory: UnflushedState,
+    ) -> Option<Self> {
         let bytes_min = environment::limit(BYTES_MIN);
-        let is_worthwhile = home
+        let is_worthwhile = tree_handle
             .tables()
             .is_some_and(|tables| tables.size.bytes >= bytes_min.max(tables.size_of_files.bytes / 3));
-        if !is_worthwhile || home.damage().is_some() {
+        if !is_worthwhile || tree_handle.corruption().is_some() {
             return None;
         }
-        home.exports.fetch_add(1, Relaxed);
-        let home = home.clone();
+        tree_handle.exports.fetch_add(1, Relaxed);
+        let tree_handle = tree_handle.clone();
         let stores = stores.clone();
-        Some(Self { home, stores, in_memory, held: OnceLock::new(), open: Mutex::default() })
+        Some(Self { tree_handle, stores, in_memory, offered: OnceLock::new(), open: Mutex::default() })
     }
 
     fn read_table(&self, tables: &Tables, table: TableFile, place: FilePlace, len: u32) -> io::Result<Bytes> {
         let ends_at_place =
-            |(file, open): &mut (usize, SummedFile)| *file == place.file && open.len == place.offset;
+            |(file, open): &mut (usize, ChecksummedFile)| *file == place.file && open.len == place.offset;
         let known = self.open.lock().extract_if(.., ends_at_place).next();
         // Continue the running checksum of the previous chunk. Without one, the file is read from its start to
         // rebuild it.
         let mut file = match known {
             Some((_, file)) => file,
-            None => SummedFile::new(tables.path_of(table.number).open()?, place.offset)?,
+            None => ChecksummedFile::new(tables.path_of(table.number).open()?, place.offset)?,
         };
 
         let bytes = file.read(len as usize)?;
@@ -96,30 +100,30 @@ impl TreeExport {
 
 impl Drop for TreeExport {
     fn drop(&mut self) {
-        self.home.exports.fetch_sub(1, Relaxed);
-        self.stores.free((std::mem::take(&mut self.in_memory.memtables), self.held.take()));
+        self.tree_handle.exports.fetch_sub(1, Relaxed);
+        self.stores.free((std::mem::take(&mut self.in_memory.memtables), self.offered.take()));
     }
 }
 
 impl Export for TreeExport {
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()> {
         let (tree, tables) = self
-            .home
+            .tree_handle
             .tree()
             .expect("only a tree with SSTables is exported")
             .version()
             .map_err(io::Error::other)?;
-        let InMemory { memtables, range, hash } = &self.in_memory;
-        let unflushed = Unflushed::new(*hash, Sealed::merged(memtables), range.clone());
+        let UnflushedState { memtables, range, hash } = &self.in_memory;
+        let unflushed = UnflushedSource::new(*hash, SealedMemtable::combined(memtables), range.clone());
         let manifest = Manifest { tree, unflushed: unflushed.content };
         out.write_all(&manifest.encode())?;
-        self.held.get_or_init(|| OfferedFiles { manifest, tables, unflushed });
+        self.offered.get_or_init(|| OfferedFiles { manifest, tables, unflushed });
         Ok(())
     }
 
     fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String> {
         let OfferedFiles { manifest, tables, unflushed } =
-            self.held.get().expect("the manifest is written before any file is read");
+            self.offered.get().expect("the manifest is written before any file is read");
         if manifest.files().nth(place.file).is_none_or(|file| place.offset + u64::from(len) > file.len) {
             return Err(format!("a follower requested {place:?}, which is outside the offered files"));
         }
@@ -132,8 +136,9 @@ impl Export for TreeExport {
     }
 
     fn percent_before(&self, place: FilePlace) -> u8 {
-        let lens =
-            || self.held.get().into_iter().flat_map(|offered| offered.manifest.files()).map(|file| file.len);
+        let lens = || {
+            self.offered.get().into_iter().flat_map(|offered| offered.manifest.files()).map(|file| file.len)
+        };
         let before = lens().take(place.file).sum::<u64>() + place.offset;
         (before * 100 / lens().sum::<u64>().max(1)).min(100) as u8
     }

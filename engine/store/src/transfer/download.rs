@@ -21,17 +21,17 @@ use floe_raft::if_planted;
 use floe_shard::{FilePlace, ShardId};
 use parking_lot::Mutex;
 
-use super::limiter::Limiter;
-use super::manifest::{Content, Manifest, SummedFile};
-use super::tree::check_whole;
+use super::manifest::{ChecksummedFile, Content, Manifest};
+use crate::limiter::RateLimiter;
+use crate::tree::check_file_checksum;
 
 const PREFIX: &str = "in";
-pub(super) const UNUSED_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const UNUSED_MAX: Duration = Duration::from_secs(3600);
 
 /// The staging folders of a node.
-pub(super) struct Folders {
+pub(crate) struct StagingFolders {
     dir: DataPath,
-    used: Mutex<BTreeMap<ShardId, FolderUsage>>,
+    usage_by_shard: Mutex<BTreeMap<ShardId, FolderUsage>>,
 }
 
 struct FolderUsage {
@@ -46,81 +46,82 @@ impl FolderUsage {
     }
 }
 
-impl Folders {
+impl StagingFolders {
     /// Finds the staging folders that a previous run left in `dir`.
-    pub(super) fn open(dir: &DataPath) -> io::Result<Arc<Self>> {
-        let mut used = BTreeMap::new();
+    pub(crate) fn open(dir: &DataPath) -> io::Result<Arc<Self>> {
+        let mut usage_by_shard = BTreeMap::new();
         for entry in dir.list()? {
             let shard = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
             if let Some(shard) = shard {
-                used.insert(ShardId(shard), FolderUsage::now(0));
+                usage_by_shard.insert(ShardId(shard), FolderUsage::now(0));
             }
         }
-        Ok(Arc::new(Self { dir: dir.clone(), used: used.into() }))
+        Ok(Arc::new(Self { dir: dir.clone(), usage_by_shard: usage_by_shard.into() }))
     }
 
     fn path(&self, shard: ShardId) -> DataPath {
         self.dir.join(format!("{PREFIX}{}", shard.0))
     }
 
-    /// Forgets the folders that `goes` selects by shard and idle time, and returns their paths for the caller to
-    /// delete.
-    pub(super) fn take(&self, goes: impl Fn(ShardId, Duration) -> bool) -> Vec<DataPath> {
-        let mut used = self.used.lock();
-        used.extract_if(.., |shard, usage| goes(*shard, environment::since(usage.last_used_at)))
+    /// Forgets the folders that `should_remove` selects by shard and idle time, and returns their paths for the caller
+    /// to delete.
+    pub(crate) fn take(&self, should_remove: impl Fn(ShardId, Duration) -> bool) -> Vec<DataPath> {
+        let mut usage_by_shard = self.usage_by_shard.lock();
+        usage_by_shard
+            .extract_if(.., |shard, usage| should_remove(*shard, environment::since(usage.last_used_at)))
             .map(|(shard, _)| self.path(shard))
             .collect()
     }
 
     /// Records how many bytes a transfer still has to write. Returns the total over all transfers.
     fn reserve(&self, shard: ShardId, bytes: u64) -> u64 {
-        let mut used = self.used.lock();
-        used.insert(shard, FolderUsage::now(bytes));
-        used.values().map(|usage| usage.reserved_bytes).sum()
+        let mut usage_by_shard = self.usage_by_shard.lock();
+        usage_by_shard.insert(shard, FolderUsage::now(bytes));
+        usage_by_shard.values().map(|usage| usage.reserved_bytes).sum()
     }
 }
 
 /// One attempt to fill a staging folder.
-pub(super) struct Download {
-    folders: Arc<Folders>,
-    limiter: Arc<Limiter>,
+pub(crate) struct Download {
+    folders: Arc<StagingFolders>,
+    limiter: Arc<RateLimiter>,
     shard: ShardId,
-    pub(super) manifest: Manifest,
-    lacking_bytes: u64,
+    pub(crate) manifest: Manifest,
+    missing_bytes: u64,
     /// Whether the files from earlier attempts have been verified.
-    has_checked: bool,
+    has_verified_files: bool,
     /// The file that is being written.
-    open: Option<SummedFile>,
+    open: Option<ChecksummedFile>,
 }
 
 impl Download {
-    pub(super) fn new(
-        folders: Arc<Folders>,
-        limiter: Arc<Limiter>,
+    pub(crate) fn new(
+        folders: Arc<StagingFolders>,
+        limiter: Arc<RateLimiter>,
         shard: ShardId,
         manifest: Manifest,
     ) -> Self {
-        Self { folders, limiter, shard, manifest, lacking_bytes: 0, has_checked: false, open: None }
+        Self { folders, limiter, shard, manifest, missing_bytes: 0, has_verified_files: false, open: None }
     }
 
-    pub(super) fn dir(&self) -> DataPath {
+    pub(crate) fn dir(&self) -> DataPath {
         self.folders.path(self.shard)
     }
 
     /// Returns the path of a file once it is complete.
-    pub(super) fn path_of(&self, file: Content) -> DataPath {
+    pub(crate) fn path_of(&self, file: Content) -> DataPath {
         self.dir().join(format!("{:032x}", file.checksum))
     }
 
-    fn part_of(&self, file: Content) -> DataPath {
+    fn partial_path_of(&self, file: Content) -> DataPath {
         self.dir().join(format!("{:032x}.part", file.checksum))
     }
 
     /// Deletes staged files that are not in the manifest, and returns the resume position and length of each
     /// incomplete file. Fails if the disk has no room for what all running transfers still need.
-    pub(super) fn lacking(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
+    pub(crate) fn missing_parts(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
         let wanted = BTreeSet::from_iter(
-            self.manifest.files().flat_map(|file| [self.path_of(file), self.part_of(file)]),
+            self.manifest.files().flat_map(|file| [self.path_of(file), self.partial_path_of(file)]),
         );
         self.folders.reserve(self.shard, 0);
         if self.dir().is_file() {
@@ -133,29 +134,29 @@ impl Download {
             }
         }
 
-        if !self.has_checked {
-            self.has_checked = true;
+        if !self.has_verified_files {
+            self.has_verified_files = true;
             self.remove_corrupt_files()?;
         }
 
-        let mut lacking = Vec::new();
+        let mut missing_parts = Vec::new();
         for (file, content) in self.manifest.files().enumerate() {
             if self.path_of(content).exists() {
                 continue;
             }
             // A file is verified when its last byte arrives, so that byte is always pulled.
-            let offset = self.part_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
-            lacking.push((FilePlace { file, offset }, content.len));
+            let offset = self.partial_path_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
+            missing_parts.push((FilePlace { file, offset }, content.len));
         }
 
         // The unflushed rows count twice, because they are written again as an SSTable.
-        self.lacking_bytes =
-            lacking.iter().map(|(place, len)| len - place.offset).sum::<u64>() + self.manifest.unflushed.len;
-        let needed = self.folders.reserve(self.shard, self.lacking_bytes);
-        if lacking.is_empty() || self.limiter.has_room(&self.dir(), needed)? {
-            return Ok(lacking);
+        self.missing_bytes = missing_parts.iter().map(|(place, len)| len - place.offset).sum::<u64>()
+            + self.manifest.unflushed.len;
+        let needed = self.folders.reserve(self.shard, self.missing_bytes);
+        if missing_parts.is_empty() || self.limiter.has_room(&self.dir(), needed)? {
+            return Ok(missing_parts);
         }
-        if_planted!(Bug::RoomNotChecked => return Ok(lacking));
+        if_planted!(Bug::RoomNotChecked => return Ok(missing_parts));
         let message = format!(
             "the disk has no room for {} MiB of the leaders' SSTables; free some space",
             needed >> 20
@@ -167,7 +168,7 @@ impl Download {
     fn remove_corrupt_files(&self) -> io::Result<()> {
         for content in self.manifest.files() {
             let path = self.path_of(content);
-            if path.exists() && check_whole(&path, content.checksum).is_err() {
+            if path.exists() && check_file_checksum(&path, content.checksum).is_err() {
                 path.remove_file()?;
             }
         }
@@ -176,9 +177,9 @@ impl Download {
 
     /// Writes the next chunk of the [missing parts](Self::missing_parts), under the same rate limit as other SSTable
     /// writes.
-    pub(super) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
         let content = self.manifest.files().nth(place.file).expect("only files in the manifest are pulled");
-        let part = self.part_of(content);
+        let part = self.partial_path_of(content);
         let mut open = match self.open.take() {
             Some(open) => open,
             None => resume(&part, place.offset)?,
@@ -195,12 +196,12 @@ impl Download {
             if open.len / step > steps_before {
                 open.file.write_back(0).inspect_err(discard)?;
             }
-            self.limiter.take(piece.len() as u64);
+            self.limiter.acquire(piece.len() as u64);
         }
 
-        self.lacking_bytes -= bytes.len() as u64;
-        if let Some(usage) = self.folders.used.lock().get_mut(&self.shard) {
-            *usage = FolderUsage::now(self.lacking_bytes);
+        self.missing_bytes -= bytes.len() as u64;
+        if let Some(usage) = self.folders.usage_by_shard.lock().get_mut(&self.shard) {
+            *usage = FolderUsage::now(self.missing_bytes);
         }
         if open.len < content.len {
             self.open = Some(open);
@@ -223,15 +224,15 @@ impl Download {
     }
 }
 
-fn resume(part: &DataPath, offset: u64) -> io::Result<SummedFile> {
+fn resume(part: &DataPath, offset: u64) -> io::Result<ChecksummedFile> {
     let file = part.open_with(OpenOptions::WRITE_OR_CREATE)?;
     file.set_len(offset)?;
-    SummedFile::new(file, offset)
+    ChecksummedFile::new(file, offset)
 }
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if let Some(usage) = self.folders.used.lock().get_mut(&self.shard) {
+        if let Some(usage) = self.folders.usage_by_shard.lock().get_mut(&self.shard) {
             usage.reserved_bytes = 0;
         }
     }

@@ -17,9 +17,9 @@ use std::io;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-pub(super) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
+pub(crate) const MANIFEST_MAGIC: &[u8; 8] = b"FLOETAB1";
 /// Enough for 200,000 SSTables.
-pub(super) const MANIFEST_BYTES_MAX: usize = 16 << 20;
+pub(crate) const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: u64 = 256 << 10;
 
 /// The files of a transfer.
@@ -73,16 +73,16 @@ impl Manifest {
 }
 
 /// A file that is read or written sequentially, with a running checksum of the bytes so far.
-pub(super) struct SummedFile {
-    pub(super) file: File,
+pub(crate) struct ChecksummedFile {
+    pub(crate) file: File,
     /// How many bytes the checksum covers.
-    pub(super) len: u64,
+    pub(crate) len: u64,
     sum: Xxh3Default,
 }
 
-impl SummedFile {
+impl ChecksummedFile {
     /// Reads the first `len` bytes to initialize the checksum.
-    pub(super) fn new(file: File, len: u64) -> io::Result<Self> {
+    pub(crate) fn new(file: File, len: u64) -> io::Result<Self> {
         let mut summed = Self { file, len: 0, sum: Xxh3Default::new() };
         while summed.len < len {
             summed.read(READ_BYTES.min(len - summed.len) as usize)?;
@@ -91,14 +91,14 @@ impl SummedFile {
     }
 
     /// Reads the next bytes.
-    pub(super) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let bytes = read_at(&self.file, FileSpan { offset: self.len, len: len as u64 })?;
         self.add(&bytes);
         Ok(bytes)
     }
 
     /// Writes the next bytes.
-    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.len)?;
         self.add(bytes);
         Ok(())
@@ -109,7 +109,7 @@ impl SummedFile {
         self.sum.update(bytes);
     }
 
-    pub(super) fn checksum(&self) -> u128 {
+    pub(crate) fn checksum(&self) -> u128 {
         self.sum.digest128()
     }
 }

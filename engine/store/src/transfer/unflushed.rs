@@ -19,38 +19,38 @@ use floe_os::vfs::{DataPath, File};
 use floe_shard::{KeyRange, StoredKey};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::checkpoint::{DELETED, write_entry};
-use super::flush::Overlay;
 use super::manifest::Content;
-use super::memtable::{Memtable, Range};
-use super::snapshot_format::{read_row, write_row};
-use super::tree::{Head, Tree};
+use crate::checkpoint::{DELETED, write_entry};
 use crate::error::StoreError;
+use crate::flush::FlushWriter;
+use crate::memtable::{Memtable, Range};
+use crate::snapshot_format::{read_row, write_row};
+use crate::tree::{FlushRecord, Tree};
 
 /// The approximate distance between bookmarks. A chunk is encoded starting from the last bookmark before it.
 const BOOKMARK_BYTES: usize = if cfg!(test) { 700 } else { 64 << 10 };
 const READ_BYTES: usize = 256 << 10;
 
 /// The leader's side: a virtual file that can be read at any offset.
-pub(super) struct Unflushed {
+pub(crate) struct UnflushedSource {
     /// The bytes before the first row.
     head: Vec<u8>,
     memtable: Memtable,
     range: KeyRange,
     /// The file offset and key of some rows, in ascending order.
     bookmarks: Vec<(u64, Bytes)>,
-    pub(super) content: Content,
+    pub(crate) content: Content,
 }
 
-impl Unflushed {
+impl UnflushedSource {
     /// Computes the file's length, checksum and bookmarks. This visits all rows, so the core must not call it.
-    pub(super) fn new(hash: u64, memtable: Memtable, range: KeyRange) -> Self {
+    pub(crate) fn new(hash: u64, memtable: Memtable, range: KeyRange) -> Self {
         let deleted = memtable.ranges().to_vec();
         let memtable = memtable.sorted();
         let mut head = [hash, deleted.len() as u64].map(u64::to_le_bytes).concat();
         for (low, high) in deleted {
             let high = high.map(|high| high.to_bytes()).unwrap_or_default();
-            in_memory(write_row(&mut head, &low.to_bytes(), DELETED, &high));
+            expect_written(write_row(&mut head, &low.to_bytes(), DELETED, &high));
         }
         let mut sum = Xxh3Default::new();
         let mut len = 0;
@@ -62,7 +62,7 @@ impl Unflushed {
                 len += piece.drain(..).len() as u64;
                 bookmarks.push((len, Bytes::copy_from_slice(key)));
             }
-            in_memory(write_entry(&mut piece, key, entry));
+            expect_written(write_entry(&mut piece, key, entry));
             true
         });
         sum.update(&piece);
@@ -71,7 +71,7 @@ impl Unflushed {
     }
 
     /// Encodes `len` bytes starting at `offset`. The range must lie within the file.
-    pub(super) fn read(&self, offset: u64, len: usize) -> Bytes {
+    pub(crate) fn read(&self, offset: u64, len: usize) -> Bytes {
         debug_assert!(
             offset + len as u64 <= self.content.len,
             "{len} bytes at {offset} exceed {:?}",
@@ -89,7 +89,7 @@ impl Unflushed {
         self.memtable.visit(
             &KeyRange { start: start.clone(), end: self.range.end.clone() },
             &mut |key, entry| {
-                in_memory(write_entry(&mut bytes, key, entry));
+                expect_written(write_entry(&mut bytes, key, entry));
                 bytes.len() < skipped + len
             },
         );
@@ -97,19 +97,19 @@ impl Unflushed {
     }
 }
 
-fn in_memory(written: io::Result<()>) {
+fn expect_written(written: io::Result<()>) {
     written.expect("writing to a vector cannot fail");
 }
 
 /// The follower's side, which streams the downloaded file one row at a time.
-pub(super) struct UnflushedFile {
-    pub(super) hash: u64,
+pub(crate) struct UnflushedFile {
+    pub(crate) hash: u64,
     deleted: Vec<Range>,
     rest: BufReader<File>,
 }
 
 impl UnflushedFile {
-    pub(super) fn open(path: &DataPath) -> io::Result<Self> {
+    pub(crate) fn open(path: &DataPath) -> io::Result<Self> {
         let mut rest = BufReader::with_capacity(READ_BYTES, path.open()?);
         let mut numbers = [[0; 8]; 2];
         rest.read_exact(numbers.as_flattened_mut())?;
@@ -123,12 +123,12 @@ impl UnflushedFile {
     }
 
     /// Writes into `tree` what a flush on the leader would have written.
-    pub(super) fn flush(mut self, tree: &Tree, head: Head) -> Result<(), StoreError> {
-        Overlay::flush(tree, &std::mem::take(&mut self.deleted), head, |overlay| self.write(overlay))
+    pub(crate) fn flush(mut self, tree: &Tree, head: FlushRecord) -> Result<(), StoreError> {
+        FlushWriter::flush(tree, &std::mem::take(&mut self.deleted), head, |writer| self.write(writer))
             .map(drop)
     }
 
-    fn write(mut self, overlay: &mut Overlay) -> Result<(), StoreError> {
+    fn write(mut self, writer: &mut FlushWriter) -> Result<(), StoreError> {
         let fail = |error| StoreError::io_in("reading the leader's unflushed rows", &error);
         let mut buffer = Vec::new();
         let mut last_key: Option<Vec<u8>> = None;
@@ -138,7 +138,7 @@ impl UnflushedFile {
                 return Err(StoreError::other("the leader's unflushed rows are not in order"));
             }
             key.clone_into(last_key.get_or_insert_default());
-            overlay.set(key, (version != DELETED).then_some((version, value)))?;
+            writer.set(key, (version != DELETED).then_some((version, value)))?;
         }
         Ok(())
     }

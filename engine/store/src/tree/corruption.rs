@@ -10,10 +10,10 @@
 use floe_os::vfs::{File, Stat};
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
-use super::folder::Folder;
+use super::folder::TreeFolder;
 use super::table::Table;
 use super::verify;
-use super::{Reach, Tables, list};
+use super::{ReadTier, Tables, list};
 use crate::error::{StoreError, is_corruption};
 use crate::format::FileSpan;
 use crate::format::metadata::Metadata;
@@ -24,25 +24,25 @@ pub(super) fn stamp_of(file: &Stat) -> u64 {
     parts.into_iter().fold(0, |stamp: u64, part| (stamp ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
-impl Folder {
+impl TreeFolder {
     /// Records corruption or an I/O error.
     pub(super) fn record_error(&self, error: &StoreError) {
         if error.is_corruption() {
-            self.record_damage(error.clone());
+            self.record_corruption(error.clone());
         }
         self.files.record_io_error(&self.path, None, error);
     }
 
-    pub(super) fn record_damage(&self, error: StoreError) {
-        if self.damage.set(error).is_ok() {
-            self.files.damage_count.fetch_add(1, Release);
+    pub(super) fn record_corruption(&self, error: StoreError) {
+        if self.corruption.set(error).is_ok() {
+            self.files.health_changes.fetch_add(1, Release);
         }
     }
 
     /// Verifies the tree's table list on disk, and records any error.
-    pub(super) fn examine_list(&self) {
-        let _naming = self.naming.lock();
-        if let Err(error) = list::examine(&self.path) {
+    pub(super) fn verify_list(&self) {
+        let _list_files_guard = self.list_files_lock.lock();
+        if let Err(error) = list::verify_and_repair(&self.path) {
             self.record_error(&error);
         }
     }
@@ -54,7 +54,7 @@ impl Table {
     pub(super) fn record_error(&self, error: &StoreError) {
         self.folder.files.record_io_error(&self.folder.path, Some(self.path()), error);
         let inode = |table: &Self| table.path().stat().ok().map(|stat| stat.inode);
-        if error.is_corruption() && self.folder.damage.get().is_none() {
+        if error.is_corruption() && self.folder.corruption.get().is_none() {
             let trees = self.folder.files.trees();
             let copies =
                 trees.iter().flat_map(|tree| &tree.files).filter(|table| table.checksum == self.checksum);
@@ -66,10 +66,10 @@ impl Table {
     }
 
     /// Whether `file` still contains this SSTable.
-    pub(super) fn is_same(&self, file: &File, metadata: FileSpan, reach: Reach) -> std::io::Result<bool> {
+    pub(super) fn is_same(&self, file: &File, metadata: FileSpan, tier: ReadTier) -> std::io::Result<bool> {
         let stamp = stamp_of(&file.stat()?);
         if stamp != self.stamp.load(Relaxed) {
-            match self.folder.files.read(file, metadata, reach).and_then(|bytes| Metadata::decode(&bytes)) {
+            match self.folder.files.read(file, metadata, tier).and_then(|bytes| Metadata::decode(&bytes)) {
                 Ok(found) if found.summary.identity == self.summary.identity => {
                     self.stamp.store(stamp, Relaxed)
                 }
@@ -81,7 +81,7 @@ impl Table {
     }
 
     /// Checks that this SSTable still exists under its name. Reads the file only if its stamp has changed.
-    pub(super) fn check_name(&self) -> Result<(), StoreError> {
+    pub(super) fn check_identity(&self) -> Result<(), StoreError> {
         let path = self.path();
         let stat = path.stat().ok();
         if let Some(stat) = &stat {
@@ -100,17 +100,17 @@ impl Table {
 
 impl Tables {
     /// Returns the first corruption that was found in the tree.
-    pub(crate) fn damage(&self) -> Option<&StoreError> {
-        self.folder.damage.get()
+    pub(crate) fn corruption(&self) -> Option<&StoreError> {
+        self.folder.corruption.get()
     }
 
-    pub(super) fn check_names(&self) -> Result<(), StoreError> {
-        self.check_each(Table::check_name)
+    pub(super) fn check_identities(&self) -> Result<(), StoreError> {
+        self.check_each(Table::check_identity)
     }
 
     /// Reads all SSTables in full and verifies their checksums.
     pub(super) fn check_contents(&self) -> Result<(), StoreError> {
-        self.check_each(|table| verify::check_whole(&table.path(), table.checksum))
+        self.check_each(|table| verify::check_file_checksum(&table.path(), table.checksum))
     }
 
     /// Reads and verifies one SSTable, if this version contains it.
@@ -119,7 +119,7 @@ impl Tables {
             if table.number != number {
                 return Ok(());
             }
-            verify::check_whole(&table.path(), table.checksum)
+            verify::check_file_checksum(&table.path(), table.checksum)
         })
     }
 

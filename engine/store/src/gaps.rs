@@ -4,7 +4,7 @@
 //! first live row would otherwise be preceded by every row that was ever consumed. Gaps exist only in memory, and
 //! forgetting one only makes scans slower.
 //!
-//! A walk that passes many consecutive tombstones records their range as a gap ([`Search`]). Scans make such walks,
+//! A walk that passes many consecutive tombstones records their range as a gap ([`GapSearch`]). Scans make such walks,
 //! and so does a background thread that examines the surroundings of a sample of the deleted keys
 //! ([`TombstoneScanner`]). A range delete becomes a gap immediately, unless its command deletes more ranges than can be
 //! remembered.
@@ -33,15 +33,15 @@ const GAPS_MAX: usize = 128;
 /// discarded.
 const LOGGED_PUTS_MAX: usize = 1 << 14;
 /// One in this many deleted keys triggers a background search for a gap around it.
-const DELETED_PER_LOOK: u32 = if cfg!(test) { 4 } else { 512 };
+const DELETES_PER_SEARCH: u32 = if cfg!(test) { 4 } else { 512 };
 /// The maximum number of deleted keys that wait for a background search.
-const ROWS_MAX: usize = 16;
+const PENDING_KEYS_MAX: usize = 16;
 
 /// The gaps of one store, shared with all of its views.
 #[derive(Default)]
-pub(super) struct EmptyRanges {
+pub(super) struct Gaps {
     /// Disjoint and ascending. Only modified while `put_log` is locked.
-    known: ArcSwap<Vec<EmptyRange>>,
+    known: ArcSwap<Vec<Gap>>,
     /// Set before `known` receives its first gap. Until then, a put does not need to load `known`.
     had_any: AtomicBool,
     /// The index of a recent command that put a row. Among existing views, only those at this index or later
@@ -53,7 +53,7 @@ pub(super) struct EmptyRanges {
 }
 
 #[derive(Clone)]
-struct EmptyRange {
+struct Gap {
     low: StoredKey,
     /// The exclusive end, or `None` for the end of the key space.
     high: Option<StoredKey>,
@@ -64,7 +64,7 @@ struct EmptyRange {
     ends_at_put: bool,
 }
 
-impl EmptyRange {
+impl Gap {
     fn new(low: StoredKey, high: Option<StoredKey>, since: Index) -> Self {
         Self { low, high, since, starts_at_put: false, ends_at_put: false }
     }
@@ -78,16 +78,16 @@ struct PutLog {
     after: Index,
 }
 
-impl EmptyRanges {
+impl Gaps {
     /// Returns the gaps that are valid in the state after command `at` and overlap `low..high`.
-    pub(super) fn of(&self, at: Index, (low, high): &Range) -> Vec<Range> {
-        let is_there = |gap: &&EmptyRange| {
+    pub(super) fn overlapping(&self, at: Index, (low, high): &Range) -> Vec<Range> {
+        let is_relevant = |gap: &&Gap| {
             gap.since <= at
                 && gap.high.as_ref().is_none_or(|end| end > low)
                 && high.as_ref().is_none_or(|high| gap.low < *high)
         };
         let known = self.known.load();
-        known.iter().filter(is_there).map(|gap| (gap.low.clone(), gap.high.clone())).collect()
+        known.iter().filter(is_relevant).map(|gap| (gap.low.clone(), gap.high.clone())).collect()
     }
 
     /// Records that command `at` puts these keys. The store must call this before any view can show them.
@@ -98,14 +98,14 @@ impl EmptyRanges {
         self.on_further_put(at, keys);
     }
 
-    /// Like [`EmptyRanges::on_put`], for when no view was taken since the previous put. `last_put` is then already
+    /// Like [`Gaps::on_put`], for when no view was taken since the previous put. `last_put` is then already
     /// newer than every view, and storing it again would wait for all earlier memory writes.
     fn on_further_put<'a>(&self, at: Index, keys: impl Iterator<Item = &'a [u8]> + Clone) {
         let keys = keys.map(StoredKey::new);
         let is_searched = self.searches.load(Ordering::SeqCst) > 0;
         let is_in_gaps = || {
             let known = self.known.load();
-            keys.clone().any(|key| holding(&known, &key).is_some())
+            keys.clone().any(|key| gap_containing(&known, &key).is_some())
         };
         // Most puts affect neither a search nor a gap, and return without taking the lock.
         let needs_lock = is_searched || self.had_any.load(Ordering::SeqCst) && is_in_gaps();
@@ -125,7 +125,7 @@ impl EmptyRanges {
         if is_in_gaps() {
             let mut known = Vec::clone(&self.known.load());
             for key in keys {
-                cut(&mut known, &key);
+                split_at_put(&mut known, &key);
             }
             self.known.store(Arc::new(known));
         }
@@ -135,7 +135,7 @@ impl EmptyRanges {
     pub(super) fn on_delete_range(&self, at: Index, (low, high): Range) {
         let _put_log = self.put_log.lock();
         let mut known = Vec::clone(&self.known.load());
-        add(&mut known, EmptyRange::new(low, high, at));
+        add(&mut known, Gap::new(low, high, at));
         self.had_any.store(true, Ordering::SeqCst);
         self.known.store(Arc::new(known));
     }
@@ -148,28 +148,28 @@ impl EmptyRanges {
 
     /// Starts a search in the state after command `at`. Returns `None` if rows were put since then without being
     /// recorded.
-    pub(super) fn search(self: &Arc<Self>, at: Index) -> Option<Search> {
+    pub(super) fn search(self: &Arc<Self>, at: Index) -> Option<GapSearch> {
         let mut put_log = self.put_log.lock();
         if self.searches.fetch_add(1, Ordering::SeqCst) == 0 {
             put_log.after = self.last_put.load(Ordering::SeqCst);
         }
-        let search = Search { gaps: self.clone(), at };
+        let search = GapSearch { gaps: self.clone(), at };
         let has_all_puts = put_log.after <= at;
-        // Unlock first, because dropping an unused `Search` takes the same lock.
+        // Unlock first, because dropping an unused `GapSearch` takes the same lock.
         drop(put_log);
         has_all_puts.then_some(search)
     }
 }
 
 /// A walk through the state after command `at`. Puts are recorded until this is dropped.
-pub(super) struct Search {
-    gaps: Arc<EmptyRanges>,
+pub(super) struct GapSearch {
+    gaps: Arc<Gaps>,
     at: Index,
 }
 
-impl Search {
+impl GapSearch {
     /// Records that the searched state has no live rows from `low` to `high`.
-    pub(super) fn found(&self, (low, high): Range) {
+    pub(super) fn record_gap(&self, (low, high): Range) {
         if high.as_ref().is_some_and(|high| *high <= low) {
             return;
         }
@@ -179,9 +179,9 @@ impl Search {
             return;
         }
 
-        let mut found = vec![EmptyRange::new(low, high, self.at)];
+        let mut found = vec![Gap::new(low, high, self.at)];
         for (_, key) in put_log.puts.iter().filter(|(at, _)| *at > self.at) {
-            cut(&mut found, key);
+            split_at_put(&mut found, key);
         }
         let mut known = Vec::clone(&self.gaps.known.load());
         for gap in found {
@@ -192,7 +192,7 @@ impl Search {
     }
 }
 
-impl Drop for Search {
+impl Drop for GapSearch {
     fn drop(&mut self) {
         let mut put_log = self.gaps.put_log.lock();
         if self.gaps.searches.fetch_sub(1, Ordering::SeqCst) == 1 {
@@ -202,28 +202,28 @@ impl Drop for Search {
 }
 
 /// Returns the index of the gap that contains `key`.
-fn holding(gaps: &[EmptyRange], key: &StoredKey) -> Option<usize> {
+fn gap_containing(gaps: &[Gap], key: &StoredKey) -> Option<usize> {
     let at = gaps.partition_point(|gap| gap.low <= *key).checked_sub(1)?;
     gaps[at].high.as_ref().is_none_or(|high| key < high).then_some(at)
 }
 
 /// Splits the gap that contains a new row into the parts below and above it. A part that lies between two puts is
 /// dropped, because many inserts would otherwise leave as many tiny gaps.
-fn cut(gaps: &mut Vec<EmptyRange>, key: &StoredKey) {
-    let Some(at) = holding(gaps, key) else { return };
-    let EmptyRange { low, high, since, starts_at_put, ends_at_put } = gaps.remove(at);
+fn split_at_put(gaps: &mut Vec<Gap>, key: &StoredKey) {
+    let Some(at) = gap_containing(gaps, key) else { return };
+    let Gap { low, high, since, starts_at_put, ends_at_put } = gaps.remove(at);
     let above = successor(key);
     if !ends_at_put && high.as_ref().is_none_or(|high| above < *high) {
-        gaps.insert(at, EmptyRange { starts_at_put: true, ..EmptyRange::new(above, high, since) });
+        gaps.insert(at, Gap { starts_at_put: true, ..Gap::new(above, high, since) });
     }
     if !starts_at_put && low < *key {
-        gaps.insert(at, EmptyRange { ends_at_put: true, ..EmptyRange::new(low, Some(key.clone()), since) });
+        gaps.insert(at, Gap { ends_at_put: true, ..Gap::new(low, Some(key.clone()), since) });
     }
-    debug_assert!(holding(gaps, key).is_none(), "a gap still contains a key that was put");
+    debug_assert!(gap_containing(gaps, key).is_none(), "a gap still contains a key that was put");
 }
 
 /// Adds a gap. Gaps that touch are joined, and the result is valid from the latest of their commands.
-fn add(gaps: &mut Vec<EmptyRange>, mut new: EmptyRange) {
+fn add(gaps: &mut Vec<Gap>, mut new: Gap) {
     let from = gaps.partition_point(|gap| gap.high.as_ref().is_some_and(|high| *high < new.low));
     let to = gaps.partition_point(|gap| new.high.as_ref().is_none_or(|high| gap.low <= *high));
     for gap in gaps.drain(from..to.max(from)) {
@@ -251,8 +251,8 @@ fn add(gaps: &mut Vec<EmptyRange>, mut new: EmptyRange) {
 
 /// Observes a store's commands in order to maintain its gaps.
 #[derive(Default)]
-pub(super) struct Deletions {
-    gaps: Arc<EmptyRanges>,
+pub(super) struct GapTracker {
+    gaps: Arc<Gaps>,
     tombstone_scanner: Arc<TombstoneScanner>,
     /// The index of the last command that changed anything.
     at: Index,
@@ -262,10 +262,10 @@ pub(super) struct Deletions {
     count: u32,
     /// Whether a row was put since the last view was taken. Only the core accesses this.
     has_put: AtomicBool,
-    to_look_around: Option<StoredKey>,
+    sampled_delete: Option<StoredKey>,
 }
 
-impl Deletions {
+impl GapTracker {
     /// Called before command `at` changes any row.
     pub(super) fn begin(&mut self, at: Index) {
         self.at = at;
@@ -303,21 +303,21 @@ impl Deletions {
         }
         for (key, _) in rows.filter(|(_, value)| value.is_none()) {
             self.count = self.count.wrapping_add(1);
-            if self.count.is_multiple_of(DELETED_PER_LOOK) {
-                self.to_look_around = Some(StoredKey::new(key));
+            if self.count.is_multiple_of(DELETES_PER_SEARCH) {
+                self.sampled_delete = Some(StoredKey::new(key));
             }
         }
     }
 
     /// Returns what a new view needs: the index of the last command in the state, and the gaps.
-    pub(super) fn known(&self) -> (Index, Arc<EmptyRanges>) {
+    pub(super) fn for_new_view(&self) -> (Index, Arc<Gaps>) {
         self.has_put.store(false, Ordering::Relaxed);
         (self.at, self.gaps.clone())
     }
 
     /// Returns a deleted key around which to search for a gap, if a search is due.
-    pub(super) fn take_to_look_around(&mut self) -> Option<StoredKey> {
-        self.to_look_around.take()
+    pub(super) fn take_sampled_delete(&mut self) -> Option<StoredKey> {
+        self.sampled_delete.take()
     }
 
     pub(super) fn tombstone_scanner(&self) -> &Arc<TombstoneScanner> {
@@ -327,38 +327,38 @@ impl Deletions {
 
 /// The pending work of the background tombstone scanner: the most recent view, and the last few sampled keys.
 #[derive(Default)]
-pub(super) struct TombstoneScanner(Mutex<Option<Box<Task>>>);
+pub(super) struct TombstoneScanner(Mutex<Option<Box<ScannerTask>>>);
 
-struct Task {
+struct ScannerTask {
     view: LsmView,
     rows: Vec<StoredKey>,
     /// Keeps puts recorded from the command that deleted the first key on.
-    _search: Option<Search>,
+    _search: Option<GapSearch>,
 }
 
 impl TombstoneScanner {
     /// Queues a key that the last command in `view` deleted. Returns true if the caller must schedule a call to
-    /// [`TombstoneScanner::look`], and false if one is already pending.
+    /// [`TombstoneScanner::search_gaps`], and false if one is already pending.
     pub(super) fn add(&self, view: LsmView, row: StoredKey) -> bool {
         let mut task = self.0.lock();
         if let Some(task) = &mut *task {
             task.view = view;
-            if task.rows.len() == ROWS_MAX {
+            if task.rows.len() == PENDING_KEYS_MAX {
                 task.rows.remove(0);
             }
             task.rows.push(row);
             return false;
         }
-        let _search = view.empty_ranges.search(view.at);
-        *task = Some(Box::new(Task { view, rows: vec![row], _search }));
+        let _search = view.gaps.search(view.at);
+        *task = Some(Box::new(ScannerTask { view, rows: vec![row], _search }));
         true
     }
 
     /// Searches for gaps around the queued keys, newest first.
-    pub(super) fn look(&self) -> Result<(), StoreError> {
+    pub(super) fn search_gaps(&self) -> Result<(), StoreError> {
         let Some(task) = self.0.lock().take() else { return Ok(()) };
         for row in task.rows.iter().rev() {
-            task.view.look_around(row)?;
+            task.view.search_gap_around(row)?;
         }
         Ok(())
     }
@@ -378,9 +378,9 @@ mod tests {
         (StoredKey::new(b""), None)
     }
 
-    fn gaps_of(gaps: &EmptyRanges, at: Index) -> Vec<(String, Option<String>)> {
+    fn gaps_of(gaps: &Gaps, at: Index) -> Vec<(String, Option<String>)> {
         let text = |key: &StoredKey| String::from_utf8(key.to_bytes().to_vec()).unwrap();
-        gaps.of(at, &all()).iter().map(|(low, high)| (text(low), high.as_ref().map(text))).collect()
+        gaps.overlapping(at, &all()).iter().map(|(low, high)| (text(low), high.as_ref().map(text))).collect()
     }
 
     /// The empty range around a key, if the key is absent.
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn gaps_never_contain_live_rows_when_puts_interleave_with_searches() {
         let mut random = Random::new(3);
-        let gaps = Arc::new(EmptyRanges::default());
+        let gaps = Arc::new(Gaps::default());
         let mut rows = BTreeSet::new();
         let mut searches = Vec::new();
         let mut found = 0;
@@ -428,11 +428,11 @@ mod tests {
                 let (search, stretch) = searches.swap_remove(random.below(searches.len() as u64) as usize);
                 found += u64::from(stretch.is_some());
                 if let Some(stretch) = stretch {
-                    search.found(stretch);
+                    search.record_gap(stretch);
                 }
             }
             let holds = |rows: &BTreeSet<u64>, at| {
-                let known = gaps.of(at, &all());
+                let known = gaps.overlapping(at, &all());
                 rows.iter().any(|&row| super::super::memtable::covering(&known, &key(row)).is_some())
             };
             assert!(!holds(&rows, at), "command {at}");
@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     fn puts_into_gap_keep_only_its_outermost_parts() {
-        let gaps = EmptyRanges::default();
+        let gaps = Gaps::default();
         gaps.on_delete_range(1, (key(100), Some(key(900))));
         for row in [300, 301, 302, 500, 400] {
             gaps.on_put(row, [&key(row).to_bytes()[..]].into_iter());
@@ -459,18 +459,22 @@ mod tests {
 
     #[test]
     fn gaps_and_the_put_log_are_bounded() {
-        let gaps = Arc::new(EmptyRanges::default());
+        let gaps = Arc::new(Gaps::default());
         for row in 0..400 {
             gaps.on_delete_range(row + 1, (key(2 * row), Some(key(2 * row + 1))));
         }
-        assert_eq!(gaps.of(999, &all()).len(), GAPS_MAX);
+        assert_eq!(gaps.overlapping(999, &all()).len(), GAPS_MAX);
         let search = gaps.search(999).expect("nothing was put");
         let many = vec![key(1); LOGGED_PUTS_MAX + 1];
         let many = Vec::from_iter(many.iter().map(StoredKey::to_bytes));
         gaps.on_put(1000, many.iter().map(|key| &key[..]));
         assert_eq!(gaps.put_log.lock().puts.len(), 0);
-        search.found(all());
-        assert_eq!(gaps.of(1001, &all()).len(), GAPS_MAX, "a search that missed puts must add no gap");
+        search.record_gap(all());
+        assert_eq!(
+            gaps.overlapping(1001, &all()).len(),
+            GAPS_MAX,
+            "a search that missed puts must add no gap"
+        );
         assert!(gaps.search(999).is_none());
         drop(search);
         assert!(gaps.search(1000).is_some());
@@ -478,15 +482,15 @@ mod tests {
 
     #[test]
     fn gap_search_is_rejected_for_view_older_than_unrecorded_put() {
-        let mut deletions = Deletions::default();
+        let mut gap_tracker = GapTracker::default();
         let mut views = Vec::new();
         for at in 1..=9 {
-            deletions.begin(at);
-            deletions.on_rows([(&b"k"[..], Some(&b"v"[..]))].into_iter());
-            assert!(views.iter().all(|&view| deletions.gaps.search(view).is_none()), "after put {at}");
+            gap_tracker.begin(at);
+            gap_tracker.on_rows([(&b"k"[..], Some(&b"v"[..]))].into_iter());
+            assert!(views.iter().all(|&view| gap_tracker.gaps.search(view).is_none()), "after put {at}");
             if at % 3 == 0 {
-                views.push(deletions.known().0);
-                assert!(deletions.gaps.search(at).is_some());
+                views.push(gap_tracker.for_new_view().0);
+                assert!(gap_tracker.gaps.search(at).is_some());
             }
         }
     }

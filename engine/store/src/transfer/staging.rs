@@ -13,13 +13,13 @@
 //! because no snapshot refers to it.
 
 use super::download::Download;
-use super::error::StoreError;
-use super::flush::body;
 use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_MAGIC, Manifest};
-use super::snapshot_format::RowReader;
-use super::stores::{Home, Stores};
-use super::tree::{Head, Rows};
 use super::unflushed::UnflushedFile;
+use crate::error::StoreError;
+use crate::flush::snapshot_body;
+use crate::snapshot_format::RowReader;
+use crate::stores::{Stores, TreeHandle};
+use crate::tree::{FlushRecord, RunWriter};
 use bytes::Bytes;
 use floe_os::environment;
 use floe_os::vfs::DataPath;
@@ -35,9 +35,9 @@ const BATCH_BYTES: usize = 16 << 20;
 const PART_BYTES_MAX: usize = 4 << 20;
 
 /// A tree that no WAL record refers to yet.
-pub(super) struct StagedTree {
+pub(crate) struct StagedTree {
     stores: Arc<Stores>,
-    home: Arc<Home>,
+    tree_handle: Arc<TreeHandle>,
     /// The directory of the replica's current tree, under which I/O errors are recorded.
     replica_dir: DataPath,
     is_kept: AtomicBool,
@@ -45,11 +45,11 @@ pub(super) struct StagedTree {
 
 impl StagedTree {
     /// Creates an empty tree that is meant to replace `current`.
-    pub(super) fn new(stores: &Arc<Stores>, current: &Home) -> Arc<Self> {
-        let home = stores.new_home();
+    pub(crate) fn new(stores: &Arc<Stores>, current: &TreeHandle) -> Arc<Self> {
+        let tree_handle = stores.new_tree_handle();
         let replica_dir = stores.path(current.number());
         let stores = stores.clone();
-        Arc::new(Self { stores, home, replica_dir, is_kept: AtomicBool::new(false) })
+        Arc::new(Self { stores, tree_handle, replica_dir, is_kept: AtomicBool::new(false) })
     }
 
     /// Turns a step of the staging into a job. An I/O error counts against the replica, because the staged tree is
@@ -64,19 +64,19 @@ impl StagedTree {
         })
     }
 
-    pub(super) fn home(&self) -> &Arc<Home> {
-        &self.home
+    pub(crate) fn tree_handle(&self) -> &Arc<TreeHandle> {
+        &self.tree_handle
     }
 
     /// Passes ownership of the tree to the store, so that dropping `self` no longer deletes it.
-    pub(super) fn keep(&self) -> Arc<Home> {
+    pub(crate) fn keep(&self) -> Arc<TreeHandle> {
         self.is_kept.store(true, Ordering::Relaxed);
-        self.home.clone()
+        self.tree_handle.clone()
     }
 
     /// Builds the tree from a complete download. Returns the snapshot body that refers to it.
     fn assemble(&self, download: &Download, head: &DumpHead) -> Result<Bytes, StoreError> {
-        let tree = self.home.assemble(&self.stores, download)?;
+        let tree = self.tree_handle.assemble(&self.stores, download)?;
         let matches_offer = tree
             .tables()
             .flushed
@@ -90,19 +90,19 @@ impl StagedTree {
 
         let path = download.path_of(download.manifest.unflushed);
         let unflushed = UnflushedFile::open(&path).map_err(|error| StoreError::io(&path, &error))?;
-        let body = body(unflushed.hash, &self.home);
+        let body = snapshot_body(unflushed.hash, &self.tree_handle);
         // The flush trims the SSTables to the range in this header, because they may contain rows from the other
         // half of a split.
         let mut head = head.clone();
         if_planted!(Bug::ForeignRowsReceived => head.descriptor.range = KeyRange::all());
-        unflushed.flush(tree, Head::new(&head, encode_dump(&head, &body)))?;
+        unflushed.flush(tree, FlushRecord::new(&head, encode_dump(&head, &body)))?;
         Ok(body)
     }
 
     /// Ingests the buffered rows. `head` is given with the last batch.
-    fn ingest(&self, rows: &mut RowReader, head: Option<Head>) -> Result<(), StoreError> {
-        let tree = self.home.tree_or_new(&self.stores)?;
-        let write = |out: &mut Rows| rows.read(|key, version, value| out.put(key, version, value));
+    fn ingest(&self, rows: &mut RowReader, head: Option<FlushRecord>) -> Result<(), StoreError> {
+        let tree = self.tree_handle.tree_or_new(&self.stores)?;
+        let write = |out: &mut RunWriter| rows.read(|key, version, value| out.put(key, version, value));
         tree.ingest(write, head)
     }
 }
@@ -110,13 +110,13 @@ impl StagedTree {
 impl Drop for StagedTree {
     fn drop(&mut self) {
         if !self.is_kept.load(Ordering::Relaxed) {
-            self.stores.remove(self.home.clone());
+            self.stores.remove(self.tree_handle.clone());
         }
     }
 }
 
 /// The part of a snapshot's body that has arrived.
-enum Body {
+enum ReceivedBody {
     /// Either too few bytes to tell the snapshot's kind, or the bytes of a manifest.
     Unread(Vec<u8>),
     /// Rows that have not been ingested yet.
@@ -125,14 +125,14 @@ enum Body {
     Tables(Box<Download>, Vec<(FilePlace, u64)>),
 }
 
-impl Body {
+impl ReceivedBody {
     fn add(&mut self, part: &[u8]) -> Result<(), StoreError> {
         match self {
             Self::Rows(rows) => return rows.add(part),
             Self::Unread(bytes) if bytes.len() < MANIFEST_BYTES_MAX => {
                 bytes.extend_from_slice(part);
                 if bytes.first_chunk().is_some_and(|magic| magic != MANIFEST_MAGIC) {
-                    let mut rows = RowReader::with_room(BATCH_BYTES + PART_BYTES_MAX);
+                    let mut rows = RowReader::with_capacity(BATCH_BYTES + PART_BYTES_MAX);
                     rows.add(bytes)?;
                     *self = Self::Rows(rows);
                 }
@@ -155,14 +155,15 @@ impl Body {
             }
             Self::Rows(rows) => {
                 // The hash is in the snapshot's header, so it is known before the last row is read.
-                let body = body(rows.hash()?, tree.home());
-                tree.ingest(rows, Some(Head::new(head, encode_dump(head, &body))))?;
+                let body = snapshot_body(rows.hash()?, tree.tree_handle());
+                tree.ingest(rows, Some(FlushRecord::new(head, encode_dump(head, &body))))?;
                 rows.finish()?;
                 Ok(Some(body))
             }
-            Self::Tables(download, lacking) => {
-                *lacking = download.lacking().map_err(|error| StoreError::io(&download.dir(), &error))?;
-                if !lacking.is_empty() {
+            Self::Tables(download, missing_parts) => {
+                *missing_parts =
+                    download.missing_parts().map_err(|error| StoreError::io(&download.dir(), &error))?;
+                if !missing_parts.is_empty() {
                     return Ok(None);
                 }
                 tree.assemble(download, head).map(Some)
@@ -172,21 +173,21 @@ impl Body {
 }
 
 /// Writes an incoming snapshot into a staged tree.
-pub(super) struct Staging {
+pub(crate) struct Staging {
     tree: Arc<StagedTree>,
     /// This lock is uncontended: only one job runs at a time, and the core takes it only between jobs.
-    body: Arc<Mutex<Body>>,
+    body: Arc<Mutex<ReceivedBody>>,
     batch_bytes: usize,
 }
 
 impl Staging {
-    pub(super) fn new(tree: Arc<StagedTree>) -> Self {
+    pub(crate) fn new(tree: Arc<StagedTree>) -> Self {
         let batch_bytes = environment::limit(BATCH_BYTES as u64) as usize;
-        Self { tree, body: Arc::new(Mutex::new(Body::Unread(Vec::new()))), batch_bytes }
+        Self { tree, body: Arc::new(Mutex::new(ReceivedBody::Unread(Vec::new()))), batch_bytes }
     }
 
     #[cfg(test)]
-    pub(super) fn in_batches_of(mut self, bytes: usize) -> Self {
+    pub(crate) fn in_batches_of(mut self, bytes: usize) -> Self {
         self.batch_bytes = bytes;
         self
     }
@@ -199,8 +200,8 @@ impl Stage for Staging {
         self.tree.job(move |tree| {
             let mut body = body.lock();
             body.add(&part)?;
-            if let Body::Rows(rows) = &mut *body
-                && rows.waiting() >= batch_bytes
+            if let ReceivedBody::Rows(rows) = &mut *body
+                && rows.buffered_bytes() >= batch_bytes
             {
                 tree.ingest(rows, None)?;
             }
@@ -213,14 +214,14 @@ impl Stage for Staging {
         let head = head.clone();
         self.tree.job(move |tree| {
             let Some(staged_body) = body.lock().finish(tree, &head)? else { return Ok(JobDone::Done) };
-            tree.stores.compact(tree.home());
+            tree.stores.compact(tree.tree_handle());
             Ok(JobDone::Staged(staged_body))
         })
     }
 
     fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
-        if let Body::Tables(_, lacking) = &mut *self.body.lock() {
-            std::mem::take(lacking)
+        if let ReceivedBody::Tables(_, missing_parts) = &mut *self.body.lock() {
+            std::mem::take(missing_parts)
         } else {
             Vec::new()
         }
@@ -229,7 +230,7 @@ impl Stage for Staging {
     fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
         let body = self.body.clone();
         self.tree.job(move |_| {
-            let Body::Tables(download, _) = &mut *body.lock() else {
+            let ReceivedBody::Tables(download, _) = &mut *body.lock() else {
                 unreachable!("files are pulled only for a manifest")
             };
             for (place, bytes) in chunks {

@@ -1,6 +1,6 @@
-//! [`Budget`]: the node's write buffer, which is the memory limit that the memtables of all shards share.
+//! [`WriteBuffer`]: the node's write buffer, which is the memory limit that the memtables of all shards share.
 //!
-//! Each memtable holds a `Charge` against the budget. The node reacts in stages as the buffer fills:
+//! Each memtable holds a `BufferCharge` against the buffer. The node reacts in stages as the buffer fills:
 //!
 //! | share in use | reaction |
 //! |---|---|
@@ -9,7 +9,7 @@
 //! | 3/4 | Shards that cannot flush reject writes, which leaves the rest to the healthy shards. |
 //! | all | All shards reject writes. |
 //!
-//! To find the largest memtables without a node-wide sorted list, the budget counts memtables by size class. A core
+//! To find the largest memtables without a node-wide sorted list, the buffer counts memtables by size class. A core
 //! then only compares its own memtables with the highest class in use.
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use floe_shard::Pressure;
 use parking_lot::Mutex;
 
 /// A charge may differ from its memtable's size by at most `1 / LAG_PART`, and by at most `LAG_BYTES_MAX`.
-const LAG_PART: u64 = 32;
+const LAG_DIVISOR: u64 = 32;
 const LAG_BYTES_MAX: u64 = 32 << 10;
 
 /// Returns a memtable's size class. Each class is twice as large as the previous one. Memtables below 8 KiB are in
@@ -29,7 +29,7 @@ fn class_of(bytes: u64) -> u32 {
 }
 
 /// The memory limit for all memtables of a node, and their current usage.
-pub(crate) struct Budget {
+pub(crate) struct WriteBuffer {
     used: AtomicU64,
     max: u64,
     /// The number of active memtables in each size class. `top_class` caches the highest class that has any.
@@ -37,7 +37,7 @@ pub(crate) struct Budget {
     top_class: AtomicU32,
 }
 
-impl Budget {
+impl WriteBuffer {
     pub(crate) fn new(max: u64) -> Arc<Self> {
         Arc::new(Self {
             used: AtomicU64::new(0),
@@ -57,13 +57,13 @@ impl Budget {
     pub(crate) fn is_exceeded_by(
         &self,
         bytes: impl FnOnce() -> u64,
-        is_stuck: impl FnOnce() -> bool,
+        is_flush_stalled: impl FnOnce() -> bool,
     ) -> bool {
         if self.used() < self.max / 4 * 3 {
             return false;
         }
         let bytes = bytes();
-        bytes >= self.max / 8 * 7 || bytes > 0 && is_stuck()
+        bytes >= self.max / 8 * 7 || bytes > 0 && is_flush_stalled()
     }
 
     /// Whether a memtable is large enough to be flushed in order to free memory. The largest memtables may be
@@ -102,47 +102,47 @@ impl Budget {
     }
 }
 
-/// A memtable's share of the budget. Dropping it releases the share.
-pub(crate) struct Charge {
-    budget: Arc<Budget>,
+/// A memtable's share of the write buffer. Dropping it releases the share.
+pub(crate) struct BufferCharge {
+    write_buffer: Arc<WriteBuffer>,
     bytes: u64,
     class: u32,
 }
 
-impl Charge {
-    pub(crate) fn new(budget: &Arc<Budget>) -> Self {
-        Self { budget: budget.clone(), bytes: 0, class: 0 }
+impl BufferCharge {
+    pub(crate) fn new(write_buffer: &Arc<WriteBuffer>) -> Self {
+        Self { write_buffer: write_buffer.clone(), bytes: 0, class: 0 }
     }
 
-    /// Calls [`Charge::set`] unless the change is small. All cores share the budget's counter, so updating it for
+    /// Calls [`BufferCharge::set`] unless the change is small. All cores share the buffer's counter, so updating it for
     /// every row would cause contention.
     #[inline]
-    pub(crate) fn follow(&mut self, bytes: u64) {
-        if bytes.abs_diff(self.bytes) > (bytes / LAG_PART).min(LAG_BYTES_MAX) {
+    pub(crate) fn set_lazily(&mut self, bytes: u64) {
+        if bytes.abs_diff(self.bytes) > (bytes / LAG_DIVISOR).min(LAG_BYTES_MAX) {
             self.set(bytes);
         }
     }
 
     pub(crate) fn set(&mut self, bytes: u64) {
         // If the charge shrinks, the difference wraps around, and the sum wraps back.
-        let used = self.budget.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        let used = self.write_buffer.used.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         debug_assert!(
             used >= self.bytes,
             "one charge has {} bytes, but all together have {used}",
             self.bytes
         );
-        self.budget.reclassify(self.class, class_of(bytes));
+        self.write_buffer.reclassify(self.class, class_of(bytes));
         self.bytes = bytes;
         self.class = class_of(bytes);
     }
 
     /// Removes the memtable from the size classes, because it is already being flushed. Its bytes remain charged.
     pub(super) fn seal(&mut self) {
-        self.budget.reclassify(std::mem::take(&mut self.class), 0);
+        self.write_buffer.reclassify(std::mem::take(&mut self.class), 0);
     }
 }
 
-impl Drop for Charge {
+impl Drop for BufferCharge {
     fn drop(&mut self) {
         self.set(0);
     }
