@@ -4,7 +4,7 @@
 //!
 //! | kind | consequence |
 //! |---|---|
-//! | `Corruption` | the replica is replaced by a snapshot (`tree/damage.rs`) |
+//! | `Corruption` | the replica is replaced by a snapshot (`tree/corruption.rs`) |
 //! | `DiskFull` | the operation is retried, and the node's check of free space applies backpressure |
 //! | `Io`, `ReadFailed` | the replica stops leading until its files work again (`tree/io_faults.rs`) |
 //! | `Other` | only the operation fails |
@@ -54,7 +54,7 @@ impl StoreError {
     }
 
     pub(crate) fn foreign_table(path: &DataPath) -> Self {
-        Self::corrupt_at(path, 0, "it isn't the table that was written under this name")
+        Self::corrupt_at(path, 0, "it is not the SSTable that was written under this name")
     }
 
     /// Classifies an error that says nothing about the contents of a file, such as that of a write.

@@ -76,7 +76,7 @@ fn staged(mut stage: impl Stage, head: &DumpHead, rows: &Bytes, part: usize) -> 
     }
     match stage.finish(head)()? {
         JobDone::Staged(body) => Ok(body),
-        other => panic!("{other:?} is no name of files"),
+        other => panic!("{other:?} is not the body of a staged snapshot"),
     }
 }
 
@@ -129,9 +129,9 @@ fn all_rows(view: &dyn View) -> Vec<Row> {
 }
 
 /// Generates random write batches and queries.
-struct Asker(Random);
+struct RandomWorkload(Random);
 
-impl Asker {
+impl RandomWorkload {
     fn below(&mut self, bound: u64) -> u64 {
         self.0.below(bound)
     }
@@ -183,7 +183,7 @@ impl Asker {
 }
 
 #[test]
-fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
+fn store_matches_memory_store_across_flushes_and_restarts() {
     for seed in 0..6 {
         model_run(seed);
     }
@@ -193,7 +193,8 @@ fn it_does_what_the_memory_store_does_over_flushes_and_reopening() {
 fn restore_at(store: &mut LsmStore, index: u64, snapshot: &Bytes) -> u64 {
     store.restore(snapshot).unwrap();
     let in_tree = store.newer().map(|head| head.mark.index);
-    assert_eq!(in_tree, Some(index).filter(|_| !snapshot.starts_with(CHECKPOINT_MAGIC)));
+    let expected = if snapshot.starts_with(CHECKPOINT_MAGIC) { None } else { Some(index) };
+    assert_eq!(in_tree, expected);
     index
 }
 
@@ -202,7 +203,7 @@ fn model_run(seed: u64) {
     let (mut stores_now, mut background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &stores_now);
     let mut model = MemoryStore::new();
-    let mut random = Asker(Random::new(seed));
+    let mut random = RandomWorkload(Random::new(seed));
     let mut log = Vec::new();
     let mut snapshot = None;
     let mut waited = 0;
@@ -273,7 +274,7 @@ fn model_run(seed: u64) {
 /// While a command waits for rows from the SSTables, the rows that it found in the memtable are flushed as well. It
 /// must not have to wait a second time.
 #[test]
-fn a_command_waits_once_whatever_is_flushed_meanwhile() {
+fn pending_command_needs_one_fetch_despite_concurrent_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -297,7 +298,7 @@ fn a_command_waits_once_whatever_is_flushed_meanwhile() {
 }
 
 #[test]
-fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
+fn keys_starting_with_0xff_round_trip_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -329,7 +330,7 @@ fn keys_that_begin_with_the_highest_byte_keep_their_order_and_come_back() {
 }
 
 #[test]
-fn a_view_stays_as_it_was_through_flushes_and_compaction() {
+fn view_is_unaffected_by_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -349,12 +350,12 @@ fn a_view_stays_as_it_was_through_flushes_and_compaction() {
 }
 
 #[test]
-fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused() {
+fn restore_reports_tree_ahead_of_snapshot_and_rejects_missing_table_list() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     put(&mut store, 2, "a", "2");
     // The rows reach the tree, but the process exits before the snapshot is saved.
     drop(saved(store.flush(&head(2)).unwrap()));
@@ -362,7 +363,7 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
     drop((store, first, background));
     let (second, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &second);
-    store.restore(&named).unwrap();
+    store.restore(&snapshot).unwrap();
     assert_eq!((store.newer().unwrap().mark, store.state_hash()), (Mark::new(1, 2), hash));
     assert_eq!(rows(read(&store, &scan("", "", 0, false)))[0].value.value, "2");
     drop((store, second, background));
@@ -370,40 +371,40 @@ fn a_tree_that_is_ahead_of_its_snapshot_says_so_and_one_that_is_gone_is_refused(
         std::fs::remove_file(dir.path().join(format!("store/t1/list.{file}"))).unwrap();
     }
     let (third, _background) = stores(dir.path());
-    let refused = format!("{:?}", LsmStore::new(shard(), &third).restore(&named).unwrap_err());
-    assert!(refused.contains("store/t1/list.0 is missing"), "{refused}");
+    let rejected = format!("{:?}", LsmStore::new(shard(), &third).restore(&snapshot).unwrap_err());
+    assert!(rejected.contains("store/t1/list.0 is missing"), "{rejected}");
 }
 
 /// Corrupts the table list at many offsets. The tree must not open if both copies are corrupt. If one is intact, it
 /// must open and repair the other.
 #[test]
-fn a_list_that_has_rotted_is_restored_from_its_copy_or_else_refused() {
+fn corrupt_table_list_is_repaired_from_its_copy_or_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LsmStore::new(shard(), &stores(dir.path()).0);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     let paths = [0, 1].map(|file| dir.path().join(format!("store/t1/list.{file}")));
-    let sound = std::fs::read(&paths[0]).unwrap();
-    let opens = || LsmStore::new(shard(), &stores(dir.path()).0).restore(&named).is_ok();
-    for at in (0..sound.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
-        let mut rotted = sound.clone();
-        rotted[at] ^= 4;
+    let intact = std::fs::read(&paths[0]).unwrap();
+    let opens = || LsmStore::new(shard(), &stores(dir.path()).0).restore(&snapshot).is_ok();
+    for at in (0..intact.iter().rposition(|byte| *byte > 0).unwrap()).step_by(3) {
+        let mut corrupted = intact.clone();
+        corrupted[at] ^= 4;
         for path in paths.iter() {
-            std::fs::write(path, &rotted).unwrap();
+            std::fs::write(path, &corrupted).unwrap();
         }
         assert!(!opens(), "byte {at}");
-        std::fs::write(&paths[at % 2], &sound).unwrap();
-        assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == sound, "byte {at}");
+        std::fs::write(&paths[at % 2], &intact).unwrap();
+        assert!(opens() && std::fs::read(&paths[1 - at % 2]).unwrap() == intact, "byte {at}");
     }
 }
 
 #[test]
-fn a_released_list_that_has_rotted_is_refused() {
+fn corrupt_legacy_table_list_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores_before_the_upgrade(dir.path());
     let mut store = LsmStore::new(shard(), &first);
     put(&mut store, 1, "a", "1");
-    let named = saved(store.flush(&head(1)).unwrap());
+    let snapshot = saved(store.flush(&head(1)).unwrap());
     drop((store, first, background));
     let tree = dir.path().join("store/t1");
     let is_manifest = |name: &str| name.strip_prefix('v').is_some_and(|n| n.parse::<u64>().is_ok());
@@ -415,23 +416,23 @@ fn a_released_list_that_has_rotted_is_refused() {
     // Older table lists may still be in the directory, but only the last one is used.
     for name in [&names[0], &names[names.len() - 1]] {
         let path = tree.join(name);
-        let sound = std::fs::read(tree.join(name)).unwrap();
-        for at in 0..sound.len() {
-            let mut rotted = sound.clone();
-            rotted[at] ^= 4;
-            std::fs::write(&path, &rotted).unwrap();
+        let intact = std::fs::read(tree.join(name)).unwrap();
+        for at in 0..intact.len() {
+            let mut corrupted = intact.clone();
+            corrupted[at] ^= 4;
+            std::fs::write(&path, &corrupted).unwrap();
             let (again, _background) = stores(dir.path());
-            let refused = LsmStore::new(shard(), &again).restore(&named);
-            assert!(refused.is_err(), "byte {at} of {name}");
+            let rejected = LsmStore::new(shard(), &again).restore(&snapshot);
+            assert!(rejected.is_err(), "byte {at} of {name}");
         }
-        std::fs::write(&path, &sound).unwrap();
+        std::fs::write(&path, &intact).unwrap();
     }
     let (last, _background) = stores(dir.path());
-    LsmStore::new(shard(), &last).restore(&named).unwrap();
+    LsmStore::new(shard(), &last).restore(&snapshot).unwrap();
 }
 
 #[test]
-fn apply_is_timed() {
+fn apply_latency_is_sampled_once_in_61_commands() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -444,7 +445,7 @@ fn apply_is_timed() {
 }
 
 #[test]
-fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
+fn startup_removes_only_trees_that_no_snapshot_refers_to() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut snapshots = Vec::new();
@@ -459,16 +460,16 @@ fn what_no_snapshot_names_is_removed_and_what_one_names_stays() {
     store.restore(&snapshots[1]).unwrap();
     background.remove_strays();
     let exists = |number: u64| dir.path().join(format!("store/t{number}")).exists();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while exists(1) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the stray tree stays");
+        assert!(started_at.elapsed() < Duration::from_secs(20), "the stray tree was not removed");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(exists(2));
 }
 
 #[test]
-fn memory_is_given_back_once_it_lies_in_tables() {
+fn write_buffer_is_released_only_by_successful_flush() {
     let dir = tempfile::tempdir().unwrap();
     let settings = LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() };
     let (stores, _background) = Stores::open(dir.path(), &settings).unwrap();
@@ -487,16 +488,16 @@ fn memory_is_given_back_once_it_lies_in_tables() {
     saved(store.flush(&head(index)).unwrap());
     // The memory must be freed without another command, because none is accepted while memory is full.
     store.flush_ended();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while store.pressure() != floe_shard::Pressure::None {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} bytes", stores.budget().used());
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{} bytes", stores.write_buffer().used());
         std::thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(rows(read(&store, &scan("", "", 0, false))).len() as u64, index);
 }
 
 #[test]
-fn compaction_keeps_runs_few_and_every_row() {
+fn compaction_bounds_run_count_and_keeps_all_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -511,7 +512,7 @@ fn compaction_keeps_runs_few_and_every_row() {
 }
 
 #[test]
-fn a_flush_that_waits_for_compaction_seals_nothing_and_loses_nothing() {
+fn stalled_flush_seals_no_memtable_and_loses_no_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     // Stop the background threads, so that nothing is compacted.
@@ -547,7 +548,7 @@ fn resident_bytes() -> usize {
 /// needs no limit.
 #[test]
 #[ignore = "makes a thousand trees, and must be alone in its process"]
-fn an_open_tree_takes_less_than_16_kib() {
+fn open_tree_uses_less_than_16_kib_of_memory() {
     const TREES: u64 = 1000;
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());

@@ -27,19 +27,19 @@ pub(super) const KEYS_MAX: usize = 3276;
 
 /// How the bits of one key are distributed.
 #[derive(Clone, Copy)]
-pub(crate) enum Layout {
+pub(crate) enum FilterLayout {
     /// Across the whole partition, as releases up to 0.3.0 require.
     Spread = 0,
     /// Within one CPU cache line (a blocked Bloom filter).
     OneLine = 2,
 }
 
-impl Layout {
-    /// Calls `see` with the byte offset and mask of each bit of a key, until it returns false. Returns whether all
+impl FilterLayout {
+    /// Calls `visitor` with the byte offset and mask of each bit of a key, until it returns false. Returns whether all
     /// calls returned true.
     #[inline]
-    fn all(self, hash: u64, bits: u64, probes: u64, mut see: impl FnMut(usize, u8) -> bool) -> bool {
-        let mut see = |bit: u64| see((bit / 8) as usize, 0x80 >> (bit % 8));
+    fn all_bits(self, hash: u64, bits: u64, probes: u64, mut visitor: impl FnMut(usize, u8) -> bool) -> bool {
+        let mut visitor = |bit: u64| visitor((bit / 8) as usize, 0x80 >> (bit % 8));
         match self {
             Self::Spread => {
                 let mut at = hash;
@@ -48,21 +48,27 @@ impl Layout {
                     let bit = at % bits;
                     at = at.wrapping_add(stride);
                     stride = stride.wrapping_mul(probe);
-                    see(bit)
+                    visitor(bit)
                 })
             }
             Self::OneLine => {
                 // The hash's upper half selects the line, and each probe uses nine bits to select one of the line's
                 // 512.
                 let line = ((hash >> 32) * (bits / LINE_BITS)) >> 32;
-                (0..PROBES).all(|probe| see(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
+                (0..PROBES).all(|probe| visitor(line * LINE_BITS + (hash >> (9 * probe)) % LINE_BITS))
             }
         }
     }
 
     pub(super) fn encode(self, hashes: &[u64], prefixes: &PrefixRule) -> Vec<u8> {
+        debug_assert!(
+            prefixes.lens.is_sorted() && prefixes.lens.len() <= u8::MAX.into(),
+            "invalid prefix lengths {:?}",
+            prefixes.lens
+        );
         let bits = ((hashes.len() * BITS_PER_KEY) as u64).next_multiple_of(LINE_BITS);
-        let kind = [self as u8 | prefixes.marker.map_or(0, |_| HAS_MARKER), prefixes.lens.len() as u8];
+        let marker_flag = if prefixes.marker.is_some() { HAS_MARKER } else { 0 };
+        let kind = [self as u8 | marker_flag, prefixes.lens.len() as u8];
         let mut out = [&MAGIC[..], &kind, &bits.to_le_bytes(), &PROBES.to_le_bytes()].concat();
         for &len in &prefixes.lens {
             out.put_u16_le(len);
@@ -76,18 +82,20 @@ impl Layout {
             out[start + byte] |= mask;
             true
         };
-        hashes.iter().for_each(|&hash| _ = self.all(hash, bits, PROBES, &mut set));
+        for &hash in hashes {
+            self.all_bits(hash, bits, PROBES, &mut set);
+        }
         out
     }
 }
 
 #[repr(align(64))]
 #[derive(Clone)]
-struct Line([u8; LINE_BYTES]);
+struct CacheLine([u8; LINE_BYTES]);
 
 pub(crate) struct Filter {
-    lines: Box<[Line]>,
-    layout: Layout,
+    lines: Box<[CacheLine]>,
+    layout: FilterLayout,
     bits: u64,
     probes: u64,
     prefixes: PrefixRule,
@@ -105,25 +113,22 @@ impl Filter {
             0 => None,
             _ => Some(Marker { byte: bytes.try_get_u8().ok()?, distance: bytes.try_get_u8().ok()? }),
         };
-        let layout =
-            [Layout::Spread, Layout::OneLine].into_iter().find(|it| *it as u8 == layout & !HAS_MARKER)?;
-        let mut lines = vec![Line([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
-        lines
-            .iter_mut()
-            .zip(bytes.chunks(LINE_BYTES))
-            .for_each(|(line, it)| line.0[..it.len()].copy_from_slice(it));
-        (1..=8 * bytes.len() as u64).contains(&bits).then_some(Self {
-            lines,
-            layout,
-            bits,
-            probes,
-            prefixes: PrefixRule { lens, marker },
-        })
+        let layout = [FilterLayout::Spread, FilterLayout::OneLine]
+            .into_iter()
+            .find(|known| *known as u8 == layout & !HAS_MARKER)?;
+        let mut lines = vec![CacheLine([0; LINE_BYTES]); bytes.len().div_ceil(LINE_BYTES)].into_boxed_slice();
+        for (line, chunk) in lines.iter_mut().zip(bytes.chunks(LINE_BYTES)) {
+            line.0[..chunk.len()].copy_from_slice(chunk);
+        }
+        if bits == 0 || bits > 8 * bytes.len() as u64 {
+            return None;
+        }
+        Some(Self { lines, layout, bits, probes, prefixes: PrefixRule { lens, marker } })
     }
 
     pub(crate) fn may_have(&self, hash: u64) -> bool {
         let is_set = |byte: usize, mask: u8| self.lines[byte / LINE_BYTES].0[byte % LINE_BYTES] & mask != 0;
-        self.layout.all(hash, self.bits, self.probes, is_set)
+        self.layout.all_bits(hash, self.bits, self.probes, is_set)
     }
 
     /// Whether a key that starts with `prefix` may be among this partition's keys.

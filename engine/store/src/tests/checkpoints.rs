@@ -13,7 +13,7 @@ fn state(store: &LsmStore) -> (Vec<Row>, u64) {
 }
 
 #[test]
-fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
+fn checkpoint_creates_no_tree_and_restores_rows_and_buffer_usage() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -21,25 +21,25 @@ fn a_checkpoint_makes_no_tree_and_brings_rows_and_their_memory_back() {
     put(&mut store, 2, "empty", "");
     let checkpoint = store.checkpoint(&head(2)).unwrap();
     let before = state(&store);
-    let used = stores.budget().used();
+    let used = stores.write_buffer().used();
     put(&mut store, 3, "a", "too late");
     let snapshot = saved(checkpoint);
     drop(store);
     assert_eq!(std::fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
     let store = restored(&stores, &snapshot);
-    assert_eq!((state(&store), stores.budget().used(), store.newer().is_none()), (before, used, true));
+    assert_eq!((state(&store), stores.write_buffer().used(), store.newer().is_none()), (before, used, true));
     for cut in [8, 39, 40, snapshot.len() - 1] {
         assert!(LsmStore::new(shard(), &stores).restore(&snapshot.slice(..cut)).is_err(), "cut at {cut}");
     }
 }
 
 #[test]
-fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() {
+fn backup_of_small_shard_creates_no_tree_and_ignores_later_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
     apply(&mut store, 1, &payload(WriteBatch::new().put("a", "1").put("gone", "1")));
-    let _under_way = store.flush(&head(1));
+    let _flush_in_progress = store.flush(&head(1));
     apply(&mut store, 2, &payload(WriteBatch::new().put("gone too", "2").delete_range("g", "h")));
     let mut copy = store.split(shard(), &KeyRange::all()).unwrap();
     let before = state(&store);
@@ -56,7 +56,7 @@ fn a_backup_makes_no_tree_of_a_small_shard_and_sees_none_of_its_later_flushes() 
 /// A checkpoint is restored on top of the tree that it was taken from. If the tree has been flushed since, the tree
 /// wins. If the tree is older than the checkpoint expects, the restore fails.
 #[test]
-fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_one() {
+fn checkpoint_overlays_its_tree_yields_to_newer_tree_and_rejects_older_tree() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -89,12 +89,12 @@ fn a_checkpoint_lies_over_its_tree_yields_to_a_newer_one_and_refuses_an_older_on
     put(&mut store, 1, "gone", "1");
     saved(store.flush(&head(1)).unwrap());
     drop(store);
-    let refused = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
-    assert!(refused.contains("tree 1 is at index 1, but was flushed up to 2"), "{refused}");
+    let rejected = format!("{:?}", LsmStore::new(shard(), &stores).restore(&snapshot).unwrap_err());
+    assert!(rejected.contains("tree 1 is at index 1, but was flushed up to 2"), "{rejected}");
 }
 
 #[test]
-fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
+fn checkpoint_is_declined_after_large_row_range_delete_or_failed_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -110,11 +110,11 @@ fn what_a_checkpoint_can_not_hold_is_left_to_a_flush() {
     }
     put(&mut store, 3, "b", "3");
     drop(store.flush(&head(3)));
-    assert!(store.checkpoint(&head(3)).is_none(), "a flush has failed");
+    assert!(store.checkpoint(&head(3)).is_none(), "a failed flush must be followed by another flush");
 }
 
 #[test]
-fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
+fn large_memtable_is_checkpointed_only_if_most_writes_are_overwrites() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
@@ -130,5 +130,5 @@ fn a_larger_memtable_takes_a_checkpoint_only_while_it_is_mostly_overwritten() {
     assert!(checkpoint_after(&mut store, 300).is_none());
     let snapshot = checkpoint_after(&mut store, 600).unwrap();
     assert_eq!(state(&restored(&stores, &snapshot)), state(&store));
-    assert!(checkpoint_after(&mut store, 300).is_none(), "little has changed since");
+    assert!(checkpoint_after(&mut store, 300).is_none(), "too little was written since the last checkpoint");
 }

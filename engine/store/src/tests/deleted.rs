@@ -2,7 +2,7 @@
 //! time.
 
 use super::*;
-use crate::tree::Reading;
+use crate::tree::ReadOptions;
 use crate::view::LsmView;
 use floe_shard::StoredKey;
 
@@ -45,38 +45,38 @@ fn first(view: &LsmView, reverse: bool) -> (Option<Bytes>, u64) {
         first = Some(key);
         false
     });
-    (first, walk.unwrap().looked_at)
+    (first, walk.unwrap().keys_examined)
 }
 
 #[test]
-fn the_first_row_of_a_queue_is_found_past_all_that_were_deleted() {
+fn scan_finds_queue_head_without_visiting_deleted_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
-    store.look_now();
+    store.search_gaps_now();
     let view = store.current_view();
-    let (found, looked_at) = first(&view, false);
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 10));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
     // The same holds for a reverse scan.
     delete_rows(&mut store, (ROWS - 10..ROWS).rev(), index);
     put(&mut store, index + 20, &name(0), "value");
-    store.look_now();
-    let (found, looked_at) = first(&store.current_view(), true);
+    store.search_gaps_now();
+    let (found, keys_examined) = first(&store.current_view(), true);
     assert_eq!(found.unwrap(), name(0));
-    assert!(looked_at < 50, "{looked_at} keys for the last row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the last row");
     assert_eq!(first(&view, false).0.unwrap(), name(ROWS - 10), "an older view stays as it was");
 }
 
 #[test]
-fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
+fn scan_skips_deleted_range_before_and_after_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     delete(&mut store, ROWS + 1, WriteBatch::new().delete_range(name(0), name(ROWS - 1)));
     for flushed in [false, true] {
-        let (found, looked_at) = first(&store.current_view(), false);
+        let (found, keys_examined) = first(&store.current_view(), false);
         assert_eq!(found.unwrap(), name(ROWS - 1), "flushed: {flushed}");
-        assert!(looked_at < 50, "{looked_at} keys for the first row; flushed: {flushed}");
+        assert!(keys_examined < 50, "{keys_examined} keys for the first row; flushed: {flushed}");
         saved(store.flush(&head(ROWS + 1)).unwrap());
         store.flush_ended();
     }
@@ -84,18 +84,18 @@ fn a_deleted_range_is_jumped_over_in_memory_and_in_tables() {
     let dir = tempfile::tempdir().unwrap();
     let mut view = queue(dir.path()).1.current_view();
     view.active.delete_range(StoredKey::new(b"job/"), Some(StoredKey::new(name(ROWS - 1).as_bytes())));
-    let (found, looked_at) = first(&view, false);
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(ROWS - 1));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
 }
 
 #[test]
-fn a_scan_that_has_walked_through_deleted_rows_once_does_not_again() {
+fn second_scan_skips_tombstones_that_first_scan_passed() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS - 10, ROWS);
     let view = store.current_view();
-    assert!(first(&view, false).1 > ROWS - 10, "nobody has looked yet");
+    assert!(first(&view, false).1 > ROWS - 10, "the first scan has no gap to skip");
     assert!(first(&view, false).1 < 50);
     // A row that is put into the gap is still found.
     put(&mut store, index + 1, &name(77), "value");
@@ -119,16 +119,17 @@ fn pages(view: &LsmView, bytes_max: u32, reverse: bool) -> Vec<Vec<Row>> {
         if !more {
             return pages;
         }
-        let last = &rows.last().expect("a page that isn't the last says where it stands").key;
-        match reverse {
-            true => end = last.clone(),
-            false => start = [last, &b"\0"[..]].concat().into(),
+        let last = &rows.last().expect("every page but the last has a key to resume from").key;
+        if reverse {
+            end = last.clone();
+        } else {
+            start = [last, &b"\0"[..]].concat().into();
         }
     }
 }
 
 #[test]
-fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
+fn page_ends_at_tombstone_limit_with_resume_marker() {
     const MANY: u64 = 20_000;
     let mut view = LsmView::default();
     let key = |row: u64| StoredKey::new(name(row).as_bytes());
@@ -136,7 +137,7 @@ fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
     let value = || crate::memtable::value(1, b"value");
     view.active.set_all([0, MANY].map(|row| (key(row), value())).into());
     // Record a put that is newer than the view, so that scans of the view cannot remember any gaps.
-    view.empty_ranges.on_put(1, [&b"z"[..]].into_iter());
+    view.gaps.on_put(1, [&b"z"[..]].into_iter());
     let even = 1 << 20;
     for reverse in [false, true] {
         let all = pages(&view, even - 1, reverse);
@@ -152,20 +153,20 @@ fn a_page_ends_after_so_many_deleted_rows_and_says_where() {
 }
 
 #[test]
-fn who_looks_around_seldom_leaves_no_deleted_rows_to_scans() {
+fn one_gap_search_covers_several_pages_of_tombstones() {
     const MANY: u64 = 30_000;
     let mut view = LsmView::default();
     let key = |row: u64| StoredKey::new(name(row).as_bytes());
     view.active.set_all((0..MANY).map(|row| (key(row), None)).collect());
     view.active.set_all(vec![(key(MANY), crate::memtable::value(1, b"value"))]);
-    view.look_around(&key(MANY - 1)).unwrap();
-    let (found, looked_at) = first(&view, false);
+    view.search_gap_around(&key(MANY - 1)).unwrap();
+    let (found, keys_examined) = first(&view, false);
     assert_eq!(found.unwrap(), name(MANY));
-    assert!(looked_at < 50, "{looked_at} keys for the first row");
+    assert!(keys_examined < 50, "{keys_examined} keys for the first row");
 }
 
 #[test]
-fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
+fn fully_deleted_tree_is_compacted_to_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let index = delete_rows(&mut store, 0..ROWS, ROWS);
@@ -173,14 +174,14 @@ fn tables_that_are_mostly_deleted_are_written_anew_down_to_nothing() {
     store.flush_ended();
     while store.compact_now() {}
     let tables = store.current_view().tables.unwrap();
-    let left = partitions::keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len();
-    assert_eq!(left, 0, "deletions are gone with what they deleted");
-    assert!(tables.size.bytes < 4096, "{} bytes for nothing", tables.size.bytes);
-    assert!(tables.flushed.is_some(), "where the state stands is still there");
+    let left = partitions::keys_of(tables.rows(b"", None, ReadOptions::FORWARD).ok()).len();
+    assert_eq!(left, 0, "tombstones are dropped with the rows that they hide");
+    assert!(tables.size.bytes < 4096, "an empty tree takes {} bytes", tables.size.bytes);
+    assert!(tables.flushed.is_some(), "the position of the last flush is kept");
 }
 
 #[test]
-fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
+fn tombstones_that_hide_no_rows_rarely_trigger_rewrite() {
     let dir = tempfile::tempdir().unwrap();
     let (_stores, mut store) = queue(dir.path());
     let mut index = ROWS;
@@ -194,7 +195,7 @@ fn a_rewrite_that_freed_little_is_not_tried_again_soon() {
         rewrites += u64::from(store.is_rewrite_due());
         store.compact_now();
     }
-    assert!((1..=4).contains(&rewrites), "{rewrites} rewrites of rows that are all there");
+    assert!((1..=4).contains(&rewrites), "{rewrites} rewrites of a tree whose rows are all live");
 }
 
 /// Returns a store with 200 rows of 16 KiB in SSTables, and does not compact them.
@@ -209,7 +210,7 @@ fn with_large_rows(stores: &Arc<Stores>) -> LsmStore {
 }
 
 #[test]
-fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
+fn two_threads_compacting_one_tree_do_not_deadlock() {
     let dir = tempfile::tempdir().unwrap();
     // Limit the rate, so that rewriting the remaining rows takes a while.
     let settings = LsmSettings { background_bytes_per_second: 8 << 20, ..LsmSettings::default() };
@@ -232,36 +233,36 @@ fn two_threads_that_compact_one_tree_do_not_wait_for_each_other() {
         });
     }
     for _ in 0..2 {
-        ends.recv_timeout(Duration::from_secs(60)).expect("they wait for each other");
+        ends.recv_timeout(Duration::from_secs(60)).expect("the compactions are deadlocked");
     }
     assert_eq!(
-        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, Reading::FORWARD).ok())
+        partitions::keys_of(store.current_view().tables.unwrap().rows(b"", None, ReadOptions::FORWARD).ok())
             .len(),
         80
     );
 }
 
 #[test]
-fn a_store_says_when_a_flush_would_free_most_of_its_files() {
+fn store_reports_mostly_deleted_when_flush_would_free_most_space() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     drop(background);
     let mut store = with_large_rows(&stores);
     assert!(!store.is_mostly_deleted());
     delete_rows(&mut store, 1..50, 200);
-    assert!(!store.is_mostly_deleted(), "most of it is still there");
+    assert!(!store.is_mostly_deleted(), "most rows are still live");
     let index = delete_rows(&mut store, 50..150, 300);
     assert!(store.is_mostly_deleted());
     saved(store.flush(&head(index)).unwrap());
     store.flush_ended();
-    assert!(!store.is_mostly_deleted(), "the tables know it now");
+    assert!(!store.is_mostly_deleted(), "the tombstones have been flushed");
     let mut store = with_large_rows(&stores);
     delete(&mut store, 201, WriteBatch::new().delete_range("job/", ""));
     assert!(store.is_mostly_deleted(), "a range counts for the tables that begin in it");
 }
 
 #[test]
-fn a_few_deleted_rows_that_are_most_of_the_bytes_give_their_space_back() {
+fn deleting_few_large_rows_reclaims_their_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = with_large_rows(&stores(dir.path()).0);
     for row in 201..ROWS {

@@ -4,7 +4,7 @@
 use super::*;
 
 /// A store and its model, with the views that were taken of both.
-struct Pair {
+struct StoreAndModel {
     store: LsmStore,
     model: MemoryStore,
     views: Vec<(Arc<dyn View>, Arc<dyn View>)>,
@@ -22,7 +22,7 @@ fn key(number: u64) -> Vec<u8> {
     key
 }
 
-impl Pair {
+impl StoreAndModel {
     fn key(&mut self) -> Vec<u8> {
         key(self.random.below(self.keys))
     }
@@ -107,7 +107,7 @@ fn run(seed: u64) -> (u64, u64) {
     let random = Random::new(seed);
     let keys = [20, 50, 90, 130][seed as usize % 4];
     let lengths = [1, 9, 150][seed as usize % 3];
-    let mut pair = Pair { store, model, views: Vec::new(), random, keys, lengths, seed };
+    let mut pair = StoreAndModel { store, model, views: Vec::new(), random, keys, lengths, seed };
     let mut all_hashed = 0;
     let mut some_hashed = 0;
     for index in 1..3_000 {
@@ -139,7 +139,16 @@ fn run(seed: u64) -> (u64, u64) {
 }
 
 #[test]
-fn hashed_rows_do_what_the_memory_store_does_and_views_of_them_stay_as_they_were() {
-    let (all_hashed, some_hashed) = (0..12).map(run).fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
-    assert!(all_hashed > 100 && some_hashed > 100, "{all_hashed} and {some_hashed} of the looks");
+fn hashed_memtable_and_its_views_match_memory_store() {
+    let mut all_hashed = 0;
+    let mut some_hashed = 0;
+    for seed in 0..12 {
+        let (all, some) = run(seed);
+        all_hashed += all;
+        some_hashed += some;
+    }
+    assert!(
+        all_hashed > 100 && some_hashed > 100,
+        "{all_hashed} samples were fully hashed, {some_hashed} partly"
+    );
 }

@@ -62,7 +62,9 @@ const KINDS: [(&str, usize, Kind); 7] = [
 
 fn batch_of(kind: Kind, items: usize) -> Bytes {
     let mut batch = WriteBatch::new();
-    (0..items).rev().for_each(|at| _ = kind(&mut batch, at));
+    for at in (0..items).rev() {
+        kind(&mut batch, at);
+    }
     payload(&batch)
 }
 
@@ -81,7 +83,7 @@ fn store_with(stores: &Arc<Stores>, rows: &[u8]) -> LsmStore {
 }
 
 #[test]
-fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
+fn allocation_per_item_does_not_grow_with_batch_size() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     for (name, _, kind) in KINDS {
@@ -95,7 +97,7 @@ fn an_item_of_a_large_batch_costs_what_one_of_a_small_batch_does() {
 }
 
 #[test]
-fn a_range_delete_after_a_read_copies_few_of_the_ranges_before_it() {
+fn range_delete_under_view_copies_few_existing_range_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let [small, large] = [2_000, 64_000].map(|items| {
@@ -109,7 +111,7 @@ fn a_range_delete_after_a_read_copies_few_of_the_ranges_before_it() {
 }
 
 /// Returns the CPU time that `work` takes on this thread, in milliseconds.
-fn processor_ms(work: impl FnOnce()) -> u64 {
+fn cpu_ms(work: impl FnOnce()) -> u64 {
     let now = || {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
         text.split(' ').next().unwrap().parse::<u64>().unwrap()
@@ -120,8 +122,8 @@ fn processor_ms(work: impl FnOnce()) -> u64 {
 }
 
 #[test]
-#[ignore = "prints times, and judges none"]
-fn times_of_the_largest_batches() {
+#[ignore = "prints timings without checking them"]
+fn print_apply_times_of_largest_batches() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let at = Mark::new(1, 2);
@@ -134,13 +136,12 @@ fn times_of_the_largest_batches() {
             let mut durable = store_with(&stores, &rows);
             let mut memory = MemoryStore::new();
             memory.apply(Mark::new(1, 1), &rows, &range);
-            let in_memory =
-                processor_ms(|| assert_eq!(memory.apply(at, &batch, &range), CommandResult::Written));
+            let in_memory = cpu_ms(|| assert_eq!(memory.apply(at, &batch, &range), CommandResult::Written));
             let mut result = CommandResult::Pending;
-            let mut on_core = processor_ms(|| result = durable.apply(at, &batch, &range));
+            let mut on_core = cpu_ms(|| result = durable.apply(at, &batch, &range));
             if result == CommandResult::Pending {
                 durable.fetch()().unwrap();
-                on_core += processor_ms(|| result = durable.apply(at, &batch, &range));
+                on_core += cpu_ms(|| result = durable.apply(at, &batch, &range));
             }
             assert_eq!(result, CommandResult::Written);
             println!("{items} {name}: {on_core} ms durable, {in_memory} ms in memory");

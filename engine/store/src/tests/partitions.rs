@@ -1,14 +1,14 @@
 //! Partitioned filters and indexes: how much a get reads, and that gets, scans and samples all work across partitions.
 
-use super::super::memtable::Budget;
-use super::super::tree::{CompactionStep, Cursor, Reach, Tables, Tree, TreeResources};
+use super::super::memtable::WriteBuffer;
+use super::super::tree::{CompactionStep, Cursor, ReadTier, Tables, Tree, TreeResources};
 use super::*;
-use crate::tree::Reading;
+use crate::tree::ReadOptions;
 use lsm_tree::AnyTree;
 use std::ops::Range;
 
 fn resources(cache_bytes: u64) -> TreeResources {
-    TreeResources::new(&LsmSettings { cache_bytes, ..LsmSettings::default() }, &Budget::new(1 << 30))
+    TreeResources::new(&LsmSettings { cache_bytes, ..LsmSettings::default() }, &WriteBuffer::new(1 << 30))
 }
 
 fn key(number: u64) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn ingest(tree: &Tree, numbers: Range<u64>, value_bytes: usize) {
 }
 
 /// Creates a tree as [`ingest`] did up to release 0.2.0 (64bff7d), with a filter and an index of one block each.
-fn create_as_released(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
+fn create_legacy_tree(dir: &Path, numbers: Range<u64>, value_bytes: usize) {
     let tree: AnyTree = lsm_tree::Config::new(dir, Default::default(), Default::default()).open().unwrap();
     let mut rows = tree.ingestion().unwrap();
     let value = [&1u64.to_le_bytes()[..], &vec![7; value_bytes]].concat();
@@ -60,15 +60,17 @@ pub(super) fn keys_of(mut cursor: Option<Cursor>) -> Vec<Vec<u8>> {
 /// Returns the mean bytes read per get, for random keys below `end`. Only the even ones exist.
 fn bytes_read_per_get(tables: &Tables, end: u64) -> u64 {
     let mut random = Random::new(end);
-    let get = |_| {
-        let number = random.below(end);
-        assert_eq!(tables.get(&key(number)).unwrap().is_some(), number.is_multiple_of(2), "{number}");
+    let get_all = || {
+        for _ in 0..200 {
+            let number = random.below(end);
+            assert_eq!(tables.get(&key(number)).unwrap().is_some(), number.is_multiple_of(2), "{number}");
+        }
     };
-    counted("rchar", || (0..200).for_each(get)) / 200
+    counted("rchar", get_all) / 200
 }
 
 #[test]
-fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache() {
+fn get_reads_few_blocks_when_filter_and_index_exceed_cache() {
     // The filter takes 62 KB and the index 13 KB. The cache has at least four shards, so neither fits into one whole.
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
@@ -82,19 +84,19 @@ fn a_get_reads_a_few_blocks_of_a_table_whose_filter_and_index_outgrow_the_cache(
     }
     while tree.compact().unwrap() == CompactionStep::Done {}
     assert_eq!(tree.tables().runs(), 1);
-    let merged = bytes_read_per_get(&tree.tables(), END);
+    let compacted = bytes_read_per_get(&tree.tables(), END);
     drop(tree);
     let reopened = bytes_read_per_get(&Tree::open(&data_path(&path), &shared).unwrap().tables(), END);
-    let read = [ingested, merged, reopened];
+    let read = [ingested, compacted, reopened];
     assert!(read.iter().all(|bytes| (1000..12_000).contains(bytes)), "bytes per get: {read:?}");
 }
 
 #[test]
-fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() {
+fn legacy_table_is_readable_and_gets_partitioned_by_compaction() {
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(32 << 10);
-    create_as_released(dir.path(), 0..END, 100);
+    create_legacy_tree(dir.path(), 0..END, 100);
     let tree = Tree::open(&data_path(dir.path()), &shared).unwrap();
     while tree.compact().unwrap() == CompactionStep::Done {}
     drop(tree);
@@ -110,7 +112,7 @@ fn a_released_table_is_read_beside_new_ones_and_partitioned_by_its_next_merge() 
 }
 
 #[test]
-fn a_cached_partition_rules_out_absent_keys_and_no_others() {
+fn cached_filter_partition_rules_out_only_absent_keys() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     // A filter partition holds up to 3,277 keys.
@@ -120,8 +122,8 @@ fn a_cached_partition_rules_out_absent_keys_and_no_others() {
         let tables = tree.tables();
         let mut reads = 0;
         for number in 0..2 * rows {
-            if tables.surely_lack(&key(number)) {
-                assert_eq!(number % 2, 1, "key {number} of {rows} rows is there");
+            if tables.filters_rule_out(&key(number)) {
+                assert_eq!(number % 2, 1, "key {number} of {rows} rows exists, but was ruled out");
             } else if number % 2 == 1 {
                 assert_eq!(tables.get(&key(number)), Ok(None));
                 reads += 1;
@@ -141,9 +143,14 @@ fn scans_and_samples_see_every_block_of_a_partitioned_index() {
     ingest(&tree, 0..END, 5000);
     let tables = tree.tables();
     for (low, len) in (0..END).flat_map(|low| [0, 1, 2, 3, 150].map(|len| (low, len))) {
-        let mut expected = Vec::from_iter((low..END.min(low + len)).filter(|it| it % 2 == 0).map(key));
+        let mut expected =
+            Vec::from_iter((low..END.min(low + len)).filter(|number| number % 2 == 0).map(key));
         for reverse in [false, true] {
-            let rows = tables.rows(&key(low), Some(&key(low + len)), Reading { reverse, ..Reading::FORWARD });
+            let rows = tables.rows(
+                &key(low),
+                Some(&key(low + len)),
+                ReadOptions { reverse, ..ReadOptions::FORWARD },
+            );
             assert_eq!(keys_of(rows.ok()), expected);
             expected.reverse();
         }
@@ -164,15 +171,18 @@ fn opening_a_table_reads_neither_its_index_nor_its_filter() {
 }
 
 #[test]
-fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has_held() {
+fn pinned_partitions_are_not_evicted_and_are_released_with_their_table() {
     const END: u64 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(256 << 10);
     for name in ["first", "second"] {
         let tree = Tree::create(&data_path(&dir.path().join(name)), &shared).unwrap();
         ingest(&tree, 0..END, 100);
-        let get_all =
-            || (0..END).step_by(100).for_each(|it| assert!(tree.tables().get(&key(it)).unwrap().is_some()));
+        let get_all = || {
+            for number in (0..END).step_by(100) {
+                assert!(tree.tables().get(&key(number)).unwrap().is_some());
+            }
+        };
         get_all();
         let lookups = || <[u64; 2]>::from(shared.files.cache.lookups()).iter().sum::<u64>();
         let before = lookups();
@@ -184,7 +194,7 @@ fn rows_push_no_filter_or_index_out_of_memory_and_a_table_gives_back_what_it_has
 
 /// Non-blocking reads must succeed while the SSTable is in the OS page cache, and miss after it has been evicted.
 #[test]
-fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
+fn non_blocking_reads_succeed_only_from_page_cache() {
     const END: u64 = 20_000;
     let program = std::fs::File::open(std::env::current_exe().unwrap()).unwrap();
     if let Err(error) = floe_os::sys::is_in_page_cache(&program, 0, 1) {
@@ -196,8 +206,12 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     ingest(&tree, 0..END, 100);
     let tables = tree.tables();
     let scan = |reverse| {
-        keys_of(tables.rows(b"", None, Reading { reverse, reach: Reach::Memory, is_keys_only: false }).ok())
-            .len()
+        keys_of(
+            tables
+                .rows(b"", None, ReadOptions { reverse, tier: ReadTier::PageCache, is_keys_only: false })
+                .ok(),
+        )
+        .len()
     };
     // The kernel may move or drop a page at any time, and a read then misses.
     let is_missed = |number: &u64| {
@@ -208,7 +222,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
     let missed = (0..END).filter(is_missed).count();
     assert!(missed < 20, "{missed} gets have missed; there are 300 blocks");
     let are_whole = |_| {
-        keys_of(tables.rows(b"", None, Reading::FORWARD).ok()).len() == scan(false)
+        keys_of(tables.rows(b"", None, ReadOptions::FORWARD).ok()).len() == scan(false)
             && scan(true) == END as usize / 2
     };
     assert!((0..5).any(are_whole));
@@ -228,7 +242,7 @@ fn what_the_page_cache_has_is_read_at_once_and_nothing_else() {
 }
 
 #[test]
-fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
+fn replaced_table_is_deleted_by_remover_thread_instead_of_last_reader() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -237,12 +251,12 @@ fn the_last_reader_of_a_replaced_table_leaves_its_removal_to_another_thread() {
     }
     let held = tree.tables();
     while tree.compact().unwrap() == CompactionStep::Done {}
-    let (go_on, gate) = std::sync::mpsc::channel::<()>();
+    let (unblock_remover, gate) = std::sync::mpsc::channel::<()>();
     shared.files.remover.run(move || _ = gate.recv()).unwrap();
     let files = || std::fs::read_dir(dir.path().join("tree/tables")).unwrap().count();
     drop(held);
-    assert_eq!(files(), 5, "the remover is held up");
-    drop(go_on);
+    assert_eq!(files(), 5, "no file is deleted while the remover is blocked");
+    drop(unblock_remover);
     shared.files.remover.finish();
     assert_eq!(files(), 1);
 }

@@ -2,9 +2,9 @@
 
 use super::file_calls::{Call, watch};
 use super::*;
-use crate::flush::Overlay;
-use crate::memtable::Budget;
-use crate::tree::{CompactionStep, Head, Reading, Tables, Tree, TreeResources};
+use crate::flush::FlushWriter;
+use crate::memtable::WriteBuffer;
+use crate::tree::{CompactionStep, FlushRecord, ReadOptions, Tables, Tree, TreeResources};
 use floe_shard::StoredKey;
 use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
 use std::collections::BTreeMap;
@@ -21,22 +21,27 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn resources(table_bytes: u64) -> TreeResources {
-    let shared =
-        TreeResources::new(&LsmSettings { cache_bytes: 64 << 10, ..<_>::default() }, &Budget::new(1 << 30));
+    let shared = TreeResources::new(
+        &LsmSettings { cache_bytes: 64 << 10, ..<_>::default() },
+        &WriteBuffer::new(1 << 30),
+    );
     shared.limiter.tune(u64::MAX, Compaction { table_bytes, ..Compaction::default() });
     shared
 }
 
 /// Returns the snapshot header of a shard whose range ends at key number `end`.
-fn flushed(index: u64, end: u64) -> Head {
+fn flushed(index: u64, end: u64) -> FlushRecord {
     let mut head = head(index);
     head.descriptor.range.end = key(end).into();
-    Head::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
+    FlushRecord::new(&head, floe_shard::encode_dump(&head, &Bytes::new()))
 }
 
 fn fill(tree: &Tree, mut keys: Range<u64>, mut value: impl FnMut() -> Vec<u8>) {
-    tree.ingest(|rows| keys.try_for_each(|it| rows.put(&key(it), 1, &value())), Some(flushed(1, KEYS * 9)))
-        .unwrap();
+    tree.ingest(
+        |rows| keys.try_for_each(|number| rows.put(&key(number), 1, &value())),
+        Some(flushed(1, KEYS * 9)),
+    )
+    .unwrap();
 }
 
 fn range(keys: Range<u64>) -> (StoredKey, Option<StoredKey>) {
@@ -50,23 +55,27 @@ fn flush_any(tree: &Tree, model: &mut Model, random: &mut Random, version: u64) 
         low..KEYS.min(low + 1 + random.skewed(KEYS))
     });
     let deleted = random.percent(15).then_some(deleted);
-    model.retain(|it, _| deleted.as_ref().is_none_or(|keys| !(key(keys.start)..key(keys.end)).contains(it)));
-    let write = |overlay: &mut Overlay| {
+    if let Some(keys) = &deleted {
+        let deleted_keys = key(keys.start)..key(keys.end);
+        model.retain(|key, _value| !deleted_keys.contains(key));
+    }
+    let write = |writer: &mut FlushWriter| {
         written.step_by(1 + random.index(3)).try_for_each(|number| {
             let value = random.percent(85).then(|| vec![version as u8; random.index(200)]);
             match &value {
                 Some(value) => model.insert(key(number), [&version.to_le_bytes()[..], value].concat()),
                 None => model.remove(&key(number)),
             };
-            overlay.set(&key(number), value.as_deref().map(|value| (version, value)))
+            writer.set(&key(number), value.as_deref().map(|value| (version, value)))
         })
     };
-    Overlay::flush(tree, deleted.map(range).as_slice(), flushed(version, KEYS), write).unwrap();
+    FlushWriter::flush(tree, deleted.map(range).as_slice(), flushed(version, KEYS), write).unwrap();
 }
 
 fn scan(tables: &Tables, keys: Range<u64>, reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut cursor =
-        tables.rows(&key(keys.start), Some(&key(keys.end)), Reading { reverse, ..Reading::FORWARD }).unwrap();
+    let mut cursor = tables
+        .rows(&key(keys.start), Some(&key(keys.end)), ReadOptions { reverse, ..ReadOptions::FORWARD })
+        .unwrap();
     let mut rows = Vec::new();
     while let Some(key) = cursor.key() {
         rows.extend(cursor.value().map(|value| (key.into_owned(), value.to_vec())));
@@ -85,8 +94,8 @@ fn compare(tables: &Tables, model: &Model, random: &mut Random) {
     }
     for key in (low..low + 20).map(key) {
         assert_eq!(
-            tables.get(&key).unwrap().map(|it| it.value.to_vec()),
-            model.get(&key).map(|it| it[8..].to_vec())
+            tables.get(&key).unwrap().map(|row| row.value.to_vec()),
+            model.get(&key).map(|value| value[8..].to_vec())
         );
     }
 }
@@ -109,33 +118,33 @@ fn visit_by_lsm_tree(dir: &Path, model: &Model) {
     }
 }
 
-/// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight rounds
+/// Two threads compact a tree while a third flushes into it and keeps comparing it with the model. Every eight passes
 /// the tree is reopened. Until the format is upgraded, lsm-tree also reads and compacts it at that point.
 #[test]
-fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
-    for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |it| it.parse().unwrap()) {
+fn tree_matches_model_during_concurrent_compactions_and_flushes() {
+    for seed in 0..std::env::var("TREE_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources([4, 12, 24, 100][seed as usize % 4] << 10);
         let path = dir.path().join("tree");
         let mut model = Model::new();
         let mut random = Random::new(seed);
         let mut tree = Tree::create(&data_path(&path), &shared).unwrap();
-        for round in 0..24 {
-            if round > 8 * (seed % 3) {
+        for pass in 0..24 {
+            if pass > 8 * (seed % 3) {
                 shared.limiter.upgrade_to(Formats::V0_4);
             }
             std::thread::scope(|scope| {
-                let mergers = [(); 2]
+                let compactors = [(); 2]
                     .map(|()| scope.spawn(|| while tree.compact().unwrap() == CompactionStep::Done {}));
-                for version in 4 * round..4 * round + 4 {
+                for version in 4 * pass..4 * pass + 4 {
                     flush_any(&tree, &mut model, &mut random, version);
                     compare(&tree.tables(), &model, &mut Random::new(version));
                 }
-                while !mergers.iter().all(|it| it.is_finished()) {
-                    compare(&tree.tables(), &model, &mut Random::new(round));
+                while !compactors.iter().all(|thread| thread.is_finished()) {
+                    compare(&tree.tables(), &model, &mut Random::new(pass));
                 }
             });
-            if round % 8 == 7 {
+            if pass % 8 == 7 {
                 drop(tree);
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
@@ -144,14 +153,14 @@ fn two_merges_beside_the_flushes_keep_the_rows_of_a_model_at_every_moment() {
                     visit_by_lsm_tree(&path, &model);
                 }
                 tree = Tree::open(&data_path(&path), &shared).unwrap();
-                assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * round + 3, "seed {seed}");
+                assert_eq!(tree.tables().flushed.as_ref().unwrap().index, 4 * pass + 3, "seed {seed}");
             }
         }
     }
 }
 
 #[test]
-fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
+fn ascending_keys_are_written_once_and_range_delete_drops_whole_tables() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 10);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -159,16 +168,16 @@ fn ascending_keys_are_written_once_and_a_deleted_range_drops_whole_tables() {
         fill(&tree, flush * 400..(flush + 1) * 400, || vec![7; 100]);
         while tree.compact().unwrap() == CompactionStep::Done {}
     }
-    let [ingested, merged] = shared.limiter.written();
-    assert!(merged < ingested / 20 && tree.tables().runs() < 5, "{merged} of {ingested} bytes");
-    Overlay::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
+    let [ingested, compacted] = shared.limiter.written();
+    assert!(compacted < ingested / 20 && tree.tables().runs() < 5, "{compacted} of {ingested} bytes");
+    FlushWriter::flush(&tree, &[range(390..7610)], flushed(2, 8000), |_| Ok(())).unwrap();
     let tables = tree.tables();
     assert_eq!((tables.size.deleted, scan(&tables, 0..8000, false).len()), (20, 780));
     assert!(tables.size.bytes < ingested / 8);
 }
 
 #[test]
-fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrink() {
+fn table_is_compressed_only_if_upgraded_enabled_and_compressible() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
     let mut random = Random::new(1);
@@ -187,7 +196,7 @@ fn a_table_is_compressed_only_if_that_is_allowed_and_wanted_and_its_values_shrin
 }
 
 #[test]
-fn many_scans_make_a_merge_due() {
+fn many_scans_trigger_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(1 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -203,7 +212,7 @@ fn many_scans_make_a_merge_due() {
 }
 
 #[test]
-fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
+fn scans_trigger_compaction_of_bulk_load_only_after_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -219,7 +228,7 @@ fn scans_get_a_bulk_load_compacted_only_after_it_has_ended() {
 }
 
 #[test]
-fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
+fn overwritten_rows_are_sampled_after_delay_even_in_previously_idle_tree() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -235,7 +244,7 @@ fn overwritten_rows_are_sampled_after_a_delay_also_in_a_tree_that_was_idle() {
 
 /// Another thread may look for work at every file call of a rewrite, even after its output is published.
 #[test]
-fn a_requested_rewrite_runs_only_once() {
+fn requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
@@ -256,8 +265,8 @@ fn a_requested_rewrite_runs_only_once() {
 /// Just as a compaction creates its first SSTable, a flush either deletes part of the range or widens it. The
 /// compaction's result must respect that change.
 #[test]
-fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_range() {
-    let keep_to = |tree: &Tree, end| Overlay::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
+fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
+    let keep_to = |tree: &Tree, end| FlushWriter::flush(tree, &[], flushed(2, end), |_| Ok(())).unwrap();
     for (is_widened, rows) in [(false, 100), (true, 300)] {
         let dir = tempfile::tempdir().unwrap();
         let shared = resources(1 << 20);
@@ -266,25 +275,32 @@ fn a_merge_under_way_brings_back_no_dropped_table_and_drops_no_row_of_a_wider_ra
             fill(&tree, keys, Vec::new);
         }
         keep_to(&tree, 200);
-        let mut overtake = Some(|| match is_widened {
-            true => keep_to(&tree, 300),
-            false => Overlay::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap(),
-        });
-        let at_its_first_table = |call: &Call| overtake.take_if(|_| call.creates).map(|it| it()).and(None);
+        let mut has_flushed = false;
+        let at_its_first_table = |call: &Call| {
+            if call.creates && !has_flushed {
+                has_flushed = true;
+                if is_widened {
+                    keep_to(&tree, 300);
+                } else {
+                    FlushWriter::flush(&tree, &[range(100..200)], flushed(3, 200), |_| Ok(())).unwrap();
+                }
+            }
+            None
+        };
         let Some(step) = watch(|| tree.compact(), at_its_first_table) else { return };
         assert_eq!((step, scan(&tree.tables(), 0..KEYS, false).len()), (Ok(CompactionStep::Done), rows));
     }
 }
 
 #[test]
-fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
+fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     shared.limiter.upgrade_to(Formats::V0_4);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();
-    Overlay::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
+    FlushWriter::flush(&tree, &[range(100..1900)], flushed(2, KEYS), |_| Ok(())).unwrap();
     assert_eq!(shared.limiter.written(), written);
     drop(tree);
     let tree = Tree::open(&data_path(&dir.path().join("tree")), &shared).unwrap();
@@ -294,7 +310,7 @@ fn a_deleted_range_within_a_table_writes_no_row_and_its_space_comes_back() {
 }
 
 #[test]
-fn an_idle_node_merges_what_it_has_written_and_not_what_it_has_only_opened() {
+fn idle_compaction_skips_tree_unchanged_since_opening() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();

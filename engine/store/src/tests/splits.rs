@@ -38,7 +38,7 @@ fn count(store: &dyn StateMachine, range: &KeyRange) -> usize {
 
 /// A recovery from a lost majority salvages the rows of a lost child in this way, from a spare half of the split.
 #[test]
-fn a_half_that_was_never_flushed_passes_its_parents_rows_on() {
+fn copy_of_unflushed_split_child_has_rows_from_parent_tree() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -51,7 +51,7 @@ fn a_half_that_was_never_flushed_passes_its_parents_rows_on() {
 }
 
 #[test]
-fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_its_rows() {
+fn split_half_checkpoints_only_after_trimming_its_tree_and_restores_own_rows() {
     for has_tree in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (stores, _) = stores(dir.path());
@@ -78,7 +78,7 @@ fn a_half_takes_a_checkpoint_only_once_its_tree_has_its_range_and_restores_only_
 /// Splits a store that has rows in SSTables and in its memtable, and restarts both halves. Each half's size estimate,
 /// snapshot and samples must cover only its own range, and compaction must drop the other half's rows.
 #[test]
-fn each_half_counts_sends_and_keeps_only_its_own_rows() {
+fn each_split_half_counts_sends_and_keeps_only_its_own_rows() {
     let dir = tempfile::tempdir().unwrap();
     // The background threads are stopped, so nothing is compacted.
     let (first, _) = stores(dir.path());
@@ -112,7 +112,7 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
         }
         while half.compact_now() {}
         assert_eq!(count(&half, range), rows as usize);
-        let (_, tree) = super::super::snapshot_format::tree_of(&snapshot).unwrap();
+        let (_, tree) = super::super::snapshot_format::decode_tree_reference(&snapshot).unwrap();
         let files = std::fs::read_dir(dir.path().join(format!("store/t{tree}/tables"))).unwrap();
         let on_disk: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
         assert!(on_disk < 1500 * rows, "{on_disk} bytes of files for {rows} rows");
@@ -121,7 +121,7 @@ fn each_half_counts_sends_and_keeps_only_its_own_rows() {
 
 /// The parent's flush fails, it splits, and then the child flushes. Returns how many of its five rows the parent still
 /// has.
-fn left_to_the_parent() -> usize {
+fn parent_rows_after_child_flush() -> usize {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -134,19 +134,19 @@ fn left_to_the_parent() -> usize {
 }
 
 #[test]
-fn each_half_tracks_its_own_flushes() {
-    assert_eq!(left_to_the_parent(), 5);
+fn flush_of_split_child_does_not_release_parent_memtable() {
+    assert_eq!(parent_rows_after_child_flush(), 5);
 }
 
 #[test]
 #[cfg(feature = "planted")]
-fn a_planted_shared_record_of_flushes_loses_rows() {
+fn planted_flush_flag_shared_by_split_halves_loses_rows() {
     floe_raft::plant(Some(floe_raft::Planted::HalvesShareFlush));
-    assert_eq!(left_to_the_parent(), 0);
+    assert_eq!(parent_rows_after_child_flush(), 0);
 }
 
 #[test]
-fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
+fn split_while_memtables_are_marked_flushed_resurrects_no_row() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut parent = LsmStore::new(shard(), &stores);
@@ -160,12 +160,14 @@ fn a_split_between_the_marks_of_one_flush_brings_no_old_row_back() {
         let child = parent.split(ShardId(2), &KeyRange::all()).unwrap();
         seen.push(child.view().unwrap().get(b"k").unwrap().unwrap().value);
     };
-    super::super::memtable::Sealed::set_flushed(parent.current_view().sealed.iter().inspect(split_now));
+    super::super::memtable::SealedMemtable::set_flushed(
+        parent.current_view().sealed.iter().inspect(split_now),
+    );
     assert_eq!(seen, ["value 3"; 3]);
 }
 
 #[test]
-fn an_insert_of_an_absent_key_rarely_waits_for_the_tables() {
+fn conditional_insert_of_absent_key_rarely_needs_disk_read() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);

@@ -11,10 +11,10 @@ fn leaders_snapshot(leader: &mut LsmStore) -> Bytes {
     saved(leader.dump())
 }
 
-fn await_gone(path: &Path) {
-    let begun = Instant::now();
+fn await_removal(path: &Path) {
+    let started_at = Instant::now();
     while path.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} stays", path.display());
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{} was not removed", path.display());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -22,7 +22,7 @@ fn await_gone(path: &Path) {
 /// A follower with its own tree stages a snapshot and installs it. The old tree must remain until the installation is
 /// durable, and a restart must find the new one.
 #[test]
-fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restart_finds_it() {
+fn staged_snapshot_installs_without_disk_access_and_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &first);
@@ -31,7 +31,7 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     put(&mut follower, 1, "z", "gone");
     saved(follower.flush(&head(1)).unwrap());
     let body = staged(follower.stage_in_batches_of(1), &head(3), &rows, 50).unwrap();
-    assert_eq!(all_rows(&*follower.view().unwrap()).len(), 1, "only staged");
+    assert_eq!(all_rows(&*follower.view().unwrap()).len(), 1, "staged rows are not visible yet");
     // The restore runs on the core and must not touch the disk. Move the tree away to prove that it does not.
     let tree = dir.path().join("store/t3");
     let away = dir.path().join("away");
@@ -39,9 +39,9 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     follower.restore(&body).unwrap();
     std::fs::rename(&away, &tree).unwrap();
     let before = dir.path().join("store/t2");
-    assert!(before.exists(), "the log still names it");
+    assert!(before.exists(), "the WAL still refers to the old tree");
     follower.installed();
-    await_gone(&before);
+    await_removal(&before);
     assert_eq!(all_rows(&*follower.view().unwrap()), all_rows(&*leader.view().unwrap()));
     assert_eq!((follower.state_hash(), follower.newer()), (leader.state_hash(), None));
     assert_eq!(follower.unflushed_bytes(), 0);
@@ -54,12 +54,12 @@ fn a_staged_snapshot_is_swapped_in_from_its_tree_without_a_memtable_and_a_restar
     background.remove_strays();
     assert_eq!((follower.newer().unwrap(), follower.state_hash()), (head(3), hash));
     assert_eq!(all_rows(&*follower.view().unwrap()).len(), 3);
-    await_gone(&dir.path().join("store/t1"));
+    await_removal(&dir.path().join("store/t1"));
     assert!(tree.exists());
 }
 
 #[test]
-fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the_next_start() {
+fn uninstalled_staged_tree_is_removed_after_unstage_destroy_or_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (first, background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &first));
@@ -72,7 +72,7 @@ fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the
     stage(&mut follower);
     assert!(tree(3).exists());
     follower.unstage();
-    await_gone(&tree(3));
+    await_removal(&tree(3));
 
     // The replica is destroyed while a background thread is still writing the staged tree.
     let mut into_files = follower.stage_in_batches_of(1);
@@ -80,38 +80,38 @@ fn a_staged_tree_that_is_not_installed_goes_at_once_or_when_it_is_made_or_at_the
     into_files.take(rows.clone())().unwrap();
     assert!(tree(4).exists());
     drop(into_files);
-    await_gone(&tree(4));
+    await_removal(&tree(4));
 
     // The process crashes before any snapshot refers to the staged tree.
     let mut follower = LsmStore::new(shard(), &first);
     stage(&mut follower);
-    let number = dir.path().join("store").join("t7");
-    assert!(number.exists());
+    let staged_tree = dir.path().join("store").join("t7");
+    assert!(staged_tree.exists());
     std::mem::forget(follower);
     drop((first, background));
     let (_second, background) = stores(dir.path());
-    assert!(number.exists());
+    assert!(staged_tree.exists());
     background.remove_strays();
-    await_gone(&number);
+    await_removal(&staged_tree);
 }
 
 #[test]
-fn what_is_no_whole_snapshot_is_not_staged() {
+fn staging_rejects_empty_truncated_or_tree_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let rows = leaders_snapshot(&mut LsmStore::new(shard(), &stores));
     let mut follower = LsmStore::new(shard(), &stores);
     let cut = rows.slice(..rows.len() - 1);
-    let of_a_tree = Bytes::copy_from_slice(&snapshot_format::of_tree(1, 1));
+    let of_a_tree = Bytes::copy_from_slice(&snapshot_format::encode_tree_reference(1, 1));
     for (number, bytes) in [Bytes::new(), cut, of_a_tree].into_iter().enumerate() {
-        let refused = staged(follower.stage_in_batches_of(1), &head(3), &bytes, 50);
-        assert!(refused.is_err(), "{number}: {refused:?}");
+        let rejected = staged(follower.stage_in_batches_of(1), &head(3), &bytes, 50);
+        assert!(rejected.is_err(), "{number}: {rejected:?}");
     }
     staged(follower.stage_in_batches_of(1), &head(3), &rows, 50).unwrap();
 }
 
 #[test]
-fn batches_of_a_snapshot_form_one_run() {
+fn staged_snapshot_batches_form_one_run() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut leader = LsmStore::new(shard(), &stores);

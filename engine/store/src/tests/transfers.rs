@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::file_calls::{Call, watch};
 use super::*;
-use crate::manifest::Manifest;
+use crate::transfer::manifest::Manifest;
 use crate::tree::CompactionStep;
 
 const CHUNK: u64 = 4096;
@@ -79,8 +79,8 @@ impl Node {
             .chunks(5)
             .try_for_each(|part| stage.take(offer.manifest.slice_ref(part))().map(drop))?;
         loop {
-            if let JobDone::Staged(name) = stage.finish(&offer.head)()? {
-                return Ok(Some(name));
+            if let JobDone::Staged(body) = stage.finish(&offer.head)()? {
+                return Ok(Some(body));
             }
             for (mut place, end) in stage.take_lacking() {
                 while place.offset < end {
@@ -94,10 +94,10 @@ impl Node {
     }
 
     fn install(&mut self, offer: &Offer) -> Result<Bytes, String> {
-        let name = self.pull(offer, &mut (1 << 30))?.unwrap();
-        self.store.restore(&name).unwrap();
+        let body = self.pull(offer, &mut (1 << 30))?.unwrap();
+        self.store.restore(&body).unwrap();
         self.store.installed();
-        Ok(name)
+        Ok(body)
     }
 }
 
@@ -116,7 +116,7 @@ fn flip_a_bit(path: &Path) {
 /// The transfer is interrupted four times by a restart of the follower, and the leader then offers a newer manifest.
 /// The bytes that were not yet transferred must be enough to complete it.
 #[test]
-fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
+fn resumed_transfer_resends_no_bytes_after_restarts_or_newer_manifest() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     saved(leader.store.flush(&head(200)).unwrap());
@@ -130,19 +130,19 @@ fn no_byte_travels_twice_over_restarts_and_a_newer_manifest() {
     }
     put(&mut leader.store, 201, "k001", "newer");
     let second = leader.offer(head(201));
-    let mut rest = second.decoded().files().map(|it| it.len).sum::<u64>() - cuts.iter().sum::<u64>();
+    let mut rest = second.decoded().files().map(|file| file.len).sum::<u64>() - cuts.iter().sum::<u64>();
     assert!(follower.pull(&second, &mut rest).unwrap().is_some());
-    let name = follower.install(&second).unwrap();
+    let body = follower.install(&second).unwrap();
 
     let mut follower = follower.restart();
     assert!(!follower.folder().exists());
-    follower.store.restore(&name).unwrap();
+    follower.store.restore(&body).unwrap();
     assert_eq!(follower.store.newer(), Some(head(201)));
     assert_eq!(saved(follower.store.dump()), saved(leader.store.dump()));
 }
 
 #[test]
-fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
+fn export_writes_no_table_and_sends_state_as_of_its_offer() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let tables = leader.store.table_numbers();
@@ -153,10 +153,13 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
     saved(leader.store.flush(&head(201)).unwrap());
     leader.store.flush_ended();
 
-    let mut all = offer.decoded().files().map(|it| it.len).sum::<u64>() - 5000;
+    let mut all = offer.decoded().files().map(|file| file.len).sum::<u64>() - 5000;
     assert_eq!(follower.pull(&offer, &mut all), Ok(None));
     let mut follower = follower.restart();
-    assert!(follower.pull(&offer, &mut 5000).unwrap().is_some(), "it goes on within the unflushed rows");
+    assert!(
+        follower.pull(&offer, &mut 5000).unwrap().is_some(),
+        "the transfer resumes within the unflushed rows"
+    );
     follower.install(&offer).unwrap();
     assert!(saved(follower.store.dump()) == offered);
 }
@@ -164,7 +167,7 @@ fn the_leader_writes_no_table_and_sends_the_state_that_it_has_offered() {
 /// Applies random commands and flushes, some of which fail, and repeatedly transfers the shard to a new node. Each copy
 /// must equal its source.
 #[test]
-fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
+fn transferred_shard_equals_source_for_random_memtable_contents() {
     let mut node = Node::leader();
     // No range delete reaches this row, so enough of the SSTable stays in use for the tree to be sent as files. The
     // value is random, because the share that is in use is estimated from compressed sizes.
@@ -176,7 +179,7 @@ fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
         node.store.compact_now();
     }
 
-    let mut random = Asker(Random::new(1));
+    let mut random = RandomWorkload(Random::new(1));
     for index in 202..3000 {
         apply(&mut node.store, index, &payload(&random.batch(index)));
         match random.below(300) {
@@ -205,7 +208,7 @@ fn a_shard_stays_the_same_from_node_to_node_whatever_its_memtables_hold() {
 }
 
 #[test]
-fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
+fn transfer_of_unflushed_shard_merge_resurrects_no_row() {
     let mut leader = Node::leader();
     let mut right = Node::empty();
     let mut follower = Node::empty();
@@ -228,57 +231,63 @@ fn a_merge_that_isnt_flushed_brings_no_old_row_back_on_the_follower() {
 }
 
 #[test]
-fn a_manifest_of_another_state_and_a_pull_beyond_the_tables_are_refused() {
+fn mismatched_manifest_and_out_of_bounds_pull_are_rejected() {
     let mut leader = Node::leader();
     let offer = Offer { head: head(99), ..leader.offer(head(200)) };
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
     for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30)] {
-        assert!(offer.export.read(FilePlace { file, offset }, 1).unwrap_err().contains("no file has"));
+        assert!(
+            offer
+                .export
+                .read(FilePlace { file, offset }, 1)
+                .unwrap_err()
+                .contains("outside the offered files")
+        );
     }
 }
 
 #[test]
-fn compaction_waits_for_an_export_until_tables_pile_up() {
+fn export_defers_compaction_until_debt_is_urgent() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
-    let home = leader.store.current_view().home.upgrade().unwrap();
+    let tree_handle = leader.store.current_view().tree_handle.upgrade().unwrap();
     // This thread is the only one that compacts.
     drop(leader.background);
     let flushes = (201..300).position(|index| {
         put(&mut leader.store, index, "k001", "newer");
         saved(leader.store.flush(&head(index)).unwrap());
-        home.compact().unwrap() != CompactionStep::Blocked
+        tree_handle.compact().unwrap() != CompactionStep::Blocked
     });
     assert!((6..10).contains(&flushes.unwrap()));
-    assert_eq!(home.compact(), Ok(CompactionStep::Blocked));
+    assert_eq!(tree_handle.compact(), Ok(CompactionStep::Blocked));
     Node::empty().install(&offer).unwrap();
     drop(offer);
-    assert_ne!(home.compact(), Ok(CompactionStep::Blocked));
+    assert_ne!(tree_handle.compact(), Ok(CompactionStep::Blocked));
 }
 
 #[test]
-fn a_manifest_that_is_cut_or_damaged_causes_no_panic() {
-    let sound = Node::leader().offer(head(200)).manifest;
-    for at in 0..sound.len() {
-        let mut damaged = sound.to_vec();
-        damaged[at] ^= 0xFF;
-        for manifest in [&damaged, &sound[..at]].into_iter().filter_map(Manifest::decode) {
-            assert!(manifest.files().all(|it| it.len > 0 && it.len < 1 << 40), "byte {at}");
+fn truncated_or_corrupt_manifest_causes_no_panic() {
+    let intact = Node::leader().offer(head(200)).manifest;
+    for at in 0..intact.len() {
+        let mut corrupted = intact.to_vec();
+        corrupted[at] ^= 0xFF;
+        for manifest in [&corrupted, &intact[..at]].into_iter().filter_map(Manifest::decode) {
+            assert!(manifest.files().all(|file| file.len > 0 && file.len < 1 << 40), "byte {at}");
         }
     }
 }
 
 #[test]
-fn a_table_that_has_rotted_isnt_sent() {
+fn leader_does_not_send_corrupt_table() {
     let mut leader = Node::leader();
     let offer = leader.offer(head(200));
     flip_a_bit(&leader.dir.path().join(format!("store/t1/tables/{}", offer.decoded().tree.tables[0].number)));
-    assert!(Node::empty().install(&offer).unwrap_err().contains("isn't sent"));
+    assert!(Node::empty().install(&offer).unwrap_err().contains("is not sent"));
     assert!(leader.store.export().is_none());
 }
 
 #[test]
-fn a_staged_table_that_is_damaged_is_pulled_again() {
+fn corrupt_downloaded_table_is_pulled_again() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let offer = leader.offer(head(200));
@@ -290,7 +299,7 @@ fn a_staged_table_that_is_damaged_is_pulled_again() {
 }
 
 #[test]
-fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_has_failed() {
+fn transfer_resumes_after_any_io_error_and_discards_file_whose_sync_failed() {
     let mut leader = Node::leader();
     for fails_at in 1.. {
         let offer = leader.offer(head(200));
@@ -308,7 +317,10 @@ fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_ha
         let Some(was_sync) = was_sync else { return assert!(pulled.is_ok() && fails_at > 100) };
         if was_sync {
             let mut staged = fs::read_dir(follower.folder()).unwrap().flatten();
-            assert!(pulled.is_err() && staged.all(|it| it.path().extension().is_none()), "call {fails_at}");
+            assert!(
+                pulled.is_err() && staged.all(|entry| entry.path().extension().is_none()),
+                "call {fails_at}"
+            );
         }
         follower.install(&offer).unwrap();
         assert!(saved(follower.store.dump()) == saved(leader.store.dump()), "call {fails_at}");
@@ -316,7 +328,7 @@ fn a_transfer_goes_on_after_any_failed_file_call_and_keeps_no_file_whose_sync_ha
 }
 
 #[test]
-fn nothing_is_pulled_without_room_for_all() {
+fn download_does_not_start_without_space_for_all_files() {
     let mut offer = Node::leader().offer(head(200));
     let mut huge = offer.decoded();
     huge.tree.tables[0].content.len = 1 << 39;
@@ -326,7 +338,7 @@ fn nothing_is_pulled_without_room_for_all() {
 }
 
 #[test]
-fn a_received_tree_keeps_to_its_range() {
+fn received_tree_is_trimmed_to_shard_range() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     let mut head = head(200);
@@ -338,7 +350,7 @@ fn a_received_tree_keeps_to_its_range() {
 }
 
 #[test]
-fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
+fn startup_removes_staged_tables_of_destroyed_replica() {
     let mut leader = Node::leader();
     let mut follower = Node::empty();
     assert_eq!(follower.pull(&leader.offer(head(200)), &mut 1000), Ok(None));
@@ -350,17 +362,17 @@ fn a_start_removes_the_staged_tables_of_a_replica_that_is_gone() {
 
 #[test]
 #[cfg(feature = "planted")]
-fn planted_bugs_of_transfers_fail_their_tests() {
+fn transfer_tests_detect_planted_bugs() {
     use floe_raft::Bug;
     let hunts: [(Bug, fn()); 5] = [
-        (Bug::RotSent, a_table_that_has_rotted_isnt_sent),
-        (Bug::TableNotChecked, a_staged_table_that_is_damaged_is_pulled_again),
-        (Bug::RoomNotChecked, nothing_is_pulled_without_room_for_all),
-        (Bug::ForeignRowsReceived, a_received_tree_keeps_to_its_range),
-        (Bug::StagedTablesKept, a_start_removes_the_staged_tables_of_a_replica_that_is_gone),
+        (Bug::RotSent, leader_does_not_send_corrupt_table),
+        (Bug::TableNotChecked, corrupt_downloaded_table_is_pulled_again),
+        (Bug::RoomNotChecked, download_does_not_start_without_space_for_all_files),
+        (Bug::ForeignRowsReceived, received_tree_is_trimmed_to_shard_range),
+        (Bug::StagedTablesKept, startup_removes_staged_tables_of_destroyed_replica),
     ];
     for (bug, test) in hunts {
         Bug::plant(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} isn't found");
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} was not detected");
     }
 }

@@ -106,7 +106,7 @@ fn counted(counter: &str, work: impl FnOnce()) -> u64 {
 }
 
 #[test]
-fn the_space_of_values_that_were_emptied_is_not_counted_and_comes_back() {
+fn space_of_emptied_values_is_excluded_from_estimates_and_reclaimed() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names(0..200), 20_000);
     shard.flush();
@@ -119,16 +119,20 @@ fn the_space_of_values_that_were_emptied_is_not_counted_and_comes_back() {
 }
 
 #[test]
-fn a_memtable_asks_for_a_flush_if_it_has_emptied_large_values() {
+fn memtable_that_empties_large_values_requests_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..).zip(names(0..200)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(20_000)));
+    for (index, key) in (1..).zip(names(0..200)) {
+        put(&mut store, index, &key, &"v".repeat(20_000));
+    }
     saved(store.flush(&head(200)).unwrap());
     store.flush_ended();
     assert!(!store.is_mostly_deleted());
 
-    (201..).zip(names(0..190)).for_each(|(index, key)| put(&mut store, index, &key, ""));
+    for (index, key) in (201..).zip(names(0..190)) {
+        put(&mut store, index, &key, "");
+    }
     let deadline = Instant::now() + Duration::from_secs(60);
     while !store.is_mostly_deleted() {
         assert!(Instant::now() < deadline, "no sample has found the replaced values");
@@ -148,7 +152,7 @@ fn new_small_rows_beside_large_ones_cause_no_compaction() {
 }
 
 #[test]
-fn deleting_three_of_every_four_rows_is_noticed_whichever_of_them_remains() {
+fn garbage_sampling_detects_periodic_deletes_at_every_offset() {
     for kept in 0..4 {
         let mut shard = Shard::new(Compaction::default());
         // Four of these rows fill a block.
@@ -159,14 +163,14 @@ fn deleting_three_of_every_four_rows_is_noticed_whichever_of_them_remains() {
         }
         shard.flush();
         // The pending search for gaps holds a view until it has run.
-        shard.store.look_now();
+        shard.store.search_gaps_now();
         shard.store.settle();
         assert!(shard.file_bytes() < 600_000, "{} bytes with row {kept} of four", shard.file_bytes());
     }
 }
 
 #[test]
-fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables() {
+fn compaction_of_keys_beyond_oldest_run_needs_space_for_few_tables() {
     const TABLE_BYTES: u64 = 32 << 10;
     let mut shard = Shard::new(Compaction { table_bytes: TABLE_BYTES, ..Compaction::default() });
     shard.put(["a".into()], 100);
@@ -189,7 +193,7 @@ fn a_compaction_of_keys_beyond_the_oldest_run_needs_space_for_only_a_few_tables(
 }
 
 #[test]
-fn a_time_series_with_a_rolling_range_delete_is_written_once() {
+fn time_series_with_rolling_range_delete_is_written_once() {
     const FLUSH_ROWS: u64 = 200;
     const WINDOW_ROWS: u64 = 20 * FLUSH_ROWS + 77;
     // With keys on both sides of the series, every SSTable overlaps all others.
@@ -216,32 +220,32 @@ fn a_time_series_with_a_rolling_range_delete_is_written_once() {
     }
 }
 
-/// Each round shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
+/// Each pass shrinks or deletes a few more rows, so the garbage passes through its largest tolerated size.
 #[test]
-fn the_tables_settle_below_twice_the_live_rows() {
+fn space_amplification_stays_below_two() {
     const ROWS: u64 = 2000;
     for deletes_one_in in [u64::MAX, 2] {
         let mut shard = Shard::new(Compaction::default());
         shard.put(names(0..ROWS), 4000);
-        for round in 1..30 {
-            for row in (round..ROWS).step_by(40) {
-                if round % deletes_one_in == 0 {
+        for pass in 1..30 {
+            for row in (pass..ROWS).step_by(40) {
+                if pass % deletes_one_in == 0 {
                     shard.write(WriteBatch::new().delete(format!("row/{row:08}")));
                 } else {
                     shard.put(names(row..row + 1), 0);
                 }
             }
             shard.flush();
-            shard.store.look_now();
+            shard.store.search_gaps_now();
             shard.store.settle();
-            let live = ROWS / 40 * (40 - round) * 4012;
+            let live = ROWS / 40 * (40 - pass) * 4012;
             assert!(shard.file_bytes() < 2 * live, "{} bytes for {live} of rows", shard.file_bytes());
         }
     }
 }
 
 #[test]
-fn a_long_value_is_read_only_by_those_who_need_it_and_only_once() {
+fn long_value_is_read_only_when_needed_and_only_once() {
     let mut shard = Shard::new(Compaction::default());
     for run in 0..3 {
         shard.put(names((run..12).step_by(3)).map(|name| name + "/attributes"), 5);
@@ -257,7 +261,7 @@ fn a_long_value_is_read_only_by_those_who_need_it_and_only_once() {
 }
 
 #[test]
-fn long_keys_are_stored_once_and_the_whole_files_are_counted() {
+fn long_keys_are_not_repeated_in_index_and_file_bytes_match_disk() {
     let mut shard = Shard::new(Compaction::default());
     let mut random = Random::new(2);
     let mut key = |_| String::from_iter((0..4096).map(|_| char::from(b' ' + random.below(95) as u8)));
@@ -279,13 +283,17 @@ fn with_prefix_filters_a_scan_of_an_absent_prefix_rarely_reads_a_block() {
             rows(read(&shard.store, &scan(&format!("{name}/"), &format!("{name}0"), 0, false))).len()
         };
         assert_eq!(count("row/00000040"), 3);
-        counted("syscr:", || names((1..8000).step_by(40)).for_each(|name| assert_eq!(count(&name), 0)))
+        counted("syscr:", || {
+            for name in names((1..8000).step_by(40)) {
+                assert_eq!(count(&name), 0);
+            }
+        })
     });
     assert!(reads[0] > 500 && reads[1] < 60, "{reads:?} reads for 200 scans, without and with filters");
 }
 
 #[test]
-fn the_first_short_scan_does_not_sort_the_memtable() {
+fn first_short_scan_does_not_sort_memtable() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
     let found = rows(read(&shard.store, &scan("row/00002500", "", 2, false)));
@@ -294,7 +302,7 @@ fn the_first_short_scan_does_not_sort_the_memtable() {
 }
 
 #[test]
-fn a_scan_of_unsorted_rows_takes_bounds_of_any_length() {
+fn scan_of_unsorted_rows_accepts_bounds_of_any_length() {
     for len in [1 << 16, (1 << 16) + 1, 1 << 17] {
         let mut shard = Shard::new(Compaction::default());
         shard.put(names((0..100).map(|row| row * 79 % 100)), 10);
@@ -307,7 +315,7 @@ fn a_scan_of_unsorted_rows_takes_bounds_of_any_length() {
 
 /// Without the sort, the scan would pass over all rows again behind each range.
 #[test]
-fn a_scan_sorts_the_memtable_once_if_it_has_to_skip_many_deleted_ranges() {
+fn scan_past_many_deleted_ranges_sorts_memtable_once() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names((0..5000).map(|row| row * 7919 % 5000)), 10);
     let mut batch = WriteBatch::new();
@@ -334,8 +342,11 @@ fn prefix_filters_work_for_names_of_many_lengths() {
         shard.flush();
         let count =
             |prefix: &str| rows(read(&shard.store, &scan(prefix, &format!("{prefix}\x7F"), 0, false))).len();
-        let reads =
-            counted("syscr:", || (0..200).for_each(|at| assert_eq!(count(&name(at * 7 % 1000, 3)), 0)));
+        let reads = counted("syscr:", || {
+            for at in 0..200 {
+                assert_eq!(count(&name(at * 7 % 1000, 3)), 0);
+            }
+        });
         assert!(reads < 30, "{reads} reads for 200 scans");
 
         // No prefix may be ruled out, whether or not it is a name.
@@ -349,7 +360,7 @@ fn prefix_filters_work_for_names_of_many_lengths() {
 }
 
 #[test]
-fn a_version_is_found_without_reading_a_long_value() {
+fn version_lookup_does_not_read_long_value() {
     let mut shard = Shard::new(Compaction::default());
     shard.put(names(0..1), 10);
     shard.put(names(1..3), 200_000);
@@ -364,11 +375,13 @@ fn a_version_is_found_without_reading_a_long_value() {
 }
 
 #[test]
-fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
+fn new_rows_trigger_only_one_shrinkage_sample_in_tree_with_large_row() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, _background) = stores(dir.path());
     let mut store = LsmStore::new(shard(), &stores);
-    (1..).zip(names(0..5000)).for_each(|(index, key)| put(&mut store, index, &key, &"v".repeat(200)));
+    for (index, key) in (1..).zip(names(0..5000)) {
+        put(&mut store, index, &key, &"v".repeat(200));
+    }
     put(&mut store, 5001, "picture", &"v".repeat(200_000));
     saved(store.flush(&head(5001)).unwrap());
     store.flush_ended();
@@ -378,14 +391,14 @@ fn new_rows_cause_only_one_sample_however_large_a_row_the_tree_has() {
         assert!(!store.is_mostly_deleted());
         // Wait for the sample, so that the next call could request another.
         let (done, wait) = std::sync::mpsc::channel();
-        assert!(stores.new_home().run_later(move || done.send(()).unwrap()));
+        assert!(stores.new_tree_handle().run_later(move || done.send(()).unwrap()));
         wait.recv().unwrap();
     }
     assert_eq!(crate::shrinkage::SAMPLES_REQUESTED.get(), 1);
 }
 
 #[test]
-fn small_flushes_are_charged_against_the_rate_and_a_shutdown_ends_their_wait() {
+fn small_flushes_are_rate_limited_until_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (stores, background) = stores(dir.path());
     stores.tune(
@@ -417,5 +430,5 @@ fn small_flushes_are_charged_against_the_rate_and_a_shutdown_ends_their_wait() {
         &String::from_iter((0..4 << 20).map(|_| char::from(random.below(128) as u8))),
     );
     let aborted = store.flush(&head(3)).unwrap().write(&mut Vec::new()).unwrap_err();
-    assert!(aborted.to_string().contains("the node stops"), "{aborted}");
+    assert!(aborted.to_string().contains("the node is stopping"), "{aborted}");
 }

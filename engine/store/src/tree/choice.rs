@@ -23,17 +23,17 @@ use parking_lot::MutexGuard;
 
 use super::compaction::CompactionJob;
 use super::extent::{Extent, Run};
-use super::garbage::{GarbageWatch, SampleDue};
+use super::garbage::{GarbageTracker, SampleDue};
 use super::policy::SizeTieredPicker;
 use super::{Tables, Tree};
 use crate::error::StoreError;
 use crate::format::metadata::Size;
-use crate::limiter::MERGE_BYTES_MAX;
+use crate::limiter::COMPACTION_BYTES_MAX;
 
 /// The rate at which the budget for scans grows without flushes, so that a tree that is only read improves too.
 const SCAN_BUDGET_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The bytes that were flushed before the scans began join the budget after this long without a flush. While flushes go
-/// on, the compacted run would soon have others on top of it again.
+/// The bytes that were flushed before the scans began join the budget after this long without a flush. While flushes
+/// continue, the compacted run would soon have others on top of it again.
 const LOAD_ENDS_AFTER: Duration = Duration::from_secs(60);
 /// Under an even load, all shards would start a full compaction at the same time. A tree whose oldest run has at
 /// least this size therefore uses a pseudo-random threshold between 35 and 65 percent.
@@ -59,7 +59,7 @@ pub(super) struct CompactionState {
     has_failed: bool,
     /// Whether a rewrite is running. Its last output is published before it ends, and must not be rewritten again.
     is_rewriting: bool,
-    pub(super) garbage: GarbageWatch,
+    pub(super) garbage: GarbageTracker,
     /// How many bytes scans may have compacted, as of `scan_budget_at`.
     scan_budget_bytes: u64,
     scan_budget_at: Option<Instant>,
@@ -68,14 +68,14 @@ pub(super) struct CompactionState {
     flushed_at: Option<Instant>,
     /// The log index up to which an operator requested a rewrite. `rewritten` is the index up to which one has
     /// finished.
-    ordered: Index,
+    requested: Index,
     rewritten: Index,
     /// Why the operator's request was abandoned.
-    refusal: Option<StoreError>,
+    abandon_reason: Option<StoreError>,
 }
 
 impl CompactionState {
-    pub(super) fn has(&self, extent: &Extent) -> bool {
+    pub(super) fn is_busy(&self, extent: &Extent) -> bool {
         self.busy.contains(&extent.id)
     }
 
@@ -99,14 +99,14 @@ impl CompactionState {
         self.scan_budget_bytes
     }
 
-    fn is_ordered(&self) -> bool {
-        self.ordered > self.rewritten
+    fn is_rewrite_requested(&self) -> bool {
+        self.requested > self.rewritten
     }
 
-    fn give_order_up(&mut self, why: &StoreError) {
-        if self.is_ordered() {
-            self.ordered = 0;
-            self.refusal = Some(why.clone());
+    fn abandon_request(&mut self, error: &StoreError) {
+        if self.is_rewrite_requested() {
+            self.requested = 0;
+            self.abandon_reason = Some(error.clone());
         }
     }
 }
@@ -114,12 +114,17 @@ impl CompactionState {
 impl Tables {
     /// Describes this version for the compaction policy, with all runs available.
     pub(super) fn picker(&self, width: u8) -> SizeTieredPicker {
-        let sizes =
-            Vec::from_iter(self.runs.iter().map(|run| run.iter().map(|it| it.size.bytes).sum::<u64>()));
-        let oldest = self.runs.last().filter(|_| sizes.last() >= Some(&STAGGERED_BYTES_MIN));
-        // The checksum serves as a random number that stays the same until the oldest run is rewritten.
-        let newer_percent = oldest.map_or(50, |run| 35 + (run[0].table.checksum % 31) as u64);
-        SizeTieredPicker { sizes, free: self.runs(), width: width.into(), newer_percent }
+        let sizes = Vec::from_iter(
+            self.runs.iter().map(|run| run.iter().map(|extent| extent.size.bytes).sum::<u64>()),
+        );
+        let newer_percent = match self.runs.last() {
+            // The checksum serves as a random number that stays the same until the oldest run is rewritten.
+            Some(oldest) if sizes.last() >= Some(&STAGGERED_BYTES_MIN) => {
+                35 + (oldest[0].table.checksum % 31) as u64
+            }
+            _ => 50,
+        };
+        SizeTieredPicker { sizes, available: self.runs(), width: width.into(), newer_percent }
     }
 
     /// Returns the size of the runs whose compaction is due or running.
@@ -155,7 +160,7 @@ impl Tree {
     /// Whether a tree that was just opened may need a compaction.
     pub(crate) fn may_need_compaction(&self) -> bool {
         let tables = self.tables();
-        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut(false).is_some()
+        self.debt().0 > 0 || tables.may_have_much_deleted() || tables.most_cut_extent(false).is_some()
     }
 
     /// Whether garbage that was tolerated for a while should be examined now.
@@ -188,23 +193,29 @@ impl Tree {
     }
 
     fn due_for_reads(&self, picker: &SizeTieredPicker, budget_bytes: u64) -> Option<Range<usize>> {
-        picker
-            .due_after(self.folder.scans.load(Relaxed), budget_bytes)
-            .or_else(|| self.is_idle().then(|| picker.due_when_idle())?)
+        let due_for_scans = picker.due_for_scans(self.folder.scans.load(Relaxed), budget_bytes);
+        if due_for_scans.is_none() && self.is_idle() {
+            return picker.due_when_idle();
+        }
+        due_for_scans
     }
 
     /// Requests a rewrite of everything that was flushed up to `index`, and returns whether it has finished. The
     /// caller polls. Fails if the tree is corrupt or the request was abandoned.
     pub(crate) fn rewrite_up_to(&self, index: Index) -> Result<bool, StoreError> {
         let mut compactions = self.compactions.lock();
-        self.folder.damage.get().cloned().or(compactions.refusal.take()).map_or(Ok(()), Err)?;
-        compactions.ordered = compactions.ordered.max(index);
+        let abandoned = compactions.abandon_reason.take();
+        if let Some(error) = self.folder.corruption.get().cloned().or(abandoned) {
+            return Err(error);
+        }
+        compactions.requested = compactions.requested.max(index);
         Ok(compactions.rewritten >= index)
     }
 
     /// Runs one compaction, if one is due. A corrupt tree is never compacted.
     pub(crate) fn compact(&self) -> Result<CompactionStep, StoreError> {
-        let step = if self.folder.damage.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
+        let step =
+            if self.folder.corruption.get().is_some() { Ok(CompactionStep::Idle) } else { self.step() };
         if let Err(error) = &step {
             self.folder.files.record_io_error(&self.folder.path, None, error);
         }
@@ -213,44 +224,53 @@ impl Tree {
         // basis of an older version.
         let mut compactions = self.compactions.lock();
         self.may_await_garbage.store(true, Relaxed);
-        step.inspect_err(|error| compactions.give_order_up(error))
+        step.inspect_err(|error| compactions.abandon_request(error))
     }
 
     fn step(&self) -> Result<CompactionStep, StoreError> {
-        self.maybe_end_doubt()?;
+        self.resolve_list_in_doubt()?;
         let is_sampled = self.maybe_sample()?;
         // Read the flushed index before choosing the inputs, so that a rewrite covers at least this index.
-        let index = self.tables().flushed.as_ref().map_or(0, |it| it.index);
+        let index = self.tables().flushed.as_ref().map_or(0, |flushed| flushed.index);
         let (mut compaction, is_rewrite) = match self.choose() {
             Ok(chosen) => chosen,
             Err(step) => return Ok(if is_sampled { step } else { CompactionStep::Blocked }),
         };
 
-        // `is_whole` is false if a flush cut or dropped an input, which ends the compaction early.
-        let is_whole = if compaction.claimed.is_empty() { Ok(true) } else { compaction.run(self) };
+        // `is_complete` is false if a flush cut or dropped an input, which ends the compaction early.
+        let is_complete = if compaction.claimed.is_empty() { Ok(true) } else { compaction.run(self) };
 
         // Release the inputs before propagating any error.
         let mut compactions = self.compactions.lock();
+        debug_assert!(
+            compaction.claimed.is_subset(&compactions.busy),
+            "inputs {:?} were released before their compaction ended",
+            compaction.claimed
+        );
         compactions.busy.retain(|extent| !compaction.claimed.contains(extent));
-        compactions.has_failed = compaction.is_deepest && is_whole.is_err();
-        compactions.is_rewriting &= !is_rewrite;
-        if is_whole? && is_rewrite {
+        compactions.has_failed = compaction.is_bottommost && is_complete.is_err();
+        if is_rewrite {
+            compactions.is_rewriting = false;
+        }
+        if is_complete? && is_rewrite {
             compactions.garbage.on_rewritten();
-            compactions.rewritten = if compaction.rewrites_all { index } else { compactions.rewritten };
+            if compaction.rewrites_all {
+                compactions.rewritten = index;
+            }
         }
         Ok(CompactionStep::Done)
     }
 
     /// Updates the estimate of the garbage. Returns false if a new sample is needed but has to wait.
     fn maybe_sample(&self) -> Result<bool, StoreError> {
-        let begun = environment::now();
+        let started_at = environment::now();
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
-        let due = compactions.garbage.sample_due(&tables, begun);
+        let due = compactions.garbage.sample_due(&tables, started_at);
         if due == SampleDue::Now {
             compactions.garbage.begin_sample();
             let is_large = MutexGuard::unlocked(&mut compactions, || tables.sample_garbage());
-            compactions.garbage.end_sample(&tables, is_large.as_ref().ok().copied(), begun);
+            compactions.garbage.end_sample(&tables, is_large.as_ref().ok().copied(), started_at);
             is_large?;
         }
         Ok(due != SampleDue::Soon)
@@ -264,17 +284,21 @@ impl Tree {
         let mut compactions = self.compactions.lock();
         let tables = self.tables();
         if !has_room {
-            compactions.give_order_up(&StoreError::other("too little of the disk is free for a compaction"));
+            compactions
+                .abandon_request(&StoreError::other("too little of the disk is free for a compaction"));
         }
 
         let mut picker = tables.picker(self.limiter.compact_after_tables());
-        let all = tables.runs();
-        picker.free =
-            tables.runs.iter().take_while(|run: &&Run| !run.iter().any(|it| compactions.has(it))).count();
-        let is_rewrite_due = compactions.garbage.is_large || compactions.is_ordered();
+        let run_count = tables.runs();
+        let is_available = |run: &&Run| !run.iter().any(|extent| compactions.is_busy(extent));
+        picker.available = tables.runs.iter().take_while(is_available).count();
+        let is_rewrite_due = compactions.garbage.is_large || compactions.is_rewrite_requested();
         let has_failed = std::mem::take(&mut compactions.has_failed);
-        let is_rewrite =
-            is_rewrite_due && !compactions.is_rewriting && !has_failed && picker.free == all && has_room;
+        let is_rewrite = is_rewrite_due
+            && !compactions.is_rewriting
+            && !has_failed
+            && picker.available == run_count
+            && has_room;
 
         let for_reads = || {
             let budget_bytes = compactions.scan_budget(&tables);
@@ -283,12 +307,12 @@ impl Tree {
             self.folder.scans.store(0, Relaxed);
             Some(runs)
         };
-        let mut due = is_rewrite.then_some(0..all).or_else(|| picker.due()).or_else(for_reads);
+        let mut due = if is_rewrite { Some(0..run_count) } else { picker.due().or_else(for_reads) };
 
         // A compaction into the oldest run may keep failing, for example for lack of space. Prefer one without that
         // run, so that the number of runs still goes down.
         if has_failed {
-            picker.free = picker.free.min(all.saturating_sub(1));
+            picker.available = picker.available.min(run_count.saturating_sub(1));
             due = picker.due().or(due);
         }
 
@@ -297,14 +321,22 @@ impl Tree {
             if compactions.garbage.is_rolling() && !is_rewrite {
                 leave_out_front(&mut inputs);
             }
-            CompactionJob::new(inputs, runs.end == all, is_rewrite && compactions.is_ordered())
-        } else if let Some(extent) =
-            tables.most_cut(compactions.garbage.is_rolling()).filter(|it| !compactions.has(it))
+            let is_bottommost = runs.end == run_count;
+            let rewrites_all = is_rewrite && compactions.is_rewrite_requested();
+            CompactionJob::new(inputs, is_bottommost, rewrites_all)
+        } else if let Some(extent) = tables
+            .most_cut_extent(compactions.garbage.is_rolling())
+            .filter(|extent| !compactions.is_busy(extent))
         {
             CompactionJob::new(vec![vec![extent.clone()]], false, true)
         } else {
             return Err(if is_rewrite_due { CompactionStep::Blocked } else { CompactionStep::Idle });
         };
+        debug_assert!(
+            job.claimed.is_disjoint(&compactions.busy),
+            "one of the inputs {:?} is busy",
+            job.claimed
+        );
         compactions.busy.extend(&job.claimed);
         compactions.is_rewriting |= is_rewrite;
         Ok((job, is_rewrite))
@@ -314,14 +346,14 @@ impl Tree {
     /// row of the maximum size.
     fn has_room_to_rewrite(&self, tables: &Tables) -> bool {
         let Size { bytes, disk_bytes, deleted, row_bytes_max, .. } = tables.size;
-        let freed = deleted.saturating_mul(row_bytes_max).max(tables.hidden_bytes());
+        let freed = deleted.saturating_mul(row_bytes_max).max(tables.garbage_bytes());
         let left = bytes.saturating_sub(freed).min(disk_bytes);
-        self.limiter.has_room(&self.folder.path, left.min(MERGE_BYTES_MAX)).unwrap_or(false)
+        self.limiter.has_room(&self.folder.path, left.min(COMPACTION_BYTES_MAX)).unwrap_or(false)
     }
 }
 
 /// Removes the extents at the start of the oldest input that lie below all other inputs, except for the last of them,
-/// which identifies the run. A rolling range delete can then go on cutting them while the compaction runs.
+/// which identifies the run. A rolling range delete can then keep cutting them while the compaction runs.
 fn leave_out_front(inputs: &mut [Run]) {
     let Some((oldest, newer)) = inputs.split_last_mut() else { return };
     let is_below = |extent: &Extent| newer.iter().all(|run| extent.keys.end <= run[0].keys.start);

@@ -33,12 +33,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::error::StoreError;
 use crate::format::sections;
 use crate::tree::extent::{Extent, Run, tables_of};
-use crate::tree::folder::Folder;
-use crate::tree::list::{Head, check_order};
-use crate::tree::lookup::{around, find};
+use crate::tree::folder::TreeFolder;
+use crate::tree::list::{FlushRecord, check_order};
+use crate::tree::lookup::{find, tables_covering};
 use crate::tree::table::Table;
 use crate::tree::verify::{self, Sections};
-use crate::tree::{END, Reach};
+use crate::tree::{END, ReadTier};
 
 pub(super) const CURRENT: &str = "current";
 /// The temporary file that is renamed to `current`.
@@ -59,36 +59,45 @@ pub(super) fn write(dir: &DataPath, number: u64, runs: &[Run]) -> io::Result<()>
     // The list's directory entry must be durable before `current` points to it.
     dir.sync()?;
     dir.join(DRAFT).rename(&dir.join(CURRENT))?;
-    dir.sync().map(|()| record_identities(dir, runs))
+    dir.sync()?;
+    record_identities(dir, runs);
+    Ok(())
 }
 
-pub(super) fn lay_out(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
+pub(super) fn write_initial_files(dir: &DataPath, number: u64, list: &[u8]) -> io::Result<()> {
     dir.join(name_of(number)).write(list)?;
     dir.join(CURRENT).write(&current_for(number, list))
 }
 
 /// Whether a file belongs to this format and is obsolete, given that the list numbered `kept` is current.
 pub(super) fn is_outdated(name: &str, kept: Option<u64>) -> bool {
-    let number = name.strip_prefix('v').and_then(|it| it.parse().ok()).filter(|it| name_of(*it) == name);
-    name.starts_with(DRAFT)
-        || number.is_some() && number != kept
-        || kept.is_none() && [CURRENT, IDENTITIES].contains(&name)
+    if name.starts_with(DRAFT) {
+        return true;
+    }
+    let number = name.strip_prefix('v').and_then(|digits| digits.parse().ok());
+    match number {
+        Some(number) if name_of(number) == name => Some(number) != kept,
+        _ => kept.is_none() && [CURRENT, IDENTITIES].contains(&name),
+    }
 }
 
 /// Opens the listed SSTables, and checks that each file is the one that the list refers to.
 pub(super) fn open(
-    folder: &Arc<Folder>,
+    folder: &Arc<TreeFolder>,
     listed: Listed,
-    unknown_bytes_left: &AtomicU64,
+    verify_bytes_left: &AtomicU64,
 ) -> Result<Vec<Run>, StoreError> {
     let recorded = read_identities(&folder.path).unwrap_or_default();
     let recorded = |table: &Table| recorded.get(&(table.checksum as u64)).copied();
     let open = |(number, checksum)| {
         let table = Table::open(folder, number, checksum)?;
-        check(&table, recorded(&table), unknown_bytes_left).map(|()| Extent::whole(&Arc::new(table)))
+        check(&table, recorded(&table), verify_bytes_left)?;
+        Ok(Extent::whole(&Arc::new(table)))
     };
-    let runs =
-        listed.into_iter().map(|run| run.into_iter().map(open).collect()).collect::<Result<Vec<Run>, _>>()?;
+    let runs = listed
+        .into_iter()
+        .map(|run| run.into_iter().map(open).collect())
+        .collect::<Result<Vec<Run>, StoreError>>()?;
     check_order(&folder.path.join(CURRENT), &runs)?;
     if tables_of(&runs).iter().any(|table| recorded(table) != Some(table.summary.identity)) {
         record_identities(&folder.path, &runs);
@@ -96,24 +105,24 @@ pub(super) fn open(
     Ok(runs)
 }
 
-pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<Head>, StoreError> {
-    let found = find(around(runs, &END), &END, Reach::Disk, Bytes::copy_from_slice)?;
+pub(super) fn head_in(dir: &DataPath, runs: &[Run]) -> Result<Option<FlushRecord>, StoreError> {
+    let found = find(tables_covering(runs, &END), &END, ReadTier::Disk, Bytes::copy_from_slice)?;
     let Some(snapshot) = found.flatten() else { return Ok(None) };
     let (head, ..) = open_dump_with(&snapshot)
         .map_err(|error| StoreError::corruption(format!("{dir}: its flush is {error}")))?;
-    Ok(Some(Head::new(&head, snapshot)))
+    Ok(Some(FlushRecord::new(&head, snapshot)))
 }
 
 /// Fails if the file contains a different SSTable. A corrupt block is only recorded, because it does not affect
 /// other rows.
-fn check(table: &Table, recorded: Option<u64>, unknown_bytes_left: &AtomicU64) -> Result<(), StoreError> {
+fn check(table: &Table, recorded: Option<u64>, verify_bytes_left: &AtomicU64) -> Result<(), StoreError> {
     let afford = |left: u64| left.checked_sub(table.summary.size.disk_bytes);
     match recorded {
         Some(recorded) if recorded == table.summary.identity => {}
-        Some(_) => verify::check_whole(&table.path(), table.checksum)?,
+        Some(_) => verify::check_file_checksum(&table.path(), table.checksum)?,
         // The startup budget for reading SSTables is used up, so this one is left to the scrub.
-        None if unknown_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
-        None => match verify::check_whole(&table.path(), table.checksum) {
+        None if verify_bytes_left.fetch_update(Relaxed, Relaxed, afford).is_err() => {}
+        None => match verify::check_file_checksum(&table.path(), table.checksum) {
             Err(error) if verify::check_blocks(&table.path()).is_err() => table.folder.record_error(&error),
             checked => checked?,
         },
@@ -122,7 +131,10 @@ fn check(table: &Table, recorded: Option<u64>, unknown_bytes_left: &AtomicU64) -
 }
 
 fn record_identities(dir: &DataPath, runs: &[Run]) {
-    let pairs = runs.iter().flatten().flat_map(|it| [it.table.checksum as u64, it.table.summary.identity]);
+    let pairs = runs
+        .iter()
+        .flatten()
+        .flat_map(|extent| [extent.table.checksum as u64, extent.table.summary.identity]);
     let bytes = Vec::from_iter(pairs.flat_map(u64::to_le_bytes));
     // Overwrite without truncating first, because ext4 writes out a truncated file when it is closed.
     let file = dir.join(IDENTITIES).open_with(OpenOptions::WRITE_OR_CREATE);
@@ -147,15 +159,16 @@ fn current_for(number: u64, list: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
-    let span = |run: &Run| 1 + run.iter().map(|it| it.table.summary.sequence_max).max().unwrap_or(0);
+    let sequence_count =
+        |run: &Run| 1 + run.iter().map(|extent| extent.table.summary.sequence_max).max().unwrap_or(0);
     let mut tables = vec![LEVELS];
-    let mut base = runs.iter().map(span).sum::<u64>();
+    let mut base = runs.iter().map(sequence_count).sum::<u64>();
     let mut levels: [&[Run]; LEVELS as usize] = Default::default();
     (levels[0], levels[LEVELS as usize - 1]) = runs.split_at(runs.len().saturating_sub(1));
     for level in levels {
-        tables.put_u8(level.len().try_into().expect("no flush adds so many runs"));
+        tables.put_u8(level.len().try_into().expect("flushes stall before a tree has 256 runs"));
         for run in level {
-            base -= span(run);
+            base -= sequence_count(run);
             tables.put_u32_le(run.len() as u32);
             for table in run.iter().map(|extent| &extent.table) {
                 tables.put_u64_le(table.number);
@@ -175,7 +188,7 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
         ("blob_files", &[0; 4]),
         ("blob_gc_stats", &[0; 4]),
     ];
-    let ending = sections::ending(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
+    let ending = sections::encode_footer(named.iter().map(|(name, bytes)| (*name, bytes.len() as u64)));
     [named.map(|(_, bytes)| bytes).concat(), ending].concat()
 }
 
@@ -205,7 +218,7 @@ pub(super) fn read(dir: &DataPath) -> Result<(u64, Listed), StoreError> {
     if current_for(number, &list) != current {
         return Err(StoreError::corrupt_at(&named, 0, "it has the wrong checksum").or_in(&path));
     }
-    let offset = Sections::read(&verify::open(&named)?, &named)?.need("tables")?.offset;
+    let offset = Sections::read(&verify::open(&named)?, &named)?.require("tables")?.offset;
     let listed = list.get(offset as usize..).and_then(decode);
     Ok((number, listed.ok_or_else(|| StoreError::corrupt_at(&named, offset, "it lists no tables"))?))
 }

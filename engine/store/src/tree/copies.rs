@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{TABLES, Tables, Tree, TreeResources, list};
 use crate::Formats;
 use crate::error::StoreError;
-use crate::manifest::{Content, TableFile, TreeVersion};
+use crate::transfer::manifest::{Content, TableFile, TreeVersion};
 
 /// The size of the pieces in which an SSTable is copied.
 const COPY_BYTES: usize = 256 << 10;
@@ -21,9 +21,11 @@ impl Tree {
             list: (0, list::empty(shared.limiter.may_write(Formats::V0_4))),
             tables: Vec::new(),
         };
-        let made =
-            dir.create_dir().and_then(|()| lay_out(dir, &empty, |_| unreachable!("there are no tables")));
-        made.map_err(|error| StoreError::io(dir, &error))?;
+        dir.create_dir()
+            .and_then(|()| {
+                write_initial_files(dir, &empty, |_| unreachable!("an empty tree has no SSTables"))
+            })
+            .map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
 
@@ -34,7 +36,7 @@ impl Tree {
             let list = self.list.lock();
             (Arc::new(list.tables(&self.folder)), list.encode())
         };
-        held.check_names()?;
+        held.check_identities()?;
         let tables = held.files.iter().map(|table| {
             let len = table.path().stat().map_err(|error| StoreError::io(&table.path(), &error))?.len;
             Ok(TableFile { number: table.number, content: Content { len, checksum: table.checksum } })
@@ -46,13 +48,13 @@ impl Tree {
     /// flush.
     pub(crate) fn copy(&self, dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let (version, held) = self.version()?;
-        lay_out(dir, &version, |table| held.path_of(table.number))
+        write_initial_files(dir, &version, |table| held.path_of(table.number))
             .map_err(|error| StoreError::io(dir, &error))?;
         drop(held);
         // If the copy cannot be opened, verify the source, so that corruption in it is recorded.
         let copy = Self::load_checked(dir, shared).inspect_err(|_| _ = self.tables().check_contents())?;
-        if let Some(damage) = self.tables().damage() {
-            copy.folder.record_damage(damage.clone());
+        if let Some(corruption) = self.tables().corruption() {
+            copy.folder.record_corruption(corruption.clone());
         }
         Ok(copy)
     }
@@ -64,7 +66,7 @@ impl Tree {
         source: impl Fn(&TableFile) -> DataPath,
         shared: &TreeResources,
     ) -> Result<Self, StoreError> {
-        lay_out(dir, version, source).map_err(|error| StoreError::io(dir, &error))?;
+        write_initial_files(dir, version, source).map_err(|error| StoreError::io(dir, &error))?;
         Self::load_checked(dir, shared)
     }
 
@@ -74,20 +76,24 @@ impl Tree {
     }
 }
 
-fn lay_out(dir: &DataPath, version: &TreeVersion, source: impl Fn(&TableFile) -> DataPath) -> io::Result<()> {
+fn write_initial_files(
+    dir: &DataPath,
+    version: &TreeVersion,
+    source: impl Fn(&TableFile) -> DataPath,
+) -> io::Result<()> {
     dir.join(TABLES).create_dir_all()?;
     for table in &version.tables {
         let from = source(table);
         let to = dir.join(format!("{TABLES}/{}", table.number));
         // Fall back to copying, because not every file system supports hard links.
-        let copy = |_| {
+        if from.hard_link(&to).is_err() {
             let mut file = to.open_with(OpenOptions::CREATE_NEW)?;
             let mut source = BufReader::with_capacity(COPY_BYTES, from.open()?);
-            io::copy(&mut source, &mut file).and_then(|_| file.sync_all())
-        };
-        from.hard_link(&to).or_else(copy)?;
+            io::copy(&mut source, &mut file)?;
+            file.sync_all()?;
+        }
     }
-    list::lay_out(dir, &version.list)?;
+    list::write_initial_files(dir, &version.list)?;
     if_planted!(Bug::LinksNotSynced => return dir.parent().sync());
     dir.join(TABLES).sync()?;
     if_planted!(Bug::TreeNameNotSynced => return Ok(()));

@@ -18,6 +18,11 @@ pub(super) fn disk_bytes(run: &Run) -> u64 {
     run.iter().map(|extent| extent.size.disk_bytes).sum()
 }
 
+/// Whether the extents are disjoint and ascending, as those of every run must be.
+pub(super) fn is_sorted(run: &Run) -> bool {
+    run.is_sorted_by(|extent, next| extent.keys.end <= next.keys.start)
+}
+
 pub(super) struct Extent {
     /// Unique among the node's extents. A cut creates new ids, which is how a running compaction notices it.
     pub(super) id: u64,
@@ -31,7 +36,7 @@ pub(super) struct Extent {
 impl Extent {
     pub(super) fn new(table: &Arc<Table>, keys: Keys, size: Size) -> Arc<Self> {
         Arc::new(Self {
-            id: table.folder.files.next_id.fetch_add(1, Relaxed),
+            id: table.folder.files.next_object_id.fetch_add(1, Relaxed),
             table: table.clone(),
             keys,
             size,
@@ -47,25 +52,28 @@ impl Extent {
     }
 
     /// Returns an extent of the same SSTable for `keys`, or `None` if that range is empty. May block on disk I/O.
-    pub(super) fn with(self: &Arc<Self>, keys: Keys) -> Option<Arc<Self>> {
+    pub(super) fn with_keys(self: &Arc<Self>, keys: Keys) -> Option<Arc<Self>> {
         if keys == self.keys {
             return Some(self.clone());
         }
+        if keys.is_empty() {
+            return None;
+        }
         // Fall back to the old size, because a corrupt index must not prevent a split or a delete.
-        let size = (!keys.is_empty()).then(|| self.table.size_of(&keys).unwrap_or(self.size))?;
+        let size = self.table.size_of(&keys).unwrap_or(self.size);
         Some(Self::new(&self.table, keys, size))
     }
 }
 
 /// Returns the intersection of two key ranges.
-pub(crate) fn common(one: &Keys, other: &Keys) -> Keys {
+pub(crate) fn intersection(one: &Keys, other: &Keys) -> Keys {
     (&one.start).max(&other.start).clone()..(&one.end).min(&other.end).clone()
 }
 
 /// Returns the items that overlap `keys`. The items' ranges must be disjoint and ascending.
 pub(super) fn overlapping_by<'a, T>(all: &'a [T], keys_of: impl Fn(&T) -> &Keys, keys: &Keys) -> &'a [T] {
-    let from = &all[all.partition_point(|it| keys_of(it).end <= keys.start)..];
-    &from[..from.partition_point(|it| keys_of(it).start < keys.end)]
+    let from = &all[all.partition_point(|item| keys_of(item).end <= keys.start)..];
+    &from[..from.partition_point(|item| keys_of(item).start < keys.end)]
 }
 
 pub(super) fn overlapping<'a>(run: &'a Run, keys: &Keys) -> &'a [Arc<Extent>] {
@@ -73,7 +81,7 @@ pub(super) fn overlapping<'a>(run: &'a Run, keys: &Keys) -> &'a [Arc<Extent>] {
 }
 
 /// Returns the runs with each extent replaced by the extents that `by` returns for it.
-pub(super) fn replaced<I: IntoIterator<Item = Arc<Extent>>>(
+pub(super) fn replace_extents<I: IntoIterator<Item = Arc<Extent>>>(
     runs: &[Run],
     by: impl Fn(&Arc<Extent>) -> I,
 ) -> Vec<Run> {
