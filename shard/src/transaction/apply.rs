@@ -7,6 +7,9 @@
 //! If the conditions need rows from disk, a background job evaluates them and the entry is applied again when the
 //! job is done. Nothing is modified before the evaluation, so the second pass never finds locks from the first.
 //!
+//! Each step ends in a [`StepResult`]. Only [`StepResult::into_applied`] knows how those are expressed in the released
+//! `Answer`, which has no variants for the commit protocol.
+//!
 //! Invariant: a size limit may reject a part, but never keeps an accepted one from being written. The transaction may
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
@@ -14,7 +17,7 @@ use super::archived::Payload;
 use super::evaluate::{Computed, Evaluation, NoOps, combine_mutations, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
 use super::lock_monitor::TIMEOUT_MIN_NS;
-use super::lock_table::{Prepared, Record, Staged, Status};
+use super::lock_table::{PreparedPart, CommitRecord, StagedInfo, WitnessStatus};
 use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::{Recovery, RecoveryKind};
 use super::small_bytes::SmallBytes;
@@ -26,13 +29,17 @@ use crate::command::{COMMAND_HEAD_BYTES, Stamp, number};
 use crate::descriptor::KeyRange;
 use crate::group::{Applied, Context};
 use crate::job::{JobResult, job};
-use crate::machine::CommandResult;
+use crate::machine::{CommandResult, Job};
 use crate::outbox::Event;
 use crate::request::{Answer, BusyReason, Refusal};
-use floe_raft::{Bug, Index, Mark, if_planted};
+use floe_raft::{Mark, if_planted};
 
-/// The result of the background job that evaluates the entry at this index.
-pub(super) struct Pending(Index, JobResult<Evaluation>);
+/// The background job that evaluates an entry's conditions.
+pub(super) struct PendingEvaluation {
+    /// The version of the entry.
+    version: u64,
+    result: JobResult<Evaluation>,
+}
 
 /// What a step's log entry says besides the step itself.
 #[derive(Clone, Copy)]
@@ -45,7 +52,7 @@ pub(crate) struct StepEntry {
 }
 
 /// The writes of a part whose conditions hold.
-struct Evaluated {
+struct EvaluatedWrites {
     /// Each addition and mutation is replaced by its result.
     changes: Vec<Change>,
     /// The keys of the mutations that change nothing.
@@ -59,17 +66,52 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) sums: Option<&'a mut Vec<u8>>,
     pub(super) cx: &'a mut Context<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
-    pub(super) pending: &'a mut Option<Pending>,
+    pub(super) pending: &'a mut Option<PendingEvaluation>,
     /// A fatal error, after which the replica must stop.
     pub(super) failure: Option<String>,
 }
 
-fn refused(refusal: Refusal) -> Applied {
-    Applied::Answered(Box::new(Answer::Refused(refusal)))
+/// What happened to a step. Only `Applied`, `Staged` and the rejection of a `CheckStatus` change any state.
+enum StepResult {
+    /// The step took effect. For `CheckStatus`, the transaction has committed.
+    Applied,
+    /// The part is staged and its keys are locked. Whether the transaction commits is still open.
+    Staged,
+    /// The step says nothing about the outcome: `CheckStatus` found a part that is still staged, or `Decide` found
+    /// none.
+    Undecided,
+    /// The condition, addition or mutation with this number failed.
+    ConditionFailed(u32),
+    /// A key is outside the shard's range.
+    OutOfRange,
+    /// A single-shard commit ran into a lock. The leader proposes it again once the lock is gone.
+    Blocked,
+    Rejected(Refusal),
+    /// The conditions need rows from disk. The entry is applied again when this job is done.
+    NeedsRows(Job),
 }
 
-/// The result of `CheckStatus` for a staged part, and of `Decide` without one.
-const NOT_DECIDED: Applied = Applied::Command(CommandResult::ConditionFailed(0));
+/// The lock table has no room for a part or a record.
+const TABLE_FULL: StepResult = StepResult::Rejected(Refusal::Busy(BusyReason::LogMemory));
+
+impl StepResult {
+    /// Converts to the form from which the replica builds the released [`Answer`]. Coordinators of all releases
+    /// interpret these answers, so they must not change.
+    fn into_applied(self, version: u64) -> Applied {
+        match self {
+            Self::Applied => Applied::Command(CommandResult::Written),
+            // A finished answer bypasses the session table, which must not report a write before it has committed.
+            Self::Staged => Applied::Answered(Box::new(Answer::Written { version })),
+            // A cleanup has no conditions, so this cannot be mistaken for a real failed condition.
+            Self::Undecided => Applied::Command(CommandResult::ConditionFailed(0)),
+            Self::ConditionFailed(condition) => Applied::Command(CommandResult::ConditionFailed(condition)),
+            Self::OutOfRange => Applied::Command(CommandResult::OutOfRange),
+            Self::Blocked => Applied::Locked,
+            Self::Rejected(refusal) => Applied::Answered(Box::new(Answer::Refused(refusal))),
+            Self::NeedsRows(job) => Applied::Awaits(job),
+        }
+    }
+}
 
 impl Applier<'_, '_> {
     /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
@@ -80,55 +122,64 @@ impl Applier<'_, '_> {
             changes = owned(&part.changes);
             check_limits(part.checks(), &changes).ok()?;
         }
-        if step.locks_for().is_some() && changes.iter().any(|it| matches!(it, Change::Append(_))) {
+        // An append's key contains the version of the commit, which is not known when a part is locked.
+        if step.locks_for().is_some() && changes.iter().any(|change| matches!(change, Change::Append(_))) {
             return None;
         }
+
+        let result = self.execute(step, changes);
+        debug_assert!(
+            self.cx.system.locks.has_room_for(0),
+            "entry {} has overfilled the lock table: {} bytes",
+            self.entry.at,
+            self.cx.system.locks.bytes()
+        );
+        Some(result.into_applied(self.entry.at.index))
+    }
+
+    /// Executes a step that is within the limits. `changes` are the writes of its part.
+    fn execute(&mut self, step: &ArchivedTransactionStep, changes: Vec<Change>) -> StepResult {
         if !step.lies_in(&self.cx.descriptor.range) {
-            return Some(Applied::Command(CommandResult::OutOfRange));
+            return StepResult::OutOfRange;
         }
-
-        // The leader proposes a single-shard commit again once the lock is gone. Any other step is rejected,
-        // because its transaction may hold locks and must not wait.
         if self.is_locked(step) {
-            return Some(if step.may_wait() {
-                Applied::Locked
-            } else {
-                refused(Refusal::Locked { leader: None })
-            });
+            if step.may_wait() {
+                return StepResult::Blocked;
+            }
+            // The transaction may hold locks in other shards, so waiting could deadlock.
+            return StepResult::Rejected(Refusal::Locked { leader: None });
         }
 
-        let done = match step {
+        match step {
             ArchivedTransactionStep::Prepare { id, primary, time_to_live_ms, part } => {
-                self.evaluate(part, changes).and_then(|Evaluated { changes, unchanged }| {
-                    let reads = read_locks(part, unchanged);
-                    let time_to_live_ms = time_to_live_ms.into();
-                    self.prepare(
-                        owned(id),
-                        Prepared { primary: owned(primary), time_to_live_ms, reads, changes },
-                    )
-                })
+                match self.evaluate_for_locking(part, changes, owned(primary), time_to_live_ms.into()) {
+                    Ok(part) => self.prepare(owned(id), part),
+                    Err(not_applied) => not_applied,
+                }
+            }
+            ArchivedTransactionStep::Stage { id, primary, witness, hulls, time_to_live_ms, part } => {
+                // The primary's record names all parts, and every other one names only the primary.
+                let is_primary = witness[..] == primary[..];
+                let others = if is_primary { owned(hulls) } else { vec![Span::Key(owned(primary))] };
+                let record = CommitRecord { key: owned(witness), others };
+                match self.evaluate_for_locking(part, changes, owned(primary), time_to_live_ms.into()) {
+                    Ok(part) => self.stage(owned(id), part, record),
+                    Err(not_applied) => not_applied,
+                }
             }
             // A single-shard commit has no parts to resolve, so it needs no record and cannot be barred.
             ArchivedTransactionStep::Commit { others, part, .. } if others.is_empty() => {
-                self.write_part(part, changes)
+                match self.write_part(part, changes) {
+                    Ok(()) => StepResult::Applied,
+                    Err(not_applied) => not_applied,
+                }
             }
             ArchivedTransactionStep::Commit { id, primary, others, part } => {
-                self.commit(owned(id), Record { key: owned(primary), others: owned(others) }, part, changes)
+                let record = CommitRecord { key: owned(primary), others: owned(others) };
+                self.commit(owned(id), record, part, changes)
             }
             ArchivedTransactionStep::Cleanup(cleanup) => self.clean_up(owned(cleanup)),
-            ArchivedTransactionStep::Stage { id, primary, witness, hulls, time_to_live_ms, part } => {
-                let others =
-                    if witness[..] == primary[..] { owned(hulls) } else { vec![Span::Key(owned(primary))] };
-                let record = Record { key: owned(witness), others };
-                self.evaluate(part, changes).and_then(|Evaluated { changes, unchanged }| {
-                    let reads = read_locks(part, unchanged);
-                    let time_to_live_ms = time_to_live_ms.into();
-                    let part = Prepared { primary: owned(primary), time_to_live_ms, reads, changes };
-                    self.stage(owned(id), part, record)
-                })
-            }
-        };
-        Some(done.err().unwrap_or(Applied::Command(CommandResult::Written)))
+        }
     }
 
     fn is_locked(&self, step: &ArchivedTransactionStep) -> bool {
@@ -140,90 +191,111 @@ impl Applier<'_, '_> {
         is_locked
     }
 
-    fn prepare(&mut self, id: TransactionId, part: Prepared) -> Result<(), Applied> {
-        self.check_room(part.size())?;
+    fn prepare(&mut self, id: TransactionId, part: PreparedPart) -> StepResult {
+        if !self.cx.system.locks.has_room_for(part.size()) {
+            return TABLE_FULL;
+        }
+        self.lock_part(id, part);
+        StepResult::Applied
+    }
+
+    fn stage(&mut self, id: TransactionId, part: PreparedPart, record: CommitRecord) -> StepResult {
+        // The transaction may have been aborted after `CheckStatus` found this part missing.
+        let mut is_barred = self.cx.system.locks.is_barred(id);
+        if_planted!(Bug::StageIgnoresWatermark if is_barred => is_barred = false);
+        if is_barred {
+            return StepResult::Rejected(Refusal::Aborted);
+        }
+        // Reserve room for the record now, because resolving the part must not fail.
+        if !self.cx.system.locks.has_room_for(part.size() + record.size()) {
+            return TABLE_FULL;
+        }
+        self.lock_part(id, part);
+        let stamp = self.entry.stamp.map(|stamp| (stamp.handle, stamp.number, stamp.lowest_open));
+        self.cx.system.locks.add_staged(id, StagedInfo { record, stamp });
+        if_planted!(Bug::StampNotedAtStage => return StepResult::Applied);
+        StepResult::Staged
+    }
+
+    fn lock_part(&mut self, id: TransactionId, part: PreparedPart) {
         if_planted!(Bug::WriteLockKeepsReaders => self.leader = None);
         // The primary may commit at any moment from now on without this shard knowing, so optimistic locks must
         // treat the write lock as a write.
         self.break_optimistic_locks(&part.changes);
         self.cx.system.locks.add_part(id, part);
-        Ok(())
-    }
-
-    fn stage(&mut self, id: TransactionId, part: Prepared, record: Record) -> Result<(), Applied> {
-        // The transaction may have been aborted after `CheckStatus` found this part missing.
-        if self.cx.system.locks.is_barred(id) && !Bug::StageIgnoresWatermark.is_planted() {
-            return Err(refused(Refusal::Aborted));
-        }
-        self.check_room(part.size() + record.size())?;
-        self.prepare(id, part)?;
-        let stamp =
-            self.entry.stamp.map(|Stamp { handle, number, lowest_open }| (handle, number, lowest_open));
-        self.cx.system.locks.add_staged(id, Staged { record, stamp });
-        if Bug::StampNotedAtStage.is_planted() {
-            return Ok(());
-        }
-        // A finished answer bypasses the session table, which must not report a write before it has committed.
-        Err(Applied::Answered(Box::new(Answer::Written { version: self.entry.at.index })))
     }
 
     /// Applies the primary's part, which commits the whole transaction.
     fn commit(
         &mut self,
         id: TransactionId,
-        record: Record,
+        record: CommitRecord,
         part: &ArchivedPart,
         changes: Vec<Change>,
-    ) -> Result<(), Applied> {
+    ) -> StepResult {
         // A participant may have discarded its part after `CheckStatus` barred this id.
-        if self.cx.system.locks.is_barred(id) && !Bug::WatermarkIgnored.is_planted() {
-            return Err(refused(Refusal::Aborted));
+        let mut is_barred = self.cx.system.locks.is_barred(id);
+        if_planted!(Bug::WatermarkIgnored if is_barred => is_barred = false);
+        if is_barred {
+            return StepResult::Rejected(Refusal::Aborted);
         }
         // Check for room first, because the record must be stored once the part is written.
-        self.check_room(record.size())?;
-        self.write_part(part, changes)?;
+        if !self.cx.system.locks.has_room_for(record.size()) {
+            return TABLE_FULL;
+        }
+        if let Err(not_applied) = self.write_part(part, changes) {
+            return not_applied;
+        }
         // Start resolving the other parts immediately. If this leader fails, the next one finds the record.
         if self.cx.raft.is_leader() {
-            let Record { key, others: spans } = record.clone();
+            let CommitRecord { key, others: spans } = record.clone();
             let route = self.cx.descriptor.route();
             let recovery =
                 Recovery { id, route, key, spans, kind: RecoveryKind::Record, timeout_ns: TIMEOUT_MIN_NS };
             self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
-        Ok(())
+        StepResult::Applied
     }
 
-    fn clean_up(&mut self, cleanup: Cleanup) -> Result<(), Applied> {
+    fn clean_up(&mut self, cleanup: Cleanup) -> StepResult {
         let locks = &mut self.cx.system.locks;
         match cleanup {
             Cleanup::Resolve { id, commits } => self.resolve(&[id], commits),
             Cleanup::CommitAll(ids) => self.resolve(&ids, true),
             Cleanup::CheckStatus { id, key } => match locks.status(id, &key) {
-                Status::Committed => {}
-                Status::Staged => return Err(NOT_DECIDED),
+                WitnessStatus::Committed => StepResult::Applied,
+                WitnessStatus::Staged => StepResult::Undecided,
                 // Reporting an abort is safe only if the transaction can never commit afterwards.
-                Status::Unknown => {
+                WitnessStatus::Unknown => {
                     locks.bar(id);
-                    return Err(refused(Refusal::Aborted));
+                    debug_assert!(locks.is_barred(id), "{id:?} is reported as aborted, but can still commit");
+                    StepResult::Rejected(Refusal::Aborted)
                 }
             },
             Cleanup::Decide { id, primary, commits } => match locks.status(id, &primary) {
-                Status::Staged => self.resolve(&[id], commits),
-                Status::Committed | Status::Unknown => return Err(NOT_DECIDED),
+                WitnessStatus::Staged => self.resolve(&[id], commits),
+                WitnessStatus::Committed | WitnessStatus::Unknown => StepResult::Undecided,
             },
-            Cleanup::Forget(ids) => ids.into_iter().for_each(|id| locks.forget(id)),
+            Cleanup::Forget(ids) => {
+                for id in ids {
+                    locks.forget(id);
+                }
+                StepResult::Applied
+            }
         }
-        Ok(())
     }
 
     /// Writes or discards prepared parts, and ignores those that are already resolved. They can be written as one
     /// command, because they write different keys and the lock table is smaller than the largest command.
-    fn resolve(&mut self, ids: &[TransactionId], commits: bool) {
+    fn resolve(&mut self, ids: &[TransactionId], commits: bool) -> StepResult {
         let mut changes = Vec::new();
         for &id in ids {
             let staged = self.cx.system.locks.take_staged(id);
-            let Some(part) = self.cx.system.locks.take_part(id).filter(|_| commits) else { continue };
+            let Some(part) = self.cx.system.locks.take_part(id) else { continue };
+            if !commits {
+                continue;
+            }
             if let Some(staged) = staged {
                 self.record_staged_commit(id, &part.primary, staged);
             }
@@ -238,13 +310,14 @@ impl Applier<'_, '_> {
             }
             leader.history.on_resolved(self.entry.at.index);
         }
+        StepResult::Applied
     }
 
     fn record_staged_commit(
         &mut self,
         id: TransactionId,
         primary: &SmallBytes,
-        Staged { record, stamp }: Staged,
+        StagedInfo { record, stamp }: StagedInfo,
     ) {
         // The result is stored even if the session table is full, because the write can no longer be rejected.
         if let Some((handle, number, lowest_open)) = stamp {
@@ -252,33 +325,28 @@ impl Applier<'_, '_> {
             let index = self.cx.applied.index + 1;
             self.cx.system.sessions.record(index, Stamp { handle, number, lowest_open }, &written);
         }
-        if record.key == *primary || !Bug::NoReceipt.is_planted() {
-            self.cx.system.locks.add_record(id, record);
-        }
+        if_planted!(Bug::NoReceipt if record.key != *primary => return);
+        self.cx.system.locks.add_record(id, record);
     }
 
-    fn check_room(&self, bytes: usize) -> Result<(), Applied> {
-        let has_room = self.cx.system.locks.has_room_for(bytes);
-        has_room.then_some(()).ok_or_else(|| refused(Refusal::Busy(BusyReason::LogMemory)))
-    }
-
-    fn write_part(&mut self, part: &ArchivedPart, changes: Vec<Change>) -> Result<(), Applied> {
+    /// Evaluates a part and writes it. An error says why nothing was written.
+    fn write_part(&mut self, part: &ArchivedPart, changes: Vec<Change>) -> Result<(), StepResult> {
         let mut changes = self.evaluate(part, changes)?.changes;
-        self.stamp_keys(&mut changes)?;
+        self.stamp_keys(&mut changes).map_err(StepResult::Rejected)?;
         self.break_optimistic_locks(&changes);
         self.write_changes(changes);
         Ok(())
     }
 
     /// Replaces each append with a put of its versionstamped key.
-    fn stamp_keys(&self, changes: &mut [Change]) -> Result<(), Applied> {
+    fn stamp_keys(&self, changes: &mut [Change]) -> Result<(), Refusal> {
         let mut position = 0;
         for change in changes {
             let Change::Append(append) = change else { continue };
             let key = append.key(self.entry.at.index, position);
             if !self.cx.descriptor.range.contains(&key) {
                 let reason = "a shard boundary lies just above the next key of the append's prefix: merge those shards";
-                return Err(refused(Refusal::BadCommand { reason: reason.into() }));
+                return Err(Refusal::BadCommand { reason: reason.into() });
             }
             *change = Change::Put(key, append.value.clone());
             position += 1;
@@ -286,8 +354,21 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Checks the part's conditions, and computes its additions and mutations.
-    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<Evaluated, Applied> {
+    /// Evaluates the part of a `Prepare` or a `Stage`, and returns it in the form in which it is locked.
+    fn evaluate_for_locking(
+        &mut self,
+        part: &ArchivedPart,
+        changes: Vec<Change>,
+        primary: SmallBytes,
+        time_to_live_ms: u32,
+    ) -> Result<PreparedPart, StepResult> {
+        let EvaluatedWrites { changes, unchanged } = self.evaluate(part, changes)?;
+        Ok(PreparedPart { primary, time_to_live_ms, reads: read_locks(part, unchanged), changes })
+    }
+
+    /// Checks the part's conditions, and computes its additions and mutations. The error is `ConditionFailed` or
+    /// `NeedsRows`.
+    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<EvaluatedWrites, StepResult> {
         let mut no_ops = NoOps::Write;
         if self.entry.command_version >= STEP_VERSION_OF_0_6 {
             combine_mutations(&mut changes);
@@ -296,23 +377,24 @@ impl Applier<'_, '_> {
 
         // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
         // if that is not possible.
-        let of_job =
-            self.pending.take().filter(|it| it.0 == self.entry.at.index).and_then(|it| it.1.get().cloned());
-        let Some(result) = of_job.or_else(|| evaluate_now(part, &changes, no_ops, self.cx)) else {
+        let version = self.entry.at.index;
+        let pending = self.pending.take().filter(|pending| pending.version == version);
+        let from_job = pending.and_then(|pending| pending.result.get().cloned());
+        let Some(evaluation) = from_job.or_else(|| evaluate_now(part, &changes, no_ops, self.cx)) else {
             let part = Part { checks: owned(&part.checks), changes };
             let state = self.cx.view();
             let (job, result) = job(move || evaluate(&part, no_ops, &state));
-            *self.pending = Some(Pending(self.entry.at.index, result));
-            return Err(Applied::Awaits(job));
+            *self.pending = Some(PendingEvaluation { version, result });
+            return Err(StepResult::NeedsRows(job));
         };
 
-        let mut results =
-            result.map_err(|at| Applied::Command(CommandResult::ConditionFailed(at)))?.into_iter();
+        // Replace each addition and mutation with its result.
+        let mut results = evaluation.map_err(StepResult::ConditionFailed)?.into_iter();
         let mut unchanged = Vec::new();
         changes.retain_mut(|change| {
             let (Change::Add(key, _) | Change::Mutate(key, _)) = change else { return true };
             let key = key.clone();
-            let Computed::Write(value) = results.next().expect("each of them has a result") else {
+            let Computed::Write(value) = results.next().expect("each addition and mutation has a result") else {
                 unchanged.push(key);
                 return false;
             };
@@ -325,20 +407,21 @@ impl Applier<'_, '_> {
             };
             true
         });
-        Ok(Evaluated { changes, unchanged })
+        debug_assert_eq!(results.len(), 0, "version {version} has more results than additions and mutations");
+        Ok(EvaluatedWrites { changes, unchanged })
     }
 
     /// Applies puts and deletes to the state machine, as a plain command without conditions.
     fn write_changes(&mut self, changes: Vec<Change>) {
         if let Some(leader) = &mut self.leader
-            && changes.iter().any(|it| !matches!(it, Change::Put(..)))
+            && changes.iter().any(|change| !matches!(change, Change::Put(..)))
         {
             leader.history.last_delete = self.entry.at.index;
         }
 
         let at = self.entry.at;
         let range = &self.cx.descriptor.range;
-        let changes = clipped(changes, range);
+        let changes = clip_range_deletes(changes, range);
         if changes.is_empty() {
             return;
         }
@@ -368,7 +451,7 @@ impl Applier<'_, '_> {
 ///
 /// Clipping replaces a bound with the split key, which may be thousands of times as long. Overlapping ranges are
 /// therefore merged first, so that each of the shard's bounds is used at most once.
-fn clipped(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
+fn clip_range_deletes(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
     let is_outside =
         |change: &Change| matches!(change, Change::DeleteRange(..)) && !change.span().lies_in(range);
     if !changes.iter().any(is_outside) {
@@ -384,8 +467,15 @@ fn clipped(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
 /// The spans that need a read lock: those of the conditions, and the keys whose mutations have changed nothing. A
 /// condition's key is left out if one of the part's first writes locks it anyway.
 fn read_locks(part: &ArchivedPart, unchanged: Vec<SmallBytes>) -> Vec<Span> {
-    let is_written = |span| part.written_spans().take(8).any(|it| it == span);
-    let spans = part.checks().map(|check| check.span()).filter(|_| !Bug::ReadsNotLocked.is_planted());
-    let checked = spans.filter(|span| !is_written(*span)).map(|span| span.copied());
-    checked.chain(unchanged.into_iter().map(Span::Key)).collect()
+    let mut locked = Vec::new();
+    for check in part.checks() {
+        if_planted!(Bug::ReadsNotLocked => continue);
+        let span = check.span();
+        let is_written = part.written_spans().take(8).any(|written| written == span);
+        if !is_written {
+            locked.push(span.copied());
+        }
+    }
+    locked.extend(unchanged.into_iter().map(Span::Key));
+    locked
 }

@@ -58,7 +58,7 @@ const ENTRY_BYTES: usize = 128;
 
 /// A part whose conditions held, and whose keys are locked.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(super) struct Prepared {
+pub(super) struct PreparedPart {
     /// The primary key. The shard that owns it knows the outcome.
     pub(super) primary: SmallBytes,
     pub(super) time_to_live_ms: u32,
@@ -71,7 +71,7 @@ pub(super) struct Prepared {
 
 /// The commit record of a transaction whose other parts may still be prepared.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct CommitRecord {
     /// The key at which the record is found: the primary key, or the witness of a staged part.
     pub(super) key: SmallBytes,
     /// The spans of the prepared parts. They are keys rather than shard ids, so they stay valid across splits.
@@ -80,15 +80,15 @@ pub(super) struct Record {
 
 /// What a staged part has in addition to a prepared one. After a split, only the side with the witness keeps it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(super) struct Staged {
+pub(super) struct StagedInfo {
     /// The record that the part leaves if it commits. It already counts toward the table's size.
-    pub(super) record: Record,
+    pub(super) record: CommitRecord,
     /// In the primary, the fields of the exactly-once stamp that is recorded if the part commits.
     pub(super) stamp: Option<(u128, u64, u64)>,
 }
 
 /// The status of a transaction at one of its witnesses.
-pub(super) enum Status {
+pub(super) enum WitnessStatus {
     Committed,
     Staged,
     Unknown,
@@ -112,14 +112,14 @@ pub enum Holding {
 }
 
 /// The saved form of the table: parts, records and watermarks.
-type Lists = (Vec<(TransactionId, Prepared)>, Vec<(TransactionId, Record)>, Vec<(u128, (u64, u64))>);
+type Lists = (Vec<(TransactionId, PreparedPart)>, Vec<(TransactionId, CommitRecord)>, Vec<(u128, (u64, u64))>);
 
 /// A shard's replicated transaction state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LockTable {
-    parts: BTreeMap<TransactionId, Prepared>,
-    records: BTreeMap<TransactionId, Record>,
-    staged: BTreeMap<TransactionId, Staged>,
+    parts: BTreeMap<TransactionId, PreparedPart>,
+    records: BTreeMap<TransactionId, CommitRecord>,
+    staged: BTreeMap<TransactionId, StagedInfo>,
     /// For each coordinator, the highest serial that is barred from committing here.
     watermarks: BTreeMap<u128, (u64, u64)>,
     /// An index over the spans of `parts`. It is rebuilt when the table is loaded.
@@ -152,7 +152,7 @@ impl floe_raft::Part for LockTable {
     }
 }
 
-impl Prepared {
+impl PreparedPart {
     /// One of the part's keys, to identify it to operators.
     pub(super) fn key(&self) -> Bytes {
         let span = self.changes.first().map(|it| it.span().cloned()).or(self.reads.first().cloned());
@@ -165,14 +165,14 @@ impl Prepared {
     }
 }
 
-impl Record {
+impl CommitRecord {
     pub(super) fn size(&self) -> usize {
         ENTRY_BYTES + self.key.len() + self.others.iter().map(Span::size).sum::<usize>()
     }
 }
 
 impl LockTable {
-    pub(super) fn parts(&self) -> &BTreeMap<TransactionId, Prepared> {
+    pub(super) fn parts(&self) -> &BTreeMap<TransactionId, PreparedPart> {
         &self.parts
     }
 
@@ -196,7 +196,7 @@ impl LockTable {
         self.parts.contains_key(&id) || self.records.contains_key(&id)
     }
 
-    pub(super) fn records(&self) -> &BTreeMap<TransactionId, Record> {
+    pub(super) fn records(&self) -> &BTreeMap<TransactionId, CommitRecord> {
         &self.records
     }
 
@@ -233,7 +233,7 @@ impl LockTable {
         is_blocked
     }
 
-    pub(super) fn add_part(&mut self, id: TransactionId, part: Prepared) {
+    pub(super) fn add_part(&mut self, id: TransactionId, part: PreparedPart) {
         // Remove any earlier part with this id, so that the index and the size stay consistent.
         self.take_part(id);
         for span in part.reads.iter() {
@@ -246,7 +246,7 @@ impl LockTable {
         self.parts.insert(id, part);
     }
 
-    pub(super) fn take_part(&mut self, id: TransactionId) -> Option<Prepared> {
+    pub(super) fn take_part(&mut self, id: TransactionId) -> Option<PreparedPart> {
         let part = self.parts.remove(&id)?;
         for span in part.reads.iter() {
             self.locks.of(Access::Read).remove(span.borrowed(), id);
@@ -259,13 +259,13 @@ impl LockTable {
     }
 
     /// Marks a part as staged.
-    pub(super) fn add_staged(&mut self, id: TransactionId, staged: Staged) {
+    pub(super) fn add_staged(&mut self, id: TransactionId, staged: StagedInfo) {
         self.take_staged(id);
         self.bytes += staged.record.size();
         self.staged.insert(id, staged);
     }
 
-    pub(super) fn take_staged(&mut self, id: TransactionId) -> Option<Staged> {
+    pub(super) fn take_staged(&mut self, id: TransactionId) -> Option<StagedInfo> {
         self.staged.remove(&id).inspect(|staged| self.bytes -= staged.record.size())
     }
 
@@ -281,18 +281,18 @@ impl LockTable {
 
     /// Looks up a transaction at a witness. The key must match too, because after a merge the shard may have the part
     /// or the record of the former neighbor, which has the same id.
-    pub(super) fn status(&self, id: TransactionId, key: &SmallBytes) -> Status {
-        let matches = |record: &Record| record.key == *key || Bug::StatusIgnoresKey.is_planted();
+    pub(super) fn status(&self, id: TransactionId, key: &SmallBytes) -> WitnessStatus {
+        let matches = |record: &CommitRecord| record.key == *key || Bug::StatusIgnoresKey.is_planted();
         if self.records.get(&id).is_some_and(matches) {
-            Status::Committed
+            WitnessStatus::Committed
         } else if self.staged.get(&id).is_some_and(|staged| matches(&staged.record)) {
-            Status::Staged
+            WitnessStatus::Staged
         } else {
-            Status::Unknown
+            WitnessStatus::Unknown
         }
     }
 
-    pub(super) fn add_record(&mut self, id: TransactionId, record: Record) {
+    pub(super) fn add_record(&mut self, id: TransactionId, record: CommitRecord) {
         self.bytes += record.size();
         self.bytes -= self.records.insert(id, record).map_or(0, |former| former.size());
     }
@@ -403,11 +403,11 @@ impl LockTable {
         (Vec::from_iter(parts), Vec::from_iter(records), Vec::from_iter(watermarks))
     }
 
-    fn staged_list(&self) -> Vec<(TransactionId, Staged)> {
+    fn staged_list(&self) -> Vec<(TransactionId, StagedInfo)> {
         Vec::from_iter(self.staged.clone())
     }
 
-    fn of((parts, records, watermarks): Lists, staged: Vec<(TransactionId, Staged)>) -> Self {
+    fn of((parts, records, watermarks): Lists, staged: Vec<(TransactionId, StagedInfo)>) -> Self {
         let mut table = Self { watermarks: BTreeMap::from_iter(watermarks), ..Self::default() };
         for (id, part) in parts {
             table.add_part(id, part);

@@ -13,7 +13,7 @@
 //! rejected and rerouted by their senders. Losing this state can cause conflicts and retries, but never a wrong
 //! commit.
 
-use super::apply::{Applier, Pending, StepEntry};
+use super::apply::{Applier, PendingEvaluation, StepEntry};
 use super::claims::ClaimPosition;
 use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
@@ -36,7 +36,7 @@ use std::sync::Weak;
 pub(crate) struct Participant {
     leader: Option<Box<LeaderLocks>>,
     /// The background evaluation that the next entry is waiting for, if any.
-    pending: Option<Pending>,
+    pending: Option<PendingEvaluation>,
     /// Alive while a backup's checkpoint has yet to link the state machine's files. The shard must not flush until
     /// then.
     flush_guard: Weak<()>,

@@ -1,7 +1,7 @@
 //! A shard splits while it has a prepared part.
 
 use super::*;
-use crate::transaction::lock_table::{LockTable, Prepared, Record, Status};
+use crate::transaction::lock_table::{LockTable, PreparedPart, CommitRecord, WitnessStatus};
 
 /// Clipped one by one, these ranges would take 20 MB, which is more than a command may have.
 #[test]
@@ -42,8 +42,8 @@ fn a_split_keeps_every_lock_record_and_watermark_on_the_side_of_its_key() {
         let span = change.span().cloned();
         for (reads, changes) in [(vec![span.clone()], vec![]), (vec![], vec![change])] {
             let mut table = LockTable::default();
-            table.add_part(id(1, 2), Prepared { primary: "p".into(), time_to_live_ms: 1, reads, changes });
-            table.add_record(id(1, 3), Record { key: span.start().into(), others: Vec::new() });
+            table.add_part(id(1, 2), PreparedPart { primary: "p".into(), time_to_live_ms: 1, reads, changes });
+            table.add_record(id(1, 3), CommitRecord { key: span.start().into(), others: Vec::new() });
             table.bar(id(1, 1));
 
             for (split_key, key) in keys.into_iter().flat_map(|split_key| keys.map(|key| (split_key, key))) {
@@ -51,7 +51,7 @@ fn a_split_keeps_every_lock_record_and_watermark_on_the_side_of_its_key() {
                 let side = table.within(&KeyRange { start: start.into(), end: end.into() });
                 let state = |table: &LockTable| {
                     let holder = |access| table.holder(Span::Key(key.as_bytes()), access);
-                    let has_record = matches!(table.status(id(1, 3), &key.into()), Status::Committed);
+                    let has_record = matches!(table.status(id(1, 3), &key.into()), WitnessStatus::Committed);
                     (holder(Access::Read), holder(Access::Write), has_record, table.is_barred(id(1, 1)))
                 };
                 assert_eq!(state(&side), state(&table), "{span:?} at {key} after a split at {split_key}");

@@ -1,6 +1,6 @@
 //! The shard's side of commits in one round.
 
-use super::lock_table::{LockTable, Prepared, Record, Staged};
+use super::lock_table::{LockTable, PreparedPart, CommitRecord, StagedInfo};
 use super::*;
 
 const NOT_DECIDED: Option<Answer> = Some(Answer::ConditionFailed { condition: 0 });
@@ -90,9 +90,9 @@ fn staged_parts_are_saved_and_follow_their_witness_through_a_split() {
     results
         .0
         .locks
-        .add_part(id(1, 1), Prepared { primary: "x".into(), time_to_live_ms: 1, reads: Vec::new(), changes });
-    let record = Record { key: "x".into(), others: vec![Span::Range("a".into(), "y".into())] };
-    results.0.locks.add_staged(id(1, 1), Staged { record, stamp: Some((1, 2, 3)) });
+        .add_part(id(1, 1), PreparedPart { primary: "x".into(), time_to_live_ms: 1, reads: Vec::new(), changes });
+    let record = CommitRecord { key: "x".into(), others: vec![Span::Range("a".into(), "y".into())] };
+    results.0.locks.add_staged(id(1, 1), StagedInfo { record, stamp: Some((1, 2, 3)) });
     assert_eq!(Results::decode(&results.encode()).as_ref(), Some(&results));
 
     let side = |start: &'static str, end: &'static str| -> LockTable {
