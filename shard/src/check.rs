@@ -41,20 +41,23 @@ pub(crate) fn encode(check: u128) -> Bytes {
 impl CheckedState {
     /// The state of a replica that has just applied `entry`, or `None` if the entry is not a check.
     pub(crate) fn at(entry: &Entry, replica: &Replica) -> Option<Self> {
-        let is_one = entry.kind == EntryKind::Admin && entry.version == CHECK_VERSION;
-        let id = entry.data.strip_prefix(&[KIND]).filter(|_| is_one)?;
+        if entry.kind != EntryKind::Admin || entry.version != CHECK_VERSION {
+            return None;
+        }
+        let id = entry.data.strip_prefix(&[KIND])?;
+        let check = u128::from_le_bytes(id.try_into().ok()?);
+        let is_built_in = replica.machine.internals().takes_transactions();
+        let hash = if is_built_in { replica.machine.state_hash() } else { 0 };
+        let view = replica.view();
+        let rows = if view.is_some() && replica.machine.has_rows() { view } else { None };
         let voters = replica.descriptor.replicas.iter().filter(|place| place.role != ReplicaRole::Learner);
         Some(Self {
-            check: u128::from_le_bytes(id.try_into().ok()?),
+            check,
             shard: replica.shard,
             index: entry.mark.index,
             voters: voters.map(|place| place.node).collect(),
-            hash: if replica.machine.internals().takes_transactions() {
-                replica.machine.state_hash()
-            } else {
-                0
-            },
-            rows: replica.view().filter(|_| replica.machine.has_rows()),
+            hash,
+            rows,
         })
     }
 }

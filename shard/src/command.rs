@@ -238,7 +238,7 @@ impl WriteBatch {
             _ => {
                 conditions * size_of::<ConditionView>()
                     + effects * size_of::<EffectView>()
-                    + batch::list_bytes(additions)
+                    + batch::addition_list_bytes(additions)
             }
         };
         FIXED_BYTES + self.data_bytes + overhead
@@ -281,8 +281,8 @@ impl From<&WriteBatch> for Part {
             OwnedCondition::Absent(key) => Check::Absent(key.into()),
             OwnedCondition::Version(key, version) => Check::Version(key.into(), *version),
         });
-        let changes = batch.effects.iter().zip(0..).map(|(effect, place)| match effect {
-            OwnedEffect::Put(key, amount) if batch.additions.binary_search(&place).is_ok() => {
+        let changes = batch.effects.iter().zip(0..).map(|(effect, index)| match effect {
+            OwnedEffect::Put(key, amount) if batch.additions.binary_search(&index).is_ok() => {
                 Change::Add(key.into(), (&amount[..]).get_i64_le())
             }
             OwnedEffect::Put(key, value) => Change::Put(key.into(), value.into()),
@@ -338,7 +338,7 @@ pub fn encode(batch: &WriteBatch, range_epoch: u64) -> Result<Bytes, CommandErro
     match batch.additions.len() {
         0 => encode_command(&command, range_epoch, &[]),
         count if count > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(count)),
-        _ => encode_command(&command, range_epoch, &batch::list_of(&batch.additions)),
+        _ => encode_command(&command, range_epoch, &batch::encode_addition_list(&batch.additions)),
     }
 }
 
@@ -374,6 +374,7 @@ pub(crate) fn encode_command(
     let mut buffer = to_bytes_in::<_, Failure>(command, buffer)
         .expect("writing into memory fails only on lengths above what was just checked");
     buffer.extend_from_slice(additions);
+    debug_assert!(buffer.len() <= len, "the command has {} bytes, above its bound of {len}", buffer.len());
     if buffer.len() > BATCH_BYTES_MAX {
         return Err(CommandError::BatchTooLarge(buffer.len()));
     }
@@ -387,19 +388,19 @@ fn checked_len(command: &Command<'_>) -> Result<usize, CommandError> {
     }
     let mut len = FIXED_BYTES;
     for condition in command.conditions {
-        len += size_of::<ConditionView>()
-            + match condition {
-                Condition::Equals { key, value } => check_pair(key, value)?,
-                Condition::Absent { key } | Condition::Version { key, .. } => check_key(key)?,
-            };
+        let data_bytes = match condition {
+            Condition::Equals { key, value } => check_pair(key, value)?,
+            Condition::Absent { key } | Condition::Version { key, .. } => check_key(key)?,
+        };
+        len += size_of::<ConditionView>() + data_bytes;
     }
     for effect in command.effects {
-        len += size_of::<EffectView>()
-            + match effect {
-                Effect::Put { key, value } => check_pair(key, value)?,
-                Effect::Delete { key } => check_key(key)?,
-                Effect::DeleteRange { start, end } => check_bounds(start, end)?,
-            };
+        let data_bytes = match effect {
+            Effect::Put { key, value } => check_pair(key, value)?,
+            Effect::Delete { key } => check_key(key)?,
+            Effect::DeleteRange { start, end } => check_bounds(start, end)?,
+        };
+        len += size_of::<EffectView>() + data_bytes;
     }
     if len > BATCH_BYTES_MAX { Err(CommandError::BatchTooLarge(len)) } else { Ok(len) }
 }
@@ -484,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_read_back_as_it_was_built() {
+    fn batch_round_trips_at_any_alignment() {
         let mut batch = WriteBatch::new();
         batch.if_equals("k", "v").if_absent("n").if_version("w", 9);
         batch.put("a", vec![7; 1000]).delete("b").delete_range("c", "d");
@@ -509,7 +510,7 @@ mod tests {
 
     /// The encoding must be stable, because replicas read commands from other builds and from old logs.
     #[test]
-    fn a_command_has_the_bytes_that_it_always_had() {
+    fn command_encoding_is_stable() {
         let mut batch = WriteBatch::new();
         batch.if_equals("k", "v").if_absent("n").if_version("w", 9);
         batch.put("a", "one").delete("b").delete_range("c", "d");
@@ -530,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_is_named() {
+    fn each_violated_limit_has_its_own_error() {
         let key = vec![1; KEY_BYTES_MAX + 1];
         let value = vec![1; VALUE_BYTES_MAX + 1];
         assert_eq!(encode_put(1, b"", b""), Err(CommandError::EmptyKey));
@@ -547,16 +548,16 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic() {
+    fn truncated_or_corrupted_command_does_not_panic() {
         let bytes = encode(WriteBatch::new().if_absent("n").put("a", "b").delete_range("c", "d"), 1).unwrap();
         let payload = &bytes[COMMAND_HEAD_BYTES..];
         let touch = |command: &CommandView| check_limits(command).is_ok();
         for at in 0..payload.len() {
             let _ = with_command(&payload[..at], touch);
             for bit in 0..8 {
-                let mut damaged = payload.to_vec();
-                damaged[at] ^= 1 << bit;
-                let _ = with_command(&damaged, touch);
+                let mut corrupted = payload.to_vec();
+                corrupted[at] ^= 1 << bit;
+                let _ = with_command(&corrupted, touch);
             }
         }
     }

@@ -52,7 +52,10 @@ impl KeyRange {
 
     /// Whether all of `other` is in the range.
     pub fn covers(&self, other: &Self) -> bool {
-        self.start <= other.start && (self.end.is_empty() || !other.end.is_empty() && other.end <= self.end)
+        if other.start < self.start {
+            return false;
+        }
+        self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end)
     }
 
     /// The intersection of `start..end` with this range, or `None` if it is empty. An empty `end`, or `None` in the
@@ -101,14 +104,17 @@ impl ReplicaRole {
 
     /// The role of `id`, which must be a member of `membership`.
     fn in_membership(membership: &Membership, id: ReplicaId) -> Self {
-        let votes = membership.voters.contains(&id);
-        let voted = membership.voters_outgoing.contains(&id);
-        match (votes, voted) {
-            (true, false) if membership.is_joint() => Self::Incoming,
-            (true, _) => Self::Voter,
-            (false, true) if membership.learners_next.contains(&id) => Self::Demoted,
-            (false, true) => Self::Outgoing,
-            (false, false) => Self::Learner,
+        let is_incoming = membership.voters.contains(&id);
+        let is_outgoing = membership.voters_outgoing.contains(&id);
+        if is_incoming {
+            let is_joining = membership.is_joint() && !is_outgoing;
+            if is_joining { Self::Incoming } else { Self::Voter }
+        } else if !is_outgoing {
+            Self::Learner
+        } else if membership.learners_next.contains(&id) {
+            Self::Demoted
+        } else {
+            Self::Outgoing
         }
     }
 }

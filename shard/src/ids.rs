@@ -43,9 +43,9 @@ impl Epoch {
     }
 }
 
-floe_raft::show!(NodeId, |it| "n{}", it.0);
-floe_raft::show!(ShardId, |it| "s{}", it.0);
-floe_raft::show!(CoreAddr, |it| "n{}/c{}", it.node.0, it.core);
+floe_raft::show!(NodeId, |node| "n{}", node.0);
+floe_raft::show!(ShardId, |shard| "s{}", shard.0);
+floe_raft::show!(CoreAddr, |addr| "n{}/c{}", addr.node.0, addr.core);
 
 impl ShardId {
     /// The meta shard, which stores the cluster's nodes, moves and settings. It owns no user keys.
@@ -81,18 +81,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_may_share_shards_exactly_if_some_shard_lies_on_both() {
+    fn may_share_shards_is_true_exactly_if_some_shard_maps_to_both_cores() {
         for (cores, other_cores) in [(1, 5), (4, 4), (4, 6), (8, 4), (7, 8)] {
             for (one, other) in (0..cores).flat_map(|one| (0..other_cores).map(move |other| (one, other))) {
-                let is_shared =
-                    (0..2000).map(ShardId).any(|it| (it.core(cores), it.core(other_cores)) == (one, other));
+                let is_shared = (0..2000)
+                    .map(ShardId)
+                    .any(|shard| (shard.core(cores), shard.core(other_cores)) == (one, other));
                 assert_eq!(may_share_shards((one, cores), (other, other_cores)), is_shared);
             }
         }
     }
 
     #[test]
-    fn placement_on_cores_is_frozen() {
+    fn shard_to_core_mapping_is_stable() {
         let placed: Vec<u16> = (0..12).map(|id| ShardId(id).core(4)).collect();
         assert_eq!(placed, PLACED, "changing this loses every shard of every existing node");
     }

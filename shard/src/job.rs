@@ -12,6 +12,10 @@ pub(crate) fn job<T: Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> (Job, JobResult<T>) {
     let result = JobResult::default();
-    let place = Arc::clone(&result);
-    (Box::new(move || work().map(|found| _ = place.set(found)).map(|()| JobDone::Done)), result)
+    let cell = Arc::clone(&result);
+    let job = Box::new(move || {
+        _ = cell.set(work()?);
+        Ok(JobDone::Done)
+    });
+    (job, result)
 }

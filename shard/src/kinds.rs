@@ -17,15 +17,15 @@ pub fn is_built_in(kind: &str) -> bool {
     [MEMORY_KIND, LSM_KIND].contains(&kind)
 }
 
-/// Explains why a state machine of the kind `is` cannot restore a snapshot whose checksum is valid. Returns `None`
-/// if the snapshot is of that kind, in which case a file that it refers to must be corrupt.
-pub fn unreadable(body: &[u8], is: &str) -> Option<String> {
+/// Explains why a state machine of the kind `opened_with` cannot restore a snapshot whose checksum is valid.
+/// Returns `None` if the snapshot is of that kind, in which case a file that it refers to must be corrupt.
+pub fn unreadable(body: &[u8], opened_with: &str) -> Option<String> {
     let kinds =
         [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
     match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
-        Some((_, was)) if was == is => None,
-        Some((_, was)) => Some(refusal(was, is)),
-        None if is_built_in(is) => Some(refusal("", is)),
+        Some((_, written_by)) if written_by == opened_with => None,
+        Some((_, written_by)) => Some(refusal(written_by, opened_with)),
+        None if is_built_in(opened_with) => Some(refusal("", opened_with)),
         None => Some(
             "the snapshot itself is intact, so another state machine wrote it, or the machine's own files are corrupt"
                 .into(),
@@ -33,13 +33,13 @@ pub fn unreadable(body: &[u8], is: &str) -> Option<String> {
     }
 }
 
-/// The error message for opening a directory of the kind `was` with a state machine of the kind `is`.
-pub fn refusal(was: &str, is: &str) -> String {
+/// The error message for opening a directory of the kind `written_by` with a state machine of the kind `opened_with`.
+pub fn refusal(written_by: &str, opened_with: &str) -> String {
     format!(
         "this directory holds the state of {}, and was opened with {}. Open it with the store that it belongs to, or \
-         check `dir`. Nothing is damaged; a node's kind of store never changes",
-        describe(was),
-        describe(is)
+         check `dir`. Nothing is corrupt; a node's kind of store never changes",
+        describe(written_by),
+        describe(opened_with)
     )
 }
 

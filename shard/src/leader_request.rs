@@ -16,7 +16,7 @@ use crate::ownership::{MergeRequest, OWNERSHIP_VERSION, OwnershipEntry};
 use crate::request::{Refusal, RequestId};
 use crate::transaction::{Claim, Cleanup, Page, Pages, Reads, Span, Ticket, Token};
 use bytes::Bytes;
-use floe_raft::{Bug, EntryKind, Nanos};
+use floe_raft::{EntryKind, Nanos, if_planted};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The highest floor that `RaiseVersions` accepts, so that versions cannot overflow.
@@ -66,9 +66,10 @@ pub enum LeaderRequest {
 impl LeaderRequest {
     /// Whether the leader must confirm its leadership first, as for a linearizable read.
     pub(crate) fn needs_confirming(&self) -> bool {
+        if_planted!(Bug::ValidatedByOldLeader if matches!(self, Self::Validate { .. }) => return false);
         match self {
-            Self::Validate { .. } => !Bug::ValidatedByOldLeader.is_planted(),
-            Self::Read { .. }
+            Self::Validate { .. }
+            | Self::Read { .. }
             | Self::ReadMany(_)
             | Self::Changes(_)
             | Self::Ping
@@ -189,7 +190,7 @@ impl Replica {
             LeaderRequest::Changes(request) => self.serve_changes(now, id, request, outbox)?,
             LeaderRequest::Merge(request) => self.serve_merge(now, id, request, outbox)?,
             LeaderRequest::RaiseVersions(floor) if floor > VERSION_FLOOR_MAX => {
-                return Err(Refusal::BadCommand { reason: format!("versions can't be raised to {floor}") });
+                return Err(Refusal::BadCommand { reason: format!("versions cannot be raised to {floor}") });
             }
             LeaderRequest::RaiseVersions(floor)
                 if floor > self.system.ownership.versioned(self.applied).index =>
@@ -208,7 +209,7 @@ impl Replica {
                 outbox.start_job(Waiter::Size(id, size), job);
             }
             LeaderRequest::Cleanup(cleanup) => self.clean_up(now, id, cleanup, outbox)?,
-            _ => self.with_participant(now, outbox, |it, cx| it.serve(id, request, cx))?,
+            _ => self.with_participant(now, outbox, |participant, cx| participant.serve(id, request, cx))?,
         }
         Ok(())
     }

@@ -89,7 +89,7 @@ pub struct Row {
 }
 
 /// The version that identifies a resume marker. No real version gets this high.
-const PLACE: u64 = u64::MAX;
+const RESUME_MARKER_VERSION: u64 = u64::MAX;
 
 impl Row {
     /// Creates a resume marker, which ends a page that has skipped too many deleted rows. It is not a real row:
@@ -99,11 +99,11 @@ impl Row {
     /// true.
     #[doc(alias = "resume marker")]
     pub fn place(key: Bytes) -> Self {
-        Self { key, value: Versioned { version: PLACE, value: Bytes::new() } }
+        Self { key, value: Versioned { version: RESUME_MARKER_VERSION, value: Bytes::new() } }
     }
 
     /// Whether this is a [resume marker](Row::place).
     pub fn is_place(&self) -> bool {
-        self.value.version == PLACE && self.value.value.is_empty()
+        self.value.version == RESUME_MARKER_VERSION && self.value.value.is_empty()
     }
 }

@@ -54,7 +54,7 @@ use floe_raft::{Index, if_planted};
 use crate::command::Stamp;
 use crate::cursor::Cursor;
 use crate::request::{Answer, REPLY_BYTES_MAX, Refusal};
-use session::{Session, Size, StoredResult};
+use session::{Session, StoredResult, TableSize};
 
 /// The most bytes that the encoded sessions may take before the first [`Expiry`].
 const UNEXPIRING_BYTES_MAX: usize = 64 << 10;
@@ -69,13 +69,14 @@ pub(crate) const HEAD_BYTES: usize = 36;
 pub(crate) struct SessionTable {
     sessions: BTreeMap<u128, Session>,
     horizon: u64,
-    size: Size,
+    size: TableSize,
     /// The limit on [`SessionTable::memory_bytes`], or 0 before the first [`Expiry`].
     bound: u32,
 }
 
 impl SessionTable {
-    pub(crate) const EMPTY: Self = Self { sessions: BTreeMap::new(), horizon: 0, size: Size::ZERO, bound: 0 };
+    pub(crate) const EMPTY: Self =
+        Self { sessions: BTreeMap::new(), horizon: 0, size: TableSize::ZERO, bound: 0 };
 
     /// The stored result of an earlier attempt of the write.
     pub(crate) fn get(&self, stamp: Stamp) -> Option<Answer> {
@@ -86,8 +87,8 @@ impl SessionTable {
     /// been.
     pub(crate) fn recall(&self, stamp: Stamp) -> Option<Answer> {
         let horizon = self.horizon_of(stamp.handle);
-        self.get(stamp)
-            .or((stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon })))
+        let forgotten = (stamp.number <= horizon).then_some(Answer::Refused(Refusal::Forgotten { horizon }));
+        self.get(stamp).or(forgotten)
     }
 
     /// Writes of this session up to this number are no longer applied.
@@ -109,12 +110,13 @@ impl SessionTable {
         for handle in BTreeSet::from_iter(self.sessions.keys().chain(other.sessions.keys()).copied()) {
             let lowest_open = self.horizon_of(handle).max(other.horizon_of(handle)).saturating_add(1);
             let session = self.sessions.entry(handle).or_insert_with(|| {
-                self.size += Size::SESSION;
+                self.size += TableSize::SESSION;
                 Session::new(0)
             });
             session.lowest_open = lowest_open;
             session.used_at = used_at;
-            for stored in other.sessions.remove(&handle).into_iter().flat_map(Session::into_results) {
+            let Some(other_session) = other.sessions.remove(&handle) else { continue };
+            for stored in other_session.into_results() {
                 self.size += session.insert(stored);
             }
         }
@@ -123,12 +125,12 @@ impl SessionTable {
         self.bound = self.bound.max(other.bound);
 
         // The combined table may exceed what can be encoded, so end the oldest sessions until it fits.
-        let oldest_first =
-            BTreeSet::from_iter(self.sessions.iter().map(|(handle, it)| (it.newest(), *handle)));
+        let oldest_first = BTreeSet::from_iter(
+            self.sessions.iter().map(|(handle, session)| (session.highest_number(), *handle)),
+        );
         for (_, handle) in oldest_first {
-            if self.memory_bytes() > BOUND_MAX as usize
-                || !self.expires() && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
-            {
+            let exceeds_older_limit = !self.expires() && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX;
+            if self.memory_bytes() > BOUND_MAX as usize || exceeds_older_limit {
                 self.end_session(handle);
             }
         }
@@ -149,17 +151,21 @@ impl SessionTable {
     pub(crate) fn has_room(&self, stamp: Stamp) -> bool {
         let bytes = self.memory_bytes();
         let bound = self.bound as usize;
-        let answered = || self.sessions[&stamp.handle].answered(stamp.lowest_open).memory_bytes();
-        !self.expires()
-            || bytes < bound - bound / 4
-            || self.is_relieved_by(stamp) && bytes - answered() < bound
+        if !self.expires() || bytes < bound - bound / 4 {
+            return true;
+        }
+        if !self.frees_results(stamp) {
+            return false;
+        }
+        let droppable_bytes = self.sessions[&stamp.handle].droppable(stamp.lowest_open).memory_bytes();
+        bytes - droppable_bytes < bound
     }
 
     /// Whether the write allows results to be dropped, either immediately or once it has completed. The results of
     /// writes that have overtaken it cannot be dropped before then.
-    pub(crate) fn is_relieved_by(&self, stamp: Stamp) -> bool {
-        let session = self.sessions.get(&stamp.handle);
-        session.is_some_and(|it| it.is_late(stamp.number) || it.answered(stamp.lowest_open) != Size::ZERO)
+    pub(crate) fn frees_results(&self, stamp: Stamp) -> bool {
+        let Some(session) = self.sessions.get(&stamp.handle) else { return false };
+        session.is_overtaken(stamp.number) || session.droppable(stamp.lowest_open) != TableSize::ZERO
     }
 
     /// Stores the answer to the admitted write at `index`, unless it is a refusal.
@@ -167,7 +173,7 @@ impl SessionTable {
         let expires = self.expires();
         let Some(stored) = StoredResult::of(stamp.number, answer, expires) else { return };
         let session = self.sessions.entry(stamp.handle).or_insert_with(|| {
-            self.size += Size::SESSION;
+            self.size += TableSize::SESSION;
             Session::new(if expires { self.horizon.saturating_add(1) } else { 0 })
         });
         session.used_at = if expires { index } else { 0 };
@@ -176,7 +182,8 @@ impl SessionTable {
 
         while !expires
             && self.size.unexpiring_bytes() > UNEXPIRING_BYTES_MAX
-            && let Some((&handle, _)) = self.sessions.iter().min_by_key(|(_, session)| session.newest())
+            && let Some((&handle, _)) =
+                self.sessions.iter().min_by_key(|(_, session)| session.highest_number())
         {
             self.end_session(handle);
         }
@@ -199,6 +206,7 @@ impl SessionTable {
             self.end_session(handle);
         }
         if self.sessions.is_empty() {
+            debug_assert_eq!(self.size, TableSize::ZERO, "a table without sessions has a size");
             // An emptied `BTreeMap` keeps its root node, so replace it to free that memory.
             self.sessions = BTreeMap::new();
         }
@@ -207,8 +215,9 @@ impl SessionTable {
     fn end_session(&mut self, handle: u128) {
         let Some(session) = self.sessions.remove(&handle) else { return };
         self.size -= session.size();
+        debug_assert_eq!(self.size.sessions(), self.sessions.len(), "the size miscounts the sessions");
         if_planted!(Planted::HorizonStays => return);
-        self.horizon = self.horizon.max(session.newest());
+        self.horizon = self.horizon.max(session.highest_number());
     }
 
     /// Whether the table has applied its first [`Expiry`].
@@ -251,10 +260,15 @@ impl SessionTable {
         let horizon = if bytes.is_empty() { 0 } else { cursor.u64()? };
         let mut table = Self { horizon, ..Self::default() };
         if Self::is_expiring(bytes) {
-            let (zeros, bound, _) = (cursor.array()?, cursor.u32()?, cursor.u32()?);
-            table.bound = (zeros == [0; 20] && (1..=BOUND_MAX).contains(&bound)).then_some(bound)?;
+            let zeros = cursor.array()?;
+            table.bound = cursor.u32()?;
+            let _tag = cursor.u32()?;
+            if zeros != [0; 20] || !(1..=BOUND_MAX).contains(&table.bound) {
+                return None;
+            }
         }
-        if bytes.len() > if table.expires() { SESSIONS_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX } {
+        let bytes_max = if table.expires() { SESSIONS_BYTES_MAX } else { 8 + UNEXPIRING_BYTES_MAX };
+        if bytes.len() > bytes_max {
             return None;
         }
 

@@ -24,7 +24,7 @@ use floe_raft::{EntryKind, Index, Nanos};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// After a restart all tables are due at once, so the core processes this many and then pauses.
-const LOOKS_AT_ONCE: usize = 64;
+const EXPIRIES_PER_BATCH: usize = 64;
 const PAUSE_NS: Nanos = 50_000_000;
 
 /// Tracks the non-empty session tables of a core.
@@ -34,7 +34,7 @@ pub(crate) struct Sessions {
     /// Whether all nodes of the cluster understand [`Expiry`].
     is_expiry_known: bool,
     /// By slot.
-    usage: BTreeMap<usize, Usage>,
+    usage: BTreeMap<usize, TableUsage>,
     /// The `since` time and the slot of each table, oldest first.
     queue: BTreeSet<(Nanos, usize)>,
     paused_until: Nanos,
@@ -42,7 +42,7 @@ pub(crate) struct Sessions {
     bytes: usize,
 }
 
-struct Usage {
+struct TableUsage {
     bytes: usize,
     /// The replica had applied `applied` by this time.
     since: Nanos,
@@ -68,18 +68,24 @@ impl Sessions {
         if !system.is_there() {
             return;
         }
-        let bytes @ 1.. = system.sessions.memory_bytes() else { return self.forget(slot) };
+        let bytes = system.sessions.memory_bytes();
+        if bytes == 0 {
+            return self.forget(slot);
+        }
         let usage = self.usage.entry(slot).or_insert_with(|| {
             self.queue.insert((table.now(), slot));
-            Usage { bytes: 0, since: table.now(), applied: applied.index }
+            TableUsage { bytes: 0, since: table.now(), applied: applied.index }
         });
-        self.bytes = self.bytes + bytes - std::mem::replace(&mut usage.bytes, bytes);
+        self.bytes = self.bytes + bytes - usage.bytes;
+        usage.bytes = bytes;
+        debug_assert_eq!(self.queue.len(), self.usage.len(), "each tracked table is queued exactly once");
     }
 
     pub(crate) fn forget(&mut self, slot: usize) {
         if let Some(usage) = self.usage.remove(&slot) {
             self.queue.remove(&(usage.since, slot));
             self.bytes -= usage.bytes;
+            debug_assert_eq!(self.usage.is_empty(), self.bytes == 0, "{} bytes are counted", self.bytes);
         }
     }
 
@@ -90,10 +96,11 @@ impl Sessions {
 
     /// Proposes an [`Expiry`] on each leader that is due.
     pub(crate) fn expire(&mut self, table: &mut ReplicaTable) {
-        for _ in 0..LOOKS_AT_ONCE {
-            let Some(&(_, slot)) = self.queue.first().filter(|_| self.deadline() <= table.now()) else {
+        for _ in 0..EXPIRIES_PER_BATCH {
+            let Some(&(_, slot)) = self.queue.first() else { return };
+            if table.now() < self.deadline() {
                 return;
-            };
+            }
             let through = self.usage[&slot].applied;
             self.forget(slot);
             self.count(slot, table);
@@ -118,7 +125,7 @@ impl Sessions {
 
         let sessions = &replica.system.sessions;
         let is_full = self.bytes >= self.limits.core_bytes_max || !sessions.has_room(stamp);
-        if is_full && !sessions.is_relieved_by(stamp) {
+        if is_full && !sessions.frees_results(stamp) {
             return Err(Refusal::Busy(BusyReason::LogMemory));
         }
 
@@ -129,7 +136,8 @@ impl Sessions {
     }
 
     fn may_expire(&self, replica: &Replica) -> bool {
-        self.is_expiry_known && replica.machine.takes_long_results() || replica.system.sessions.expires()
+        let may_start_expiring = self.is_expiry_known && replica.machine.takes_long_results();
+        may_start_expiring || replica.system.sessions.expires()
     }
 
     fn propose_expiry(&self, slot: usize, through: Index, table: &mut ReplicaTable) -> Result<(), Refusal> {

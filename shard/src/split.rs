@@ -78,10 +78,10 @@ pub enum SplitEvent {
 pub(crate) struct Splits {
     events: Vec<SplitEvent>,
     /// For each child on this core whose split is not finished: its parent, and the index of the `Split` entry.
-    awaited: BTreeMap<ShardId, (ShardId, Index)>,
-    spares: BTreeMap<ShardId, child::Spare>,
+    unfinished_children: BTreeMap<ShardId, (ShardId, Index)>,
+    spares: BTreeMap<ShardId, child::SpareHalf>,
     /// The replica that is taking its turn has applied a `Preflush`.
-    is_to_flush: bool,
+    needs_preflush: bool,
     pub(crate) finder: finder::Finder,
 }
 
@@ -93,29 +93,35 @@ impl Splits {
     /// Called after a replica's turn. Returns whether the replica should flush in preparation for a split.
     pub(crate) fn after_turn(&mut self, replica: &Replica) -> bool {
         self.on_progress(replica.shard, replica.applied.index);
-        std::mem::take(&mut self.is_to_flush)
+        std::mem::take(&mut self.needs_preflush)
     }
 
     /// Whether the shard is a child whose split has not finished here.
     pub(crate) fn is_new_child(&self, shard: ShardId) -> bool {
-        self.awaited.contains_key(&shard)
+        self.unfinished_children.contains_key(&shard)
     }
 
     /// Announces an applied descriptor to the routing maps, unless the shard still has its initial range.
     pub(crate) fn on_descriptor(&mut self, descriptor: &Descriptor) {
-        self.events.extend(descriptor.has_split().then(|| SplitEvent::Range(descriptor.clone())));
+        if descriptor.has_split() {
+            self.events.push(SplitEvent::Range(descriptor.clone()));
+        }
     }
 
     /// Reports that another replica expects a voter here that does not exist.
     pub(crate) fn on_missed(&mut self, descriptor: Descriptor, is_ordered: bool) {
-        self.events.extend(descriptor.has_split().then_some(SplitEvent::Missed { descriptor, is_ordered }));
+        if descriptor.has_split() {
+            self.events.push(SplitEvent::Missed { descriptor, is_ordered });
+        }
     }
 
     /// Finishes a split once the child has applied an entry of its own. `applied` is `Index::MAX` if the child's
     /// replica was destroyed.
     pub(crate) fn on_progress(&mut self, child: ShardId, applied: Index) {
-        if let Some(&(parent, _)) = self.awaited.get(&child).filter(|(_, split)| applied > *split) {
-            self.awaited.remove(&child);
+        if let Some(&(parent, split_index)) = self.unfinished_children.get(&child)
+            && applied > split_index
+        {
+            self.unfinished_children.remove(&child);
             self.spares.remove(&child);
             self.events.push(SplitEvent::Finished { parent, child });
         }

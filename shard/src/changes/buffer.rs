@@ -9,7 +9,7 @@ use super::request::{Found, Piece, SHORT_REPLY_BYTES, WaitPolicy};
 use crate::KeyRange;
 use crate::transaction::Span;
 use bytes::Bytes;
-use floe_raft::{Bug, Nanos, if_planted};
+use floe_raft::{Nanos, if_planted};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ impl Buffer {
     }
 
     /// Timestamps the chunks that were written since the last call. Returns the size of the largest one.
-    pub(super) fn date_new_chunks(&mut self, now: Nanos) -> usize {
+    pub(super) fn timestamp_new_chunks(&mut self, now: Nanos) -> usize {
         if self.open.written_at.is_some() {
             return 0;
         }
@@ -96,6 +96,11 @@ impl Buffer {
             }
             None => std::mem::take(&mut self.open).last_version,
         };
+        debug_assert!(
+            !self.full.is_empty() || self.full_bytes == 0,
+            "{} bytes without a chunk",
+            self.full_bytes
+        );
         if_planted!(Bug::EvictionKeepsFloor => return);
         self.floor = self.floor.max(last);
         self.absorbed.retain(|(_, floor)| *floor > last);
@@ -130,20 +135,23 @@ impl Buffer {
         }
         let mut through = pieces.iter().map(|(_, version)| *version).min().unwrap_or(newest);
         let mut out = Vec::new();
-        let mut looked = 0;
+        let mut scanned_bytes = 0;
         for (version, record) in self.records_above(through) {
             let before = out.len();
             // A poll that cannot park always gets past its first entry, however large that is, so the consumer
             // makes progress.
-            let must_fit = looked == 0 && wait_policy != WaitPolicy::Write;
-            let is_too_far = looked > 0 && looked + record.0.len() > LONG_REPLY_BYTES;
-            looked += record.0.len();
-            let room = match wait_policy {
-                WaitPolicy::Write => SHORT_REPLY_BYTES,
-                _ if must_fit => record.0.len() + LONG_REPLY_BYTES,
-                _ => LONG_REPLY_BYTES,
+            let must_fit = scanned_bytes == 0 && wait_policy != WaitPolicy::Write;
+            let is_too_far = scanned_bytes > 0 && scanned_bytes + record.0.len() > LONG_REPLY_BYTES;
+            scanned_bytes += record.0.len();
+            let bytes_max = if wait_policy == WaitPolicy::Write {
+                SHORT_REPLY_BYTES
+            } else if must_fit {
+                record.0.len() + LONG_REPLY_BYTES
+            } else {
+                LONG_REPLY_BYTES
             };
-            let mut fits = !is_too_far && append_selected(Record(record.0), version, pieces, room, &mut out);
+            let mut fits =
+                !is_too_far && append_selected(Record(record.0), version, pieces, bytes_max, &mut out);
             if !fits && must_fit {
                 out = Vec::new();
                 fits = append_selected(net_effect(record), version, pieces, usize::MAX, &mut out);
@@ -155,49 +163,57 @@ impl Buffer {
             }
             through = version;
         }
-        (
-            newest,
-            if out.is_empty() {
-                Found::Nothing
-            } else {
-                Found::Records { records: out.into(), has_more: false }
-            },
-        )
+        if out.is_empty() {
+            return (newest, Found::Nothing);
+        }
+        (newest, Found::Records { records: out.into(), has_more: false })
     }
 }
 
 /// Appends a record with those of an entry's changes that the pieces have not seen. Returns whether `out` is still
-/// within `room`.
+/// within `bytes_max`.
 fn append_selected<'a>(
     mut changes: impl Iterator<Item = Written<'a>>,
     version: u64,
     pieces: &[Piece],
-    room: usize,
+    bytes_max: usize,
     out: &mut Vec<u8>,
 ) -> bool {
     let mut fits = true;
     append_record(out, version, |out| {
-        fits = changes.all(|change| select(change, version, pieces, room, out))
+        fits = changes.all(|change| append_unseen(change, version, pieces, bytes_max, out))
     });
     fits
 }
 
 /// Appends one change for each piece that it overlaps and that has not seen it, clipping a range delete to the
-/// piece. Returns whether `out` is still within `room`.
-fn select(change: Written<'_>, version: u64, pieces: &[Piece], room: usize, out: &mut Vec<u8>) -> bool {
+/// piece. Returns whether `out` is still within `bytes_max`.
+fn append_unseen(
+    change: Written<'_>,
+    version: u64,
+    pieces: &[Piece],
+    bytes_max: usize,
+    out: &mut Vec<u8>,
+) -> bool {
     let span = change.span();
     let from_first = pieces[pieces.partition_point(|(piece, _)| !piece.reaches(span.start()))..].iter();
     for (piece, seen) in from_first.take_while(|(piece, _)| span.reaches(piece.start())) {
-        match change {
-            _ if version <= *seen && !Bug::PiecesShareVersion.is_planted() => {}
-            Written::Put(_, value) if value.len() > room => return false,
-            Written::Delete(Span::Range(..)) if !Bug::RangeDeleteNotClipped.is_planted() => {
+        let mut is_new = version > *seen;
+        if_planted!(Bug::PiecesShareVersion if !is_new => is_new = true);
+        if is_new {
+            let mut needs_clipping = matches!(span, Span::Range(..));
+            if_planted!(Bug::RangeDeleteNotClipped if needs_clipping => needs_clipping = false);
+            if needs_clipping {
                 let Some(KeyRange { start, end }) = span.copied().clip(&piece.to_range()) else { continue };
                 Written::Delete(Span::Range(&start, &end)).append_to(out);
+            } else if matches!(change, Written::Put(_, value) if value.len() > bytes_max) {
+                // Do not copy a value that cannot fit.
+                return false;
+            } else {
+                change.append_to(out);
             }
-            change => change.append_to(out),
         }
-        if out.len() > room {
+        if out.len() > bytes_max {
             return false;
         }
     }

@@ -15,7 +15,7 @@ use crate::LeaderReply;
 use crate::outbox::TurnOutbox;
 use crate::request::RequestId;
 use crate::transaction::SpanIndex;
-use floe_raft::{Bug, Nanos, Term, if_planted};
+use floe_raft::{Nanos, Term, if_planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECOND: Nanos = 1_000_000_000;
@@ -24,7 +24,7 @@ pub const PARKED_NS_MAX: Nanos = 10 * SECOND;
 /// Polls time out at multiples of this interval, so that their responses share frames.
 const GRID_NS: Nanos = SECOND / 4;
 
-struct Poll {
+struct ParkedPoll {
     id: RequestId,
     pieces: Vec<Piece>,
     since: Nanos,
@@ -45,7 +45,7 @@ pub(crate) struct ParkedPolls {
     /// serves for all, and polls always end in the order of their arrival.
     behind_below: u64,
     /// In order of arrival.
-    polls: BTreeMap<u64, Poll>,
+    polls: BTreeMap<u64, ParkedPoll>,
     index: SpanIndex<u64>,
 }
 
@@ -64,24 +64,26 @@ impl ParkedPolls {
         outbox: &mut TurnOutbox,
     ) {
         let mut known = pieces.iter().map(|(_, known)| *known).min().unwrap_or(version);
-        if known < version && Bug::IdlePollNotTold.is_planted() {
-            known = version;
-        }
+        if_planted!(Bug::IdlePollNotTold if known < version => known = version);
         // This happens once per consumer and tenure. If every poll that is behind were answered at once, an idle
         // consumer would poll in a loop while other keys are written.
         if known < self.first_version {
             return outbox.reply_changes(id, version, Found::Nothing);
         }
         let number = outbox.next_number();
+        debug_assert!(self.polls.keys().next_back() < Some(&number), "poll {number} is out of arrival order");
         if known < version {
             self.behind_below = number + 1;
         }
         for (span, _) in pieces.iter() {
             self.index.insert(span.clone(), number);
         }
-        self.seen = if self.polls.is_empty() { version } else { self.seen };
+        // The changes above `seen` have yet to be examined for the older polls.
+        if self.polls.is_empty() {
+            self.seen = version;
+        }
         if_planted!(Bug::ParkAdvancesOlderPolls => self.seen = version);
-        self.polls.insert(number, Poll { id, pieces, since: now / GRID_NS * GRID_NS, version });
+        self.polls.insert(number, ParkedPoll { id, pieces, since: now / GRID_NS * GRID_NS, version });
     }
 
     fn is_oldest_behind(&self) -> bool {
@@ -93,7 +95,8 @@ impl ParkedPolls {
     /// When the oldest poll times out.
     pub(super) fn deadline(&self) -> Option<Nanos> {
         let oldest = self.polls.values().next()?;
-        Some(oldest.since + if self.is_oldest_behind() { SECOND } else { PARKED_NS_MAX })
+        let timeout_ns = if self.is_oldest_behind() { SECOND } else { PARKED_NS_MAX };
+        Some(oldest.since + timeout_ns)
     }
 
     /// Answers the polls whose keys were written, and those that have timed out.
@@ -113,10 +116,11 @@ impl ParkedPolls {
             // Consecutive polls for the same keys share one read of the buffer.
             let mut last: Option<(Vec<Piece>, (u64, Found))> = None;
             while let Some(number) = woken.pop_first() {
-                let Poll { id, pieces, .. } = self.take(number);
-                let read = last.take().filter(|it| it.0 == pieces).map(|it| it.1);
-                let (version, found) =
-                    read.unwrap_or_else(|| buffer.read(&pieces, WaitPolicy::Write, newest));
+                let ParkedPoll { id, pieces, .. } = self.take(number);
+                let (version, found) = match last.take() {
+                    Some((last_pieces, last_read)) if last_pieces == pieces => last_read,
+                    _ => buffer.read(&pieces, WaitPolicy::Write, newest),
+                };
                 outbox.reply_changes(id, version, found.clone());
                 last = Some((pieces, (version, found)));
             }
@@ -133,7 +137,7 @@ impl ParkedPolls {
     }
 
     /// Answers the polls whose consumers are behind, before leadership is transferred.
-    pub(super) fn before_hand_over(&mut self, outbox: &mut TurnOutbox) {
+    pub(super) fn before_leadership_transfer(&mut self, outbox: &mut TurnOutbox) {
         while self.is_oldest_behind() {
             self.end_oldest(outbox);
         }
@@ -141,25 +145,31 @@ impl ParkedPolls {
 
     /// Sends all polls back at the end of the tenure. The responses carry no version, because this replica may no
     /// longer speak for these keys.
-    pub(super) fn refuse_all(self, outbox: &mut TurnOutbox) {
+    pub(super) fn send_all_back(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
             outbox.reply(poll.id, LeaderReply::AskAgain);
         }
     }
 
     fn end_oldest(&mut self, outbox: &mut TurnOutbox) {
-        let Poll { id, version, .. } = self.take(*self.polls.keys().next().expect("a poll is parked"));
+        let oldest = *self.polls.keys().next().expect("a poll is parked");
+        let ParkedPoll { id, version, .. } = self.take(oldest);
         outbox.reply_changes(id, version, Found::Nothing);
     }
 
     /// Removes a poll, and advances it to the version up to which no change has concerned it.
-    fn take(&mut self, number: u64) -> Poll {
+    fn take(&mut self, number: u64) -> ParkedPoll {
         let mut poll = self.polls.remove(&number).expect("the index has only parked polls");
         poll.version = poll.version.max(self.seen);
         for (span, version) in &mut poll.pieces {
             self.index.remove(span.borrowed(), number);
             *version = poll.version;
         }
+        debug_assert!(
+            !self.polls.is_empty() || self.index.is_empty(),
+            "spans without a poll: {:?}",
+            self.index
+        );
         poll
     }
 }

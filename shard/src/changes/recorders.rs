@@ -36,21 +36,27 @@ impl Default for WatchLimits {
 
 /// Replica slots, sorted by a number that is assigned to each.
 #[derive(Default)]
-struct Ranking {
+struct SlotRanking {
     by_slot: BTreeMap<usize, u64>,
     in_order: BTreeSet<(u64, usize)>,
 }
 
-impl Ranking {
+impl SlotRanking {
     fn set(&mut self, slot: usize, number: Option<u64>) {
         let before = match number {
             Some(number) => self.by_slot.insert(slot, number),
             None => self.by_slot.remove(&slot),
         };
-        if before != number {
-            before.into_iter().for_each(|before| _ = self.in_order.remove(&(before, slot)));
-            self.in_order.extend(number.map(|number| (number, slot)));
+        if before == number {
+            return;
         }
+        if let Some(before) = before {
+            self.in_order.remove(&(before, slot));
+        }
+        if let Some(number) = number {
+            self.in_order.insert((number, slot));
+        }
+        debug_assert_eq!(self.in_order.len(), self.by_slot.len(), "slot {slot} is ranked inconsistently");
     }
 }
 
@@ -67,11 +73,11 @@ pub(crate) struct Recorders {
     /// The size of each buffer, by slot.
     sizes: BTreeMap<usize, u64>,
     /// Buffers that were within their reserve when they were last counted, by size.
-    protected: Ranking,
+    protected: SlotRanking,
     /// All other buffers, by the time of their oldest chunk.
-    evictable: Ranking,
+    evictable: SlotRanking,
     overdraft: Option<Overdraft>,
-    timers: Ranking,
+    timers: SlotRanking,
 }
 
 impl Recorders {
@@ -81,7 +87,9 @@ impl Recorders {
     }
 
     pub(crate) fn tick(&mut self, table: &mut ReplicaTable) {
-        while let Some(&(_, slot)) = self.timers.in_order.first().filter(|(at, _)| *at <= table.now()) {
+        while let Some(&(due_at, slot)) = self.timers.in_order.first()
+            && due_at <= table.now()
+        {
             self.timers.set(slot, None);
             table.enqueue(slot);
         }
@@ -100,7 +108,7 @@ impl Recorders {
                 self.timers.set(slot, due);
             }
             if let Some(buffer) = &mut table[slot].system.recording {
-                self.maybe_overdraw(now, buffer.date_new_chunks(now));
+                self.maybe_overdraw(now, buffer.timestamp_new_chunks(now));
             }
             self.count(slot, table);
             self.evict(table);
@@ -135,10 +143,15 @@ impl Recorders {
         self.bytes = self.bytes + bytes.unwrap_or(0) - before.unwrap_or(0);
 
         let is_protected = bytes.is_some_and(|bytes| bytes <= self.reserve_bytes());
-        self.protected.set(slot, bytes.filter(|_| is_protected));
-        let mut rank = buffer.filter(|_| !is_protected).map(Buffer::oldest_written_at);
+        self.protected.set(slot, if is_protected { bytes } else { None });
+        let mut rank = if is_protected { None } else { buffer.map(Buffer::oldest_written_at) };
         if_planted!(Bug::LargestBufferEvicted if rank.is_some() => rank = bytes.map(|bytes| !bytes));
         self.evictable.set(slot, rank);
+        debug_assert_eq!(
+            self.protected.by_slot.len() + self.evictable.by_slot.len(),
+            self.sizes.len(),
+            "each buffer is either protected or evictable"
+        );
     }
 
     fn evict(&mut self, table: &mut ReplicaTable) {
@@ -151,6 +164,7 @@ impl Recorders {
                 continue;
             }
             // The reserves add up to half of the budget, so some buffer exceeds its own.
+            debug_assert!(!self.evictable.in_order.is_empty(), "all {} bytes are protected", self.bytes);
             let Some(&(_, slot)) = self.evictable.in_order.first() else { return };
             if let Some(buffer) = &mut table[slot].system.recording {
                 buffer.evict();

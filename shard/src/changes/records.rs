@@ -35,7 +35,7 @@ impl<'a> Written<'a> {
             Self::Delete(Span::Range(start, end)) => (2, start, end),
         };
         out.push(kind);
-        out.extend_from_slice([first, second].map(|it| (it.len() as u32).to_le_bytes()).as_flattened());
+        out.extend_from_slice([first, second].map(|field| (field.len() as u32).to_le_bytes()).as_flattened());
         out.extend_from_slice(first);
         out.extend_from_slice(second);
     }

@@ -18,10 +18,10 @@ use crate::outbox::{TurnOutbox, Waiter};
 use crate::transaction::{Page, Span, Token};
 use crate::{KeyRange, LeaderReply, Query, Refusal, RequestId, StateMachine};
 use bytes::Bytes;
-use floe_raft::{Bug, Entry, EntryKind, Lazy, Nanos, if_planted};
+use floe_raft::{Entry, EntryKind, Lazy, Nanos, if_planted};
 
-const STOP: &[u8] = &[1, 0];
-const RECORD: &[u8] = &[1, 1];
+const STOP_RECORDING: &[u8] = &[1, 0];
+const START_RECORDING: &[u8] = &[1, 1];
 /// An odd size requests resume markers, which let a page end early in a long run of deleted rows.
 const PAGE_BYTES: u32 = (1 << 20) - 1;
 
@@ -40,8 +40,10 @@ pub(crate) fn record_write(
         buffer.add(version, payload.len(), |out| match as_plain(payload) {
             Some((key, Some(value))) => Written::Put(key, value).append_to(out),
             Some((key, None)) => Written::Delete(Span::Key(key)).append_to(out),
-            None => with_batch(payload, |batch| batch.visit_writes(&machine.reply(), |it| it.append_to(out)))
-                .expect("the state machine has already decoded the command"),
+            None => with_batch(payload, |batch| {
+                batch.visit_writes(&machine.reply(), |change| change.append_to(out));
+            })
+            .expect("the state machine has already decoded the command"),
         });
     }
 }
@@ -79,8 +81,8 @@ impl Replica {
 
     pub(crate) fn maybe_switch_recording(&mut self, entry: &Entry) {
         match &entry.data[..] {
-            RECORD => _ = self.system.recording.get_or_insert(Buffer::above(self.last_write).into()),
-            STOP => self.system.recording = None,
+            START_RECORDING => _ = self.system.recording.get_or_insert(Buffer::above(self.last_write).into()),
+            STOP_RECORDING => self.system.recording = None,
             _ => {}
         }
     }
@@ -108,11 +110,12 @@ impl Replica {
         // and the node knows the cluster's identity, which goes into the cursor.
         if request.wait_policy().is_some() {
             let is_recording = self.system.recording.is_some();
-            if outbox.origin == 0 || !is_recording && self.has_unapplied(CHECK_VERSION) {
+            if outbox.origin == 0 || (!is_recording && self.has_unapplied(CHECK_VERSION)) {
                 outbox.reply(id, LeaderReply::AskAgain);
                 return Ok(());
-            } else if !is_recording {
-                return self.propose(now, id, EntryKind::Admin, CHECK_VERSION, RECORD.into());
+            }
+            if !is_recording {
+                return self.propose(now, id, EntryKind::Admin, CHECK_VERSION, START_RECORDING.into());
             }
             self.check_tenure(now, outbox);
             if let Some(polls) = &mut self.work.polls {
@@ -130,19 +133,16 @@ impl Replica {
             ChangesRequest::Sweep { .. } => outbox.reply(id, LeaderReply::Done),
             ChangesRequest::Load { span, with_rows: true, .. } => self.read_page(id, span, None, outbox),
             ChangesRequest::Load { span, .. } => {
-                outbox.reply_changes(
-                    id,
-                    version,
-                    Found::Page(Page { lock: Token::default(), covered: span, rows: Vec::new() }),
-                );
+                let empty = Page { lock: Token::default(), covered: span, rows: Vec::new() };
+                outbox.reply_changes(id, version, Found::Page(empty));
             }
             ChangesRequest::Poll { pieces, wait_policy } => {
                 let buffer = self.system.recording.as_ref().expect("the shard is recording changes");
-                match (buffer.read(&pieces, wait_policy, version), &mut self.work.polls) {
-                    ((_, Found::Nothing), Some(polls)) if wait_policy == WaitPolicy::Write => {
-                        polls.park(now, id, pieces, version, outbox)
-                    }
-                    ((version, found), _) => outbox.reply_changes(id, version, found),
+                let (searched_to, found) = buffer.read(&pieces, wait_policy, version);
+                let parks = matches!(found, Found::Nothing) && wait_policy == WaitPolicy::Write;
+                match &mut self.work.polls {
+                    Some(polls) if parks => polls.park(now, id, pieces, version, outbox),
+                    _ => outbox.reply_changes(id, searched_to, found),
                 }
             }
         }
@@ -166,20 +166,22 @@ impl Replica {
             Ok(page)
         });
         let mut version = self.version();
-        if_planted!(Bug::PageVersionTakenLate => version = self.system.ownership.versioned(self.raft.last_mark()).index);
+        if_planted!(Bug::PageVersionTakenLate =>
+            version = self.system.ownership.versioned(self.raft.last_mark()).index);
         outbox.start_job(Waiter::Rows(id, version, page), job);
     }
 
     /// Keeps the parked polls in step with the replica's role. They exist only on a leader that is serving and
     /// recording, and are sent back when its term or range epoch (its *tenure*) ends.
     fn check_tenure(&mut self, now: Nanos, outbox: &mut TurnOutbox) {
-        let serves =
+        let serves_polls =
             self.is_leading() && self.system.ownership.is_serving() && self.system.recording.is_some();
-        let epoch = if Bug::PollOutlivesSplit.is_planted() { 0 } else { self.descriptor.epoch.range };
-        let tenure = serves.then(|| (self.raft.term(), epoch));
+        let mut epoch = self.descriptor.epoch.range;
+        if_planted!(Bug::PollOutlivesSplit => epoch = 0);
+        let tenure = serves_polls.then(|| (self.raft.term(), epoch));
         if self.work.polls.as_ref().map(|polls| polls.tenure) != tenure {
             if let Some(polls) = self.work.polls.take() {
-                polls.refuse_all(outbox);
+                polls.send_all_back(outbox);
             }
             let version = self.version();
             self.work.polls = tenure.map(|tenure| ParkedPolls::new(now, tenure, version).into());
@@ -195,16 +197,18 @@ impl Replica {
         outbox: &mut TurnOutbox,
     ) -> Option<Nanos> {
         self.check_tenure(now, outbox);
-        let version = self.work.polls.is_some().then(|| self.version())?;
+        // Check through a shared reference first, because a mutable access would allocate the lazy state.
+        self.work.polls.as_ref()?;
+        let version = self.version();
         let polls = self.work.polls.as_mut()?;
         polls.advance(now, self.system.recording.as_ref()?, version, outbox);
         if self.raft.transfer_target().is_some() {
-            polls.before_hand_over(outbox);
+            polls.before_leadership_transfer(outbox);
         }
         if polls.deadline().is_none() && now >= polls.used_at.saturating_add(keep_for_ns) {
             polls.used_at = now;
             // If the proposal is rejected, it is repeated after the same interval.
-            _ = self.raft.propose(now, EntryKind::Admin, CHECK_VERSION, Bytes::from(STOP));
+            _ = self.raft.propose(now, EntryKind::Admin, CHECK_VERSION, Bytes::from(STOP_RECORDING));
         }
         polls.deadline().or(Some(polls.used_at.saturating_add(keep_for_ns)))
     }

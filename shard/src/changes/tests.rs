@@ -35,14 +35,14 @@ impl Core {
         for shard in &core.shards {
             core.multi.bootstrap(0, shard.clone(), Box::new(MemoryStore::new()));
         }
-        core.pass(SECOND);
+        core.run_for(SECOND);
         for shard in 0..core.shards.len() {
             core.send_poll(shard, vec![(core.span(shard), 0)], WaitPolicy::None);
         }
         core
     }
 
-    fn pass(&mut self, ns: Nanos) {
+    fn run_for(&mut self, ns: Nanos) {
         for _ in 0..20 {
             let mut out = Output::default();
             self.now += ns / 20;
@@ -70,7 +70,7 @@ impl Core {
     fn write(&mut self, shard: usize, batch: &WriteBatch) -> Answer {
         let id = self.next_id();
         self.multi.submit_write(self.now, id, self.shards[shard].shard, encode(batch, 1).unwrap()).unwrap();
-        self.pass(1000);
+        self.run_for(1000);
         self.answers.remove(&id).unwrap()
     }
 
@@ -90,7 +90,7 @@ impl Core {
         let id = self.next_id();
         let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, wait_policy });
         self.multi.submit_to_leader(self.now, id, self.shards[shard].route(), request).unwrap();
-        self.pass(1000);
+        self.run_for(1000);
         id
     }
 
@@ -108,7 +108,7 @@ impl Core {
     }
 
     /// Whether the change with this version is still buffered, so that a consumer that lacks it can get it.
-    fn keeps(&mut self, shard: usize, version: u64) -> bool {
+    fn is_buffered(&mut self, shard: usize, version: u64) -> bool {
         matches!(self.poll(shard, vec![(self.span(shard), version - 1)]).1, Found::Records { .. })
     }
 
@@ -118,7 +118,7 @@ impl Core {
 }
 
 #[test]
-fn full_buffers_evict_old_changes_and_not_a_new_large_one() {
+fn full_buffers_evict_oldest_changes_before_new_large_one() {
     let mut core = Core::new(16, MIB);
     for shard in (0..16).cycle().take(400) {
         core.put(shard, 4000);
@@ -130,74 +130,74 @@ fn full_buffers_evict_old_changes_and_not_a_new_large_one() {
     for shard in 0..16 {
         core.put(shard, 4000);
     }
-    assert!(core.keeps(3, large));
+    assert!(core.is_buffered(3, large));
     assert!(core.buffer_bytes() <= MIB);
 }
 
 #[test]
-fn a_busy_shard_does_not_evict_the_few_changes_of_a_quiet_one() {
+fn busy_shard_does_not_evict_changes_of_quiet_shard() {
     let mut core = Core::new(2, 256 * KIB);
     let quiet = core.put(0, 100);
     let busy = core.put(1, 100);
     for _ in 0..100 {
         core.put(1, 8000);
     }
-    assert!(core.keeps(0, quiet));
-    assert!(!core.keeps(1, busy));
+    assert!(core.is_buffered(0, quiet));
+    assert!(!core.is_buffered(1, busy));
 }
 
 #[test]
-fn a_lower_budget_also_applies_to_buffers_that_were_within_their_reserve() {
+fn lowering_budget_evicts_from_previously_protected_buffers() {
     let mut core = Core::new(4, 4 * MIB);
     for shard in (0..4).cycle().take(40) {
         core.put(shard, 8000);
     }
     core.multi.limit_watches(WatchLimits { buffer_bytes: 64 * KIB, ..WatchLimits::default() });
-    core.pass(1000);
+    core.run_for(1000);
     assert!((48 * KIB..=64 * KIB).contains(&core.buffer_bytes()), "{}", core.buffer_bytes());
 }
 
 #[test]
-fn an_entry_larger_than_the_budget_is_kept_for_a_while() {
+fn entry_larger_than_budget_is_kept_temporarily() {
     let mut core = Core::new(1, 64 * KIB);
     let large = core.put(0, 500 * KIB);
     core.put(0, 100);
-    assert!(core.keeps(0, large));
+    assert!(core.is_buffered(0, large));
     assert!(core.buffer_bytes() <= 564 * KIB);
-    core.pass(11 * SECOND);
+    core.run_for(11 * SECOND);
     assert!(core.buffer_bytes() <= 64 * KIB);
 }
 
 #[test]
-fn an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived() {
+fn parked_poll_with_old_version_gets_current_one_within_a_second() {
     let mut core = Core::new(1, MIB);
     let known = core.put(0, 1);
     core.write(0, WriteBatch::new().if_absent("\0").put("\0", ""));
     let [current, behind] =
         [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], WaitPolicy::Write));
-    assert_eq!([core.reply(current), core.reply(behind)], [None, None], "no consumer polls in a loop");
-    core.pass(SECOND);
+    assert_eq!([core.reply(current), core.reply(behind)], [None, None], "both polls must park");
+    core.run_for(SECOND);
     assert_eq!(core.reply(behind), Some((known + 1, Found::Nothing)));
 
     let again = core.send_poll(0, vec![(core.span(0), known + 1)], WaitPolicy::Write);
-    core.pass(PARKED_NS_MAX - SECOND);
+    core.run_for(PARKED_NS_MAX - SECOND);
     assert_eq!(core.reply(again), None);
 }
 
 #[test]
-fn a_new_tenure_tells_an_idle_consumer_its_version_at_once() {
+fn poll_from_earlier_range_epoch_gets_current_version_immediately() {
     let mut core = Core::new(1, MIB);
     let known = core.put(0, 1);
     core.shards[0].epoch.range += 1;
     let id = core.next_id();
     core.multi.change_descriptor(core.now, id, core.shards[0].clone()).unwrap();
-    core.pass(1000);
+    core.run_for(1000);
     let poll = core.send_poll(0, vec![(core.span(0), known)], WaitPolicy::Write);
     assert_eq!(core.reply(poll), Some((known + 1, Found::Nothing)));
 }
 
 #[test]
-fn range_deletes_that_are_clipped_to_long_bounds_make_a_short_reply() {
+fn reply_stays_short_when_range_deletes_are_clipped_to_long_bounds() {
     let mut core = Core::new(1, 4 * MIB);
     let prefix = KeyRange::prefix(vec![b'k'; 16_000].into());
     let mut batch = WriteBatch::new();
@@ -215,7 +215,7 @@ fn range_deletes_that_are_clipped_to_long_bounds_make_a_short_reply() {
         assert!(records.len() < 64 * KIB, "{} bytes", records.len());
         let changes = Vec::from_iter(Records(&records).flat_map(|(_, record)| record));
         let [Written::Delete(deleted), Written::Put(_, b"last")] = changes[..] else {
-            panic!("these are other changes")
+            panic!("expected one range delete and the last put")
         };
         assert!(deleted == Span::Range(&prefix.start[..], &prefix.end[..]));
     }
@@ -223,7 +223,7 @@ fn range_deletes_that_are_clipped_to_long_bounds_make_a_short_reply() {
 
 /// Checks every entry of three changes over four keys. Its net effect must produce the same rows as the entry itself.
 #[test]
-fn the_net_effect_of_any_short_entry_leaves_the_same_rows() {
+fn net_effect_produces_same_rows_as_original_entry() {
     const KEYS: [&[u8]; 4] = [b"", b"a", b"b", b"c"];
     fn rows_after<'a>(changes: impl Iterator<Item = Written<'a>>) -> BTreeMap<&'a [u8], &'a [u8]> {
         let mut rows = BTreeMap::from(KEYS.map(|key| (key, &b"old"[..])));
@@ -253,14 +253,14 @@ fn the_net_effect_of_any_short_entry_leaves_the_same_rows() {
 }
 
 #[test]
-fn a_sweep_of_an_empty_span_is_rejected() {
+fn sweep_of_empty_span_is_rejected() {
     let mut core = Core::new(1, MIB);
     let sweep = ChangesRequest::Sweep { span: Span::Range("b".into(), "a".into()), through: 1, window: 1 };
     let id = core.next_id();
-    let at_once =
+    let immediate =
         core.multi.submit_to_leader(core.now, id, core.shards[0].route(), LeaderRequest::Changes(sweep));
-    core.pass(1000);
-    let answer = at_once.err().or(core.answers.remove(&id));
+    core.run_for(1000);
+    let answer = immediate.err().or(core.answers.remove(&id));
     assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
 }
 
@@ -269,10 +269,7 @@ fn a_sweep_of_an_empty_span_is_rejected() {
 fn planted_bugs_fail_their_tests() {
     use floe_raft::Bug;
     Bug::plant(Some(Bug::LargestBufferEvicted));
-    assert!(std::panic::catch_unwind(full_buffers_evict_old_changes_and_not_a_new_large_one).is_err());
+    assert!(std::panic::catch_unwind(full_buffers_evict_oldest_changes_before_new_large_one).is_err());
     Bug::plant(Some(Bug::IdlePollNotTold));
-    assert!(
-        std::panic::catch_unwind(an_idle_consumer_learns_a_version_that_rose_before_its_poll_arrived)
-            .is_err()
-    );
+    assert!(std::panic::catch_unwind(parked_poll_with_old_version_gets_current_one_within_a_second).is_err());
 }

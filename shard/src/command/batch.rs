@@ -26,7 +26,7 @@ const MARKER: [u8; 4] = [0xFF; 4];
 pub struct Batch<'a> {
     /// The conditions and effects. Use [`Sums::value`] to get the value that a put writes.
     pub command: &'a CommandView,
-    places: &'a [[u8; 4]],
+    addition_indexes: &'a [[u8; 4]],
 }
 
 impl Batch<'_> {
@@ -34,21 +34,42 @@ impl Batch<'_> {
     #[doc(hidden)]
     pub fn is_blind(&self) -> bool {
         let is_range = |effect: &EffectView| matches!(effect, EffectView::DeleteRange { .. });
-        self.places.is_empty()
+        self.addition_indexes.is_empty()
             && self.command.conditions.is_empty()
             && !self.command.effects.iter().any(is_range)
     }
 }
 
-/// The results of a batch's additions. Each has its index among the effects, its sum, and that sum in decimal.
+/// The results of a batch's additions.
 #[derive(Clone, Debug, Default)]
-pub struct Sums(Vec<(usize, i64, String)>);
+pub struct Sums(Vec<Sum>);
+
+/// The result of one addition.
+#[derive(Clone, Debug)]
+struct Sum {
+    /// The addition's index among the effects.
+    index: usize,
+    value: i64,
+    /// The value in decimal, as it is stored.
+    text: String,
+}
+
+/// An addition to a counter.
+struct Addition<'a> {
+    /// Its index among the effects.
+    index: usize,
+    key: &'a [u8],
+    amount: i64,
+}
 
 impl Sums {
-    /// The value that the put at index `place` writes: the sum if it is an addition, and `archived` otherwise.
+    /// The value that the put at index `index` writes: the sum if it is an addition, and `archived` otherwise.
     #[inline]
-    pub fn value<'a>(&'a self, place: usize, archived: &'a [u8]) -> &'a [u8] {
-        self.0.binary_search_by_key(&place, |sum| sum.0).map_or(archived, |at| self.0[at].2.as_bytes())
+    pub fn value<'a>(&'a self, index: usize, archived: &'a [u8]) -> &'a [u8] {
+        match self.0.binary_search_by_key(&index, |sum| sum.index) {
+            Ok(at) => self.0[at].text.as_bytes(),
+            Err(_) => archived,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -57,31 +78,34 @@ impl Sums {
 
     /// The reply for the caller, which has each sum as a little-endian `i64`.
     pub fn reply(&self) -> Bytes {
-        self.0.iter().flat_map(|sum| sum.1.to_le_bytes()).collect()
+        self.0.iter().flat_map(|sum| sum.value.to_le_bytes()).collect()
     }
 }
 
 /// Encodes the list that follows the archive of a batch with additions at these indexes.
-pub(super) fn list_of(places: &[u32]) -> Vec<u8> {
-    places
+pub(super) fn encode_addition_list(addition_indexes: &[u32]) -> Vec<u8> {
+    addition_indexes
         .iter()
-        .chain([&(places.len() as u32)])
+        .chain([&(addition_indexes.len() as u32)])
         .flat_map(|number| number.to_le_bytes())
         .chain(MARKER)
         .collect()
 }
 
-/// The length of [`list_of`] for this many additions. A batch without additions has no list.
-pub(super) fn list_bytes(additions: usize) -> usize {
+/// The length of [`encode_addition_list`] for this many additions. A batch without additions has no list.
+pub(super) fn addition_list_bytes(additions: usize) -> usize {
     if additions == 0 { 0 } else { 4 * additions + 4 + MARKER.len() }
 }
 
-fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
+fn split_addition_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
     let Some(rest) = payload.strip_suffix(&MARKER) else { return Some((payload, &[])) };
     let (rest, count) = rest.split_last_chunk()?;
-    let count = Some(u32::from_le_bytes(*count) as usize).filter(|&count| count <= ADDITIONS_MAX)?;
-    let (archive, places) = rest.split_at(rest.len().checked_sub(4 * count)?);
-    Some((archive, places.as_chunks().0))
+    let count = u32::from_le_bytes(*count) as usize;
+    if count > ADDITIONS_MAX {
+        return None;
+    }
+    let (archive, addition_indexes) = rest.split_at(rest.len().checked_sub(4 * count)?);
+    Some((archive, addition_indexes.as_chunks().0))
 }
 
 /// Like [`with_command`], for payloads that may contain additions.
@@ -89,31 +113,32 @@ fn split_list(payload: &[u8]) -> Option<(&[u8], &[[u8; 4]])> {
 /// # Errors
 /// As for [`with_command`].
 pub fn with_batch<T>(payload: &[u8], read: impl FnOnce(&Batch<'_>) -> T) -> Result<T, CommandError> {
-    let (archive, places) = split_list(payload).ok_or(CommandError::Malformed)?;
+    let (archive, addition_indexes) = split_addition_list(payload).ok_or(CommandError::Malformed)?;
     with_command(archive, |command| {
-        let batch = Batch { command, places };
-        let is_sound = batch.additions().count() == places.len()
-            && batch.additions().is_sorted_by(|one, next| one.0 < next.0);
-        is_sound.then(|| read(&batch)).ok_or(CommandError::Malformed)
+        let batch = Batch { command, addition_indexes };
+        let is_valid = batch.additions().count() == addition_indexes.len()
+            && batch.additions().is_sorted_by(|one, next| one.index < next.index);
+        if is_valid { Ok(read(&batch)) } else { Err(CommandError::Malformed) }
     })?
 }
 
 impl Batch<'_> {
-    /// The index, key and amount of each addition.
-    fn additions(&self) -> impl Iterator<Item = (usize, &[u8], i64)> {
-        self.places.iter().filter_map(|place| {
-            let place = u32::from_le_bytes(*place) as usize;
-            let EffectView::Put { key, value } = self.command.effects.get().get(place)? else { return None };
-            Some((place, key.get(), i64::from_le_bytes(value.get().try_into().ok()?)))
+    /// The additions. An index that does not refer to the put of an `i64` is skipped.
+    fn additions(&self) -> impl Iterator<Item = Addition<'_>> {
+        self.addition_indexes.iter().filter_map(|index| {
+            let index = u32::from_le_bytes(*index) as usize;
+            let EffectView::Put { key, value } = self.command.effects.get().get(index)? else { return None };
+            let amount = i64::from_le_bytes(value.get().try_into().ok()?);
+            Some(Addition { index, key: key.get(), amount })
         })
     }
 
     /// Visits the writes of a batch that was applied. `sums` is the machine's reply to it.
     pub(crate) fn visit_writes(&self, sums: &[u8], mut visit: impl FnMut(Written<'_>)) {
         let mut sums = self.additions().zip(sums.as_chunks().0).peekable();
-        for (place, effect) in self.command.effects.iter().enumerate() {
+        for (index, effect) in self.command.effects.iter().enumerate() {
             let sum = sums
-                .next_if(|((at, ..), _)| *at == place)
+                .next_if(|(addition, _)| addition.index == index)
                 .map(|(_, sum)| i64::from_le_bytes(*sum).to_string());
             visit(match effect {
                 EffectView::Put { key, value } => {
@@ -134,7 +159,7 @@ impl Batch<'_> {
             | ConditionView::Absent { key }
             | ConditionView::Version { key, .. } => key.get(),
         });
-        conditions.chain(self.additions().map(|(_, key, _)| key))
+        conditions.chain(self.additions().map(|addition| addition.key))
     }
 
     /// The smallest range that contains everything that the batch touches. It is unbounded above if the batch
@@ -146,8 +171,10 @@ impl Batch<'_> {
             EffectView::DeleteRange { start, end } => (start.get(), (end.get(), false)),
         });
         let spans = self.keys_read().map(|key| (key, (key, true))).chain(effects);
-        let widest = spans.reduce(|one, other| {
-            (one.0.min(other.0), std::cmp::max_by_key(one.1, other.1, |end| (end.0.is_empty(), *end)))
+        let widest = spans.reduce(|(start, end), (other_start, other_end)| {
+            // An empty end key means unbounded, so it sorts last.
+            let highest_end = std::cmp::max_by_key(end, other_end, |end| (end.0.is_empty(), *end));
+            (start.min(other_start), highest_end)
         });
         let (start, (end, is_included)) = widest.unwrap_or_default();
         KeyRange {
@@ -165,30 +192,31 @@ impl Batch<'_> {
         let conditions = &self.command.conditions;
         match conditions.iter().zip(&mut rows).position(|(condition, row)| !holds(condition, row)) {
             Some(failed) => Err(failed as u32),
-            None if self.places.is_empty() => Ok(Sums::default()),
-            None => self.sum_up(rows).map_err(|failed| (conditions.len() + failed) as u32),
+            None if self.addition_indexes.is_empty() => Ok(Sums::default()),
+            None => self.compute_sums(rows).map_err(|failed| (conditions.len() + failed) as u32),
         }
     }
 
     /// Computes the additions, each of which sees the effects before it. A counter's row is parsed only once,
     /// however often it is added to.
-    fn sum_up(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
+    fn compute_sums(&self, rows: impl Iterator<Item = Option<Versioned>>) -> Result<Sums, usize> {
         // `None` marks a value that is not a number. A deleted counter is removed from the map, so that later range
         // deletes do not visit it again.
         let mut counters: BTreeMap<&[u8], Option<i64>> = BTreeMap::new();
-        for ((_, key, _), row) in self.additions().zip(rows) {
+        for (Addition { key, .. }, row) in self.additions().zip(rows) {
             counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| number(&row.value)));
         }
 
         let keys = BTreeSet::from_iter(counters.keys().copied());
         let mut sums = Vec::new();
         let mut additions = self.additions().peekable();
-        for (place, effect) in self.command.effects.iter().enumerate() {
-            if let Some((_, key, amount)) = additions.next_if(|addition| addition.0 == place) {
+        for (index, effect) in self.command.effects.iter().enumerate() {
+            if let Some(Addition { key, amount, .. }) = additions.next_if(|addition| addition.index == index)
+            {
                 let counter = counters.entry(key).or_insert(Some(0));
                 let sum = counter.and_then(|before| before.checked_add(amount)).ok_or(sums.len())?;
                 *counter = Some(sum);
-                sums.push((place, sum, sum.to_string()));
+                sums.push(Sum { index, value: sum, text: sum.to_string() });
                 continue;
             }
             match effect {

@@ -38,7 +38,7 @@ impl<T: Into<Bytes>> Data<Bytes> for T {
     }
 }
 
-impl<T: Holder> Data<u8> for &T {
+impl<T: BorrowedData> Data<u8> for &T {
     fn into_bytes(self) -> Bytes {
         self.to_bytes()
     }
@@ -46,29 +46,29 @@ impl<T: Holder> Data<u8> for &T {
 
 /// The types that can be borrowed as `Data`. This is an explicit list instead of all `AsRef<[u8]>` types, because
 /// `Form` would be ambiguous for a caller's type whose reference also converts into `Bytes`.
-trait Holder: AsRef<[u8]> {
+trait BorrowedData: AsRef<[u8]> {
     fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.as_ref())
     }
 }
 
-impl Holder for Bytes {
+impl BorrowedData for Bytes {
     fn to_bytes(&self) -> Bytes {
         self.clone()
     }
 }
 
-impl<T: Holder + ?Sized> Holder for &T {
+impl<T: BorrowedData + ?Sized> BorrowedData for &T {
     fn to_bytes(&self) -> Bytes {
         T::to_bytes(self)
     }
 }
 
-impl Holder for [u8] {}
-impl Holder for str {}
-impl Holder for String {}
-impl Holder for Vec<u8> {}
-impl Holder for Box<[u8]> {}
-impl Holder for Arc<[u8]> {}
-impl Holder for Cow<'_, [u8]> {}
-impl<const N: usize> Holder for [u8; N] {}
+impl BorrowedData for [u8] {}
+impl BorrowedData for str {}
+impl BorrowedData for String {}
+impl BorrowedData for Vec<u8> {}
+impl BorrowedData for Box<[u8]> {}
+impl BorrowedData for Arc<[u8]> {}
+impl BorrowedData for Cow<'_, [u8]> {}
+impl<const N: usize> BorrowedData for [u8; N] {}

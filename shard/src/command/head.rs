@@ -16,7 +16,7 @@ use crate::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5, STEP_VERSION_OF_0_6}
 
 const IS_STEP_OF_0_6: u64 = 1 << 58;
 const IS_STEP_OF_0_5: u64 = 1 << 59;
-const IS_NEWER_STEP: u64 = 1 << 60;
+const IS_STEP_OF_0_4: u64 = 1 << 60;
 const IS_STEP: u64 = 1 << 61;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
@@ -65,18 +65,18 @@ impl CommandHead {
 
     /// Builds a command from this header and a payload.
     pub fn join(self, payload: &[u8]) -> Bytes {
-        self.join_under(self.word(), payload)
+        self.join_with_word(self.word(), payload)
     }
 
     /// Like [`CommandHead::join`], for a transaction step.
     pub(crate) fn join_step(self, version: u8, archive: &[u8]) -> Bytes {
         let flags = match version {
             STEP_VERSION => IS_STEP,
-            STEP_VERSION_OF_0_5 => IS_STEP | IS_NEWER_STEP | IS_STEP_OF_0_5,
-            STEP_VERSION_OF_0_6 => IS_STEP | IS_NEWER_STEP | IS_STEP_OF_0_5 | IS_STEP_OF_0_6,
-            _ => IS_STEP | IS_NEWER_STEP,
+            STEP_VERSION_OF_0_5 => IS_STEP | IS_STEP_OF_0_4 | IS_STEP_OF_0_5,
+            STEP_VERSION_OF_0_6 => IS_STEP | IS_STEP_OF_0_4 | IS_STEP_OF_0_5 | IS_STEP_OF_0_6,
+            _ => IS_STEP | IS_STEP_OF_0_4,
         };
-        self.join_under(self.word() | flags, archive)
+        self.join_with_word(self.word() | flags, archive)
     }
 
     /// Returns a copy of `command` with this header. A step remains a step of the same version.
@@ -89,7 +89,7 @@ impl CommandHead {
         })
     }
 
-    fn join_under(self, word: u64, payload: &[u8]) -> Bytes {
+    fn join_with_word(self, word: u64, payload: &[u8]) -> Bytes {
         let mut command = Vec::with_capacity(8 + size_of::<Stamp>() + payload.len());
         command.extend(word.to_le_bytes());
         if let Some(Stamp { handle, number, lowest_open }) = self.stamp {
@@ -101,7 +101,9 @@ impl CommandHead {
     }
 
     pub(super) fn word(self) -> u64 {
-        self.range_epoch | if self.wants_reply { WANTS_REPLY } else { 0 } | self.stamp.map_or(0, |_| STAMPED)
+        let reply_flag = if self.wants_reply { WANTS_REPLY } else { 0 };
+        let stamp_flag = if self.stamp.is_some() { STAMPED } else { 0 };
+        self.range_epoch | reply_flag | stamp_flag
     }
 
     /// The version that a replica must understand in order to apply the command.
@@ -109,7 +111,7 @@ impl CommandHead {
         match Cursor::new(command).u64().unwrap_or(0) {
             0..IS_STEP => super::COMMAND_VERSION,
             word if word & IS_STEP == 0 => 2,
-            word if word & IS_NEWER_STEP == 0 => STEP_VERSION,
+            word if word & IS_STEP_OF_0_4 == 0 => STEP_VERSION,
             word if word & IS_STEP_OF_0_5 == 0 => STEP_VERSION + 1,
             word if word & IS_STEP_OF_0_6 == 0 => STEP_VERSION_OF_0_5,
             _ => STEP_VERSION_OF_0_6,

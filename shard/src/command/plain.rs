@@ -25,8 +25,8 @@ const DELETE: u32 = 1;
 #[doc(hidden)]
 #[inline]
 pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
-    let (data, found) = payload.split_last_chunk::<TAIL_BYTES>()?;
-    let word = |at: usize| u32::from_le_bytes(found.as_chunks().0[at]);
+    let (data, found_tail) = payload.split_last_chunk::<TAIL_BYTES>()?;
+    let word = |at: usize| u32::from_le_bytes(found_tail.as_chunks().0[at]);
     let key_len = word(2);
     let value_len = (word(0) == PUT).then(|| word(4));
     let (key, rest) = data.split_at_checked(key_len as usize)?;
@@ -35,7 +35,7 @@ pub fn as_plain(payload: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let is_plain = check_pair(key, value).is_ok()
         && padding.len() < 4
         && data.len().is_multiple_of(4)
-        && tail(key_len, value_len).as_flattened() == found;
+        && tail(key_len, value_len).as_flattened() == found_tail;
     is_plain.then_some((key, value_len.map(|_| value)))
 }
 
@@ -97,7 +97,7 @@ mod tests {
     use floe_checker::random::Random;
 
     #[test]
-    fn a_plain_command_has_the_bytes_that_the_serializer_makes() {
+    fn plain_encoding_equals_rkyv_encoding() {
         for key_len in (1..20).chain([KEY_BYTES_MAX]) {
             let key = vec![0xAB; key_len];
             for value_len in (0..20).chain([1000]) {
@@ -115,7 +115,9 @@ mod tests {
     /// The result that [`as_plain`] should return, computed with the full validation.
     fn validated(payload: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
         let only_row = with_batch(payload, |batch| {
-            check_limits(batch.command).ok().filter(|()| batch.keys_read().count() == 0)?;
+            if check_limits(batch.command).is_err() || batch.keys_read().count() > 0 {
+                return None;
+            }
             match batch.command.effects.get() {
                 [EffectView::Put { key, value }] => Some((key.to_vec(), Some(value.to_vec()))),
                 [EffectView::Delete { key }] => Some((key.to_vec(), None)),
@@ -128,16 +130,16 @@ mod tests {
     /// Encodes random commands and then corrupts them. Whenever the fast path accepts a payload, the full validation
     /// must decode the same row from it.
     #[test]
-    fn what_is_taken_for_plain_is_what_the_validator_reads() {
+    fn plain_decoder_agrees_with_full_validation() {
         let mut random = Random::new(3);
         let mut still_plain = 0;
-        for round in 0..30_000 {
+        for iteration in 0..30_000 {
             let mut bytes =
                 |least| Vec::from_iter((0..least + random.below(12)).map(|_| random.below(3) as u8));
             let key = bytes(1);
             let value = bytes(0);
             let mut batch = WriteBatch::new();
-            match round % 8 {
+            match iteration % 8 {
                 0 => batch.add(key, 1),
                 1 => batch.if_absent(key.clone()).put(key, value),
                 2 => batch.delete_range(key, ""),
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_beyond_the_limits_is_not_plain() {
+    fn plain_decoder_rejects_command_over_limits() {
         for (key_len, value_len) in [(0, 4), (KEY_BYTES_MAX + 1, 4), (1, VALUE_BYTES_MAX + 1)] {
             let mut command = Vec::new();
             append(&mut command, 1, &vec![1; key_len], Some(&vec![1; value_len]));
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_beyond_the_limits_appends_nothing() {
+    fn appending_command_over_limits_leaves_buffer_unchanged() {
         let mut out = vec![9];
         assert!(append_put(&mut out, 1, b"k", &vec![0; VALUE_BYTES_MAX + 1]).is_err());
         assert!(append_put(&mut out, 1, b"", b"v").is_err());

@@ -10,7 +10,7 @@ impl MultiRaft {
     ///
     /// The work per turn is limited, so call this again while [`MultiRaft::has_work`] is true.
     pub fn collect(&mut self, now: Nanos, out: &mut Output) {
-        let mut sink = Cloning::default();
+        let mut sink = CloningSink::default();
         self.collect_into(now, out, &mut sink);
         self.discard_activities();
         out.writes.append(&mut sink.writes);
@@ -25,12 +25,12 @@ impl MultiRaft {
 
 /// A sink that stores everything as owned data.
 #[derive(Default)]
-struct Cloning {
+struct CloningSink {
     writes: Vec<LogWrite>,
     sends: Vec<(CoreAddr, PeerMessage)>,
 }
 
-impl Sink for Cloning {
+impl Sink for CloningSink {
     fn write(&mut self, write: LogWrite) {
         self.writes.push(write);
     }

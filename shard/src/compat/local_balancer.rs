@@ -2,9 +2,9 @@
 //! has version 0.4, and in applications that use [`MultiRaft`](crate::MultiRaft) directly, for which balancing is
 //! released behavior.
 //!
-//! The balancer alternates between two kinds of rounds over the core's replicas, and visits a few of them with each
-//! heartbeat. A counting round looks at the shards that this core shares with each other node, and counts how many
-//! are led here and how many there. From that it computes how many leaderships each node is *owed*. The next round
+//! The balancer alternates between two kinds of passes over the core's replicas, and visits a few of them with each
+//! heartbeat. A counting pass looks at the shards that this core shares with each other node, and counts how many
+//! are led here and how many there. From that it computes how many leaderships each node is *owed*. The next pass
 //! transfers them.
 //!
 //! For example, if this core leads 10 of the shards that it shares with one other node, and that node leads 2, four
@@ -12,7 +12,7 @@
 //! leaderships at the same time. Then the core counts again.
 //!
 //! A transfer must reduce the imbalance both between the two nodes and between the two cores, so leaderships never
-//! move back and forth. Nothing moves for [`CALM_NS`] after a peer has connected or started, and no counting
+//! move back and forth. Nothing moves for [`SETTLE_NS`] after a peer has connected or started, and no counting
 //! happens while no leader changes.
 
 use crate::group::Replica;
@@ -25,11 +25,11 @@ use floe_raft::{Nanos, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The minimum number of replicas that are visited per heartbeat.
-const LOOKS_PER_HEARTBEAT: usize = 256;
-/// The number of heartbeats over which a round is spread on a core with many replicas.
-const HEARTBEATS_PER_COUNT: usize = 32;
+const VISITS_PER_HEARTBEAT: usize = 256;
+/// The number of heartbeats over which a pass is spread on a core with many replicas.
+const HEARTBEATS_PER_PASS: usize = 32;
 /// How long balancing waits after a peer has connected or started.
-const CALM_NS: Nanos = 5_000_000_000;
+const SETTLE_NS: Nanos = 5_000_000_000;
 /// The pause between two counts, which lets each count see the effect of the previous transfers.
 const COUNT_EVERY_NS: Nanos = 2_000_000_000;
 /// How often that pause doubles while all transfers fail.
@@ -41,18 +41,18 @@ pub(crate) struct LocalLeaderBalancer {
     /// Whether the balancer is off because a placement driver chooses the leaders.
     pub(crate) is_off: bool,
     /// How many transfers were started since the last count.
-    tried: usize,
-    /// The number of consecutive rounds in which all transfers failed.
-    rounds_in_vain: u8,
+    transfers_started: usize,
+    /// The number of consecutive passes in which all transfers failed.
+    failed_passes: u8,
     /// A peer last connected or started at this time.
-    unrest_at: Nanos,
+    peer_changed_at: Nanos,
     /// Whether another count is needed, because a leader has changed since the last count began, or because that
     /// count found something to move.
-    is_stirred: bool,
+    needs_recount: bool,
     /// When the next count begins.
     count_at: Nanos,
-    /// The next slot to look at.
-    next: usize,
+    /// The next slot to visit.
+    next_slot: usize,
     /// The count in progress. For each node, it has how many of the shards with voters on both nodes are led here,
     /// and how many there.
     counts: BTreeMap<NodeId, (usize, usize)>,
@@ -65,17 +65,17 @@ pub(crate) struct LocalLeaderBalancer {
 impl LocalLeaderBalancer {
     /// Postpones balancing, because a peer has connected or started.
     pub(crate) fn on_unrest(&mut self, now: Nanos) {
-        self.unrest_at = now;
-        self.is_stirred = true;
+        self.peer_changed_at = now;
+        self.needs_recount = true;
         self.count_at = self.count_at.min(now);
     }
 
     /// Requests another count, because a shard's leader or members have changed.
     pub(crate) fn on_change(&mut self) {
-        self.is_stirred = true;
+        self.needs_recount = true;
     }
 
-    /// Continues the current round of counting or transferring. Called with each heartbeat.
+    /// Continues the current pass of counting or transferring. Called with each heartbeat.
     pub(crate) fn spread(
         &mut self,
         is_log_stalled: bool,
@@ -84,55 +84,59 @@ impl LocalLeaderBalancer {
         supports: &Supports,
         table: &mut ReplicaTable,
     ) {
-        let is_calm = table.now() >= self.unrest_at.saturating_add(CALM_NS);
-        if self.is_off || !is_calm || is_log_stalled || transfers.gives_all_away() {
+        let has_settled = table.now() >= self.peer_changed_at.saturating_add(SETTLE_NS);
+        if self.is_off || !has_settled || is_log_stalled || transfers.gives_all_away() {
             transfers.refused.clear();
             self.counts.clear();
             self.owed.clear();
-            self.next = 0;
-            self.is_stirred = true;
-        } else if table.now() >= self.count_at && (self.is_stirred || self.next > 0 || !self.owed.is_empty())
-        {
-            self.look_at_leaders(transfers, peers, supports, table);
+            self.next_slot = 0;
+            self.needs_recount = true;
+            return;
+        }
+        let has_work = self.needs_recount || self.next_slot > 0 || !self.owed.is_empty();
+        if has_work && table.now() >= self.count_at {
+            self.visit_replicas(transfers, peers, supports, table);
         }
     }
 
     /// Visits the next few replicas. It transfers their leaderships if any node is owed some, and counts them
     /// otherwise.
-    fn look_at_leaders(
+    fn visit_replicas(
         &mut self,
         transfers: &mut LeaderTransfers,
         peers: &Peers,
         supports: &Supports,
         table: &mut ReplicaTable,
     ) {
-        let hands_over = !self.owed.is_empty();
+        let is_transferring = !self.owed.is_empty();
         let slots = table.slot_count();
-        if !hands_over && self.next == 0 {
-            self.is_stirred = false;
+        if !is_transferring && self.next_slot == 0 {
+            self.needs_recount = false;
             self.ahead_of.clear();
         }
 
-        for _ in 0..LOOKS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_COUNT).min(slots) {
-            match hands_over {
-                true if !transfers.has_room() => return,
-                true => self.maybe_hand_over(self.next, transfers, peers, table),
-                false => self.count(&table[self.next], |core| gets_share(core, peers, supports, table)),
+        for _ in 0..VISITS_PER_HEARTBEAT.max(slots / HEARTBEATS_PER_PASS).min(slots) {
+            if !is_transferring {
+                self.count(&table[self.next_slot], |core| is_eligible(core, peers, supports, table));
+            } else if transfers.has_room() {
+                self.maybe_transfer(self.next_slot, transfers, peers, table);
+            } else {
+                return;
             }
-            self.next = (self.next + 1) % slots;
-            if self.next == 0 {
-                return self.end_round(hands_over, &mut transfers.refused, table.now());
+            self.next_slot = (self.next_slot + 1) % slots;
+            if self.next_slot == 0 {
+                return self.end_pass(is_transferring, &mut transfers.refused, table.now());
             }
         }
     }
 
-    fn count(&mut self, replica: &Replica, gets_share: impl Fn(CoreAddr) -> bool) {
+    fn count(&mut self, replica: &Replica, is_eligible: impl Fn(CoreAddr) -> bool) {
         let voters = &replica.raft.membership().voters;
         let leader = replica.raft.leader();
         if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
-        for core in replica.voters_elsewhere().filter(|&core| gets_share(core)) {
+        for core in replica.voters_elsewhere().filter(|&core| is_eligible(core)) {
             let is_there = leader.and_then(|id| replica.descriptor.node_of(id)) == Some(core.node);
             let (here, there) = self.counts.entry(core.node).or_default();
             *here += usize::from(replica.raft.is_leader());
@@ -142,7 +146,7 @@ impl LocalLeaderBalancer {
         }
     }
 
-    fn maybe_hand_over(
+    fn maybe_transfer(
         &mut self,
         slot: usize,
         transfers: &mut LeaderTransfers,
@@ -156,42 +160,43 @@ impl LocalLeaderBalancer {
         }
 
         let owed = |core: &CoreAddr| self.owed.get(&core.node).copied().unwrap_or(0);
-        let fit = replica.voters_elsewhere().filter(|&core| peers.health(core) == CoreHealth::Fit);
+        let healthy = replica.voters_elsewhere().filter(|&core| peers.health(core) == CoreHealth::Fit);
         // A transfer changes the difference between two cores by 2, so a smaller difference would only be reversed.
-        let behind = fit.filter(|core| self.ahead_of.get(core) >= Some(&2));
+        let behind = healthy.filter(|core| self.ahead_of.get(core) >= Some(&2));
         let Some(core) = behind.max_by_key(owed) else { return };
 
         let to = replica.descriptor.replica_on(core.node).map(|place| place.replica);
-        if let Some(to) = to.filter(|&to| replica.is_level(to) && owed(&core) > 0) {
+        if let Some(to) = to
+            && replica.is_level(to)
+            && owed(&core) > 0
+        {
             self.owed.entry(core.node).and_modify(|owed| *owed -= 1);
             self.ahead_of.entry(core).and_modify(|ahead| *ahead -= 2);
-            self.tried += 1;
+            self.transfers_started += 1;
             transfers.begin(slot, to, 0, table);
         }
     }
 
-    /// Ends a round after every replica was visited once. After a round of transfers, another count checks their
+    /// Ends a pass after every replica was visited once. After a pass of transfers, another count checks their
     /// effect.
-    fn end_round(&mut self, handed_over: bool, refused: &mut BTreeSet<usize>, now: Nanos) {
-        match handed_over {
-            true => self.owed.clear(),
-            false => {
-                let were_in_vain = !refused.is_empty() && refused.len() >= self.tried;
-                self.rounds_in_vain =
-                    if were_in_vain { DOUBLINGS_MAX.min(self.rounds_in_vain + 1) } else { 0 };
-                refused.clear();
-                self.tried = 0;
-                self.share_out();
-            }
+    fn end_pass(&mut self, was_transferring: bool, refused: &mut BTreeSet<usize>, now: Nanos) {
+        if was_transferring {
+            self.owed.clear();
+            self.needs_recount = true;
+        } else {
+            let all_failed = !refused.is_empty() && refused.len() >= self.transfers_started;
+            self.failed_passes = if all_failed { DOUBLINGS_MAX.min(self.failed_passes + 1) } else { 0 };
+            refused.clear();
+            self.transfers_started = 0;
+            self.compute_owed();
         }
-        self.is_stirred |= handed_over;
         if self.owed.is_empty() {
-            self.count_at = now.saturating_add(COUNT_EVERY_NS << self.rounds_in_vain);
+            self.count_at = now.saturating_add(COUNT_EVERY_NS << self.failed_passes);
         }
     }
 
     /// Decides from a complete count how many leaderships each node is owed.
-    fn share_out(&mut self) {
+    fn compute_owed(&mut self) {
         let mut counts = std::mem::take(&mut self.counts);
         let least = |counts: &BTreeMap<NodeId, (usize, usize)>| {
             counts.iter().min_by_key(|(_, (_, there))| *there).map(|(node, count)| (*node, *count))
@@ -220,9 +225,9 @@ impl LocalLeaderBalancer {
 }
 
 /// Whether a core should be given leaderships: it has been up for a while, is being heard, and is healthy.
-fn gets_share(core: CoreAddr, peers: &Peers, supports: &Supports, table: &ReplicaTable) -> bool {
+fn is_eligible(core: CoreAddr, peers: &Peers, supports: &Supports, table: &ReplicaTable) -> bool {
     // A core that has given up leading stops asking for support, so its support is not running.
-    table.now() >= peers.booted_at(core).saturating_add(CALM_NS)
+    table.now() >= peers.booted_at(core).saturating_add(SETTLE_NS)
         && peers.hears(core, table)
         && peers.health(core) == CoreHealth::Fit
         && supports.given(core).is_none_or(|given| given.is_running())

@@ -30,10 +30,15 @@ pub(crate) struct Older {
     nodes: BTreeSet<NodeId>,
     /// The slots of quiet replicas, grouped by the core that leads them, which may be this one. No set is empty.
     quiet: BTreeMap<CoreAddr, BTreeSet<usize>>,
-    /// When each group that is led here was last used, and whether that use keeps it awake. A single read does not,
-    /// because an export would otherwise make thousands of groups send heartbeats at once.
-    used: BTreeMap<usize, (Nanos, bool)>,
+    /// The last use of each group that is led here.
+    used: BTreeMap<usize, LastUse>,
     is_heartbeat_due: bool,
+}
+
+struct LastUse {
+    at: Nanos,
+    /// False for a single read, because an export would otherwise make thousands of groups send heartbeats at once.
+    keeps_awake: bool,
 }
 
 impl Older {
@@ -64,14 +69,18 @@ impl Older {
     /// Records a read or a write on a leader.
     pub(crate) fn record_use(&mut self, slot: usize, now: Nanos, is_write: bool, timeout: Nanos) {
         if !self.nodes.is_empty() {
-            let is_again = self.used.get(&slot).is_some_and(|(at, _)| now - at < timeout);
-            self.used.insert(slot, (now, is_write || is_again));
+            let is_repeated = self.used.get(&slot).is_some_and(|last| now - last.at < timeout);
+            self.used.insert(slot, LastUse { at: now, keeps_awake: is_write || is_repeated });
         }
     }
 
     /// Forgets a replica that has woken or was removed.
     pub(crate) fn on_awake(&mut self, slot: usize) {
-        self.quiet.retain(|_, slots| !(slots.remove(&slot) && slots.is_empty()));
+        self.quiet.retain(|core, slots| {
+            debug_assert!(!slots.is_empty(), "{core} is listed without a quiet replica");
+            slots.remove(&slot);
+            !slots.is_empty()
+        });
     }
 
     /// How many replicas are quiet.
@@ -79,7 +88,7 @@ impl Older {
         self.quiet.values().map(BTreeSet::len).sum()
     }
 
-    /// Sends a heartbeat to every connected core of an older node, as this core's sign of life.
+    /// Sends a heartbeat to every connected core of an older node, to show that this core is alive.
     pub(crate) fn post_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
         if std::mem::take(&mut self.is_heartbeat_due) {
             for addr in peers.connected().filter(|addr| self.nodes.contains(&addr.node)) {
@@ -111,7 +120,8 @@ impl Older {
 
     /// Wakes the groups that are led here and have a replica on `core`.
     pub(crate) fn wake_for(&self, core: CoreAddr, peers: &Peers, table: &mut ReplicaTable) {
-        for &slot in self.quiet.get(&peers.me()).into_iter().flatten() {
+        let Some(led_here) = self.quiet.get(&peers.me()) else { return };
+        for &slot in led_here {
             if table[slot].routes.member_at(core).is_some() {
                 wake(slot, table.now(), table);
             }
@@ -122,10 +132,12 @@ impl Older {
     /// replica itself. Unless the message is from its leader, its election timer counts from when the leader's core
     /// was last heard.
     pub(crate) fn wake_by(&self, slot: usize, from: ReplicaId, peers: &Peers, table: &mut ReplicaTable) {
-        let quiet = self.quiet.iter().find(|(_, slots)| slots.contains(&slot));
-        if let Some((&core, _)) = quiet.filter(|_| table[slot].raft.leader() != Some(from)) {
-            wake(slot, if core == peers.me() { table.now() } else { peers.heard_at(core) }, table);
+        let Some((&core, _)) = self.quiet.iter().find(|(_, slots)| slots.contains(&slot)) else { return };
+        if table[slot].raft.leader() == Some(from) {
+            return;
         }
+        let heard_at = if core == peers.me() { table.now() } else { peers.heard_at(core) };
+        wake(slot, heard_at, table);
     }
 
     /// Starts to watch the leader's core on behalf of a replica that has quiesced, after that core asked for it in
@@ -156,7 +168,7 @@ impl Older {
         let replica = &table[slot];
         let now = table.now();
         let timeout = table.config().quiet_after_ns;
-        let is_used = self.used.get(&slot).is_some_and(|&(at, keeps)| keeps && now - at < timeout);
+        let is_used = self.used.get(&slot).is_some_and(|last| last.keeps_awake && now - last.at < timeout);
         let stays_awake = timeout == Nanos::MAX || is_used || !self.has_member_of(replica);
         if stays_awake || replica.has_business() || replica.owes_farewell(peers) {
             return false;

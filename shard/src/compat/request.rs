@@ -136,7 +136,9 @@ impl MultiRaft {
                 self.submit_member_change(now, id, shard, changes, force)
             }
         };
-        submitted.as_mut().err().into_iter().for_each(Answer::make_released);
+        if let Err(answer) = &mut submitted {
+            answer.make_released();
+        }
         submitted
     }
 }
@@ -183,12 +185,15 @@ mod tests {
     }
 
     #[test]
-    fn rows_answer_a_scan_only_if_it_can_go_on_after_them() {
+    fn scan_accepts_only_ordered_rows_in_range_that_make_progress() {
         let up = scan(false);
         let down = scan(true);
         assert!(up.accepts(&rows(&["b", "c"], true)) && down.accepts(&rows(&["e", "b"], true)));
         assert!(up.accepts(&rows(&[], false)));
-        assert!(!up.accepts(&rows(&[], true)), "it would ask for the same again, for ever");
+        assert!(
+            !up.accepts(&rows(&[], true)),
+            "an empty page with more rows would repeat the same request forever"
+        );
         for keys in [&["c", "b"][..], &["a", "c"], &["c", "f"], &["c", "c"]] {
             assert!(!up.accepts(&rows(keys, false)), "{keys:?}");
         }
@@ -196,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn each_request_has_its_kind_of_answer() {
+    fn request_accepts_only_its_own_kind_of_answer() {
         let write = Request::Write { shard: ShardId(1), command: Bytes::new() };
         let transfer = Request::TransferLeadership { shard: ShardId(1), to: NodeId(1) };
         let written = Answer::Written { version: 1 };
         assert!(write.accepts(&written) && !scan(false).accepts(&written) && !transfer.accepts(&written));
         assert!(transfer.accepts(&Answer::Done) && !write.accepts(&Answer::Done));
         assert!(!scan(false).accepts(&Answer::Value(None)) && !write.accepts(&Answer::Value(None)));
-        assert!(write.accepts(&Answer::Refused(Refusal::Overwritten)), "anything can be refused");
+        assert!(write.accepts(&Answer::Refused(Refusal::Overwritten)), "any request can be rejected");
     }
 }

@@ -99,21 +99,34 @@ impl Results {
         let mut cursor = Cursor::new(bytes);
         let mut state = SystemState::EMPTY;
         if tag(bytes) == Some(RECORDING_TAG) {
-            let (zeros, _) = (cursor.array()?, cursor.u32()?);
-            state.recording = Some((zeros == [0; 32]).then(Box::default)?);
+            let zeros = cursor.array()?;
+            let _tag = cursor.u32()?;
+            if zeros != [0; 32] {
+                return None;
+            }
+            state.recording = Some(Box::default());
         }
         if tag(cursor.rest()) == Some(OWNERSHIP_TAG) {
             let version_offset = cursor.u64()?;
             let end_epoch = cursor.u64()?;
             let service = *[Service::Serving, Service::Frozen, Service::Held].get(cursor.u64()? as usize)?;
-            let (zeros, _) = (cursor.u64()?, cursor.u32()?);
-            let ownership = Ownership { version_offset, end_epoch, service };
-            state.ownership = (zeros == 0 && ownership != Ownership::FIRST).then_some(ownership)?;
+            let zeros = cursor.u64()?;
+            let _tag = cursor.u32()?;
+            state.ownership = Ownership { version_offset, end_epoch, service };
+            // The initial ownership is never encoded, and neither is an empty lock table.
+            if zeros != 0 || state.ownership == Ownership::FIRST {
+                return None;
+            }
         }
         if matches!(tag(cursor.rest()), Some(LOCKS_TAG | STAGED_LOCKS_TAG)) {
-            let (zeros, len, tag) = (cursor.array()?, cursor.len32()?, cursor.u32()?);
-            *state.locks = LockTable::decode(cursor.take(len)?, tag == STAGED_LOCKS_TAG)
-                .filter(|it| zeros == [0; 28] && !it.is_empty())?;
+            let zeros = cursor.array()?;
+            let len = cursor.len32()?;
+            let has_staged = cursor.u32()? == STAGED_LOCKS_TAG;
+            let locks = LockTable::decode(cursor.take(len)?, has_staged)?;
+            if zeros != [0; 28] || locks.is_empty() {
+                return None;
+            }
+            *state.locks = locks;
         }
         state.sessions = SessionTable::decode(cursor.rest())?;
         Some(Self(state))

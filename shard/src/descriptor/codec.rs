@@ -79,11 +79,11 @@ fn read_body(cursor: &mut Cursor<'_>) -> Option<Descriptor> {
     let shard = ShardId(cursor.u64()?);
     let epoch = Epoch { range: cursor.u64()?, membership: cursor.u64()? };
     let next_replica_id = cursor.u64()?;
-    let start = cursor.len32()?;
-    let end = cursor.len32()?;
+    let start_len = cursor.len32()?;
+    let end_len = cursor.len32()?;
     let count = cursor.len32()?;
-    let start = Bytes::copy_from_slice(cursor.take(start)?);
-    let end = Bytes::copy_from_slice(cursor.take(end)?);
+    let start = Bytes::copy_from_slice(cursor.take(start_len)?);
+    let end = Bytes::copy_from_slice(cursor.take(end_len)?);
     if cursor.rest().len() != count.checked_mul(REPLICA_BYTES)? {
         return None;
     }
@@ -121,12 +121,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_comes_back() {
+    fn descriptor_round_trips() {
         assert_eq!(Descriptor::decode(&sample().encode()), Ok(sample()));
     }
 
     #[test]
-    fn every_cut_and_every_extension_is_refused() {
+    fn truncated_extended_or_unknown_descriptor_encoding_is_rejected() {
         let bytes = sample().encode();
         for len in 0..bytes.len() {
             assert!(Descriptor::decode(&bytes[..len]).is_err(), "cut at {len}");

@@ -25,18 +25,18 @@ pub struct ShardMap {
     /// The descriptors, indexed by the [`head`] of their start key.
     shards: Tree<Descriptor>,
     /// The start key of each shard, indexed by shard id.
-    starts: Tree<Start>,
+    starts: Tree<ShardStart>,
     len: usize,
     gaps: usize,
 }
 
 /// The lowest start key that a shard has had in the map.
 #[derive(Clone)]
-struct Start {
+struct ShardStart {
     shard: ShardId,
     key: Bytes,
     /// Another shard now owns that key, so this shard no longer exists.
-    is_over: bool,
+    is_superseded: bool,
 }
 
 impl Item for Descriptor {
@@ -45,7 +45,7 @@ impl Item for Descriptor {
     }
 }
 
-impl Item for Start {
+impl Item for ShardStart {
     /// The id alone determines the order.
     fn key(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
@@ -83,12 +83,16 @@ impl ShardMap {
     /// Builds a map of these shards.
     pub fn new(mut shards: Vec<Descriptor>) -> Self {
         shards.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        let starts = BTreeMap::from_iter(shards.iter().rev().map(|it| (it.shard, it.range.start.clone())));
+        // Going backwards, the lowest start key of each shard is inserted last, and stays.
+        let starts = shards.iter().rev().map(|descriptor| (descriptor.shard, descriptor.range.start.clone()));
+        let starts = BTreeMap::from_iter(starts);
         Self {
             len: shards.len(),
             gaps: shards.iter().filter(|shard| is_gap(shard)).count(),
             starts: Tree::of(
-                starts.into_iter().map(|(shard, key)| (shard.0, Start { shard, key, is_over: false })),
+                starts
+                    .into_iter()
+                    .map(|(shard, key)| (shard.0, ShardStart { shard, key, is_superseded: false })),
             ),
             shards: Tree::of(shards.into_iter().map(|shard| (head(&shard.range.start), shard))),
         }
@@ -124,22 +128,22 @@ impl ShardMap {
 
     /// The shard with this id. It takes O(log shards).
     pub fn get(&self, shard: ShardId) -> Option<&Descriptor> {
+        let start = self.start_of(shard).filter(|start| !start.is_superseded)?;
         let has_id = |known: &&Descriptor| known.shard == shard;
         // A shard keeps its start key in a split. The linear search is needed only if descriptors contradict each
         // other.
-        self.last_from(&self.start_of(shard).filter(|it| !it.is_over)?.key)
-            .filter(has_id)
-            .or_else(|| self.iter().find(has_id))
+        self.last_from(&start.key).filter(has_id).or_else(|| self.iter().find(has_id))
     }
 
     /// If `shard` is known to no longer exist, returns the shard that now owns its first key.
     #[doc(hidden)]
     pub fn successor(&self, shard: ShardId) -> Option<&Descriptor> {
-        self.locate(&self.start_of(shard).filter(|it| it.is_over)?.key).filter(|owner| !is_gap(owner))
+        let start = self.start_of(shard).filter(|start| start.is_superseded)?;
+        self.locate(&start.key).filter(|owner| !is_gap(owner))
     }
 
-    fn start_of(&self, shard: ShardId) -> Option<&Start> {
-        self.starts.last_before(shard.0, |_| true).filter(|it| it.shard == shard)
+    fn start_of(&self, shard: ShardId) -> Option<&ShardStart> {
+        self.starts.last_before(shard.0, |_| true).filter(|start| start.shard == shard)
     }
 
     /// Stores a descriptor unless the map has the same or a newer one for that shard, and returns whether it did.
@@ -169,11 +173,10 @@ impl ShardMap {
     fn put(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         let start = &descriptor.range.start;
-        if self
-            .start_of(shard)
-            .is_none_or(|known| *start < known.key || known.is_over && !is_gap(&descriptor))
-        {
-            self.starts.put(shard.0, Start { shard, key: start.clone(), is_over: false });
+        let replaces =
+            |known: &ShardStart| *start < known.key || (known.is_superseded && !is_gap(&descriptor));
+        if self.start_of(shard).is_none_or(replaces) {
+            self.starts.put(shard.0, ShardStart { shard, key: start.clone(), is_superseded: false });
         }
         self.gaps += usize::from(is_gap(&descriptor));
         match self.shards.put(head(start), descriptor) {
@@ -202,9 +205,9 @@ impl ShardMap {
             return false;
         }
         let KeyRange { start, end } = &descriptor.range;
-        let formers = Vec::from_iter(self.covering(&descriptor.range).cloned());
+        let former_owners = Vec::from_iter(self.covering(&descriptor.range).cloned());
         self.put(descriptor.clone());
-        for former in formers {
+        for former in former_owners {
             let shard = former.shard;
             let range = &former.range;
             let gap = |start: &Bytes, end: &Bytes| Descriptor {
@@ -222,9 +225,10 @@ impl ShardMap {
             if range.is_parted_by(end) {
                 self.put(gap(end, &range.end));
             }
-            if descriptor.supersedes(&former) && self.start_of(shard).is_some_and(|it| it.key == range.start)
+            if descriptor.supersedes(&former)
+                && self.start_of(shard).is_some_and(|start| start.key == range.start)
             {
-                self.starts.put(shard.0, Start { shard, key: range.start.clone(), is_over: true });
+                self.starts.put(shard.0, ShardStart { shard, key: range.start.clone(), is_superseded: true });
             }
         }
         true
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_have_a_third_byte_only_where_two_do_not_suffice() {
+    fn pre_split_uses_three_byte_boundaries_only_above_65_536_shards() {
         let cases: [(u32, &[u8]); 4] =
             [(3, b"\x55\x55"), (65_536, b"\0\x01"), (65_537, b"\0\0\xff"), (100_000, b"\0\0\xa7")];
         for (count, second) in cases {
@@ -325,7 +329,7 @@ mod tests {
 
     /// The boundaries differ only after a long common prefix, or only in trailing zeros.
     #[test]
-    fn keys_that_begin_alike_are_told_apart() {
+    fn locate_distinguishes_boundaries_with_common_prefix() {
         let bounds: [&[u8]; 8] =
             [b"", b"a", b"a\0", b"a\0\0\0\0\0\0\0", b"a\0\0\0\0\0\0\0\0", b"sameheads", b"sameheadt", b"t"];
         let one = pre_split(&nodes(), 1, 1).remove(0);
@@ -340,7 +344,8 @@ mod tests {
             let owner = |key: &[u8]| map.locate(key).map(|shard| shard.shard.0 as usize);
             assert_eq!(owner(bound), Some(at + 1), "{bound:?}");
             let beyond = [bound, &b"\0\0\0\0\0\0\0\0\0\0"[..]].concat();
-            let expected = map.iter().find(|shard| shard.range.contains(&beyond)).expect("all are covered");
+            let expected =
+                map.iter().find(|shard| shard.range.contains(&beyond)).expect("every key has a shard");
             assert_eq!(owner(&beyond), Some(expected.shard.0 as usize), "{beyond:?}");
         }
     }
@@ -361,7 +366,7 @@ mod tests {
 
     /// The map learns the shards in a scattered order. Some of their start keys share a long prefix, and others do not.
     #[test]
-    fn a_map_that_learns_agrees_with_a_search_and_leaves_its_clones_alone() {
+    fn map_matches_linear_search_after_learn_and_clones_stay_unchanged() {
         const COUNT: u64 = 211;
         let bound = |at: u64| match at % COUNT {
             0 => Bytes::new(),
@@ -386,10 +391,10 @@ mod tests {
             for at in 0..COUNT {
                 let key = bound(at);
                 let id = ShardId(at + 1);
-                let owner = all.iter().position(|it| it.range.contains(&key)).unwrap();
+                let owner = all.iter().position(|known| known.range.contains(&key)).unwrap();
                 assert_eq!(map.locate(&key), Some(all[owner]));
-                assert_eq!(map.get(id), all.iter().copied().find(|it| it.shard == id));
-                let below = all.iter().copied().rfind(|it| key.is_empty() || it.range.start < key);
+                assert_eq!(map.get(id), all.iter().copied().find(|known| known.shard == id));
+                let below = all.iter().copied().rfind(|known| key.is_empty() || known.range.start < key);
                 assert_eq!(map.last_below(&key), below);
                 let onward = KeyRange { start: key, end: Bytes::new() };
                 assert!(map.covering(&onward).eq(all[owner..].iter().copied()));
@@ -399,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_fill_an_empty_map_and_may_move_a_start() {
+    fn update_fills_empty_map_and_can_change_start_key() {
         let shards = pre_split(&nodes(), 40, 1);
         let mut map = ShardMap::default();
         assert!(shards.iter().rev().all(|shard| map.update(shard.clone())));
@@ -413,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn first_leaders_spread_over_the_nodes() {
+    fn pre_split_spreads_initial_leaders_evenly() {
         let mut led = [0; 3];
         for shard in pre_split(&nodes(), 30, 3) {
             led[shard.replicas[0].node.0 as usize - 1] += 1;
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_never_goes_back_to_an_older_descriptor() {
+    fn update_ignores_older_descriptor() {
         let mut map = ShardMap::new(pre_split(&nodes(), 2, 1));
         let mut newer = map.get(ShardId(1)).unwrap().clone();
         let older = newer.clone();

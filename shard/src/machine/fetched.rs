@@ -9,7 +9,7 @@ use super::state_machine::{CommandResult, Job, JobDone};
 use super::stored_key::StoredKey;
 use crate::command::{Batch, Sums};
 use crate::query::Versioned;
-use floe_raft::{Planted, is_planted};
+use floe_raft::if_planted;
 use std::sync::{Arc, OnceLock};
 
 /// A key's row, or `None` if the key does not exist.
@@ -45,16 +45,18 @@ impl Fetched {
         let known: Vec<_> = batch.keys_read().map(StoredKey::new).map(value).collect();
 
         if known.iter().any(Option::is_none) {
-            let is_wanted = |known: &Option<Row>| known.is_none() || !is_planted(Planted::FetchedPushedOut);
-            let wanted = batch.keys_read().zip(&known).filter(|(_, known)| is_wanted(known));
-            self.wanted = wanted.map(|(key, _)| StoredKey::new(key)).collect();
+            self.wanted = batch.keys_read().map(StoredKey::new).collect();
+            if_planted!(Planted::FetchedPushedOut if known.iter().any(Option::is_some) =>
+                self.wanted = planted::missing_keys(batch, &known));
             self.wanted.sort_unstable();
             self.wanted.dedup();
             self.found = Arc::default();
             return Err(CommandResult::Pending);
         }
 
-        if !self.wanted.is_empty() && !is_planted(Planted::FetchedOutlivesCommand) {
+        let mut has_waited = !self.wanted.is_empty();
+        if_planted!(Planted::FetchedOutlivesCommand if has_waited => has_waited = false);
+        if has_waited {
             *self = Self::default();
         }
         batch.judge(known.into_iter().flatten()).map_err(CommandResult::ConditionFailed)
@@ -74,5 +76,16 @@ impl Fetched {
             assert!(found.set(rows).is_ok(), "a single job reads the data that a command waits for");
             Ok(JobDone::Done)
         })
+    }
+}
+
+/// The deliberately wrong logic of planted bugs.
+mod planted {
+    use super::{Batch, Row, StoredKey};
+
+    /// Only the keys whose rows are not in memory now. A flush may evict the others while the command waits.
+    pub(super) fn missing_keys(batch: &Batch<'_>, known: &[Option<Row>]) -> Vec<StoredKey> {
+        let missing = batch.keys_read().zip(known).filter(|(_, row)| row.is_none());
+        missing.map(|(key, _)| StoredKey::new(key)).collect()
     }
 }

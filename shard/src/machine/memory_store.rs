@@ -30,7 +30,7 @@ use crate::ids::ShardId;
 use crate::query::{Query, Versioned};
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
-use floe_raft::{Mark, Planted, if_planted, is_planted, mix};
+use floe_raft::{Mark, if_planted, mix};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -75,24 +75,24 @@ impl MemoryStore {
         self.bytes += (key.len() + value.len()) as u64;
         self.hash = self.hash.wrapping_add(hash);
         if let Some(old) = self.rows.insert(StoredKey::new(key), slot) {
-            self.forget(key.len(), &old);
+            self.subtract_row(key.len(), &old);
         }
     }
 
     fn delete(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(&StoredKey::new(key)) {
-            self.forget(key.len(), &old);
+            self.subtract_row(key.len(), &old);
         }
     }
 
     fn delete_range(&mut self, start: &[u8], end: &[u8], range: &KeyRange) {
         let Some((low, high)) = clip(start, end, range) else { return };
         for (key, old) in self.rows.remove_range(&low, high.as_ref()) {
-            self.forget(key.len(), &old);
+            self.subtract_row(key.len(), &old);
         }
     }
 
-    fn forget(&mut self, key_len: usize, slot: &Slot) {
+    fn subtract_row(&mut self, key_len: usize, slot: &Slot) {
         self.bytes -= (key_len + slot.value.len()) as u64;
         self.hash = self.hash.wrapping_sub(slot.hash);
     }
@@ -105,15 +105,21 @@ impl MemoryStore {
             Ok(sums) => sums,
             Err(failed) => return CommandResult::ConditionFailed(failed),
         };
-        for (place, effect) in batch.command.effects.iter().enumerate() {
-            if_planted!(Planted::FirstEffectOnly if place > 0 => break);
+        for (effect_index, effect) in batch.command.effects.iter().enumerate() {
+            if_planted!(Planted::FirstEffectOnly if effect_index > 0 => break);
+            if_planted!(Planted::RangeDeleteIgnored if matches!(effect, EffectView::DeleteRange { .. }) => continue);
             match effect {
-                EffectView::DeleteRange { .. } if is_planted(Planted::RangeDeleteIgnored) => {}
-                EffectView::Put { key, value } => self.put(key, sums.value(place, value), at.index),
+                EffectView::Put { key, value } => self.put(key, sums.value(effect_index, value), at.index),
                 EffectView::Delete { key } => self.delete(key),
                 EffectView::DeleteRange { start, end } => self.delete_range(start, end, range),
             }
         }
+        debug_assert!(
+            !self.rows.is_empty() || (self.bytes == 0 && self.hash == 0),
+            "the empty store has {} bytes and the hash {} after entry {at}",
+            self.bytes,
+            self.hash
+        );
         self.sums = (!sums.is_empty()).then(|| Box::new(sums));
         CommandResult::Written
     }
@@ -126,12 +132,14 @@ impl MemoryStore {
         let count = cursor.u64()?;
         let before = self.rows.len();
         for _ in 0..count {
-            let key = cursor.len32()?;
-            let value = cursor.len32()?;
+            let key_len = cursor.len32()?;
+            let value_len = cursor.len32()?;
             let version = cursor.u64()?;
-            self.put(cursor.take(key)?, cursor.take(value)?, version);
+            self.put(cursor.take(key_len)?, cursor.take(value_len)?, version);
         }
-        (cursor.is_empty() && (self.rows.len() - before) as u64 == count).then_some(())
+        // A duplicate key replaces a row instead of adding one.
+        let are_keys_distinct = (self.rows.len() - before) as u64 == count;
+        (cursor.is_empty() && are_keys_distinct).then_some(())
     }
 }
 
@@ -215,9 +223,9 @@ impl StateMachine for MemoryStore {
 
     fn rows(&self) -> Option<Rows> {
         let rows = self.rows.clone();
-        Some(Box::new(move |see| {
+        Some(Box::new(move |on_row| {
             rows.visit(&StoredKey::new(b""), None, false, &mut |key, slot| {
-                see(&key.to_bytes(), (key.len() + slot.value.len()) as u64 + ROW_OVERHEAD_BYTES);
+                on_row(&key.to_bytes(), (key.len() + slot.value.len()) as u64 + ROW_OVERHEAD_BYTES);
                 true
             });
             Ok(())
@@ -304,11 +312,8 @@ pub fn check_command(payload: &[u8], range: &KeyRange) -> Result<(), BadPayload>
         check_limits(command)?;
         Ok(is_within(command, range))
     });
-    match checked.and_then(|checked| checked) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(BadPayload::OutOfRange),
-        Err(error) => Err(BadPayload::Malformed(error.to_string())),
-    }
+    let is_in_range = checked.flatten().map_err(|error| BadPayload::Malformed(error.to_string()))?;
+    if is_in_range { Ok(()) } else { Err(BadPayload::OutOfRange) }
 }
 
 /// An implementation of [`StateMachine::only_deletes`] for any machine whose commands are [`crate::Command`]s.
@@ -370,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_condition_changes_nothing_and_is_named() {
+    fn failed_condition_changes_nothing_and_reports_its_index() {
         let mut store = MemoryStore::new();
         put(&mut store, 7, "a", "1");
         let before = store.state_hash();
@@ -392,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn scans_keep_to_bounds_limits_and_the_range() {
+    fn scan_respects_bounds_limits_and_shard_range() {
         let mut store = MemoryStore::new();
         for (index, key) in ["a", "b", "c", "d", "e"].into_iter().enumerate() {
             put(&mut store, index as u64 + 1, key, "v");
@@ -416,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_depends_on_the_state_and_not_on_its_history() {
+    fn state_hash_is_independent_of_write_order() {
         let mut one = MemoryStore::new();
         let mut other = MemoryStore::new();
         put(&mut one, 1, "x", "gone");
@@ -437,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_brings_back_the_state_and_what_is_none_an_empty_one() {
+    fn snapshot_restores_state_and_invalid_one_leaves_store_empty() {
         let mut store = MemoryStore::new();
         put(&mut store, 1, "a", "1");
         put(&mut store, 2, "b", "22");
@@ -449,26 +454,26 @@ mod tests {
         restored.restore(&Bytes::from(bytes.clone())).unwrap();
         let row = View::get(&restored.rows, b"b").unwrap().unwrap();
         assert_eq!((row.version, &row.value[..]), (2, &b"22"[..]));
-        let refuses = |bytes: Vec<u8>, restored: &mut MemoryStore| {
-            let is_refused = restored.restore(&Bytes::from(bytes)).is_err();
-            is_refused && restored.is_empty() && restored.state_hash() == 0
+        let rejects = |bytes: Vec<u8>, restored: &mut MemoryStore| {
+            let is_rejected = restored.restore(&Bytes::from(bytes)).is_err();
+            is_rejected && restored.is_empty() && restored.state_hash() == 0
         };
         for at in 0..bytes.len() {
-            assert!(refuses(bytes[..at].to_vec(), &mut restored), "cut at {at}");
+            assert!(rejects(bytes[..at].to_vec(), &mut restored), "cut at {at}");
         }
         // These bytes hold the magic, the row count and the lengths.
         for at in 0..24 {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            assert!(refuses(damaged, &mut restored), "byte {at}");
+            let mut corrupted = bytes.clone();
+            corrupted[at] ^= 1;
+            assert!(rejects(corrupted, &mut restored), "byte {at}");
         }
     }
 
     #[test]
-    fn nothing_outside_of_the_range_is_touched() {
+    fn command_with_key_outside_shard_range_is_rejected() {
         let narrow = KeyRange { start: Bytes::from("b"), end: Bytes::from("d") };
         let store = MemoryStore::new();
-        let refused = |batch: &mut WriteBatch| {
+        let is_rejected = |batch: &mut WriteBatch| {
             let command = encode(batch, 1).unwrap();
             let payload = &command[COMMAND_HEAD_BYTES..];
             let applied = MemoryStore::new().apply(Mark::new(1, 1), payload, &narrow);
@@ -476,11 +481,11 @@ mod tests {
             assert_eq!(applied == CommandResult::OutOfRange, checked == Err(BadPayload::OutOfRange));
             checked.is_err()
         };
-        assert!(refused(WriteBatch::new().put("a", "")));
-        assert!(refused(WriteBatch::new().put("d", "")));
-        assert!(refused(WriteBatch::new().if_absent("e").put("b", "")));
-        assert!(refused(WriteBatch::new().delete_range("b", "e")));
-        assert!(refused(WriteBatch::new().delete_range("a", "c")));
-        assert!(!refused(WriteBatch::new().delete_range("b", "d").put("c", "")));
+        assert!(is_rejected(WriteBatch::new().put("a", "")));
+        assert!(is_rejected(WriteBatch::new().put("d", "")));
+        assert!(is_rejected(WriteBatch::new().if_absent("e").put("b", "")));
+        assert!(is_rejected(WriteBatch::new().delete_range("b", "e")));
+        assert!(is_rejected(WriteBatch::new().delete_range("a", "c")));
+        assert!(!is_rejected(WriteBatch::new().delete_range("b", "d").put("c", "")));
     }
 }

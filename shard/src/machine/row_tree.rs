@@ -93,7 +93,7 @@ impl<S: Clone> RowTree<S> {
     /// shared.
     pub fn insert(&mut self, key: StoredKey, slot: S) -> Option<S> {
         let mut old = None;
-        self.insert_run(std::iter::once((key, slot)), &mut |_, replaced| old = Some(replaced));
+        self.insert_sorted(std::iter::once((key, slot)), &mut |_, replaced| old = Some(replaced));
         old
     }
 
@@ -107,25 +107,25 @@ impl<S: Clone> RowTree<S> {
             // Stable, so that the last of equal keys stays last.
             rows.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
-        self.insert_run(rows.into_iter(), replaced);
+        self.insert_sorted(rows.into_iter(), replaced);
     }
 
     /// Stores rows that are sorted by key. Equal keys are allowed.
-    fn insert_run(
+    fn insert_sorted(
         &mut self,
         rows: impl Iterator<Item = (StoredKey, S)>,
         replaced: &mut dyn FnMut(&StoredKey, S),
     ) {
-        let mut run = Run { rows: rows.peekable(), added: 0, replaced };
-        while run.rows.peek().is_some() {
+        let mut sorted = SortedRows { rows: rows.peekable(), added: 0, replaced };
+        while sorted.rows.peek().is_some() {
             let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
-            if let Some(right) = insert(root, &mut run, None) {
+            if let Some(right) = insert(root, &mut sorted, None) {
                 // The root has split. The first child's key is ignored, so any value will do.
                 let left = Child { first: right.first.clone(), node: root.clone() };
                 *root = Arc::new(Node::Inner(vec![left, right]));
             }
         }
-        self.len += run.added;
+        self.len += sorted.added;
     }
 
     /// Removes a key, and returns its slot. It takes O(log n), and copies the path if that is shared and the key
@@ -142,6 +142,7 @@ impl<S: Clone> RowTree<S> {
             *root = only.node.clone();
         }
         self.root.take_if(|root| root.len() == 0);
+        debug_assert_eq!(self.root.is_none(), self.len == 0, "the tree counts {} rows", self.len);
         Some(old)
     }
 
@@ -153,7 +154,8 @@ impl<S: Clone> RowTree<S> {
             keys.push(key.clone());
             true
         });
-        let remove = |key: StoredKey| self.remove(&key).map(|slot| (key, slot)).expect("it was just seen");
+        let remove =
+            |key: StoredKey| self.remove(&key).map(|slot| (key, slot)).expect("the key was just visited");
         keys.into_iter().map(remove).collect()
     }
 
@@ -161,20 +163,22 @@ impl<S: Clone> RowTree<S> {
     /// visits the remaining leaves to count their rows.
     pub(crate) fn retain_range(&mut self, low: &StoredKey, high: Option<&StoredKey>) {
         self.len = self.root.as_mut().map_or(0, |root| retain(root, low, high));
-        self.root.take_if(|_| self.len == 0);
+        if self.len == 0 {
+            self.root = None;
+        }
     }
 
-    /// Passes the rows in `low..high` to `see` in ascending or reverse order, until it returns false. A `high` of
+    /// Passes the rows in `low..high` to `on_row` in ascending or reverse order, until it returns false. A `high` of
     /// `None` means no upper bound.
     pub fn visit<'a>(
         &'a self,
         low: &StoredKey,
         high: Option<&StoredKey>,
         reverse: bool,
-        see: &mut dyn FnMut(&'a StoredKey, &'a S) -> bool,
+        on_row: &mut dyn FnMut(&'a StoredKey, &'a S) -> bool,
     ) {
         if let Some(root) = &self.root {
-            visit(root, low, high, reverse, see);
+            visit(root, low, high, reverse, on_row);
         }
     }
 }
@@ -203,11 +207,12 @@ impl<S: Clone> Node<S> {
 
     /// Splits off the upper part of an overfull node. If the new row came last, the keys are probably ascending, so
     /// the lower part is left full.
-    fn split(&mut self, came_last: bool) -> Option<Child<S>> {
+    fn split(&mut self, was_appended: bool) -> Option<Child<S>> {
         if self.len() <= self.max() {
             return None;
         }
-        let at = if came_last { self.len() - 1 } else { self.len() / 2 };
+        debug_assert_eq!(self.len(), self.max() + 1, "a node must be split as soon as it overflows");
+        let at = if was_appended { self.len() - 1 } else { self.len() / 2 };
         let (first, upper) = match self {
             Self::Leaf(rows) => {
                 let upper = split_off(rows, at, LEAF_MAX);
@@ -224,23 +229,23 @@ impl<S: Clone> Node<S> {
 
 /// Reserves room for one more element. The capacity grows only to `max + 1`, where plain doubling would reach twice
 /// the maximum.
-fn make_room<T>(of_node: &mut Vec<T>, max: usize) {
-    if of_node.len() == of_node.capacity() {
-        of_node.reserve_exact(of_node.len().max(4).min(max + 1 - of_node.len()));
+fn make_room<T>(entries: &mut Vec<T>, max: usize) {
+    if entries.len() == entries.capacity() {
+        entries.reserve_exact(entries.len().max(4).min(max + 1 - entries.len()));
     }
 }
 
-fn split_off<T>(of_node: &mut Vec<T>, at: usize, max: usize) -> Vec<T> {
+fn split_off<T>(entries: &mut Vec<T>, at: usize, max: usize) -> Vec<T> {
     let mut upper = Vec::with_capacity(max + 1);
-    upper.extend(of_node.drain(at..));
+    upper.extend(entries.drain(at..));
     upper
 }
 
 /// The position of a key, or the position at which it would be inserted. The search is linear, because the CPU then
 /// prefetches the node, whereas each step of a binary search would stall on its own cache miss.
 fn position<S>(rows: &[(StoredKey, S)], key: &StoredKey) -> Result<usize, usize> {
-    let at = rows.iter().take_while(|(held, _)| held < key).count();
-    if rows.get(at).is_some_and(|(held, _)| held == key) { Ok(at) } else { Err(at) }
+    let at = rows.iter().take_while(|(stored, _)| stored < key).count();
+    if rows.get(at).is_some_and(|(stored, _)| stored == key) { Ok(at) } else { Err(at) }
 }
 
 /// The index of the child in which `key` belongs.
@@ -249,7 +254,7 @@ fn child_of<S>(children: &[Child<S>], key: &StoredKey) -> usize {
 }
 
 /// The sorted rows that are being inserted.
-struct Run<'a, S, I: Iterator<Item = (StoredKey, S)>> {
+struct SortedRows<'a, S, I: Iterator<Item = (StoredKey, S)>> {
     rows: Peekable<I>,
     added: usize,
     replaced: &'a mut dyn FnMut(&StoredKey, S),
@@ -261,37 +266,37 @@ struct Run<'a, S, I: Iterator<Item = (StoredKey, S)>> {
 /// that was split off, and the caller links it in and descends again.
 fn insert<S: Clone, I: Iterator<Item = (StoredKey, S)>>(
     node: &mut Arc<Node<S>>,
-    run: &mut Run<'_, S, I>,
+    sorted: &mut SortedRows<'_, S, I>,
     end: Option<&StoredKey>,
 ) -> Option<Child<S>> {
     let is_within = |key: &StoredKey| end.is_none_or(|end| key < end);
     let node = Arc::make_mut(node);
     let mut at = 0;
-    let came_last = match node {
+    let was_appended = match node {
         Node::Leaf(rows) => {
             while rows.len() <= LEAF_MAX
-                && let Some((key, slot)) = run.rows.next_if(|(key, _)| is_within(key))
+                && let Some((key, slot)) = sorted.rows.next_if(|(key, _)| is_within(key))
             {
                 let found = position(&rows[at..], &key);
                 at += found.unwrap_or_else(|at| at);
                 if found.is_ok() {
-                    (run.replaced)(&key, std::mem::replace(&mut rows[at].1, slot));
+                    (sorted.replaced)(&key, std::mem::replace(&mut rows[at].1, slot));
                 } else {
                     make_room(rows, LEAF_MAX);
                     rows.insert(at, (key, slot));
-                    run.added += 1;
+                    sorted.added += 1;
                 }
             }
             at + 1 == rows.len()
         }
         Node::Inner(children) => {
             while children.len() <= INNER_MAX
-                && let Some((key, _)) = run.rows.peek().filter(|(key, _)| is_within(key))
+                && let Some((key, _)) = sorted.rows.peek().filter(|(key, _)| is_within(key))
             {
                 at += child_of(&children[at..], key);
                 let (below, above) = children.split_at_mut(at + 1);
                 let end = above.first().map(|next| &next.first).or(end);
-                if let Some(upper) = insert(&mut below[at].node, run, end) {
+                if let Some(upper) = insert(&mut below[at].node, sorted, end) {
                     make_room(children, INNER_MAX);
                     children.insert(at + 1, upper);
                 }
@@ -299,7 +304,7 @@ fn insert<S: Clone, I: Iterator<Item = (StoredKey, S)>>(
             at + 2 == children.len()
         }
     };
-    node.split(came_last)
+    node.split(was_appended)
 }
 
 /// Removes a key that exists in the subtree `node`.
@@ -345,6 +350,7 @@ fn maybe_merge<S: Clone>(children: &mut Vec<Child<S>>, at: usize) {
     if one.node.len() + other.node.len() > one.node.max() / 2 {
         return;
     }
+    debug_assert!(one.node.len() > 0 && other.node.len() > 0, "child {left} or its neighbour is empty");
     let Child { first, node } = children.remove(left + 1);
     match (Arc::make_mut(&mut children[left].node), Arc::unwrap_or_clone(node)) {
         (Node::Leaf(rows), Node::Leaf(mut more)) => rows.append(&mut more),
@@ -362,7 +368,7 @@ fn visit<'a, S: Clone>(
     low: &StoredKey,
     high: Option<&StoredKey>,
     reverse: bool,
-    see: &mut dyn FnMut(&'a StoredKey, &'a S) -> bool,
+    on_row: &mut dyn FnMut(&'a StoredKey, &'a S) -> bool,
 ) -> bool {
     match node {
         Node::Leaf(rows) => {
@@ -371,7 +377,7 @@ fn visit<'a, S: Clone>(
             let mut rows = rows[from..to.max(from)].iter();
             let mut next = || if reverse { rows.next_back() } else { rows.next() };
             while let Some((key, slot)) = next() {
-                if !see(key, slot) {
+                if !on_row(key, slot) {
                     return false;
                 }
             }
@@ -383,7 +389,7 @@ fn visit<'a, S: Clone>(
             let mut children = children[from..=to.max(from)].iter();
             let mut next = || if reverse { children.next_back() } else { children.next() };
             while let Some(child) = next() {
-                if !visit(&child.node, low, high, reverse, see) {
+                if !visit(&child.node, low, high, reverse, on_row) {
                     return false;
                 }
             }
@@ -427,7 +433,7 @@ mod tests {
     /// Applies random inserts, removals, scans and range deletes to the tree and to a `BTreeMap`, and compares them.
     /// Clones taken along the way must not change.
     #[test]
-    fn it_does_what_an_ordered_map_does_and_snapshots_stay_as_they_were() {
+    fn row_tree_matches_btree_map_and_clones_stay_unchanged() {
         let mut random = Random::new(7);
         let mut tree = RowTree::<Slot>::default();
         let mut model = BTreeMap::new();
@@ -473,11 +479,11 @@ mod tests {
     }
 
     fn root(tree: &RowTree<Slot>) -> &Arc<Node<Slot>> {
-        tree.root.as_ref().expect("it has rows")
+        tree.root.as_ref().expect("the tree has rows")
     }
 
     #[test]
-    fn many_rows_at_once_are_as_many_rows_one_by_one() {
+    fn insert_all_equals_inserting_rows_individually() {
         let mut random = Random::new(11);
         let mut tree = RowTree::<Slot>::default();
         let mut model = BTreeMap::new();
@@ -512,12 +518,12 @@ mod tests {
     }
 
     #[test]
-    fn nodes_take_no_more_memory_than_their_maximum() {
-        fn roomiest(node: &Node<Slot>) -> usize {
+    fn node_capacity_does_not_grow_beyond_maximum() {
+        fn largest_capacity(node: &Node<Slot>) -> usize {
             match node {
                 Node::Leaf(rows) => rows.capacity(),
                 Node::Inner(children) => {
-                    let below = children.iter().map(|child| roomiest(&child.node)).max();
+                    let below = children.iter().map(|child| largest_capacity(&child.node)).max();
                     (children.capacity() * LEAF_MAX / INNER_MAX).max(below.unwrap_or(0))
                 }
             }
@@ -528,7 +534,7 @@ mod tests {
             tree.insert(key(random.below(90_000)), slot(number));
             let _snapshot = (number % 7 == 0).then(|| tree.clone());
         }
-        assert!(roomiest(root(&tree)) <= LEAF_MAX + 1, "{}", roomiest(root(&tree)));
+        assert!(largest_capacity(root(&tree)) <= LEAF_MAX + 1, "{}", largest_capacity(root(&tree)));
     }
 
     /// Counts the nodes, and records the depth of every leaf.
@@ -546,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_level_and_shrinks_with_its_rows() {
+    fn row_tree_stays_balanced_and_frees_nodes_as_rows_are_removed() {
         let mut tree = RowTree::default();
         for number in 0..20_000 {
             drop(tree.insert(key(number), slot(number)));
@@ -564,22 +570,22 @@ mod tests {
         for number in 0..20_000 {
             drop(tree.remove(&key(number)));
         }
-        assert_eq!((tree.root.is_none(), tree.len()), (true, 0), "nothing is kept for no rows");
+        assert_eq!((tree.root.is_none(), tree.len()), (true, 0), "an empty tree has no root");
     }
 
     #[test]
-    fn a_write_copies_only_what_a_snapshot_shares() {
+    fn write_copies_only_shared_nodes_on_its_path() {
         let mut tree = RowTree::default();
         for number in 0..5_000 {
             drop(tree.insert(key(number), slot(0)));
         }
         let before = Arc::as_ptr(root(&tree));
         tree.insert(key(2_500), slot(1));
-        assert_eq!(Arc::as_ptr(root(&tree)), before, "nobody shares it");
+        assert_eq!(Arc::as_ptr(root(&tree)), before, "an unshared root is updated in place");
         let snapshot = tree.clone();
         tree.insert(key(2_500), slot(2));
         let (Node::Inner(ours), Node::Inner(theirs)) = (&**root(&tree), &**root(&snapshot)) else { panic!() };
         let copied = ours.iter().zip(theirs).filter(|(one, other)| !Arc::ptr_eq(&one.node, &other.node));
-        assert_eq!(copied.count(), 1, "one path");
+        assert_eq!(copied.count(), 1, "only the path to the written row is copied");
     }
 }

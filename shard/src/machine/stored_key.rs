@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_ordered_as_their_bytes_are_and_come_back_whole() {
+    fn stored_keys_sort_like_their_bytes_and_round_trip() {
         let long = [7; 40];
         let mut other = long;
         other[20] = 8;

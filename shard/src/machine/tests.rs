@@ -16,16 +16,18 @@ pub(super) fn count_comparison() {
 }
 
 /// Adds the item with this number to a batch.
-type Kind = fn(&mut WriteBatch, usize) -> &mut WriteBatch;
+type AddItem = fn(&mut WriteBatch, usize) -> &mut WriteBatch;
 
 fn key(number: usize) -> String {
     format!("{number:07}")
 }
 
 /// Builds a batch whose item numbers are in descending order.
-fn batch_of(kind: Kind, items: usize) -> Bytes {
+fn batch_of(kind: AddItem, items: usize) -> Bytes {
     let mut batch = WriteBatch::new();
-    (0..items).rev().for_each(|at| _ = kind(&mut batch, at));
+    for at in (0..items).rev() {
+        kind(&mut batch, at);
+    }
     encode(&batch, 1).unwrap().slice(COMMAND_HEAD_BYTES..)
 }
 
@@ -40,7 +42,7 @@ fn assert_n_log_n(name: &str, work: impl Fn(usize)) {
 }
 
 /// Evaluates the conditions of a batch whose keys are neither in memory nor on disk. Returns the number of disk reads.
-fn judge_from_disk(payload: &[u8]) -> usize {
+fn evaluate_from_disk(payload: &[u8]) -> usize {
     let mut fetched = Fetched::default();
     let reads = Arc::new(AtomicUsize::new(0));
     let judge = |fetched: &mut Fetched| with_batch(payload, |batch| fetched.judge(batch, |_| None).err());
@@ -55,20 +57,20 @@ fn judge_from_disk(payload: &[u8]) -> usize {
 }
 
 #[test]
-fn conditions_on_rows_from_the_disk_take_n_log_n() {
+fn conditions_on_fetched_rows_take_n_log_n_comparisons() {
     assert_n_log_n("conditions", |items| {
-        assert_eq!(judge_from_disk(&batch_of(|batch, at| batch.if_absent(key(at)), items)), items);
+        assert_eq!(evaluate_from_disk(&batch_of(|batch, at| batch.if_absent(key(at)), items)), items);
     });
 }
 
 #[test]
-fn a_row_is_read_once_however_many_conditions_look_at_it() {
-    assert_eq!(judge_from_disk(&batch_of(|batch, at| batch.if_absent(key(at % 3)), 1_000)), 3);
+fn row_with_many_conditions_is_fetched_once() {
+    assert_eq!(evaluate_from_disk(&batch_of(|batch, at| batch.if_absent(key(at % 3)), 1_000)), 3);
 }
 
 #[test]
-fn each_kind_of_batch_takes_n_log_n_in_the_memory_store() {
-    let kinds: [(&str, Kind); 5] = [
+fn memory_store_applies_each_kind_of_batch_in_n_log_n_comparisons() {
+    let kinds: [(&str, AddItem); 5] = [
         ("conditions", |batch, at| batch.if_version(key(2 * at), 1)),
         ("puts", |batch, at| batch.put(key(2 * at + 1), "")),
         ("deletes", |batch, at| batch.delete(key(2 * at))),

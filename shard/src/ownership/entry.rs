@@ -60,7 +60,7 @@ impl Release {
     /// Returns the descriptors of the pieces, or `None` if the release does not apply to a shard with the
     /// descriptor `held`.
     pub fn descriptors(&self, held: &Descriptor) -> Option<Vec<Descriptor>> {
-        let all =
+        let descriptors =
             Vec::from_iter(self.pieces.iter().map(|Piece { shard, range: (start, end), .. }| Descriptor {
                 shard: ShardId(*shard),
                 range: KeyRange { start: start.clone(), end: end.clone() },
@@ -68,20 +68,21 @@ impl Release {
                 feature_level: if *shard == held.shard.0 { held.feature_level } else { 0 },
                 ..held.clone()
             }));
-        let fits = held.epoch.range == self.held_epoch
-            && all
-                .first()
-                .is_some_and(|own| (own.shard, &own.range.start) == (held.shard, &held.range.start))
-            && all.iter().all(|piece| held.range.covers(&piece.range));
-        fits.then_some(all)
+        let own = descriptors.first()?;
+        // A shard keeps its first key for as long as it exists.
+        let keeps_identity = own.shard == held.shard && own.range.start == held.range.start;
+        let is_within_range = descriptors.iter().all(|piece| held.range.covers(&piece.range));
+        (held.epoch.range == self.held_epoch && keeps_identity && is_within_range).then_some(descriptors)
     }
 }
 
 impl OwnershipEntry {
     /// Decodes a log entry. Returns `None` if it is not an ownership entry.
     pub fn of(entry: &Entry) -> Option<Self> {
-        (entry.kind == EntryKind::Admin && entry.version == OWNERSHIP_VERSION)
-            .then(|| unpack_behind(b"", &entry.data))?
+        if entry.kind != EntryKind::Admin || entry.version != OWNERSHIP_VERSION {
+            return None;
+        }
+        unpack_behind(b"", &entry.data)
     }
 
     pub(crate) fn encode(&self) -> Bytes {

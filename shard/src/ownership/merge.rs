@@ -21,7 +21,7 @@
 //!
 //! A shard with locks cannot freeze. Blocking its writers helps only against locks that come and go, so the leader
 //! first waits for the locks that existed when the request arrived, and blocks writers only afterwards. If it has
-//! blocked them in vain, it lets them work for [`REST_NS`] before the next attempt.
+//! blocked them without success, it lets them work for [`BACKOFF_NS`] before the next attempt.
 //!
 //! Invariant: a frozen shard serves no reads of any kind, and never resumes on its own, because it cannot know
 //! whether an `Absorb` has been committed. Its keys are therefore unavailable while the left shard has no leader.
@@ -32,7 +32,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use floe_raft::{Bug, Index, Nanos, if_planted};
+use floe_raft::{Index, Nanos, if_planted};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Service;
@@ -50,9 +50,9 @@ pub const MERGE_BYTES_MAX: usize = 8 << 20;
 /// The longest time for which a freeze blocks writers. It is also the interval between two `Absorb` requests.
 const TIMEOUT_NS: Nanos = 1_000_000_000;
 /// How long an attempt waits for existing locks while writers continue. It is also the pause after an attempt that
-/// blocked writers in vain.
-const REST_NS: Nanos = 4 * TIMEOUT_NS;
-pub(super) const NOT_NOW: Refusal = Refusal::Merging;
+/// blocked writers without success.
+const BACKOFF_NS: Nanos = 4 * TIMEOUT_NS;
+pub(super) const RETRY_LATER: Refusal = Refusal::Merging;
 
 /// A request to a leader during a merge. All of them are safe to retry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -80,35 +80,41 @@ pub(crate) type Awaited = JobResult<io::Result<Bytes>>;
 
 /// The right leader's progress in a merge into its left neighbour.
 #[derive(Default)]
-pub(crate) struct Merge(Option<Box<Stage>>);
+pub(crate) struct Merge(Option<Box<MergeState>>);
 
 /// The `Freeze` request that is waiting for an answer.
 #[derive(Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct FreezeRequest {
     pub(super) id: RequestId,
     pub(super) range_epoch: u64,
 }
 
-enum Stage {
+enum MergeState {
     /// Waits for the transactions that had a prepared part or a commit record here when the request arrived.
-    AwaitingLocks { asker: Asker, holders: Vec<TransactionId>, until: Nanos },
+    AwaitingLocks { request: FreezeRequest, holders: Vec<TransactionId>, until: Nanos },
     /// Measures the state while writers continue. If it fits but has changed, writers are blocked while it is
     /// measured again.
-    Measuring(Asker, Measurement),
+    Measuring(FreezeRequest, Measurement),
     /// No new attempt begins before this time.
-    Resting(Nanos),
+    BackingOff(Nanos),
     /// A job is serializing the frozen state.
     Sending(Awaited),
     /// The frozen state will be sent at this time.
-    Due(Nanos),
+    SendDue(Nanos),
 }
 
 #[derive(Default)]
 struct Measurement {
     /// If set, writers are blocked, and the attempt is given up at this time.
-    holds_until: Option<Nanos>,
+    blocks_writers_until: Option<Nanos>,
     /// The job that is serializing the state, and the index of that state.
     job: Option<(Index, Awaited)>,
+}
+
+enum MeasurementProgress {
+    Unfinished,
+    /// The state at the end of the log is known to fit into an entry.
+    Fits,
 }
 
 impl Merge {
@@ -121,15 +127,23 @@ impl Merge {
     /// Whether commands have to wait for a freeze.
     #[inline]
     pub(crate) fn holds_writers(&self) -> bool {
-        matches!(self.0.as_deref(), Some(Stage::Measuring(_, it)) if it.holds_until.is_some())
+        let Some(MergeState::Measuring(_, measurement)) = self.0.as_deref() else { return false };
+        measurement.blocks_writers_until.is_some()
     }
 
-    /// Starts an attempt to freeze, unless one is in progress or the shard is resting.
-    pub(super) fn begin(&mut self, now: Nanos, asker: Asker, locks: &LockTable) -> Result<(), Refusal> {
-        self.0.is_none().then_some(()).ok_or(NOT_NOW)?;
+    /// Starts an attempt to freeze, unless one is in progress or the shard is backing off.
+    pub(super) fn begin(
+        &mut self,
+        now: Nanos,
+        request: FreezeRequest,
+        locks: &LockTable,
+    ) -> Result<(), Refusal> {
+        if self.0.is_some() {
+            return Err(RETRY_LATER);
+        }
         let holders = locks.holders().collect();
-        let until = now + REST_NS;
-        self.0 = Some(Box::new(Stage::AwaitingLocks { asker, holders, until }));
+        let until = now + BACKOFF_NS;
+        self.0 = Some(Box::new(MergeState::AwaitingLocks { request, holders, until }));
         Ok(())
     }
 
@@ -138,48 +152,54 @@ impl Merge {
         let now = cx.now;
         let service = cx.system.ownership.service;
         let mut freeze = None;
-        // There is no stage yet if this replica has become the leader of a shard that is already frozen.
-        let stage = &mut **self.0.get_or_insert_with(|| Box::new(Stage::Due(now)));
+        // There is no state yet if this replica has become the leader of a shard that is already frozen.
+        let state = &mut **self.0.get_or_insert_with(|| Box::new(MergeState::SendDue(now)));
 
-        if let Stage::AwaitingLocks { asker, holders, until } = stage {
+        if let MergeState::AwaitingLocks { request, holders, until } = state {
             while holders.pop_if(|id| !cx.system.locks.has(*id)).is_some() {}
             if holders.is_empty() || may_freeze(cx.system) {
-                *stage = Stage::Measuring(*asker, Measurement::default());
+                *state = MergeState::Measuring(*request, Measurement::default());
             } else if now >= *until || !cx.is_leading {
-                cx.outbox.answer(asker.id, Answer::Refused(NOT_NOW));
+                cx.outbox.answer(request.id, Answer::Refused(RETRY_LATER));
                 self.0 = None;
                 return None;
             }
         }
 
-        if let Stage::Measuring(asker, measurement) = stage {
-            let is_late = measurement.holds_until.is_some_and(|until| now >= until);
-            let serves = service == Service::Serving && asker.range_epoch == cx.descriptor.epoch.range;
-            let may_go_on = cx.is_leading && serves && !is_late && !is_splitting;
-            match if may_go_on { measurement.advance(cx) } else { Err(NOT_NOW) } {
-                Ok(false) => return None,
-                Ok(true) => freeze = Some(asker.id),
-                Err(refusal) => cx.outbox.answer(asker.id, Answer::Refused(refusal)),
+        if let MergeState::Measuring(request, measurement) = state {
+            let has_timed_out = measurement.blocks_writers_until.is_some_and(|until| now >= until);
+            let serves = service == Service::Serving && request.range_epoch == cx.descriptor.epoch.range;
+            let may_continue = cx.is_leading && serves && !has_timed_out && !is_splitting;
+            let progress = if may_continue { measurement.advance(cx) } else { Err(RETRY_LATER) };
+            match progress {
+                Ok(MeasurementProgress::Unfinished) => return None,
+                Ok(MeasurementProgress::Fits) => freeze = Some(request.id),
+                Err(refusal) => cx.outbox.answer(request.id, Answer::Refused(refusal)),
             }
-            // An earlier `Freeze` may have ended this attempt. Fall through to the sending stages, because an idle
+            // An earlier `Freeze` may have ended this attempt. Fall through to the sending states, because an idle
             // shard gets no further turn.
-            *stage = Stage::Resting(if is_late { now + REST_NS } else { now });
+            *state = MergeState::BackingOff(if has_timed_out { now + BACKOFF_NS } else { now });
         }
 
-        match stage {
-            Stage::AwaitingLocks { .. } | Stage::Measuring(..) => {}
-            Stage::Resting(until) if now < *until && service == Service::Serving => {}
+        match state {
+            MergeState::AwaitingLocks { .. } | MergeState::Measuring(..) => {}
+            MergeState::BackingOff(until) if now < *until && service == Service::Serving => {}
             _ if !cx.is_leading || service != Service::Frozen => self.0 = None,
-            Stage::Due(at) if now < *at => {}
+            MergeState::SendDue(at) if now < *at => {}
             // Use the larger limit, because this replica's snapshot may be slightly longer than the one that was
             // measured.
-            Stage::Resting(_) | Stage::Due(_) => *stage = Stage::Sending(start_job(BATCH_BYTES_MAX, cx)),
-            Stage::Sending(job) => {
-                let frozen =
-                    |snapshot| Event::Frozen(Frozen { descriptor: cx.descriptor.clone(), snapshot }.into());
-                cx.outbox.events.extend(job.get()?.iter().cloned().map(frozen));
+            MergeState::BackingOff(_) | MergeState::SendDue(_) => {
+                *state = MergeState::Sending(start_job(BATCH_BYTES_MAX, cx))
+            }
+            MergeState::Sending(job) => {
+                let Some(serialized) = job.get() else { return freeze };
+                // After an error, the next attempt follows at the usual interval.
+                if let Ok(snapshot) = serialized {
+                    let frozen = Frozen { descriptor: cx.descriptor.clone(), snapshot: snapshot.clone() };
+                    cx.outbox.events.push(Event::Frozen(frozen.into()));
+                }
                 if_planted!(Bug::FrozenShardThaws => cx.system.ownership.service = Service::Serving);
-                *stage = Stage::Due(now + TIMEOUT_NS);
+                *state = MergeState::SendDue(now + TIMEOUT_NS);
             }
         }
         freeze
@@ -187,36 +207,41 @@ impl Merge {
 }
 
 impl Measurement {
-    /// Returns whether the state at the end of the log is known to fit into an entry.
-    fn advance(&mut self, cx: &mut Context<'_>) -> Result<bool, Refusal> {
-        let is_still = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
+    /// Evaluates a finished job, and starts the next one if necessary.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Result<MeasurementProgress, Refusal> {
+        let is_stable = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
         if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
             if let Some(Err(error)) = snapshot.get() {
                 if error.kind() == io::ErrorKind::Interrupted {
-                    return Err(NOT_NOW);
+                    return Err(RETRY_LATER);
                 }
                 let reason = format!("the right side, shard {}, {error}", cx.descriptor.shard.0);
                 return Err(Refusal::BadCommand { reason });
             }
-            if is_still && index == cx.applied.index {
-                return Ok(true);
+            if is_stable && index == cx.applied.index {
+                return Ok(MeasurementProgress::Fits);
             }
             // The state fits, but it has changed or is still changing. Block writers, so that the next measurement
             // is final.
-            self.holds_until.get_or_insert(cx.now + TIMEOUT_NS);
+            self.blocks_writers_until.get_or_insert(cx.now + TIMEOUT_NS);
         }
 
-        if self.job.is_none() && (is_still || self.holds_until.is_none()) {
+        if self.job.is_none() && (is_stable || self.blocks_writers_until.is_none()) {
             self.job = Some((cx.applied.index, start_job(MERGE_BYTES_MAX, cx)));
         }
-        Ok(false)
+        Ok(MeasurementProgress::Unfinished)
     }
 }
 
 /// Whether the shard may freeze. It must have no prepared parts or commit records, because nobody could resolve
 /// them in a frozen shard.
 pub(super) fn may_freeze(system: &SystemState) -> bool {
-    system.ownership.is_serving() && (system.locks.bytes() == 0 || Bug::FreezeIgnoresLocks.is_planted())
+    if !system.ownership.is_serving() {
+        return false;
+    }
+    let has_locks = system.locks.bytes() > 0;
+    if_planted!(Bug::FreezeIgnoresLocks if has_locks => return true);
+    !has_locks
 }
 
 /// Whether the shard may absorb a neighbour that starts at `start` and froze at `range_epoch`.
@@ -224,34 +249,37 @@ pub(super) fn may_freeze(system: &SystemState) -> bool {
 /// A split can leave a prepared range delete here that extends beyond the shard's end. The merge must wait for it,
 /// because it would otherwise delete the rows there a second time.
 pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], range_epoch: u64) -> bool {
-    !start.is_empty()
-        && left.range.end == start
-        && (range_epoch > system.ownership.end_epoch || Bug::AbsorbedTwice.is_planted())
-        && !system.locks.writes_from(start)
+    let is_right_neighbour = !start.is_empty() && left.range.end == start;
+    if !is_right_neighbour {
+        return false;
+    }
+    let mut was_absorbed_before = range_epoch <= system.ownership.end_epoch;
+    if_planted!(Bug::AbsorbedTwice if was_absorbed_before => was_absorbed_before = false);
+    !was_absorbed_before && !system.locks.writes_from(start)
 }
 
 /// Starts a job that serializes the state into memory, and fails if that takes more than `bytes_max`.
 fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
     let head = DumpHead::at(cx.applied, cx.descriptor);
     let file = SnapshotFile::new(&head, &cx.system.encode(), cx.machine.dump());
-    let (job, awaited) = job(move || {
-        let mut out = Bounded { bytes: Vec::new(), bytes_max };
+    let (job, result) = job(move || {
+        let mut out = BoundedWriter { bytes: Vec::new(), bytes_max };
         match Box::new(file).write(&mut out) {
             Err(error) if error.kind() != io::ErrorKind::FileTooLarge => Err(error.to_string()),
             written => Ok(written.map(|()| out.bytes.into())),
         }
     });
-    cx.outbox.start_job(Waiter::Merge(head.shard, Arc::clone(&awaited)), job);
-    awaited
+    cx.outbox.start_job(Waiter::Merge(head.shard, Arc::clone(&result)), job);
+    result
 }
 
 /// An in-memory writer that fails with `FileTooLarge` at a size limit.
-struct Bounded {
+struct BoundedWriter {
     bytes: Vec<u8>,
     bytes_max: usize,
 }
 
-impl Write for Bounded {
+impl Write for BoundedWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.bytes.len() + bytes.len() > self.bytes_max {
             let why = format!(

@@ -13,7 +13,7 @@
 //! versions. The neighbour then continues above them, as it does after every merge.
 //!
 //! A replica that has not yet applied a split may hold the last copy of the rows of a lost child, and a forced
-//! quorum could discard those. It therefore *salvages* them first, by creating a held shard from them in the same
+//! quorum could discard those. It therefore *rescues* them first, by creating a held shard from them in the same
 //! way that a split creates its child.
 
 use bytes::Bytes;
@@ -159,7 +159,7 @@ impl ReplicaReport {
     pub(crate) fn of(replica: &Replica, now: Nanos) -> Self {
         let raft = &replica.raft;
         let last = replica.raft.last_mark();
-        let placed = |voters: &Vec<ReplicaId>| {
+        let with_nodes = |voters: &Vec<ReplicaId>| {
             let node_of =
                 |id| replica.members().find(|(member, _)| *member == id).map_or(0, |(_, node)| node.0);
             Vec::from_iter(voters.iter().map(|&id| (id.get(), node_of(id))))
@@ -176,7 +176,8 @@ impl ReplicaReport {
             let Split { range_epoch, key, .. } = Split::of(entry)?;
             Some(PendingSplit { index: entry.mark.index, range_epoch, key })
         });
-        let removal = Some(raft.membership_index()).filter(|&index| index > raft.commit()).map(|index| {
+        let index = raft.membership_index();
+        let removal = (index > raft.commit()).then(|| {
             let before = raft.membership_at(index - 1).members();
             let removed = before.into_iter().filter(|&id| !raft.membership().contains(id));
             (index, removed.map(ReplicaId::get).collect())
@@ -189,7 +190,7 @@ impl ReplicaReport {
             term: raft.term(),
             last: (last.term, last.index),
             uncommitted: last.index - raft.commit(),
-            voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(placed),
+            voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(with_nodes),
             may_stand: replica.is_fed() && raft.may_stand(),
             leads: replica.is_leading(),
             has_lease: raft.lease().is_some_and(|lease| now < lease.until),
@@ -243,7 +244,7 @@ impl RecoveryOrder {
                     && replica.applied.index >= order.through
                     && descriptor.replica_on(me).is_some()
                 {
-                    splits.copy_off(replica, descriptor);
+                    splits.rescue_rows(replica, descriptor);
                 }
             }
             _ => {}

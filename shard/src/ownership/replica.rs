@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use floe_raft::{EntryKind, Mark, Nanos, if_planted};
 
-use super::merge::{Asker, NOT_NOW, may_absorb, may_freeze};
+use super::merge::{FreezeRequest, RETRY_LATER, may_absorb, may_freeze};
 use super::{MergeRequest, OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
 use crate::LeaderReply;
 use crate::activity::ActivityKind;
@@ -29,27 +29,30 @@ impl Replica {
         outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let range_epoch = self.descriptor.epoch.range;
-        let never = |reason| Refusal::BadCommand { reason };
+        let bad_command = |reason| Refusal::BadCommand { reason };
         if !self.machine.can_merge() || !self.keeps_sessions() {
-            return Err(never(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
+            return Err(bad_command(format!("the state machine of shard {} lacks `merge`", self.shard.0)));
         }
 
-        let fits = |start: &[u8], epoch| may_absorb(&self.descriptor, &self.system, start, epoch);
+        let can_absorb = |start: &[u8], epoch| may_absorb(&self.descriptor, &self.system, start, epoch);
         match request {
-            MergeRequest::MayAbsorb(start, epoch) if fits(&start, epoch) => {
+            MergeRequest::MayAbsorb(start, epoch) if can_absorb(&start, epoch) => {
                 outbox.reply(id, LeaderReply::Done)
             }
             // The first shard of the key space has no left neighbour.
             MergeRequest::Freeze if !self.descriptor.range.start.is_empty() => {
-                self.work.merge.begin(now, Asker { id, range_epoch }, &self.system.locks)?;
+                self.work.merge.begin(now, FreezeRequest { id, range_epoch }, &self.system.locks)?;
             }
             MergeRequest::Absorb(snapshot) if !self.has_unapplied(OWNERSHIP_VERSION) => {
-                let right = open_dump(&snapshot).map_err(|error| never(error.to_string()))?.0.descriptor;
-                fits(&right.range.start, right.epoch.range).then_some(()).ok_or(NOT_NOW)?;
+                let right =
+                    open_dump(&snapshot).map_err(|error| bad_command(error.to_string()))?.0.descriptor;
+                if !can_absorb(&right.range.start, right.epoch.range) {
+                    return Err(RETRY_LATER);
+                }
                 let entry = OwnershipEntry::Absorb(range_epoch, snapshot).encode();
                 self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)?;
             }
-            _ => return Err(NOT_NOW),
+            _ => return Err(RETRY_LATER),
         }
         Ok(())
     }
@@ -66,8 +69,9 @@ impl Replica {
             let (mut cx, work) = Context::of(self, now, outbox);
             if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
                 let entry = OwnershipEntry::Freeze(self.applied.index).encode();
-                self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry)
-                    .unwrap_or_else(|refusal| outbox.answer(id, Answer::Refused(refusal)));
+                if let Err(refusal) = self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry) {
+                    outbox.answer(id, Answer::Refused(refusal));
+                }
             }
         }
         self.work.merge.is_under_way()
@@ -151,7 +155,7 @@ fn absorb(
 ) -> Result<(), AbsorbError> {
     let (head, results, rows) = open_dump_with(snapshot)?;
     let right = head.descriptor;
-    let mut theirs = results.0;
+    let mut right_system = results.0;
     // This ignores a late duplicate, even if a split has recreated the same boundary.
     if !may_absorb(&replica.descriptor, &replica.system, &right.range.start, right.epoch.range) {
         return Ok(());
@@ -159,16 +163,19 @@ fn absorb(
 
     // The absorbed rows keep their versions, so later writes here must get higher ones than any that the right
     // shard gave.
-    let own = &mut *replica.system;
-    let mut version = theirs.ownership.versioned(head.mark).index;
+    let left_system = &mut *replica.system;
+    let mut version = right_system.ownership.versioned(head.mark).index;
     if_planted!(Bug::VersionsNotRaised => version = 0);
-    own.ownership.raise_versions(at.index, version);
-    own.ownership.end_epoch = theirs.ownership.end_epoch.max(1);
-    if_planted!(Bug::SessionsNotAbsorbed => theirs = Default::default());
-    own.sessions.absorb(at.index, theirs.sessions);
-    own.locks.absorb(&theirs.locks);
+    left_system.ownership.raise_versions(at.index, version);
+    left_system.ownership.end_epoch = right_system.ownership.end_epoch.max(1);
+    if_planted!(Bug::SessionsNotAbsorbed => right_system = Default::default());
+    left_system.sessions.absorb(at.index, right_system.sessions);
+    left_system.locks.absorb(&right_system.locks);
 
-    replica.machine.merge(own.ownership.versioned(at), &right.range, &rows).map_err(AbsorbError::Rows)?;
+    replica
+        .machine
+        .merge(left_system.ownership.versioned(at), &right.range, &rows)
+        .map_err(AbsorbError::Rows)?;
     replica.on_absorbed(&right.range.start, replica.system.ownership.versioned(at).index);
     replica.change_descriptor(replica.descriptor.merged_with(&right));
     let merged = ActivityKind::Merged { index: at.index, right: right.shard, boundary: right.range.start };

@@ -31,8 +31,10 @@ impl Expiry {
 
     /// Decodes a log entry. Returns `None` if it is not an expiry.
     pub fn of(entry: &Entry) -> Option<Self> {
-        let is_one = entry.kind == EntryKind::Admin && entry.version == EXPIRY_VERSION;
-        let mut cursor = is_one.then(|| Cursor::new(&entry.data))?;
+        if entry.kind != EntryKind::Admin || entry.version != EXPIRY_VERSION {
+            return None;
+        }
+        let mut cursor = Cursor::new(&entry.data);
         Some(Self::new(cursor.u64()?, cursor.len32()?))
     }
 

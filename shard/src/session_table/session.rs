@@ -1,26 +1,35 @@
-//! [`Session`] holds the stored results of one client's writes to a shard, and [`Size`] accounts for their memory.
+//! [`Session`] holds the stored results of one client's writes to a shard, and [`TableSize`] accounts for their memory.
 
 use std::collections::VecDeque;
 use std::ops::{AddAssign, SubAssign};
 
 use bytes::{BufMut, Bytes};
-use floe_raft::{Index, Planted, is_planted};
+use floe_raft::{Index, if_planted};
 
 use crate::cursor::Cursor;
 use crate::query::Versioned;
 use crate::request::{Answer, REPLY_BYTES_MAX};
 
+// The kinds of a `StoredResult`, which are part of the encoding.
+const WRITTEN: u8 = 0;
+const WRITTEN_WITH_REPLY: u8 = 1;
+const CONDITION_FAILED: u8 = 2;
+
 /// The size of a session table, or of part of one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct TableSize {
     sessions: usize,
     results: usize,
     reply_bytes: usize,
 }
 
-impl Size {
+impl TableSize {
     pub(super) const ZERO: Self = Self { sessions: 0, results: 0, reply_bytes: 0 };
     pub(super) const SESSION: Self = Self { sessions: 1, ..Self::ZERO };
+
+    pub(super) fn sessions(self) -> usize {
+        self.sessions
+    }
 
     /// The encoded size in a table that has not applied an expiry yet.
     pub(super) fn unexpiring_bytes(self) -> usize {
@@ -44,7 +53,7 @@ impl Size {
     }
 }
 
-impl AddAssign for Size {
+impl AddAssign for TableSize {
     fn add_assign(&mut self, other: Self) {
         self.sessions += other.sessions;
         self.results += other.results;
@@ -52,7 +61,7 @@ impl AddAssign for Size {
     }
 }
 
-impl SubAssign for Size {
+impl SubAssign for TableSize {
     fn sub_assign(&mut self, other: Self) {
         self.sessions -= other.sessions;
         self.results -= other.results;
@@ -76,23 +85,26 @@ impl StoredResult {
     /// reply, because older releases do.
     pub(super) fn of(number: u64, answer: &Answer, expires: bool) -> Option<Self> {
         let (kind, detail, reply): (_, _, &[u8]) = match answer {
-            Answer::Written { version } => (0, *version, &[]),
+            Answer::Written { version } => (WRITTEN, *version, &[]),
             Answer::Value(Some(reply)) if expires && reply.value.len() > REPLY_BYTES_MAX => {
-                (0, reply.version, &[])
+                (WRITTEN, reply.version, &[])
             }
-            Answer::Value(Some(Versioned { version, value })) => (1, *version, value),
-            Answer::ConditionFailed { condition } => (2, u64::from(*condition), &[]),
-            _ if is_planted(Planted::RefusalNoted) => (2, 0, &[]),
-            _ => return None,
+            Answer::Value(Some(Versioned { version, value })) => (WRITTEN_WITH_REPLY, *version, value),
+            Answer::ConditionFailed { condition } => (CONDITION_FAILED, u64::from(*condition), &[]),
+            _ => {
+                if_planted!(Planted::RefusalNoted =>
+                    return Self::of(number, &Answer::ConditionFailed { condition: 0 }, expires));
+                return None;
+            }
         };
         Some(Self { number, kind, detail, reply: reply.into() })
     }
 
     fn answer(&self) -> Answer {
         match self.kind {
-            0 => Answer::Written { version: self.detail },
-            1 if floe_raft::Bug::SumNotRepeated.is_planted() => Answer::Written { version: self.detail },
-            1 => {
+            WRITTEN => Answer::Written { version: self.detail },
+            WRITTEN_WITH_REPLY => {
+                if_planted!(Bug::SumNotRepeated => return Answer::Written { version: self.detail });
                 let value = Bytes::copy_from_slice(&self.reply);
                 Answer::Value(Some(Versioned { version: self.detail, value })).without_long_reply()
             }
@@ -130,41 +142,45 @@ impl Session {
     }
 
     /// An upper bound on the numbers of the writes that were applied.
-    pub(super) fn newest(&self) -> u64 {
+    pub(super) fn highest_number(&self) -> u64 {
         self.results.back().map_or(0, |last| last.number).max(self.lowest_open)
     }
 
     /// Whether a write with a higher number was already applied.
-    pub(super) fn is_late(&self, number: u64) -> bool {
+    pub(super) fn is_overtaken(&self, number: u64) -> bool {
         self.results.back().is_some_and(|last| number < last.number)
     }
 
-    pub(super) fn size(&self) -> Size {
-        Size { sessions: 1, ..Size::of(&self.results) }
+    pub(super) fn size(&self) -> TableSize {
+        TableSize { sessions: 1, ..TableSize::of(&self.results) }
     }
 
     /// Stores a result, and returns the added size. If the write already has a result, that one stays.
-    pub(super) fn insert(&mut self, stored: StoredResult) -> Size {
-        let Err(at) = self.find(stored.number) else { return Size::ZERO };
-        let size = Size::of([&stored]);
+    pub(super) fn insert(&mut self, stored: StoredResult) -> TableSize {
+        let Err(at) = self.find(stored.number) else { return TableSize::ZERO };
+        let size = TableSize::of([&stored]);
         self.results.insert(at, stored);
         size
     }
 
     /// The size that [`Session::advance`] would free.
-    pub(super) fn answered(&self, lowest_open: u64) -> Size {
-        Size::of(self.results.iter().take_while(|stored| stored.number < lowest_open))
+    pub(super) fn droppable(&self, lowest_open: u64) -> TableSize {
+        TableSize::of(self.results.iter().take_while(|stored| stored.number < lowest_open))
     }
 
     /// Drops the results that the client no longer waits for, and returns their size.
-    pub(super) fn advance(&mut self, lowest_open: u64) -> Size {
-        let answered = self.answered(lowest_open);
+    pub(super) fn advance(&mut self, lowest_open: u64) -> TableSize {
+        let droppable = self.droppable(lowest_open);
         self.lowest_open = self.lowest_open.max(lowest_open);
-        self.results.drain(..answered.results);
+        self.results.drain(..droppable.results);
+        debug_assert!(
+            self.results.back().is_none_or(|last| last.number >= lowest_open),
+            "the results are not sorted: one below {lowest_open} remains"
+        );
         if self.results.capacity() > 4 * self.results.len() {
             self.results.shrink_to(2 * self.results.len());
         }
-        answered
+        droppable
     }
 
     pub(super) fn encode(&self, expires: bool, out: &mut Vec<u8>) {
@@ -191,7 +207,7 @@ impl Session {
             let kind = cursor.u8()?;
             let detail = cursor.u64()?;
             let len = cursor.len32()?;
-            if kind > 2 || session.results.back().is_some_and(|last| last.number >= number) {
+            if kind > CONDITION_FAILED || session.results.back().is_some_and(|last| last.number >= number) {
                 return None;
             }
             session.results.push_back(StoredResult { number, kind, detail, reply: cursor.take(len)?.into() });

@@ -27,22 +27,25 @@ fn write(table: &mut Results, index: Index, stamp: Stamp) -> bool {
 
 /// Applies writes numbered from 10 upward, none of which the client acknowledges. Returns the first rejected number.
 fn fill(table: &mut Results, handle: u128) -> u64 {
-    (10..1000).find(|&number| !write(table, 2, stamp(handle, number, 1))).expect("there is a bound")
+    (10..1000).find(|&number| !write(table, 2, stamp(handle, number, 1))).expect("the table fills up")
 }
 
 #[test]
-fn a_full_table_refuses_new_writes_and_forgets_no_open_one() {
+fn full_table_rejects_new_writes_and_keeps_unacknowledged_results() {
     let mut table = bounded(8 << 10);
-    let refused = fill(&mut table, 1);
-    assert!(!write(&mut table, 3, stamp(2, 5000, 5000)), "nor is there room for another session");
-    assert!((10..refused).all(|number| table.recall(stamp(1, number, 1)) == Some(WRITTEN)));
-    assert!(write(&mut table, 4, stamp(1, 1, 1)), "the write that all others wait for");
-    assert!(write(&mut table, 5, stamp(1, refused, refused)), "it makes its own room");
+    let rejected = fill(&mut table, 1);
+    assert!(!write(&mut table, 3, stamp(2, 5000, 5000)), "a full table has no room for another session");
+    assert!((10..rejected).all(|number| table.recall(stamp(1, number, 1)) == Some(WRITTEN)));
+    assert!(write(&mut table, 4, stamp(1, 1, 1)), "the oldest open write may use the reserve");
+    assert!(
+        write(&mut table, 5, stamp(1, rejected, rejected)),
+        "a write that acknowledges earlier ones frees their results"
+    );
     assert!(write(&mut table, 6, stamp(2, 5000, 5000)));
 }
 
 #[test]
-fn late_writes_end_at_the_bound() {
+fn overtaken_writes_are_admitted_only_up_to_size_limit() {
     let mut table = bounded(8 << 10);
     assert!(write(&mut table, 2, stamp(1, 5000, 1)));
     fill(&mut table, 1);
@@ -50,18 +53,18 @@ fn late_writes_end_at_the_bound() {
 }
 
 #[test]
-fn a_refused_write_still_drops_what_its_handle_has_heard() {
+fn rejected_write_still_drops_acknowledged_results() {
     let mut table = bounded(8 << 10);
-    let refused = fill(&mut table, 1);
+    let rejected = fill(&mut table, 1);
     table.expire(3, Expiry::new(0, 1 << 10));
     let before = table.memory_bytes();
-    assert!(!write(&mut table, 4, stamp(1, refused, 20)));
+    assert!(!write(&mut table, 4, stamp(1, rejected, 20)));
     assert_eq!(table.memory_bytes(), before - 10 * 80);
     assert_eq!(table.recall(stamp(1, 19, 1)), Some(Answer::Refused(Refusal::Forgotten { horizon: 19 })));
 }
 
 #[test]
-fn no_write_of_an_expired_session_is_executed_again() {
+fn write_of_expired_session_is_not_executed_again() {
     let mut table = bounded(1 << 20);
     assert!(write(&mut table, 2, stamp(1, 900, 900)) && write(&mut table, 3, stamp(2, 10, 10)));
     for index in [4, 5] {
@@ -69,9 +72,12 @@ fn no_write_of_an_expired_session_is_executed_again() {
         assert_eq!((table.get(stamp(1, 900, 900)), table.get(stamp(2, 10, 10))), (None, Some(WRITTEN)));
     }
     assert!(!write(&mut table, 6, stamp(1, 900, 900)));
-    assert!(write(&mut table, 7, stamp(1, 901, 900)), "a new session of the same handle");
+    assert!(
+        write(&mut table, 7, stamp(1, 901, 900)),
+        "a later write starts a new session with the same handle"
+    );
     assert!(!write(&mut table, 8, stamp(1, 900, 900)));
-    assert!(write(&mut table, 9, stamp(2, 11, 10)), "the clock of another handle doesn't matter");
+    assert!(write(&mut table, 9, stamp(2, 11, 10)), "another session's horizon does not apply to a live one");
     table.expire(10, Expiry::new(9, 1 << 20));
     assert_eq!(table.memory_bytes(), 0);
     assert!(!write(&mut table, 11, stamp(1, 901, 900)) && !write(&mut table, 12, stamp(2, 11, 10)));
@@ -104,7 +110,7 @@ fn no_write_is_executed_twice_across_expiries_and_a_merge() {
 }
 
 #[test]
-fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
+fn first_expiry_keeps_existing_results_and_horizon() {
     let mut table = Results::default();
     for number in 1..=1400 {
         table.note(stamp(number.into(), number, number), &WRITTEN);
@@ -117,7 +123,7 @@ fn the_first_expiry_keeps_the_results_and_the_horizon_of_the_older_rules() {
 }
 
 #[test]
-fn a_write_whose_reply_is_too_long_to_keep_is_not_executed_again() {
+fn write_with_oversized_reply_is_not_executed_again() {
     let mut table = bounded(1 << 20);
     let mut unexpiring = Results::default();
     let reply = Answer::Value(Some(Versioned { version: 2, value: vec![0; REPLY_BYTES_MAX + 1].into() }));
@@ -130,7 +136,7 @@ fn a_write_whose_reply_is_too_long_to_keep_is_not_executed_again() {
 }
 
 #[test]
-fn tables_have_the_bytes_that_they_always_had() {
+fn session_table_encoding_is_stable() {
     let mut table = Results::default();
     table.note(stamp(1, 3, 2), &WRITTEN);
     let words = |words: &[u64]| Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));

@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use floe_raft::{Index, Planted, if_planted, is_planted};
+use floe_raft::{Index, if_planted};
 
 use super::parent::SavedState;
 use super::{SplitEvent, Splits};
@@ -29,7 +29,7 @@ use crate::table::ReplicaTable;
 
 /// How many early campaigns an heir may start: when it boots, when other members announce themselves, and at
 /// heartbeats.
-const HEIR_STARTS: u8 = 16;
+const EARLY_CAMPAIGNS_MAX: u8 = 16;
 
 /// A split child's part of its parent's state, on its way to the child's core.
 #[doc(alias = "SplitChild")]
@@ -48,10 +48,10 @@ impl Half {
 }
 
 /// The half of a child whose local voter was created without a state.
-pub(super) struct Spare {
+pub(super) struct SpareHalf {
     state: SavedState,
-    /// Shards that were salvaged from this half, and may still read the parent's files.
-    copies: BTreeSet<ShardId>,
+    /// Shards that were rescued from this half, and may still read the parent's files.
+    rescued: BTreeSet<ShardId>,
 }
 
 impl Splits {
@@ -60,38 +60,42 @@ impl Splits {
     pub(crate) fn adopt(
         &mut self,
         child: Half,
-        had_one: bool,
+        had_replica: bool,
         table: &mut ReplicaTable,
     ) -> Option<(SavedState, u8)> {
         let shard = child.shard();
         let mut state = child.state;
-        self.awaited.insert(shard, (child.parent, state.mark.index));
+        self.unfinished_children.insert(shard, (child.parent, state.mark.index));
         if_planted!(Planted::HalfReplacesReplica => state = crate::planted::replace(state, table)?);
-        let destroyed = (had_one && !is_planted(Planted::HalfIgnoresTombstone)).then_some(Index::MAX);
+        let mut destroyed = had_replica.then_some(Index::MAX);
+        if_planted!(Planted::HalfIgnoresTombstone if had_replica => destroyed = None);
         // The child may exist already, because a restart has replayed the split or because the voter was created
         // empty. Overwriting it, or reviving a destroyed one, would discard its votes and its log.
         if let Some(applied) = table.get(shard).map(|replica| replica.applied.index).or(destroyed) {
             if applied == 0 {
-                self.spares.insert(shard, Spare { state, copies: BTreeSet::new() });
+                self.spares.insert(shard, SpareHalf { state, rescued: BTreeSet::new() });
             }
             self.on_progress(shard, applied);
             return None;
         }
         if_planted!(Planted::VersionsBeginAnew => state.mark = crate::FOUNDED_AT);
         if_planted!(Planted::ResultsNotInherited => state.system = Default::default());
-        Some((state, if child.is_heir { HEIR_STARTS } else { 0 }))
+        Some((state, if child.is_heir { EARLY_CAMPAIGNS_MAX } else { 0 }))
     }
 
     /// The spare half of a replica without a state.
     pub(crate) fn spare_of(&self, replica: &Replica) -> Option<&SavedState> {
-        self.spares.get(&replica.shard).filter(|_| !replica.is_fed()).map(|spare| &spare.state)
+        if replica.is_fed() {
+            return None;
+        }
+        self.spares.get(&replica.shard).map(|spare| &spare.state)
     }
 
-    /// Salvages part of the replica's state, or of its spare half, into a held shard on this node alone. The source
+    /// Rescues part of the replica's state, or of its spare half, into a held shard on this node alone. The source
     /// is left unchanged.
-    pub(crate) fn copy_off(&mut self, replica: &Replica, part: Descriptor) {
-        let copy = part.shard;
-        let held = |it: Ownership| Ownership { service: Service::Held, ..it };
+    pub(crate) fn rescue_rows(&mut self, replica: &Replica, part: Descriptor) {
+        let rescued_shard = part.shard;
+        let held = |ownership: Ownership| Ownership { service: Service::Held, ..ownership };
         let state = match self.spare_of(replica) {
             Some(spare) if spare.descriptor.range.covers(&part.range) => {
                 let machine = spare.machine.lock().expect("only this core locks it");
@@ -103,18 +107,22 @@ impl Splits {
             _ => None,
         };
         let Some(state) = state else { return };
-        self.spares.entry(replica.shard).and_modify(|spare| _ = spare.copies.insert(copy));
+        if let Some(spare) = self.spares.get_mut(&replica.shard) {
+            spare.rescued.insert(rescued_shard);
+        }
         self.events.push(SplitEvent::Half(Box::new(Half { parent: replica.shard, state, is_heir: true })));
     }
 
-    /// Whether the shard's voter must stay because of shards that were salvaged from its spare half. Destroying it
+    /// Whether the shard's voter must stay because of shards that were rescued from its spare half. Destroying it
     /// would finish the split, and let the parent drop rows that they still read.
     pub(crate) fn awaits_copies(&self, shard: ShardId) -> bool {
-        self.spares.get(&shard).is_some_and(|spare| !spare.copies.is_empty())
+        self.spares.get(&shard).is_some_and(|spare| !spare.rescued.is_empty())
     }
 
     /// Records that a shard that was created from another one has applied an entry, or was destroyed.
     pub(crate) fn on_finished(&mut self, parent: ShardId, child: ShardId) {
-        self.spares.entry(parent).and_modify(|spare| _ = spare.copies.remove(&child));
+        if let Some(spare) = self.spares.get_mut(&parent) {
+            spare.rescued.remove(&child);
+        }
     }
 }

@@ -29,9 +29,9 @@ use crate::table::ReplicaTable;
 use crate::transaction::{STEP_VERSION, TransactionStep};
 
 /// The number of samples that are kept from the start of a window. As many are kept from its end.
-const KEPT: usize = 64;
+const SAMPLES_KEPT: usize = 64;
 /// The number of samples per window that a shard yields when its load is exactly at the limit.
-const BUSY_SAMPLES: u64 = 4 * KEPT as u64;
+const BUSY_SAMPLES: u64 = 4 * SAMPLES_KEPT as u64;
 /// The requests per second that prevent an automatic merge, if splitting by load is off.
 const BUSY_RATE: u64 = 1000;
 /// The number of hot shards that a core reports to operators.
@@ -66,10 +66,10 @@ pub(crate) struct Finder {
     /// One in this many requests is sampled. 0 turns sampling off.
     stride: u64,
     /// The state of a pseudo-random generator. A fixed period could coincide with a pattern in the requests.
-    dice: u64,
-    window_began: Nanos,
+    random: u64,
+    window_start: Nanos,
     samples: BTreeMap<ShardId, Samples>,
-    findings: BTreeMap<ShardId, Finding>,
+    results: BTreeMap<ShardId, SearchResult>,
     /// The shards that had too many requests in the last window to merge.
     busy: BTreeSet<ShardId>,
     /// The shards with the most requests in the last window, and their requests per second.
@@ -86,7 +86,7 @@ struct Samples {
 }
 
 /// The result of a search under one range epoch. It is valid until the window ends.
-struct Finding {
+struct SearchResult {
     range_epoch: u64,
     key: Option<Bytes>,
     /// The job that is still searching.
@@ -95,24 +95,26 @@ struct Finding {
 
 impl Finder {
     pub(crate) fn key_for(&self, replica: &Replica) -> Option<&[u8]> {
-        self.finding(replica)?.key.as_deref().filter(|_| replica.raft.is_leader())
+        let result = self.result(replica)?;
+        if !replica.raft.is_leader() {
+            return None;
+        }
+        result.key.as_deref()
     }
 
     pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
         self.busy.contains(&shard)
     }
 
-    fn finding(&self, replica: &Replica) -> Option<&Finding> {
-        self.findings
-            .get(&replica.shard)
-            .filter(|finding| finding.range_epoch == replica.descriptor.epoch.range)
+    fn result(&self, replica: &Replica) -> Option<&SearchResult> {
+        self.results.get(&replica.shard).filter(|result| result.range_epoch == replica.descriptor.epoch.range)
     }
 
     #[inline]
     pub(crate) fn maybe_sample(&mut self, replica: &Replica, touched: Touched<'_>) {
-        self.dice = self.dice.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
+        self.random = self.random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
         // The product fits into 64 bits with a probability of 1 in `stride`, which avoids a division.
-        if self.stride > 0 && self.dice.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
+        if self.stride > 0 && self.random.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
             self.sample(replica, touched);
         }
     }
@@ -142,10 +144,10 @@ impl Finder {
         let Some(span) = span else { return };
         let samples = self.samples.entry(replica.shard).or_default();
         samples.count += 1;
-        if samples.first.len() < KEPT {
+        if samples.first.len() < SAMPLES_KEPT {
             samples.first.push(span);
         } else {
-            samples.last.truncate(KEPT - 1);
+            samples.last.truncate(SAMPLES_KEPT - 1);
             samples.last.push_front(span);
         }
     }
@@ -154,39 +156,43 @@ impl Finder {
     pub(crate) fn advance(&mut self, now: Nanos, limits: SplitLimits, table: &mut ReplicaTable) {
         if self.limits != limits {
             let stride = (limits.requests.max(10 * limits.busy_requests()) / BUSY_SAMPLES).max(1);
-            *self = Self { limits, stride, window_began: now, ..Self::default() };
+            *self = Self { limits, stride, window_start: now, ..Self::default() };
             for shard in Vec::from_iter(table.shards()).iter() {
                 record_changed(*shard, table);
             }
         }
 
-        if now < self.window_began + limits.window_ns {
+        if now < self.window_start + limits.window_ns {
             return;
         }
 
-        let lasted_ms = ((now - std::mem::replace(&mut self.window_began, now)) / 1_000_000).max(1);
+        let elapsed_ms = ((now - self.window_start) / 1_000_000).max(1);
+        self.window_start = now;
         let rate =
-            |samples: &Samples| samples.count.saturating_mul(self.stride).saturating_mul(1000) / lasted_ms;
-        let mut hottest = Vec::from_iter(self.samples.iter().map(|(shard, it)| (*shard, rate(it))));
+            |samples: &Samples| samples.count.saturating_mul(self.stride).saturating_mul(1000) / elapsed_ms;
+        let mut hottest = Vec::from_iter(self.samples.iter().map(|(shard, samples)| (*shard, rate(samples))));
         hottest.sort_by_key(|(_, rate)| std::cmp::Reverse(*rate));
         self.hottest = hottest.iter().take(HOTTEST_MAX).copied().collect();
 
         // The summaries of these shards may change, because their split key or busy flag is about to be replaced.
-        self.findings
-            .keys()
-            .chain(self.samples.keys())
-            .chain(&std::mem::take(&mut self.busy))
-            .for_each(|shard| record_changed(*shard, table));
-        self.findings.retain(|_, finding| finding.job.is_some());
+        let were_busy = std::mem::take(&mut self.busy);
+        for shard in self.results.keys().chain(self.samples.keys()).chain(&were_busy) {
+            record_changed(*shard, table);
+        }
+        self.results.retain(|_, result| result.job.is_some());
 
         for (shard, samples) in std::mem::take(&mut self.samples) {
             let requests = samples.count.saturating_mul(self.stride);
-            self.busy.extend((requests >= limits.busy_requests()).then_some(shard));
-            if (1..=requests).contains(&limits.requests)
+            if requests >= limits.busy_requests() {
+                self.busy.insert(shard);
+            }
+            let is_overloaded = limits.requests > 0 && requests >= limits.requests;
+            if is_overloaded
                 && let Some(Replica { descriptor, .. }) = table.get(shard)
-                && let key @ Some(_) = samples.even_key(&descriptor.range)
+                && let key @ Some(_) = samples.balanced_key(&descriptor.range)
             {
-                self.findings.insert(shard, Finding { range_epoch: descriptor.epoch.range, key, job: None });
+                self.results
+                    .insert(shard, SearchResult { range_epoch: descriptor.epoch.range, key, job: None });
             }
         }
     }
@@ -198,18 +204,19 @@ impl Finder {
         may_split: impl Fn(&KeyRange) -> bool,
         outbox: &mut TurnOutbox,
     ) {
-        let most = self.limits.bytes / if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
+        let divisor = if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
+        let split_bytes = self.limits.bytes / divisor;
         let is_due = replica.raft.is_leader()
             && replica.work.splitting.is_none()
-            && self.finding(replica).is_none()
-            && replica.machine.size_bytes() >= most
+            && self.result(replica).is_none()
+            && replica.machine.size_bytes() >= split_bytes
             && may_split(&replica.descriptor.range);
         if is_due && let Some(rows) = replica.machine.rows() {
             let range = replica.descriptor.range.clone();
             let range_epoch = replica.descriptor.epoch.range;
-            let (job, key) = job(move || middle(rows, &range, most));
+            let (job, key) = job(move || find_middle_key(rows, &range, split_bytes));
             let job = Some(outbox.start_job(Waiter::SplitKey(replica.shard, key), job));
-            self.findings.insert(replica.shard, Finding { range_epoch, key: None, job });
+            self.results.insert(replica.shard, SearchResult { range_epoch, key: None, job });
         }
     }
 
@@ -220,10 +227,13 @@ impl Finder {
         done: Result<Option<Bytes>, String>,
         table: &mut ReplicaTable,
     ) {
-        let Some(finding) = self.findings.get_mut(&shard).filter(|it| it.job == Some(job)) else { return };
-        finding.job = None;
+        let Some(result) = self.results.get_mut(&shard) else { return };
+        if result.job != Some(job) {
+            return;
+        }
+        result.job = None;
         match done {
-            Ok(key) => finding.key = key,
+            Ok(key) => result.key = key,
             Err(why) => drop(self.failures.insert(shard, why)),
         }
         record_changed(shard, table);
@@ -242,23 +252,32 @@ fn record_changed(shard: ShardId, table: &mut ReplicaTable) {
 
 impl Samples {
     /// Returns the key that divides the samples most evenly, if it leaves at least a quarter of them on each side.
-    fn even_key(mut self, range: &KeyRange) -> Option<Bytes> {
-        let parts = [&self.first[..], self.last.make_contiguous()];
-        let all = || parts.into_iter().flatten();
+    fn balanced_key(mut self, range: &KeyRange) -> Option<Bytes> {
+        let sets = [&self.first[..], self.last.make_contiguous()];
+        let all = || sets.into_iter().flatten();
+        // The number of samples on the smaller side of a key, in the set that it divides less evenly.
         let smaller_side = |key: &Bytes| {
-            let sides = parts.map(|part| {
-                let within = || part.iter().filter(|span| range.contains(&span.start));
-                within()
-                    .filter(|span| span.start < key)
-                    .count()
-                    .min(within().filter(|span| span.start >= key).count())
+            let [first, last] = sets.map(|set| {
+                let within = set.iter().filter(|span| range.contains(&span.start));
+                let below = within.clone().filter(|span| span.start < key).count();
+                let above = within.count() - below;
+                below.min(above)
             });
-            sides[0].min(sides[1])
+            first.min(last)
         };
-        let keys = all().map(|span| &span.start).filter(|key| !all().any(|span| span.is_parted_by(key)));
-        let key = keys.max_by_key(|key| smaller_side(key)).filter(|key| smaller_side(key) >= KEPT / 4)?;
+
+        let separates_no_command = |key: &&Bytes| !all().any(|span| span.is_parted_by(key));
+        let candidates = all().map(|span| &span.start).filter(separates_no_command);
+        let key = candidates.max_by_key(|key| smaller_side(key))?;
+        if smaller_side(key) < SAMPLES_KEPT / 4 {
+            return None;
+        }
+
+        // A prefix divides the samples in the same way if all those below the key are also below the prefix.
         let below = || all().filter(|span| span.start < key);
-        Some(shortest_prefix(key, |it| below().all(|span| *span.start < *it && *span.end <= *it)))
+        let is_high_enough =
+            |prefix: &[u8]| below().all(|span| *span.start < *prefix && *span.end <= *prefix);
+        Some(shortest_prefix(key, is_high_enough))
     }
 }
 
@@ -268,89 +287,117 @@ fn shortest_prefix(key: &[u8], is_high_enough: impl Fn(&[u8]) -> bool) -> Bytes 
     let mut enough = key.len();
     while too_short + 1 < enough {
         let len = too_short.midpoint(enough);
-        *(if is_high_enough(&key[..len]) { &mut enough } else { &mut too_short }) = len;
+        if is_high_enough(&key[..len]) {
+            enough = len;
+        } else {
+            too_short = len;
+        }
     }
     Bytes::copy_from_slice(&key[..enough])
 }
 
 /// Returns the key that has half of the range's bytes below it. Returns `None` if the rows total less than three
 /// quarters of `size`, or if they cannot be divided, as with one huge row.
-fn middle(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, String> {
+fn find_middle_key(rows: Rows, range: &KeyRange, size: u64) -> Result<Option<Bytes>, String> {
     let mut candidates = BTreeMap::<Bytes, u64>::new();
-    let mut passed = 0;
+    let mut unassigned_bytes = 0;
     // Keep one candidate key for every `size / CANDIDATES` bytes, so that memory use does not grow with the row
     // count.
     rows(&mut |key, bytes| {
-        passed += if range.contains(key) { bytes } else { 0 };
-        if passed > size / CANDIDATES {
-            *candidates.entry(Bytes::copy_from_slice(key)).or_default() += std::mem::take(&mut passed);
+        unassigned_bytes += if range.contains(key) { bytes } else { 0 };
+        if unassigned_bytes > size / CANDIDATES {
+            *candidates.entry(Bytes::copy_from_slice(key)).or_default() +=
+                std::mem::take(&mut unassigned_bytes);
         }
     })?;
 
     let total: u64 = candidates.values().sum();
-    let below = candidates
-        .iter()
-        .scan(0, |below, (key, bytes)| Some((std::mem::replace(below, *below + bytes), key)));
-    let nearest =
-        below.skip(1).zip(candidates.keys()).min_by_key(|((below, _), _)| below.abs_diff(total / 2));
-    let key = nearest.map(|((_, key), before)| shortest_prefix(key, |prefix| *prefix > **before));
-    Ok(key.filter(|_| total >= size / 4 * 3))
+    if total < size / 4 * 3 {
+        return Ok(None);
+    }
+
+    // Each candidate except the first could be the split key. Keep the first one that is nearest to the middle.
+    let mut best = None;
+    let mut best_distance = u64::MAX;
+    let mut bytes_below = 0;
+    for ((previous, bytes), key) in candidates.iter().zip(candidates.keys().skip(1)) {
+        bytes_below += bytes;
+        let distance = u64::abs_diff(bytes_below, total / 2);
+        if distance < best_distance {
+            best_distance = distance;
+            best = Some((previous, key));
+        }
+    }
+    Ok(best.map(|(previous, key)| shortest_prefix(key, |prefix| *prefix > **previous)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn even_key(span: impl Fn(u8) -> (u8, u8)) -> Option<Bytes> {
-        let mut all = (0..2 * KEPT as u8)
+    fn balanced_key(span: impl Fn(u8) -> (u8, u8)) -> Option<Bytes> {
+        let mut all = (0..2 * SAMPLES_KEPT as u8)
             .map(span)
             .map(|(first, last)| KeyRange { start: vec![first].into(), end: vec![last, 0].into() });
-        Samples { count: 0, first: all.by_ref().take(KEPT).collect(), last: all.collect() }
-            .even_key(&KeyRange::all())
+        Samples { count: 0, first: all.by_ref().take(SAMPLES_KEPT).collect(), last: all.collect() }
+            .balanced_key(&KeyRange::all())
     }
 
     #[test]
-    fn a_busy_shard_splits_only_where_that_halves_its_load() {
-        assert_eq!(even_key(|at| (at % 16, at % 16)).unwrap(), vec![8]);
-        assert_eq!(even_key(|at| if at % 8 == 0 { (at, at) } else { (50, 50) }), None, "one hot key");
-        assert_eq!(even_key(|at| (at, at)), None, "keys that ascend");
-        assert_eq!(even_key(|at| (at % 16, at % 16 + 3)), None, "batches across every key");
+    fn load_split_key_is_found_only_if_it_divides_the_load() {
+        assert_eq!(balanced_key(|at| (at % 16, at % 16)).unwrap(), vec![8]);
+        assert_eq!(
+            balanced_key(|at| if at % 8 == 0 { (at, at) } else { (50, 50) }),
+            None,
+            "one hot key cannot be divided"
+        );
+        assert_eq!(balanced_key(|at| (at, at)), None, "ascending keys would all go to the child");
+        assert_eq!(
+            balanced_key(|at| (at % 16, at % 16 + 3)),
+            None,
+            "every key would separate the keys of a batch"
+        );
     }
 
     #[test]
-    fn long_keys_give_the_shortest_separator() {
+    fn split_key_is_shortened_to_shortest_separator() {
         let key = |at: u8| [&b"row/"[..], &[at], &[7; 16_000]].concat();
-        let rows: Rows = Box::new(move |see| {
+        let rows: Rows = Box::new(move |on_row| {
             for at in 0..10 {
-                see(&key(at), 10);
+                on_row(&key(at), 10);
             }
             Ok(())
         });
-        assert_eq!(middle(rows, &KeyRange::all(), 100).unwrap().unwrap(), &b"row/\x05"[..]);
+        assert_eq!(find_middle_key(rows, &KeyRange::all(), 100).unwrap().unwrap(), &b"row/\x05"[..]);
         let by_load = |last: &dyn Fn(u8) -> Vec<u8>| {
             let span =
                 |at| KeyRange { start: key(at % 16).into(), end: [last(at % 16), vec![0]].concat().into() };
-            let part = || (0..KEPT as u8).map(span);
-            Samples { count: 0, first: part().collect(), last: part().collect() }.even_key(&KeyRange::all())
+            let part = || (0..SAMPLES_KEPT as u8).map(span);
+            Samples { count: 0, first: part().collect(), last: part().collect() }
+                .balanced_key(&KeyRange::all())
         };
         assert_eq!(by_load(&key).unwrap(), &b"row/\x08"[..]);
         let near_next = |at| [&b"row/"[..], &[at + 1, 6, 9]].concat();
-        assert_eq!(by_load(&near_next).unwrap(), &b"row/\x08\x07"[..], "it parts no batch");
+        assert_eq!(
+            by_load(&near_next).unwrap(),
+            &b"row/\x08\x07"[..],
+            "the key must not separate the keys of a batch"
+        );
     }
 
     #[test]
-    fn the_middle_goes_by_bytes_within_the_range() {
+    fn size_split_key_halves_the_bytes_within_shard_range() {
         let of = |sizes: &'static [u64], size| {
-            let rows: Rows = Box::new(move |see| {
+            let rows: Rows = Box::new(move |on_row| {
                 for (key, bytes) in (0..).zip(sizes) {
-                    see(&[key], *bytes);
+                    on_row(&[key], *bytes);
                 }
                 Ok(())
             });
-            middle(rows, &KeyRange { start: vec![1].into(), end: Bytes::new() }, size).unwrap()
+            find_middle_key(rows, &KeyRange { start: vec![1].into(), end: Bytes::new() }, size).unwrap()
         };
         assert_eq!(of(&[900, 10, 10, 10, 20, 50], 100).unwrap(), vec![5]);
-        assert_eq!(of(&[900, 10, 10], 100), None, "most is another shard's");
-        assert_eq!(of(&[0, 100], 100), None, "one row");
+        assert_eq!(of(&[900, 10, 10], 100), None, "most of the bytes are outside the range");
+        assert_eq!(of(&[0, 100], 100), None, "a single row cannot be divided");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) const SPLIT_VERSION: u8 = 2;
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 10;
 /// The most `Preflush` entries per split. Each flush is smaller than the previous one, unless writers outpace the
 /// disk.
-const PREPARES_MAX: u8 = 3;
+const PREFLUSHES_MAX: u8 = 3;
 /// How long a split waits for flushes and for outgoing snapshot transfers.
 const TIMEOUT_NS: Nanos = 5_000_000_000;
 
@@ -50,14 +50,17 @@ pub struct Split {
 /// A split that a leader is about to propose.
 pub(crate) struct SplitOrder {
     split: Split,
-    prepares: u8,
+    preflushes: u8,
     wait_until: Nanos,
 }
 
 impl Split {
     /// Decodes a log entry. Returns `None` if it is not a split.
     pub fn of(entry: &Entry) -> Option<Self> {
-        let mut cursor = Some(Cursor::new(&entry.data)).filter(|_| is_of_split(entry))?;
+        if !is_split_entry(entry) {
+            return None;
+        }
+        let mut cursor = Cursor::new(&entry.data);
         let shard = ShardId(cursor.u64()?);
         let range_epoch = cursor.u64()?;
         let child = ShardId(cursor.u64()?);
@@ -74,7 +77,7 @@ impl Split {
     /// to a shard with the descriptor `before`.
     #[doc(alias = "children")]
     pub fn halves(&self, before: &Descriptor) -> Option<[Descriptor; 2]> {
-        let fits = (before.shard, before.epoch.range) == (self.shard, self.range_epoch)
+        let applies = (before.shard, before.epoch.range) == (self.shard, self.range_epoch)
             && ShardId::META < self.shard
             && self.shard < self.child
             && before.range.is_parted_by(&self.key);
@@ -82,17 +85,17 @@ impl Split {
         let lower = KeyRange { start: before.range.start.clone(), end: self.key.clone() };
         let upper = KeyRange { start: self.key.clone(), end: before.range.end.clone() };
         let child = Descriptor { shard: self.child, range: upper, epoch, feature_level: 0, ..before.clone() };
-        fits.then(|| [Descriptor { range: lower, epoch, ..before.clone() }, child])
+        applies.then(|| [Descriptor { range: lower, epoch, ..before.clone() }, child])
     }
 }
 
-pub(super) fn is_of_split(entry: &Entry) -> bool {
+pub(super) fn is_split_entry(entry: &Entry) -> bool {
     entry.kind == EntryKind::Admin && entry.version == SPLIT_VERSION
 }
 
 impl SplitOrder {
     pub(crate) fn new(now: Nanos, split: Split) -> Box<Self> {
-        Box::new(Self { split, prepares: 0, wait_until: now.saturating_add(TIMEOUT_NS) })
+        Box::new(Self { split, preflushes: 0, wait_until: now.saturating_add(TIMEOUT_NS) })
     }
 }
 
@@ -125,20 +128,21 @@ pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut ReplicaTable
     }
 
     let may_wait = now < order.wait_until;
-    let is_occupied = replica.save.is_under_way() || replica.work.outgoing.has_transfers();
+    let is_busy_with_snapshot = replica.save.is_under_way() || replica.work.outgoing.has_transfers();
     // The split must start from a settled descriptor, with no earlier split unfinished. Unlike the wait for
     // snapshots, this one has no time limit.
     let may_split = replica.work.splitting.is_none() && replica.has_final_descriptor();
-    if may_wait && is_occupied || !may_split || is_held {
+    if (may_wait && is_busy_with_snapshot) || !may_split || is_held {
         return;
     }
 
-    let prepares =
-        may_wait && order.prepares < PREPARES_MAX && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
-    let data = if prepares { Bytes::new() } else { order.split.encode() };
+    let needs_preflush = may_wait
+        && order.preflushes < PREFLUSHES_MAX
+        && replica.machine.unflushed_bytes() > UNFLUSHED_BYTES_MAX;
+    let data = if needs_preflush { Bytes::new() } else { order.split.encode() };
     if replica.raft.propose(now, EntryKind::Admin, SPLIT_VERSION, data).is_ok() {
         if let Some(order) = &mut replica.work.split_order {
-            order.prepares += u8::from(prepares);
+            order.preflushes += u8::from(needs_preflush);
         }
         table.touch(slot);
     }

@@ -9,9 +9,9 @@
 
 use std::sync::Mutex;
 
-use floe_raft::{Bug, Entry, Mark, Planted, if_planted, is_planted};
+use floe_raft::{Entry, Mark, if_planted};
 
-use super::order::{Split, is_of_split};
+use super::order::{Split, is_split_entry};
 use super::{Half, SplitEvent, Splits};
 use crate::activity::ActivityKind;
 use crate::descriptor::Descriptor;
@@ -80,7 +80,7 @@ impl Splits {
         entry: &Entry,
         outbox: &mut TurnOutbox,
     ) -> bool {
-        if is_of_split(entry) {
+        if is_split_entry(entry) {
             self.apply(replica, entry, outbox);
         }
         replica.takes_part()
@@ -90,10 +90,15 @@ impl Splits {
         let Some([mut parent, child]) = Split::of(entry).and_then(|split| split.halves(&replica.descriptor))
         else {
             // An empty entry is a `Preflush`. Anything else is an outdated split, which does nothing.
-            self.is_to_flush |= entry.data.is_empty();
+            self.needs_preflush |= entry.data.is_empty();
             return;
         };
-        parent.epoch.range -= u64::from(is_planted(Planted::SplitKeepsEpoch));
+        debug_assert!(
+            parent.range.end == child.range.start && parent.epoch.range > replica.descriptor.epoch.range,
+            "{:?} cannot split into {parent:?} and {child:?}",
+            replica.descriptor
+        );
+        if_planted!(Planted::SplitKeepsEpoch => parent.epoch.range -= 1);
         // The parent gets a new end, so it must reject late `Absorb` entries from earlier neighbours. A shard that
         // has never merged cannot get one, and keeps 0 so that older releases can still read its state.
         let whole = replica.system.ownership;
@@ -116,24 +121,34 @@ impl Splits {
     ) {
         let (parent, ownership) = parts.remove(0);
         self.on_descriptor(&parent);
-        if parts.into_iter().try_for_each(|child| self.split_off(replica, at, child)).is_none() {
-            let why = "but this node's state machine lacks `split`: upgrade the application";
-            return replica.break_down(format!("entry {at} splits the shard, {why}"));
+        for child in parts {
+            if self.split_off(replica, at, child).is_none() {
+                let why = "but this node's state machine lacks `split`: upgrade the application";
+                return replica.break_down(format!("entry {at} splits the shard, {why}"));
+            }
         }
         replica.machine.shrink(&parent.range);
         replica.system.narrow(&parent.range, ownership);
         replica.change_descriptor(parent);
     }
 
+    /// Creates one child. Returns `None` if the machine cannot split.
     fn split_off(&mut self, replica: &mut Replica, at: Mark, child: (Descriptor, Ownership)) -> Option<()> {
         let whole = (replica.descriptor.clone(), replica.system.ownership);
         let before = SavedState::of(replica, replica.applied, whole)?;
         let state = SavedState::of(replica, at, child)?;
+        debug_assert!(
+            replica.descriptor.range.covers(&state.descriptor.range),
+            "the child {:?} has keys that {:?} does not own",
+            state.descriptor,
+            replica.descriptor
+        );
         self.on_descriptor(&state.descriptor);
         // A replica that joined later may have received a snapshot from before the split. It is not a member of the
         // child.
         if state.descriptor.node_of(replica.id).is_some() {
-            let earlier = replica.work.splitting.take().filter(|_| !Bug::FirstChildForgotten.is_planted());
+            let mut earlier = replica.work.splitting.take();
+            if_planted!(Bug::FirstChildForgotten if earlier.is_some() => earlier = None);
             let mut children = earlier.map_or_else(Vec::new, |earlier| earlier.children);
             children.push(state.descriptor.shard);
             replica.work.splitting = Some(Box::new(Splitting { children, before }));

@@ -14,10 +14,10 @@
 //! have committed in other shards, so the replica could only stop, and would stop again after each restart.
 
 use super::archived::Payload;
-use super::evaluate::{Computed, Evaluation, NoOps, combine_mutations, evaluate, evaluate_now};
+use super::evaluate::{Computed, Evaluation, NoOpPolicy, combine_mutations, evaluate, evaluate_now};
 use super::leader_locks::LeaderLocks;
 use super::lock_monitor::TIMEOUT_MIN_NS;
-use super::lock_table::{PreparedPart, CommitRecord, StagedInfo, WitnessStatus};
+use super::lock_table::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::{Recovery, RecoveryKind};
 use super::small_bytes::SmallBytes;
@@ -71,7 +71,7 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) failure: Option<String>,
 }
 
-/// What happened to a step. Only `Applied`, `Staged` and the rejection of a `CheckStatus` change any state.
+/// What happened to a step. Only `Applied`, `Staged` and a rejected `CheckStatus` change replicated state.
 enum StepResult {
     /// The step took effect. For `CheckStatus`, the transaction has committed.
     Applied,
@@ -123,7 +123,9 @@ impl Applier<'_, '_> {
             check_limits(part.checks(), &changes).ok()?;
         }
         // An append's key contains the version of the commit, which is not known when a part is locked.
-        if step.locks_for().is_some() && changes.iter().any(|change| matches!(change, Change::Append(_))) {
+        if step.locking_transaction().is_some()
+            && changes.iter().any(|change| matches!(change, Change::Append(_)))
+        {
             return None;
         }
 
@@ -368,11 +370,15 @@ impl Applier<'_, '_> {
 
     /// Checks the part's conditions, and computes its additions and mutations. The error is `ConditionFailed` or
     /// `NeedsRows`.
-    fn evaluate(&mut self, part: &ArchivedPart, mut changes: Vec<Change>) -> Result<EvaluatedWrites, StepResult> {
-        let mut no_ops = NoOps::Write;
+    fn evaluate(
+        &mut self,
+        part: &ArchivedPart,
+        mut changes: Vec<Change>,
+    ) -> Result<EvaluatedWrites, StepResult> {
+        let mut no_ops = NoOpPolicy::Write;
         if self.entry.command_version >= STEP_VERSION_OF_0_6 {
             combine_mutations(&mut changes);
-            no_ops = NoOps::Skip;
+            no_ops = NoOpPolicy::Skip;
         }
 
         // Use the job's result if this is the second pass. Otherwise try to evaluate from memory, and start a job
@@ -394,7 +400,8 @@ impl Applier<'_, '_> {
         changes.retain_mut(|change| {
             let (Change::Add(key, _) | Change::Mutate(key, _)) = change else { return true };
             let key = key.clone();
-            let Computed::Write(value) = results.next().expect("each addition and mutation has a result") else {
+            let Computed::Write(value) = results.next().expect("each addition and mutation has a result")
+            else {
                 unchanged.push(key);
                 return false;
             };

@@ -10,7 +10,7 @@ use super::step::{
 use crate::archive::Aligned;
 use crate::command::{CommandHead, with_batch};
 use crate::descriptor::KeyRange;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use rkyv::rancor::Failure;
 
 /// A borrowed [`Check`], which refers either to a `Check` or to its archived form.
@@ -20,7 +20,7 @@ pub(super) enum CheckRef<'a> {
     Absent(&'a [u8]),
     Version(&'a [u8], u64),
     Rows((&'a [u8], &'a [u8]), u32, u64),
-    Vouched((&'a [u8], &'a [u8])),
+    LeaderValidated((&'a [u8], &'a [u8])),
 }
 
 impl<'a> From<&'a Check> for CheckRef<'a> {
@@ -30,7 +30,7 @@ impl<'a> From<&'a Check> for CheckRef<'a> {
             Check::Absent(key) => Self::Absent(key),
             Check::Version(key, version) => Self::Version(key, *version),
             Check::Rows((start, end), count, newest) => Self::Rows((start, end), *count, *newest),
-            Check::Vouched(it) => Self::Vouched((&it.range.0, &it.range.1)),
+            Check::Vouched(validated) => Self::LeaderValidated((&validated.range.0, &validated.range.1)),
         }
     }
 }
@@ -44,7 +44,9 @@ impl<'a> From<&'a ArchivedCheck> for CheckRef<'a> {
             ArchivedCheck::Rows(range, count, newest) => {
                 Self::Rows((&range.0, &range.1), count.into(), newest.into())
             }
-            ArchivedCheck::Vouched(it) => Self::Vouched((&it.range.0, &it.range.1)),
+            ArchivedCheck::Vouched(validated) => {
+                Self::LeaderValidated((&validated.range.0, &validated.range.1))
+            }
         }
     }
 }
@@ -53,19 +55,19 @@ impl<'a> CheckRef<'a> {
     pub(super) fn span(self) -> Span<&'a [u8]> {
         match self {
             Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
-            Self::Rows((start, end), ..) | Self::Vouched((start, end)) => Span::Range(start, end),
+            Self::Rows((start, end), ..) | Self::LeaderValidated((start, end)) => Span::Range(start, end),
         }
     }
 
     pub(super) fn size(self) -> usize {
-        self.span().size()
-            + match self {
-                Self::Equals(_, value) => value.len(),
-                Self::Vouched(_) => {
-                    size_of::<ArchivedLeaderValidatedRange>() + align_of::<ArchivedLeaderValidatedRange>()
-                }
-                _ => 0,
+        let extra_bytes = match self {
+            Self::Equals(_, value) => value.len(),
+            Self::LeaderValidated(_) => {
+                size_of::<ArchivedLeaderValidatedRange>() + align_of::<ArchivedLeaderValidatedRange>()
             }
+            _ => 0,
+        };
+        self.span().size() + extra_bytes
     }
 }
 
@@ -111,26 +113,27 @@ impl ArchivedPart {
 
     /// Visits the spans that the part writes, and then those that it reads. An append writes its whole prefix, or only
     /// the keys from `version_min` on.
-    pub(super) fn visit(&self, version_min: Option<u64>, mut see: impl FnMut(Span<&[u8]>, Access)) {
+    pub(super) fn visit(&self, version_min: Option<u64>, mut on_span: impl FnMut(Span<&[u8]>, Access)) {
         for change in self.changes.iter() {
-            match (change, version_min) {
-                (ArchivedChange::Append(_), _) if Bug::AppendPassesLocks.is_planted() => {}
-                (ArchivedChange::Append(append), Some(version)) => {
-                    let start = appended_key(&append.prefix, version, 0);
-                    see(Span::Range(&start, &append.end), Access::Write);
-                }
-                _ => see(change.span(), Access::Write),
+            if_planted!(Bug::AppendPassesLocks if change.is_append() => continue);
+            if let ArchivedChange::Append(append) = change
+                && let Some(version) = version_min
+            {
+                let start = appended_key(&append.prefix, version, 0);
+                on_span(Span::Range(&start, &append.end), Access::Write);
+            } else {
+                on_span(change.span(), Access::Write);
             }
         }
         for check in self.checks() {
-            see(check.span(), Access::Read);
+            on_span(check.span(), Access::Read);
         }
     }
 }
 
 impl ArchivedTransactionStep {
     /// Validates the archive. Returns `None` if the payload is malformed.
-    pub(super) fn within(payload: &Aligned) -> Option<&Self> {
+    pub(super) fn validate(payload: &Aligned) -> Option<&Self> {
         rkyv::access::<Self, Failure>(payload).ok()
     }
 
@@ -142,7 +145,7 @@ impl ArchivedTransactionStep {
     }
 
     /// If the step takes locks that outlast its entry, returns their transaction.
-    pub(super) fn locks_for(&self) -> Option<&ArchivedTransactionId> {
+    pub(super) fn locking_transaction(&self) -> Option<&ArchivedTransactionId> {
         match self {
             Self::Prepare { id, .. } | Self::Stage { id, .. } => Some(id),
             Self::Commit { .. } | Self::Cleanup(_) => None,
@@ -177,16 +180,19 @@ pub(super) enum Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    /// Parses a command. A step is copied into `room`, which aligns it. A malformed command is treated as touching
+    /// Parses a command. A step is copied into `buffer`, which aligns it. A malformed command is treated as touching
     /// no keys.
-    pub(super) fn of(command: &'a [u8], room: &'a mut Option<Aligned>) -> Self {
+    pub(super) fn parse(command: &'a [u8], buffer: &'a mut Option<Aligned>) -> Self {
         let payload = CommandHead::split(command).map_or(&[][..], |(_, payload)| payload);
         let command_version = CommandHead::version_of(command);
         if command_version < STEP_VERSION {
             return Self::Plain(payload);
         }
-        ArchivedTransactionStep::within(room.insert(Aligned::copy_of(payload)))
-            .map_or(Self::Plain(&[]), |step| Self::Step { step, command_version })
+        let aligned = buffer.insert(Aligned::copy_of(payload));
+        match ArchivedTransactionStep::validate(aligned) {
+            Some(step) => Self::Step { step, command_version },
+            None => Self::Plain(&[]),
+        }
     }
 
     pub(super) fn step(self) -> Option<&'a ArchivedTransactionStep> {
@@ -194,12 +200,12 @@ impl<'a> Payload<'a> {
     }
 
     /// Visits the spans that the command reads and writes, given that it is applied at `version_min` or later.
-    pub(super) fn visit(self, version_min: u64, see: impl FnMut(Span<&[u8]>, Access)) {
+    pub(super) fn visit(self, version_min: u64, on_span: impl FnMut(Span<&[u8]>, Access)) {
         match self {
-            Self::Plain(payload) => visit_batch(payload, see),
+            Self::Plain(payload) => visit_batch(payload, on_span),
             Self::Step { step, command_version } => {
                 if let Some(part) = step.part() {
-                    part.visit((command_version >= STEP_VERSION_OF_0_6).then_some(version_min), see);
+                    part.visit((command_version >= STEP_VERSION_OF_0_6).then_some(version_min), on_span);
                 }
             }
         }
@@ -218,15 +224,15 @@ pub fn with_keys_read<T>(
         return with_batch(payload, |batch| use_keys(&mut batch.keys_read())).ok()?;
     }
 
-    let mut room = None;
-    let part = Payload::of(command, &mut room).step()?.part()?;
+    let mut buffer = None;
+    let part = Payload::parse(command, &mut buffer).step()?.part()?;
     let checked = part.checks().filter_map(|check| match check.span() {
         Span::Key(key) => Some(key),
         Span::Range(..) => None,
     });
-    let counters = part.changes.iter().filter_map(|change| match change {
+    let computed = part.changes.iter().filter_map(|change| match change {
         ArchivedChange::Add(key, _) | ArchivedChange::Mutate(key, _) => Some(&key[..]),
         _ => None,
     });
-    use_keys(&mut checked.chain(counters))
+    use_keys(&mut checked.chain(computed))
 }

@@ -22,13 +22,13 @@ use super::span::{Access, Span};
 use super::span_index::AccessIndex;
 use super::step::TransactionId;
 use crate::request::RequestId;
-use floe_raft::{Bug, Nanos, mix};
+use floe_raft::{Nanos, if_planted, mix};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A call's claims expire this long after its last request to the shard.
-const LAPSE_NS: Nanos = 1_000_000_000;
+const LEASE_NS: Nanos = 1_000_000_000;
 /// After this long, a request near the front of the queue is sent back, so that its call shows that it is alive.
-const RENEW_NS: Nanos = LAPSE_NS / 4;
+const RENEW_NS: Nanos = LEASE_NS / 4;
 /// The keys of a call with more claims are kept only as hashes, which are much cheaper to store and to drop.
 const SPANS_MAX: usize = 4096;
 /// The memory cost of a call or of one of its spans, in addition to the keys.
@@ -52,7 +52,7 @@ pub(super) enum ClaimPosition {
 }
 
 impl ClaimPosition {
-    /// The place of a request without a ticket.
+    /// The position of a request without a ticket.
     pub(super) fn arriving(now: Nanos) -> Self {
         Self::Arrived { at: now, behind: LAST_TICKET }
     }
@@ -60,11 +60,11 @@ impl ClaimPosition {
 
 /// The claims of one call in this shard.
 #[derive(Default)]
-struct Call {
+struct CallClaims {
     since: Nanos,
     renewed_at: Nanos,
-    /// The call's key in `Claims::lapses`, or `None` if that time passed while one of its requests was waiting.
-    lapses_at: Option<Nanos>,
+    /// The call's key in `Claims::expiries`, or `None` if that time passed while one of its requests was waiting.
+    expires_at: Option<Nanos>,
     spans: BTreeSet<(Span, Access)>,
     /// Empty until the call has too many spans. From then on its single keys are added here.
     hashed: Vec<(u64, Access)>,
@@ -75,22 +75,22 @@ struct Call {
 /// The claims in one shard.
 #[derive(Default)]
 pub(super) struct Claims {
-    calls: BTreeMap<Ticket, Call>,
+    calls: BTreeMap<Ticket, CallClaims>,
     index: AccessIndex<Ticket>,
     /// The keys of very large calls. Only requests for single keys can find these claims; ranges pass them.
     hashed: BTreeSet<(u64, Access, Ticket)>,
     /// Prevents a client from choosing keys whose hashes collide with those of another client.
     salt: u64,
-    lapses: BTreeSet<(Nanos, Ticket)>,
+    expiries: BTreeSet<(Nanos, Ticket)>,
     /// The calls that were asked to repeat a request, and have not been heard from since.
     probed: BTreeSet<Ticket>,
     bytes: usize,
-    /// The places of the commands that have not been answered yet.
+    /// The positions of the commands that have not been answered yet.
     pub(super) commands: BTreeMap<RequestId, ClaimPosition>,
     /// The parts that calls with a ticket have prepared. Committing such a part releases the call's claims.
     pub(super) parts: BTreeMap<TransactionId, Ticket>,
-    /// How many commands and parts were left by the last [`Claims::forget_unused_places`].
-    places_kept: usize,
+    /// How many commands and parts were left by the last [`Claims::forget_unused_positions`].
+    positions_kept: usize,
 }
 
 impl Claims {
@@ -114,26 +114,27 @@ impl Claims {
     pub(super) fn renew(&mut self, now: Nanos, ticket: Ticket) {
         let call = self.calls.entry(ticket).or_insert_with(|| {
             self.bytes += ENTRY_BYTES;
-            Call { since: now, ..Call::default() }
+            CallClaims { since: now, ..CallClaims::default() }
         });
         call.renewed_at = now;
         self.probed.remove(&ticket);
-        self.keep_until(now + LAPSE_NS, ticket);
+        self.extend_lease(now + LEASE_NS, ticket);
     }
 
     /// A request with this ticket has stopped waiting. The call needs time for its next one, however long it waited.
     pub(super) fn on_wait_ended(&mut self, now: Nanos, ticket: Ticket) {
-        self.keep_until(now + LAPSE_NS - RENEW_NS, ticket);
+        self.extend_lease(now + LEASE_NS - RENEW_NS, ticket);
     }
 
-    fn keep_until(&mut self, until: Nanos, ticket: Ticket) {
-        let Some(call) = self.calls.get_mut(&ticket).filter(|call| call.lapses_at < Some(until)) else {
+    fn extend_lease(&mut self, until: Nanos, ticket: Ticket) {
+        let Some(call) = self.calls.get_mut(&ticket) else { return };
+        if call.expires_at >= Some(until) {
             return;
-        };
-        if let Some(former) = call.lapses_at.replace(until) {
-            self.lapses.remove(&(former, ticket));
         }
-        self.lapses.insert((until, ticket));
+        if let Some(previous) = call.expires_at.replace(until) {
+            self.expiries.remove(&(previous, ticket));
+        }
+        self.expiries.insert((until, ticket));
     }
 
     pub(super) fn needs_renewal(&self, now: Nanos, ticket: Ticket) -> bool {
@@ -170,9 +171,10 @@ impl Claims {
 
     /// Saves memory by replacing the keys of a call that has many with their hashes. Returns whether it had any.
     pub(super) fn hash_keys(&mut self, ticket: Ticket) -> bool {
-        let Some(call) = self.calls.get_mut(&ticket).filter(|it| it.spans.len() > READ_KEYS_MAX) else {
+        let Some(call) = self.calls.get_mut(&ticket) else { return false };
+        if call.spans.len() <= READ_KEYS_MAX {
             return false;
-        };
+        }
         let keys = Vec::from_iter(call.spans.extract_if(.., |(span, _)| matches!(span, Span::Key(_))));
         for (key, access) in &keys {
             let hash = hash_of(self.salt, key.start());
@@ -189,6 +191,7 @@ impl Claims {
 
     /// Remembers for one lease period that a call has ended. Its claims must already be removed.
     pub(super) fn on_left(&mut self, now: Nanos, ticket: Ticket) {
+        debug_assert!(!self.calls.contains_key(&ticket), "{ticket:?} has ended, but still has claims");
         self.renew(now, ticket);
         self.calls.entry(ticket).and_modify(|call| call.has_left = true);
     }
@@ -197,7 +200,9 @@ impl Claims {
     pub(super) fn narrow(&mut self, ticket: Ticket, wide: &Span, narrow: &Span) -> bool {
         let mut has_changed = false;
         for access in [Access::Read, Access::Write] {
-            if self.calls.get_mut(&ticket).is_some_and(|call| call.spans.remove(&(wide.clone(), access))) {
+            let Some(call) = self.calls.get_mut(&ticket) else { break };
+            let was_claimed = call.spans.remove(&(wide.clone(), access));
+            if was_claimed {
                 self.unindex(ticket, wide, access);
                 self.add(ticket, narrow, access);
                 has_changed = true;
@@ -210,8 +215,8 @@ impl Claims {
         let Some(call) = self.calls.remove(&ticket) else { return };
         self.probed.remove(&ticket);
         self.bytes -= ENTRY_BYTES + HASHED_BYTES * call.hashed.len();
-        if let Some(at) = call.lapses_at {
-            self.lapses.remove(&(at, ticket));
+        if let Some(at) = call.expires_at {
+            self.expiries.remove(&(at, ticket));
         }
         for (span, access) in &call.spans {
             self.unindex(ticket, span, *access);
@@ -219,6 +224,12 @@ impl Claims {
         for (hash, access) in call.hashed {
             self.hashed.remove(&(hash, access, ticket));
         }
+        debug_assert!(
+            !self.calls.is_empty() || (self.bytes == 0 && self.expiries.is_empty()),
+            "the last call has left {} bytes and {} leases behind",
+            self.bytes,
+            self.expiries.len()
+        );
     }
 
     fn unindex(&mut self, ticket: Ticket, span: &Span, access: Access) {
@@ -227,7 +238,7 @@ impl Claims {
     }
 
     /// Whether any call has a write claim on the span.
-    pub(super) fn is_to_be_written(&self, span: Span<&[u8]>) -> bool {
+    pub(super) fn has_write_claim(&self, span: Span<&[u8]>) -> bool {
         self.index.writes.first(span).is_some()
             || self.hashed_claims(span, Access::Write, LAST_TICKET).next().is_some()
     }
@@ -249,25 +260,33 @@ impl Claims {
         claims.rev().map(|(.., ticket)| *ticket)
     }
 
-    /// Returns the last call ahead of this place that has a conflicting claim. Each request waits only for that
+    /// Returns the last call ahead of this position that has a conflicting claim. Each request waits only for that
     /// predecessor, so a call that finishes wakes only its direct successors.
-    pub(super) fn ahead_of(&self, place: ClaimPosition, span: Span<&[u8]>, access: Access) -> Option<Ticket> {
-        match place {
+    pub(super) fn ahead_of(
+        &self,
+        position: ClaimPosition,
+        span: Span<&[u8]>,
+        access: Access,
+    ) -> Option<Ticket> {
+        match position {
             ClaimPosition::Ticket(own) => {
-                let limit = if Bug::WaitsForYounger.is_planted() { LAST_TICKET } else { own };
-                self.last_conflict(span, access, limit, |other| other != own)
+                let is_other = |other| other != own;
+                if_planted!(Bug::WaitsForYounger => return self.last_conflict(span, access, LAST_TICKET, is_other));
+                let ahead = self.last_conflict(span, access, own, is_other);
+                debug_assert!(ahead < Some(own), "{own:?} would wait for the higher ticket {ahead:?}");
+                ahead
             }
             ClaimPosition::Arrived { at, behind } => {
                 // A call can arrive late with an old ticket. It must not hold the write back, or a stream of such
                 // calls would starve it. After too many of them, the search accepts one just to stop, and the
                 // filter below discards it.
-                let was_there = |other: &Ticket| self.calls[other].since <= at;
+                let was_present = |other: &Ticket| self.calls[other].since <= at;
                 let mut latecomers = 0;
                 let last = self.last_conflict(span, access, behind, |other| {
-                    latecomers += usize::from(!was_there(&other));
-                    latecomers > LATECOMERS_MAX || was_there(&other)
+                    latecomers += usize::from(!was_present(&other));
+                    latecomers > LATECOMERS_MAX || was_present(&other)
                 });
-                last.filter(was_there)
+                last.filter(was_present)
             }
         }
     }
@@ -290,37 +309,41 @@ impl Claims {
 
     /// Removes the calls whose lease has expired and that have no request waiting. Returns those that had not
     /// ended.
-    pub(super) fn remove_lapsed(&mut self, now: Nanos, is_waiting: impl Fn(Ticket) -> bool) -> Vec<Ticket> {
-        let mut lapsed = Vec::new();
-        while let Some(&(at, ticket)) = self.lapses.first()
+    pub(super) fn remove_expired(&mut self, now: Nanos, is_waiting: impl Fn(Ticket) -> bool) -> Vec<Ticket> {
+        let mut expired = Vec::new();
+        while let Some(&(at, ticket)) = self.expiries.first()
             && at <= now
-            && !Bug::ClaimsNeverLapse.is_planted()
         {
-            self.lapses.pop_first();
+            if_planted!(Bug::ClaimsNeverLapse => break);
+            self.expiries.pop_first();
             let call = self.calls.get_mut(&ticket).expect("a lease is removed with its call");
-            call.lapses_at = None;
-            if !is_waiting(ticket) {
-                lapsed.extend((!call.has_left).then_some(ticket));
-                self.remove(ticket);
+            debug_assert_eq!(call.expires_at, Some(at), "{ticket:?} has more than one lease");
+            call.expires_at = None;
+            if is_waiting(ticket) {
+                continue;
             }
+            if !call.has_left {
+                expired.push(ticket);
+            }
+            self.remove(ticket);
         }
-        lapsed
+        expired
     }
 
-    /// Removes the places of commands and parts that have ended unnoticed. It scans them only when their number has
+    /// Removes the positions of commands and parts that have ended unnoticed. It scans them only when their number has
     /// doubled, so the amortized cost per command is constant.
-    pub(super) fn forget_unused_places(&mut self, is_waiting: impl Fn(RequestId) -> bool) {
-        let places = self.commands.len() + self.parts.len();
-        if places <= 2 * self.places_kept {
-            self.places_kept = self.places_kept.min(places);
+    pub(super) fn forget_unused_positions(&mut self, is_waiting: impl Fn(RequestId) -> bool) {
+        let positions = self.commands.len() + self.parts.len();
+        if positions <= 2 * self.positions_kept {
+            self.positions_kept = self.positions_kept.min(positions);
             return;
         }
         self.parts.retain(|_, ticket| self.calls.contains_key(ticket));
-        self.commands.retain(|id, place| match place {
+        self.commands.retain(|id, position| match position {
             ClaimPosition::Ticket(ticket) => self.calls.contains_key(ticket),
             ClaimPosition::Arrived { .. } => is_waiting(*id),
         });
-        self.places_kept = self.commands.len() + self.parts.len();
+        self.positions_kept = self.commands.len() + self.parts.len();
     }
 }
 

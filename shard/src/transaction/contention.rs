@@ -13,10 +13,17 @@ const PERIOD_NS: Nanos = 5_000_000_000;
 /// must not exhaust the numbers.
 const TICKET_STEP_MAX: u64 = 1 << 32;
 
-struct Counter {
+struct WaitCounter {
     key: Bytes,
-    /// The counts of the current period and of the previous one.
-    waits: [u64; 2],
+    current_waits: u64,
+    /// The count of the previous period.
+    previous_waits: u64,
+}
+
+impl WaitCounter {
+    fn waits(&self) -> u64 {
+        self.current_waits + self.previous_waits
+    }
 }
 
 /// The highest ticket that a core has seen, and its most contended keys.
@@ -25,7 +32,7 @@ pub(crate) struct Contention {
     pub(super) highest_ticket: u64,
     /// The number of transaction attempts that were retries.
     pub(crate) retries: u64,
-    counters: Vec<Counter>,
+    counters: Vec<WaitCounter>,
     period: u64,
 }
 
@@ -37,24 +44,32 @@ impl Contention {
 
     /// Counts a wait for a key. If all counters are in use, a new key replaces the least contended one.
     pub(super) fn on_wait(&mut self, key: &[u8]) {
-        if let Some(counter) = self.counters.iter_mut().find(|it| it.key == key) {
-            return counter.waits[0] += 1;
+        if let Some(counter) = self.counters.iter_mut().find(|counter| counter.key == key) {
+            counter.current_waits += 1;
+            return;
         }
         if self.counters.len() == KEYS_MAX {
-            let least = (0..KEYS_MAX).min_by_key(|&at| self.counters[at].waits.iter().sum::<u64>());
+            let least = (0..KEYS_MAX).min_by_key(|&at| self.counters[at].waits());
             self.counters.remove(least.expect("there are counters"));
         }
-        self.counters.push(Counter { key: Bytes::copy_from_slice(key), waits: [1, 0] });
+        self.counters.push(WaitCounter {
+            key: Bytes::copy_from_slice(key),
+            current_waits: 1,
+            previous_waits: 0,
+        });
     }
 
     /// Returns the keys with their waits in the last 5 to 10 s. It also starts new periods, so call it regularly.
     pub(crate) fn keys(&mut self, now: Nanos) -> Vec<(Bytes, u64)> {
-        if std::mem::replace(&mut self.period, now / PERIOD_NS) != self.period {
-            self.counters.retain(|it| it.waits[0] > 0);
-            for it in &mut self.counters {
-                it.waits = [0, it.waits[0]];
+        let period = now / PERIOD_NS;
+        if period != self.period {
+            self.period = period;
+            self.counters.retain(|counter| counter.current_waits > 0);
+            for counter in &mut self.counters {
+                counter.previous_waits = counter.current_waits;
+                counter.current_waits = 0;
             }
         }
-        self.counters.iter().map(|it| (it.key.clone(), it.waits.iter().sum())).collect()
+        self.counters.iter().map(|counter| (counter.key.clone(), counter.waits())).collect()
     }
 }

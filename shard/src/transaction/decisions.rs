@@ -25,7 +25,7 @@ use super::span::{Access, Span};
 use super::step::{Cleanup, TransactionId};
 use crate::ids::ShardId;
 use crate::request::RequestId;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use std::collections::BTreeMap;
 
 const DEFERRED_NS_MAX: Nanos = 5_000_000;
@@ -42,7 +42,7 @@ struct Decision {
 }
 
 /// Where a transaction's get finds a key.
-pub(super) enum Source<'a> {
+pub(super) enum RowSource<'a> {
     /// The stored row is current.
     Store,
     /// A committed part has this value, or deletes the key.
@@ -63,7 +63,7 @@ impl Decisions {
         self.decided.is_empty() && self.deferred.is_empty()
     }
 
-    pub(super) fn has(&self, id: TransactionId) -> bool {
+    pub(super) fn is_decided(&self, id: TransactionId) -> bool {
         self.decided.contains_key(&id)
     }
 
@@ -98,45 +98,50 @@ impl Decisions {
         span: Span<&[u8]>,
         access: Access,
     ) -> Option<TransactionId> {
-        locks.holder_among(span, access, |id| !self.has(id))
+        locks.holder_among(span, access, |id| !self.is_decided(id))
     }
 
     /// Whether a decided part has a write lock in the span, so that the stored rows may be out of date.
     pub(super) fn covers(&self, locks: &LockTable, span: Span<&[u8]>) -> bool {
-        !self.decided.is_empty() && locks.holder_among(span, Access::Read, |id| self.has(id)).is_some()
+        !self.decided.is_empty() && locks.holder_among(span, Access::Read, |id| self.is_decided(id)).is_some()
     }
 
-    pub(super) fn source_of<'a>(&self, locks: &'a LockTable, key: &[u8]) -> Source<'a> {
-        let Some(id) = locks.holder(Span::Key(key), Access::Read) else { return Source::Store };
-        let commits = match self.decided.get(&id) {
-            Some(decision) => decision.commits || Bug::AbortedPartRead.is_planted(),
-            None if Bug::UndecidedPartRead.is_planted() => true,
-            None => return Source::Locked(id),
-        };
-        if !commits {
-            return Source::Store;
-        }
-
-        let changes = &locks.parts()[&id].changes;
-        if changes.len() > CHANGES_MAX {
-            return Source::Locked(id);
-        }
-        match changes.iter().rfind(|change| change.span().overlaps(&Span::Key(key))) {
-            Some(Change::Put(_, value)) if value.len() <= VALUE_BYTES_MAX => Source::Part(Some(value)),
-            Some(Change::Put(..)) if Bug::LongDecidedValueSkipped.is_planted() => Source::Store,
-            Some(Change::Delete(_) | Change::DeleteRange(..)) => Source::Part(None),
-            _ => Source::Locked(id),
-        }
+    pub(super) fn source_of<'a>(&self, locks: &'a LockTable, key: &[u8]) -> RowSource<'a> {
+        let Some(id) = locks.holder(Span::Key(key), Access::Read) else { return RowSource::Store };
+        let decision = self.decided.get(&id);
+        if_planted!(Bug::UndecidedPartRead if decision.is_none() => return source_in_part(locks, id, key));
+        let Some(decision) = decision else { return RowSource::Locked(id) };
+        if_planted!(Bug::AbortedPartRead if !decision.commits => return source_in_part(locks, id, key));
+        if decision.commits { source_in_part(locks, id, key) } else { RowSource::Store }
     }
 
     /// If a committed part writes in the span, returns when the leader learned that. The transaction may have
     /// committed only just before, so a value that is read from the part is no older.
     pub(super) fn committed_at(&self, locks: &LockTable, span: Span<&[u8]>) -> Option<Nanos> {
-        if self.decided.is_empty() || Bug::AgeFromStage.is_planted() {
+        if self.decided.is_empty() {
             return None;
         }
+        if_planted!(Bug::AgeFromStage => return None);
         let decision = self.decided.get(&locks.holder(span, Access::Read)?)?;
         decision.commits.then_some(decision.at)
+    }
+}
+
+/// Looks up a key that the committed part `id` has locked for writing.
+fn source_in_part<'a>(locks: &'a LockTable, id: TransactionId, key: &[u8]) -> RowSource<'a> {
+    let changes = &locks.parts()[&id].changes;
+    if changes.len() > CHANGES_MAX {
+        return RowSource::Locked(id);
+    }
+    let last_write = changes.iter().rfind(|change| change.span().overlaps(&Span::Key(key)));
+    match last_write {
+        Some(Change::Put(_, value)) if value.len() <= VALUE_BYTES_MAX => RowSource::Part(Some(value)),
+        Some(Change::Put(..)) => {
+            if_planted!(Bug::LongDecidedValueSkipped => return RowSource::Store);
+            RowSource::Locked(id)
+        }
+        Some(Change::Delete(_) | Change::DeleteRange(..)) => RowSource::Part(None),
+        _ => RowSource::Locked(id),
     }
 }
 
@@ -151,9 +156,7 @@ pub(crate) struct DeferringShards {
 
 impl DeferringShards {
     pub(super) fn add(&mut self, now: Nanos, shard: ShardId) {
-        if Bug::CleanupNeverDue.is_planted() {
-            return;
-        }
+        if_planted!(Bug::CleanupNeverDue => return);
         if self.shards.is_empty() {
             self.due_at = now + DEFERRED_NS_MAX;
         }

@@ -13,12 +13,12 @@ use crate::command::number;
 use crate::group::Context;
 use crate::machine::{QueryResult, StateView};
 use crate::query::{Query, Versioned};
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use std::collections::BTreeMap;
 
 /// The maximum number of rows that a core reads itself for one entry or request. Larger reads go to a background
 /// job.
-pub(super) const QUICK_ROWS_MAX: u32 = 256;
+pub(super) const ON_CORE_ROWS_MAX: u32 = 256;
 const PAGE_BYTES: u32 = 1 << 20;
 
 /// A key's value, or `None` if it is missing.
@@ -37,7 +37,7 @@ pub(super) enum Computed {
 
 /// What to do with a mutation that changes nothing. The command version decides, so that all replicas agree.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoOps {
+pub(super) enum NoOpPolicy {
     Write,
     Skip,
 }
@@ -46,19 +46,22 @@ pub(super) enum NoOps {
 /// value is then computed and counted only once. The later change stays behind without mutations, so that failures
 /// keep their numbers.
 pub(super) fn combine_mutations(changes: &mut [Change]) {
-    let mut first_of = BTreeMap::<SmallBytes, usize>::new();
+    let mut first_mutation_of = BTreeMap::<SmallBytes, usize>::new();
     for at in 0..changes.len() {
         let (earlier, rest) = changes.split_at_mut(at);
         match &mut rest[0] {
             Change::Mutate(key, mutations) => {
-                let first = *first_of.entry(key.clone()).or_insert(at);
+                let first = *first_mutation_of.entry(key.clone()).or_insert(at);
                 if let Some(Change::Mutate(_, combined)) = earlier.get_mut(first) {
                     combined.append(mutations);
                 }
             }
-            Change::Put(key, _) | Change::Delete(key) | Change::Add(key, _) => _ = first_of.remove(key),
+            Change::Put(key, _) | Change::Delete(key) | Change::Add(key, _) => {
+                first_mutation_of.remove(key);
+            }
             Change::DeleteRange(start, end) => {
-                first_of.extract_if(start.clone()..end.clone(), |_, _| true).for_each(drop)
+                // The iterator removes the entries as it is consumed.
+                for _deleted in first_mutation_of.extract_if(start.clone()..end.clone(), |_, _| true) {}
             }
             Change::Append(_) => {}
         }
@@ -69,23 +72,27 @@ pub(super) fn combine_mutations(changes: &mut [Change]) {
 pub(super) fn evaluate_now(
     part: &ArchivedPart,
     changes: &[Change],
-    no_ops: NoOps,
+    no_ops: NoOpPolicy,
     cx: &Context<'_>,
 ) -> Option<Evaluation> {
-    Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(part.checks(), changes, no_ops).ok()
+    Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(part.checks(), changes, no_ops).ok()
 }
 
 /// Returns the position of the first condition that fails. Returns `None` if all hold, or if finding out would need
 /// too many rows or disk access.
-pub(super) fn failing_now<'a>(checks: impl Iterator<Item = &'a Check>, cx: &Context<'_>) -> Option<usize> {
-    match Evaluator::OnCore(cx, QUICK_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[], NoOps::Skip) {
+pub(super) fn first_failing_check<'a>(
+    checks: impl Iterator<Item = &'a Check>,
+    cx: &Context<'_>,
+) -> Option<usize> {
+    match Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[], NoOpPolicy::Skip)
+    {
         Ok(Err(at)) => Some(at as usize),
         _ => None,
     }
 }
 
 /// Evaluates in a background job, which may block on the disk.
-pub(super) fn evaluate(part: &Part, no_ops: NoOps, state: &StateView) -> Result<Evaluation, String> {
+pub(super) fn evaluate(part: &Part, no_ops: NoOpPolicy, state: &StateView) -> Result<Evaluation, String> {
     let checks = part.checks.iter().map(CheckRef::from);
     Evaluator::InJob(state).evaluate(checks, &part.changes, no_ops).map_err(|error| match error {
         ReadError::Io(why) => why,
@@ -109,7 +116,7 @@ impl Evaluator<'_, '_> {
         &mut self,
         checks: impl Iterator<Item = CheckRef<'a>>,
         changes: &[Change],
-        no_ops: NoOps,
+        no_ops: NoOpPolicy,
     ) -> Result<Evaluation, ReadError> {
         let mut conditions = 0;
         for check in checks {
@@ -127,7 +134,7 @@ impl Evaluator<'_, '_> {
     /// key holds no number or the sum overflows, and a mutation if its result is too large.
     ///
     /// Stored values may be large, so only one of them is held at a time.
-    fn compute(&mut self, changes: &[Change], no_ops: NoOps) -> Result<Evaluation, ReadError> {
+    fn compute(&mut self, changes: &[Change], no_ops: NoOpPolicy) -> Result<Evaluation, ReadError> {
         let mut results = Vec::new();
         // For each key that is read, the value that the changes so far have given it, if any.
         let mut written = BTreeMap::<&SmallBytes, Option<Value>>::new();
@@ -142,32 +149,38 @@ impl Evaluator<'_, '_> {
 
         // The results are written together with the other changes, so they must also fit into one command.
         let bytes = changes.iter().map(Change::size).sum();
-        let mut room = MUTATED_BYTES_MAX.min(PART_BYTES_MAX.saturating_sub(bytes));
+        let mut bytes_left = MUTATED_BYTES_MAX.min(PART_BYTES_MAX.saturating_sub(bytes));
         for change in changes {
             match change {
                 Change::Put(key, value) => {
-                    _ = written.entry(key).and_modify(|it| *it = Some(Some(value.clone())))
-                }
-                Change::Delete(key) => _ = written.entry(key).and_modify(|it| *it = Some(None)),
-                Change::DeleteRange(start, end) => {
-                    for (_, it) in written.range_mut::<SmallBytes, _>(start..end) {
-                        *it = Some(None);
+                    if let Some(current) = written.get_mut(key) {
+                        *current = Some(Some(value.clone()));
                     }
                 }
-                Change::Mutate(_, mutations) if no_ops == NoOps::Skip && mutations.is_empty() => {
+                Change::Delete(key) => {
+                    if let Some(current) = written.get_mut(key) {
+                        *current = Some(None);
+                    }
+                }
+                Change::DeleteRange(start, end) => {
+                    for (_, current) in written.range_mut::<SmallBytes, _>(start..end) {
+                        *current = Some(None);
+                    }
+                }
+                Change::Mutate(_, mutations) if no_ops == NoOpPolicy::Skip && mutations.is_empty() => {
                     results.push(Computed::Unchanged)
                 }
                 Change::Add(key, _) | Change::Mutate(key, _) => {
                     let stored = self.get(key)?.map(|row| row.value.into());
                     let before = written[key].clone().unwrap_or(stored);
-                    if no_ops == NoOps::Skip
+                    if no_ops == NoOpPolicy::Skip
                         && let Change::Mutate(_, mutations) = change
                         && !mutations.iter().any(|mutation| mutation.changes(before.as_deref()))
                     {
                         results.push(Computed::Unchanged);
                         continue;
                     }
-                    let Some(after) = result_of(change, before, &mut room) else {
+                    let Some(after) = compute_value(change, before, &mut bytes_left) else {
                         return Ok(Err(results.len() as u32));
                     };
                     results.push(Computed::Write(after.clone()));
@@ -188,26 +201,27 @@ impl Evaluator<'_, '_> {
                 self.has_rows((start.into(), end.into()), count, newest)?
             }
             // The leader validated this range before it proposed the entry.
-            CheckRef::Vouched(_) => true,
+            CheckRef::LeaderValidated(_) => true,
         })
     }
 
-    fn spend(&mut self, rows: u32) -> Result<&Self, ReadError> {
-        if let Self::OnCore(_, left) = self {
-            *left = left.checked_sub(rows).ok_or(ReadError::WouldBlock)?;
+    /// Counts rows against the limit of a core. A job has no limit.
+    fn charge_rows(&mut self, rows: u32) -> Result<&Self, ReadError> {
+        if let Self::OnCore(_, rows_left) = self {
+            *rows_left = rows_left.checked_sub(rows).ok_or(ReadError::WouldBlock)?;
         }
         Ok(self)
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Versioned>, ReadError> {
-        match self.spend(1)? {
+        match self.charge_rows(1)? {
             Self::OnCore(cx, _) => cx.machine.internals().row_now(key).ok_or(ReadError::WouldBlock),
             Self::InJob(state) => state.view.get(key).map_err(ReadError::Io),
         }
     }
 
     fn version(&mut self, key: &[u8]) -> Result<Option<u64>, ReadError> {
-        match self.spend(1)? {
+        match self.charge_rows(1)? {
             Self::OnCore(cx, _) => cx.machine.internals().version_now(key).ok_or(ReadError::WouldBlock),
             Self::InJob(state) => state.view.version(key).map_err(ReadError::Io),
         }
@@ -219,7 +233,7 @@ impl Evaluator<'_, '_> {
         let end = end.to_bytes();
         let mut query = Query::Scan { start, end, limit, bytes_max: PAGE_BYTES, reverse: false, view: None };
         query.set_keys_only();
-        match self.spend(limit)? {
+        match self.charge_rows(limit)? {
             Self::OnCore(cx, _) => {
                 cx.view().view.read_now(&query, &cx.descriptor.range).ok_or(ReadError::WouldBlock)
             }
@@ -245,17 +259,19 @@ impl Evaluator<'_, '_> {
                 }
                 count -= 1;
             }
-            match rows.last().filter(|_| has_more) {
-                Some(last) => start = SmallBytes::from(&last.key).successor(),
-                None => return Ok(count == 0 || Bug::RangeNotCounted.is_planted()),
+            if has_more && let Some(last) = rows.last() {
+                start = SmallBytes::from(&last.key).successor();
+                continue;
             }
+            if_planted!(Bug::RangeNotCounted if count > 0 => return Ok(true));
+            return Ok(count == 0);
         }
     }
 }
 
-/// Returns the value after an addition or a mutation, or `None` if it fails. A mutation's result must fit into `room`,
-/// and is subtracted from it.
-fn result_of(change: &Change, before: Value, room: &mut usize) -> Option<Value> {
+/// Returns the value after an addition or a mutation, or `None` if it fails. A mutation's result must fit into
+/// `bytes_left`, and is subtracted from it.
+fn compute_value(change: &Change, before: Value, bytes_left: &mut usize) -> Option<Value> {
     match change {
         Change::Add(_, amount) => {
             let sum = before.as_deref().map_or(Some(0), number)?.checked_add(*amount)?;
@@ -263,7 +279,7 @@ fn result_of(change: &Change, before: Value, room: &mut usize) -> Option<Value> 
         }
         Change::Mutate(_, mutations) => {
             let after = Mutation::apply_all(mutations, before);
-            *room = room.checked_sub(after.as_ref().map_or(0, |value| value.len()))?;
+            *bytes_left = bytes_left.checked_sub(after.as_ref().map_or(0, |value| value.len()))?;
             Some(after)
         }
         _ => unreachable!("{change:?} does not read its row"),

@@ -43,18 +43,18 @@ impl<O: Copy + Eq> FewKeys<O> {
         self.hashes[at] = self.hashes[self.keys.len()];
     }
 
-    /// Returns the position and the owner of the first key in the span whose owner satisfies `takes`.
-    pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<(usize, O)> {
-        let mut all = self.keys.iter().zip(&self.hashes);
-        let hash = hash_of(span.start());
+    /// Returns the position and the owner of the first key in the span whose owner satisfies `accepts`.
+    pub(super) fn find(&self, span: Span<&[u8]>, mut accepts: impl FnMut(O) -> bool) -> Option<(usize, O)> {
+        let mut entries = self.keys.iter().zip(&self.hashes);
+        let sought_hash = hash_of(span.start());
         let at = match span {
-            Span::Key(sought) => {
-                all.position(|((key, owner), it)| *it == hash && **key == *sought && takes(*owner))
-            }
+            Span::Key(sought) => entries.position(|((key, owner), hash)| {
+                *hash == sought_hash && **key == *sought && accepts(*owner)
+            })?,
             Span::Range(..) => {
-                all.position(|((key, owner), _)| span.overlaps(&Span::Key(key)) && takes(*owner))
+                entries.position(|((key, owner), _)| span.overlaps(&Span::Key(key)) && accepts(*owner))?
             }
-        }?;
+        };
         Some((at, self.keys[at].1))
     }
 }

@@ -20,11 +20,11 @@ impl Footprint {
     /// An upper estimate of the memory in this state that a newer state does not share. After a flush, that is all
     /// of it.
     pub fn beyond(self, newer: Self) -> u64 {
-        match newer.written.checked_sub(self.written).filter(|_| newer.generation == self.generation) {
-            Some(written) => {
-                self.bytes.min(self.bytes.saturating_sub(newer.bytes) + COPIED_PER_WRITTEN * written)
-            }
-            None => self.bytes,
+        if newer.generation != self.generation {
+            return self.bytes;
         }
+        let Some(written_since) = newer.written.checked_sub(self.written) else { return self.bytes };
+        let dropped = self.bytes.saturating_sub(newer.bytes);
+        self.bytes.min(dropped + COPIED_PER_WRITTEN * written_since)
     }
 }

@@ -10,7 +10,7 @@
 use super::request::Page;
 use super::span::Span;
 use crate::query::Versioned;
-use floe_raft::{Bug, Nanos, if_planted};
+use floe_raft::{Nanos, if_planted};
 
 /// When there are this many samples, every second one is dropped, so older samples become sparser.
 const SAMPLES_MAX: usize = 64;
@@ -31,7 +31,8 @@ pub struct ViewNote {
 impl ViewNote {
     /// Returns a time since which the row, or the key's absence, has been unchanged, unless it is too new.
     pub fn unchanged_since(&self, row: Option<&Versioned>) -> Option<Nanos> {
-        (row.map_or(self.last_delete, |row| row.version) <= self.version).then_some(self.published_by)
+        let last_change = row.map_or(self.last_delete, |row| row.version);
+        (last_change <= self.version).then_some(self.published_by)
     }
 
     /// Whether this note covers more rows than the other one.
@@ -60,7 +61,7 @@ impl History {
 
     /// Called when a prepared part is written. It exists only as the hook for a planted bug.
     pub(super) fn on_resolved(&mut self, _version: u64) {
-        if_planted!(Bug::AgeFromPrepare => self.samples.last_mut().into_iter().for_each(|it| it.0 = _version));
+        if_planted!(Bug::AgeFromPrepare => if let Some(last) = self.samples.last_mut() { last.0 = _version });
     }
 
     /// Returns the note for a view of the current state.
@@ -74,10 +75,13 @@ impl History {
         // A missing key or a range may have been changed by a delete, which leaves no version behind. Such a page
         // counts as no older than the shard's last delete.
         let has_gaps = |page: &Page| page.rows.is_empty() || matches!(page.covered, Span::Range(..));
-        let deleted = pages.iter().any(has_gaps) && !Bug::AgeIgnoresDeletes.is_planted();
+        let mut depends_on_deletes = pages.iter().any(has_gaps);
+        if_planted!(Bug::AgeIgnoresDeletes if depends_on_deletes => depends_on_deletes = false);
+        let floor = if depends_on_deletes { self.last_delete } else { 0 };
         let versions = pages.iter().flat_map(|page| &page.rows).map(|(_, version, _)| *version);
-        let newest = versions.fold(if deleted { self.last_delete } else { 0 }, u64::max);
+        let newest = versions.fold(floor, u64::max);
         // The first sample at or above that version gives an upper bound on when it was written.
-        self.samples.get(self.samples.partition_point(|(version, _)| *version < newest)).map(|(_, at)| *at)
+        let first_covering = self.samples.partition_point(|(version, _)| *version < newest);
+        self.samples.get(first_covering).map(|(_, at)| *at)
     }
 }

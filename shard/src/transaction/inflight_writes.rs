@@ -29,7 +29,7 @@ impl InflightWrites {
             self.indexed_to = at;
             if entry.kind == EntryKind::Command {
                 let version = cx.system.ownership.versioned(entry.mark).index;
-                Payload::of(&entry.data, &mut None).visit(version, |span, access| {
+                Payload::parse(&entry.data, &mut None).visit(version, |span, access| {
                     if access == Access::Write {
                         let span = span.copied();
                         self.index.insert(span.clone(), at);
@@ -45,5 +45,6 @@ impl InflightWrites {
         while let Some((at, span)) = self.writes.pop_front_if(|(at, _)| *at <= applied) {
             self.index.remove(span.borrowed(), at);
         }
+        debug_assert_eq!(self.index.is_empty(), self.writes.is_empty(), "the index differs from the writes");
     }
 }

@@ -31,7 +31,7 @@
 use super::archived::Payload;
 use super::claims::{ClaimPosition, Claims, ENTRY_BYTES};
 use super::decisions::Decisions;
-use super::evaluate::failing_now;
+use super::evaluate::first_failing_check;
 use super::history::History;
 use super::inflight_writes::InflightWrites;
 use super::optimistic::OptimisticLocks;
@@ -48,15 +48,16 @@ use crate::group::Context;
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
-use floe_raft::{Bug, Nanos, Term};
+use floe_raft::{Nanos, Term, if_planted};
 
 /// The history is kept for between one and two times this long after the last read of a transaction.
 const HISTORY_NS: Nanos = 1_000_000_000;
-/// How many waiting requests are asked to renew their claims: at the front of the queue, and for each call that lapses.
+/// How many waiting requests are asked to renew their claims: at the front of the queue, and for each expired call.
 const PROBES_MAX: usize = 64;
 /// The claims that a waiting request may have outside of the memory budget: enough for two short keys. The number of
 /// waiting requests has its own bound, and the length of a queue shouldn't depend on how many cores share the budget.
 const FREE_BYTES_PER_WAITER: usize = 2048;
+const LOCKED: Refusal = Refusal::Locked { leader: None };
 
 /// A leader's transaction state for one term and one range epoch.
 #[derive(Default)]
@@ -71,7 +72,7 @@ pub(super) struct LeaderLocks {
     pub(super) decisions: Decisions,
     pub(super) inflight_writes: InflightWrites,
     /// Until when the history is worth keeping.
-    read_until: Nanos,
+    keep_history_until: Nanos,
 }
 
 impl LeaderLocks {
@@ -96,36 +97,39 @@ impl LeaderLocks {
 
     fn charged_claim_bytes(&self) -> usize {
         let bytes = self.claims.bytes();
-        bytes.saturating_sub(FREE_BYTES_PER_WAITER * self.waiting.in_line().len()).max(bytes.min(ENTRY_BYTES))
+        let free_bytes = FREE_BYTES_PER_WAITER * self.waiting.with_tickets().len();
+        // Any claim is charged at least one entry, so that 0 means that there are none.
+        bytes.saturating_sub(free_bytes).max(bytes.min(ENTRY_BYTES))
     }
 
     /// Whether there are no claims, waiting requests or pauses that could block a command.
-    fn bars_nothing(&self) -> bool {
+    fn has_no_blockers(&self) -> bool {
         self.claims.is_empty() && self.waiting.is_empty() && self.pauses.is_empty()
     }
 
     /// Whether this state can be dropped without losing anything.
-    pub(super) fn is_needless(&self, now: Nanos) -> bool {
+    pub(super) fn is_droppable(&self, now: Nanos) -> bool {
         self.optimistic.is_empty()
-            && self.bars_nothing()
+            && self.has_no_blockers()
             && self.decisions.is_empty()
-            && now >= self.read_until
+            && now >= self.keep_history_until
     }
 
     /// When the next pause times out or, if there is none, when the history can be dropped.
     pub(super) fn deadline(&self, now: Nanos) -> Option<Nanos> {
-        self.pauses.deadline().or((self.read_until > now).then_some(self.read_until))
+        self.pauses.deadline().or((self.keep_history_until > now).then_some(self.keep_history_until))
     }
 
     /// Returns the reader's optimistic lock, creating one if it has none or if a write has broken it. An unchecked
     /// read has no reader, and gets a token that matches no lock.
     pub(super) fn open_read(&mut self, reader: Option<u128>, cx: &mut Context<'_>) -> Token {
         let Some(reader) = reader else { return Token::default() };
-        self.read_until = (cx.now + HISTORY_NS).next_multiple_of(HISTORY_NS);
-        let held = self.optimistic.renew(cx.now, reader);
-        held.unwrap_or_else(|| {
-            self.optimistic.open(cx.now, reader, Token(self.term, cx.outbox.next_number()))
-        })
+        self.keep_history_until = (cx.now + HISTORY_NS).next_multiple_of(HISTORY_NS);
+        if let Some(held) = self.optimistic.renew(cx.now, reader) {
+            return held;
+        }
+        let token = Token(self.term, cx.outbox.next_number());
+        self.optimistic.open(cx.now, reader, token)
     }
 
     /// Releases a call's claims, and wakes the requests that wait for them.
@@ -142,7 +146,7 @@ impl LeaderLocks {
         self.send_back(self.waiting.with_ticket(ticket).collect(), cx);
     }
 
-    /// Counts a read that is about to wait. If the core has no room for it, the last in line is rejected. That may be
+    /// Counts a read that is about to wait. If the core has no room for it, the highest ticket is rejected. That may be
     /// another request, because one that was only sent back to renew its claims mustn't lose its place to a newcomer.
     pub(super) fn make_room(
         &mut self,
@@ -150,9 +154,12 @@ impl LeaderLocks {
         outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         let Err(busy) = outbox.callers.block(0) else { return Ok(()) };
-        let last = self.waiting.in_line().next_back();
-        let (_, id) = last.filter(|(last, _)| ticket.is_some_and(|own| own < *last)).ok_or(busy)?;
-        self.reject_as_busy(id, outbox);
+        let Some((last_ticket, last_id)) = self.waiting.with_tickets().next_back() else { return Err(busy) };
+        let is_ahead_of_last = ticket.is_some_and(|own| own < last_ticket);
+        if !is_ahead_of_last {
+            return Err(busy);
+        }
+        self.reject_as_busy(last_id, outbox);
         outbox.callers.block(0)
     }
 
@@ -190,20 +197,21 @@ impl LeaderLocks {
     /// Wakes the requests behind a part. An aborted call keeps its claims, because it is going to retry.
     fn on_decided(&mut self, id: TransactionId, commits: bool) {
         self.waiting.free(Blocker::Part(id));
-        if let Some(ticket) = self.claims.parts.remove(&id).filter(|_| commits) {
+        let ticket = self.claims.parts.remove(&id);
+        if commits && let Some(ticket) = ticket {
             self.leave(ticket);
         }
     }
 
-    /// Returns the nearest claim ahead of `place` that conflicts with one of the spans, and counts the contention.
+    /// Returns the nearest claim ahead of `position` that conflicts with one of the spans, and counts the contention.
     pub(super) fn claim_ahead<'a>(
         &self,
-        place: ClaimPosition,
+        position: ClaimPosition,
         spans: impl Iterator<Item = (&'a Span, Access)>,
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
         let ahead = |(span, access): (&'a Span, _)| {
-            Some((self.claims.ahead_of(place, span.borrowed(), access)?, span))
+            Some((self.claims.ahead_of(position, span.borrowed(), access)?, span))
         };
         let (ticket, span) = spans.filter_map(ahead).max()?;
         cx.outbox.contention.on_wait(span.start());
@@ -235,10 +243,14 @@ impl LeaderLocks {
         }
         // Wait for an earlier call first, then for a lock. Finally, wait for writes that are in the log but not yet
         // applied, because they would invalidate the read immediately.
-        self.claim_ahead(ClaimPosition::Ticket(ticket), spans.clone(), cx).or(holder).or_else(|| {
-            let mut read = spans.filter(|(_, access)| *access == Access::Read);
-            read.find_map(|(span, _)| self.inflight_writes.writer(span.borrowed(), cx)).map(Blocker::Entry)
-        })
+        if let Some(claim) = self.claim_ahead(ClaimPosition::Ticket(ticket), spans.clone(), cx) {
+            return Some(claim);
+        }
+        if holder.is_some() {
+            return holder;
+        }
+        let mut reads = spans.filter(|(_, access)| *access == Access::Read);
+        reads.find_map(|(span, _)| self.inflight_writes.writer(span.borrowed(), cx)).map(Blocker::Entry)
     }
 
     /// Serves the `Claim` of a rejected commit. Responds if the commit may proceed or has conflicted, and otherwise
@@ -250,7 +262,7 @@ impl LeaderLocks {
         cx: &mut Context<'_>,
     ) -> Option<Blocker> {
         let spans = claim.spans.iter().map(|(span, access)| (span, *access));
-        let place = ClaimPosition::Ticket(claim.ticket);
+        let position = ClaimPosition::Ticket(claim.ticket);
         // The retried commit would also be rejected by a pause, or by the reservation of a waiting request.
         let blocker = self.claim(claim.ticket, spans.clone(), cx).or_else(|| {
             spans.map(|(span, access)| (span.borrowed(), access)).find_map(|(span, access)| {
@@ -260,11 +272,12 @@ impl LeaderLocks {
 
         // If a read is already outdated, or an earlier call is going to overwrite it, the commit would fail after
         // the wait. Report the conflict now.
-        let is_overtaken =
-            |read: &Check| self.claims.ahead_of(place, read.span().borrowed(), Access::Read).is_some();
-        let lost = claim.reads.iter().position(is_overtaken).or_else(|| self.outdated_read(&claim.reads, cx));
-        if lost.is_some() {
-            cx.outbox.reply_conflict(id, lost);
+        let is_claimed_ahead =
+            |read: &Check| self.claims.ahead_of(position, read.span().borrowed(), Access::Read).is_some();
+        let conflicting_read =
+            claim.reads.iter().position(is_claimed_ahead).or_else(|| self.outdated_read(&claim.reads, cx));
+        if conflicting_read.is_some() {
+            cx.outbox.reply_conflict(id, conflicting_read);
             return None;
         }
 
@@ -279,18 +292,22 @@ impl LeaderLocks {
         // A read may have come from a decided part, which the stored rows do not reflect yet.
         let is_stored = |read: &Check| !self.decisions.covers(&cx.system.locks, read.span().borrowed());
         let mut stored = reads.iter().enumerate().filter(|(_, read)| is_stored(read));
-        let failing = failing_now(stored.clone().map(|(_, read)| read), cx)?;
+        let failing = first_failing_check(stored.clone().map(|(_, read)| read), cx)?;
         stored.nth(failing).map(|(at, _)| at)
     }
 
     /// The pause that blocks this access, if any. Pauses block only writes.
     fn pause_of(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
-        let pause = if access == Access::Write { self.pauses.covering(span) } else { None };
-        pause.filter(|_| !Bug::WritesPassPause.is_planted()).map(Blocker::Pause)
+        if access != Access::Write {
+            return None;
+        }
+        let pause = self.pauses.covering(span)?;
+        if_planted!(Bug::WritesPassPause => return None);
+        Some(Blocker::Pause(pause))
     }
 
     /// Decides whether a command may be proposed now. `Ok(false)` means that it is waiting or has been answered.
-    pub(super) fn pass_command(
+    pub(super) fn admit_command(
         &mut self,
         id: RequestId,
         command: &[u8],
@@ -298,54 +315,62 @@ impl LeaderLocks {
     ) -> Result<bool, Refusal> {
         // Fast path: nothing can block the command. Newer steps never take it, because they may contain ranges that
         // only this leader can validate.
-        if self.bars_nothing()
+        if self.has_no_blockers()
             && cx.system.locks.parts().is_empty()
             && CommandHead::version_of(command) <= STEP_VERSION
         {
             return Ok(true);
         }
 
-        let mut room = None;
-        let payload = Payload::of(command, &mut room);
-        // A command already has a place if it came with a ticket, or if it has waited before.
-        let place = self.claims.commands.remove(&id).unwrap_or(ClaimPosition::arriving(cx.now));
+        let mut buffer = None;
+        let payload = Payload::parse(command, &mut buffer);
+        // A command already has a position if it came with a ticket, or if it has waited before.
+        let position = self.claims.commands.remove(&id).unwrap_or(ClaimPosition::arriving(cx.now));
         // Replicas accept a leader-validated range without reading it, so this is its only check.
         if let Some(part) = payload.step().and_then(ArchivedTransactionStep::part)
-            && let Some((at, _)) = part.validated_ranges().find(|(_, range)| !self.vouches(range, cx))
+            && let Some((at, _)) =
+                part.validated_ranges().find(|(_, range)| !self.is_range_unchanged(range, cx))
         {
             cx.outbox.reply_conflict(id, Some(at));
             return Ok(false);
         }
 
-        match (self.blocker_of(payload, place, cx), place, payload.step()) {
-            (None, ClaimPosition::Arrived { .. }, _) => {}
-            // Remember the ticket, so that the claims are released when the part commits.
-            (None, ClaimPosition::Ticket(ticket), Some(step)) if let Some(id) = step.locks_for() => {
-                _ = self.claims.parts.insert(owned(id), ticket)
-            }
-            // Likewise, the claims are released when this command is written.
-            (None, ClaimPosition::Ticket(_), _) => _ = self.claims.commands.insert(id, place),
-            // Only a command whose transaction holds no locks may wait.
-            (Some(blocker), ClaimPosition::Arrived { at, behind }, step)
-                if step.is_none_or(ArchivedTransactionStep::may_wait) =>
-            {
-                cx.outbox.callers.block(command.len())?;
-                // Reserve the keys, so that new prepared parts cannot starve the command. One that waits for a
-                // claim must not, because that would block the very call that it waits for.
-                let mut reserved = Vec::new();
-                if !matches!(blocker, Blocker::Claim(_)) {
-                    payload.visit(next_version(cx), |span, access| reserved.push((span.copied(), access)));
-                }
-                // Copy the command, because it may share a large buffer that would otherwise stay allocated.
-                self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
-                // When the command is woken, it only has to look at this ticket and lower ones.
-                let behind = if let Blocker::Claim(last) = blocker { last } else { behind };
-                self.claims.commands.insert(id, ClaimPosition::Arrived { at, behind });
-                return Ok(false);
-            }
-            (Some(_), ..) => return Err(Refusal::Locked { leader: None }),
+        let Some(blocker) = self.blocker_of(payload, position, cx) else {
+            self.remember_ticket(id, payload, position);
+            return Ok(true);
+        };
+
+        // Only a command whose transaction holds no locks may wait. One with a ticket waits in a `Claim` instead.
+        let may_wait = payload.step().is_none_or(ArchivedTransactionStep::may_wait);
+        let ClaimPosition::Arrived { at, behind } = position else { return Err(LOCKED) };
+        if !may_wait {
+            return Err(LOCKED);
         }
-        Ok(true)
+
+        cx.outbox.callers.block(command.len())?;
+        // Reserve the keys, so that new prepared parts cannot starve the command. One that waits for a claim must
+        // not, because that would block the very call that it waits for.
+        let mut reserved = Vec::new();
+        if !matches!(blocker, Blocker::Claim(_)) {
+            payload.visit(next_version(cx), |span, access| reserved.push((span.copied(), access)));
+        }
+        // Copy the command, because it may share a large buffer that would otherwise stay allocated.
+        self.waiting.add(id, Blocked::Write(Bytes::copy_from_slice(command)), blocker, reserved);
+        // When the command is woken, it only has to look at this ticket and lower ones.
+        let behind = if let Blocker::Claim(last) = blocker { last } else { behind };
+        self.claims.commands.insert(id, ClaimPosition::Arrived { at, behind });
+        Ok(false)
+    }
+
+    /// Remembers the ticket of a command that is about to be proposed, so that its call's claims are released when
+    /// its part commits or, if it locks no part, when the command is written.
+    fn remember_ticket(&mut self, id: RequestId, payload: Payload<'_>, position: ClaimPosition) {
+        let ClaimPosition::Ticket(ticket) = position else { return };
+        if let Some(transaction) = payload.step().and_then(ArchivedTransactionStep::locking_transaction) {
+            self.claims.parts.insert(owned(transaction), ticket);
+        } else {
+            self.claims.commands.insert(id, position);
+        }
     }
 
     /// Whether a range is unchanged since it was read: its optimistic lock is intact, and no entry in flight writes
@@ -354,40 +379,40 @@ impl LeaderLocks {
     /// The lock covers the applied entries, and `InflightWrites` covers the rest of the log. Raft's log matching
     /// guarantees that if the entry proposed next commits, it commits after exactly this log, even under another
     /// leader.
-    fn vouches(
+    fn is_range_unchanged(
         &mut self,
         ArchivedLeaderValidatedRange { range, shard, lock }: &ArchivedLeaderValidatedRange,
         cx: &Context<'_>,
     ) -> bool {
         let span = Span::Range(&range.0[..], &range.1[..]);
-        *shard == cx.descriptor.shard.0
-            && self.optimistic.is_whole(owned(lock), span)
-            && (self.inflight_writes.writer(span, cx).is_none() || Bug::VouchIgnoresTail.is_planted())
+        if *shard != cx.descriptor.shard.0 || !self.optimistic.is_intact(owned(lock), span) {
+            return false;
+        }
+        let has_write_in_flight = self.inflight_writes.writer(span, cx).is_some();
+        if_planted!(Bug::VouchIgnoresTail if has_write_in_flight => return true);
+        !has_write_in_flight
     }
 
     /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
-    fn blocker_of(&self, command: Payload<'_>, place: ClaimPosition, cx: &Context<'_>) -> Option<Blocker> {
-        let locks = command.step().is_some_and(|step| step.locks_for().is_some());
-        let mut ahead = None;
+    fn blocker_of(&self, command: Payload<'_>, position: ClaimPosition, cx: &Context<'_>) -> Option<Blocker> {
+        let takes_locks = command.step().is_some_and(|step| step.locking_transaction().is_some());
+        let mut nearest_claim = None;
         let mut other = None;
         command.visit(next_version(cx), |span, access| {
-            ahead = ahead.max(self.claims.ahead_of(place, span, access));
-            other = other
-                .or_else(|| {
-                    self.decisions.undecided_holder(&cx.system.locks, span, access).map(Blocker::Part)
-                })
-                .or_else(|| self.pause_of(span, access));
+            nearest_claim = nearest_claim.max(self.claims.ahead_of(position, span, access));
+            if other.is_none() {
+                let holder = self.decisions.undecided_holder(&cx.system.locks, span, access);
+                other = holder.map(Blocker::Part).or_else(|| self.pause_of(span, access));
+            }
             // A `Prepare` takes locks that outlast its entry, so it must also yield to write claims and to the
             // requests that are already waiting for these keys.
-            if locks {
-                ahead = ahead.max(self.claims.ahead_of(place, span, Access::Read));
+            if takes_locks {
+                nearest_claim = nearest_claim.max(self.claims.ahead_of(position, span, Access::Read));
                 other = other.or_else(|| self.waiting.reserved_until(span, access));
             }
         });
-        ahead
-            .filter(|_| command.step().is_some() || !Bug::PutsPassClaims.is_planted())
-            .map(Blocker::Claim)
-            .or(other)
+        if_planted!(Bug::PutsPassClaims if nearest_claim.is_some() && command.step().is_none() => return other);
+        nearest_claim.map(Blocker::Claim).or(other)
     }
 
     /// Expires unused locks and claims, and checks whether the waiting calls are still alive.
@@ -399,25 +424,26 @@ impl LeaderLocks {
     ///
     /// - The front of the queue, regularly. This also makes those calls renew their claims in other shards.
     /// - Some more behind each call that has expired. The number grows geometrically while nobody responds, so
-    ///   three rounds clear the longest queue.
+    ///   three passes clear the longest queue.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         self.optimistic.expire(cx.now);
-        self.claims.forget_unused_places(|id| self.waiting.has(id));
+        self.claims.forget_unused_positions(|id| self.waiting.has(id));
 
         self.restart_leases(cx.now);
-        let lapsed = self.claims.remove_lapsed(cx.now, |it| self.waiting.with_ticket(it).next().is_some());
-        if !lapsed.is_empty() {
+        let is_waiting = |ticket| self.waiting.with_ticket(ticket).next().is_some();
+        let expired = self.claims.remove_expired(cx.now, is_waiting);
+        if !expired.is_empty() {
             // The calls directly behind an expired one may have been sent back as probes, in which case the queue
             // continues behind them.
-            let silent = Vec::from_iter(lapsed.iter().copied().chain(self.claims.probed()));
-            self.send_back(self.waiting.queued_behind(&silent, PROBES_MAX * lapsed.len()), cx);
+            let silent = Vec::from_iter(expired.iter().copied().chain(self.claims.probed()));
+            self.send_back(self.waiting.queued_behind(&silent, PROBES_MAX * expired.len()), cx);
         }
-        for ticket in lapsed {
+        for ticket in expired {
             self.waiting.free(Blocker::Claim(ticket));
         }
 
         // Unanswered probes count as the front, so that a client that is merely slow isn't given more work.
-        let front = self.waiting.in_line().take(PROBES_MAX.saturating_sub(self.claims.probed().len()));
+        let front = self.waiting.with_tickets().take(PROBES_MAX.saturating_sub(self.claims.probed().len()));
         let due = front.filter(|(ticket, _)| self.claims.needs_renewal(cx.now, *ticket));
         self.send_back(due.map(|(_, id)| id).collect(), cx);
     }
@@ -446,16 +472,20 @@ impl LeaderLocks {
     /// commit.
     pub(super) fn shrink_to(&mut self, bytes_max: usize, outbox: &mut TurnOutbox) {
         // Claims may use half of the budget, and optimistic locks get whatever they leave.
-        while let Some(last) = self.claims.last().filter(|_| self.charged_claim_bytes() > bytes_max / 2) {
-            if !self.claims.hash_keys(last) {
-                self.leave(last);
-                // Without claims these requests would all wait for the same call, and every commit would wake them.
-                for id in Vec::from_iter(self.waiting.with_ticket(last)) {
-                    self.reject_as_busy(id, outbox);
-                }
+        while let Some(last) = self.claims.last()
+            && self.charged_claim_bytes() > bytes_max / 2
+        {
+            if self.claims.hash_keys(last) {
+                continue;
+            }
+            self.leave(last);
+            // Without claims these requests would all wait for the same call, and every commit would wake them.
+            for id in Vec::from_iter(self.waiting.with_ticket(last)) {
+                self.reject_as_busy(id, outbox);
             }
         }
         self.optimistic.shrink_to(bytes_max - self.charged_claim_bytes());
+        debug_assert!(self.bytes() <= bytes_max, "{} bytes remain of at most {bytes_max}", self.bytes());
     }
 }
 

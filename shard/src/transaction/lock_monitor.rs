@@ -10,6 +10,7 @@
 
 use super::Participant;
 use super::request::{Recovery, RecoveryKind};
+use super::small_bytes::SmallBytes;
 use super::span::Span;
 use super::step::TransactionId;
 use crate::group::Context;
@@ -22,7 +23,7 @@ use floe_raft::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 
 const MS: Nanos = 1_000_000;
-const LOOK_EVERY_NS: Nanos = 100 * MS;
+const CHECK_INTERVAL_NS: Nanos = 100 * MS;
 /// How long a [`Recovery`] may take before it is repeated. The time grows with the age of the part or record,
 /// between these bounds.
 pub(super) const TIMEOUT_MIN_NS: Nanos = 1_000 * MS;
@@ -33,7 +34,7 @@ const NODE_TABLE_BYTES_MAX: usize = 256 << 20;
 /// limited to an equal part of that.
 const NODE_OPTIMISTIC_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of overdue locks that a core reports.
-const NAMED_MAX: usize = 16;
+const OVERDUE_REPORTED_MAX: usize = 16;
 
 /// A prepared part that has exceeded its time to live.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,11 +71,21 @@ struct Age {
     due_at: Nanos,
 }
 
+/// A prepared part or a commit record, with what a [`Recovery`] needs to know about it.
+struct Unfinished<'a> {
+    id: TransactionId,
+    kind: RecoveryKind,
+    key: &'a SmallBytes,
+    spans: &'a [Span],
+    /// How long it may exist before the first recovery.
+    wait_ns: Nanos,
+}
+
 /// The monitoring state of one replica.
 #[derive(Default)]
-struct Watched {
+struct MonitoredReplica {
     /// When the next periodic check is due.
-    look_at: Nanos,
+    check_at: Nanos,
     /// The replica's key in `LockMonitor::queue`.
     turn_at: Nanos,
     ages: BTreeMap<TransactionId, Age>,
@@ -85,7 +96,7 @@ struct Watched {
 /// The replicas of a core that have locks, commit records, pauses or blocked requests.
 #[derive(Default)]
 pub(crate) struct LockMonitor {
-    by_slot: BTreeMap<usize, Watched>,
+    by_slot: BTreeMap<usize, MonitoredReplica>,
     queue: BTreeSet<(Nanos, usize)>,
     table_bytes: usize,
     optimistic_bytes: usize,
@@ -105,7 +116,7 @@ impl LockMonitor {
     ) {
         for &slot in self.by_slot.keys() {
             if table[slot].work.participant.has_leader_locks() {
-                table[slot].work.participant.refuse_waiting(&mut is_late, &Refusal::DeadlinePassed, outbox);
+                table[slot].work.participant.reject_waiting(&mut is_late, &Refusal::DeadlinePassed, outbox);
             }
         }
     }
@@ -119,7 +130,7 @@ impl LockMonitor {
         while self.deadline() <= table.now()
             && let Some((_, slot)) = self.queue.pop_first()
         {
-            self.by_slot.entry(slot).and_modify(|watched| watched.turn_at = 0);
+            self.by_slot.entry(slot).and_modify(|monitored| monitored.turn_at = 0);
             table.enqueue(slot);
         }
     }
@@ -136,46 +147,59 @@ impl LockMonitor {
     fn update(&mut self, slot: usize, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let now = table.now();
         let budget = NODE_OPTIMISTIC_BYTES_MAX / usize::from(table.config().cores);
-        let share = if self.optimistic_bytes > budget { budget / self.by_slot.len() } else { budget };
+        let is_over_budget = self.optimistic_bytes > budget;
+        let shard_budget = if is_over_budget { budget / self.by_slot.len() } else { budget };
         let (replica, config) = table.with_config(slot);
         replica.with_participant(now, outbox, Participant::check_term);
-        let watched = self.by_slot.entry(slot).or_default();
-        let is_due = now >= watched.look_at;
-        if !replica.takes_part() || is_due && !replica.has_transactions() {
+        let monitored = self.by_slot.entry(slot).or_default();
+        let is_due = now >= monitored.check_at;
+        if !replica.takes_part() || (is_due && !replica.has_transactions()) {
             return self.forget(slot);
         }
         if is_due {
-            replica.with_participant(now, outbox, |it, cx| watched.look(it, cx));
+            replica.with_participant(now, outbox, |participant, cx| monitored.check_ages(participant, cx));
         }
 
         let table_bytes = replica.system.locks.bytes();
         let mut optimistic_bytes = 0;
-        let mut breaks_at = None;
+        let mut leader_deadline = None;
         if replica.work.participant.has_leader_locks() {
-            replica.with_participant(now, outbox, |it, cx| it.advance(share, cx));
+            replica.with_participant(now, outbox, |participant, cx| participant.advance(shard_budget, cx));
             replica.wake(now, config.turn_bytes_max, outbox);
-            (optimistic_bytes, breaks_at) = replica.work.participant.rest(now);
+            (optimistic_bytes, leader_deadline) = replica.work.participant.end_turn(now);
         }
 
         // A replica that has only pauses needs no turn before the first of them times out.
-        let look_at = if table_bytes + optimistic_bytes > 0 { watched.look_at } else { Nanos::MAX };
-        let turn_at = breaks_at.map_or(watched.look_at, |at| at.min(look_at));
-        self.table_bytes = self.table_bytes + table_bytes - watched.table_bytes;
-        self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - watched.optimistic_bytes;
-        watched.table_bytes = table_bytes;
-        watched.optimistic_bytes = optimistic_bytes;
-        if turn_at != watched.turn_at {
-            self.queue.remove(&(std::mem::replace(&mut watched.turn_at, turn_at), slot));
+        let check_at = if table_bytes + optimistic_bytes > 0 { monitored.check_at } else { Nanos::MAX };
+        let turn_at = leader_deadline.map_or(monitored.check_at, |at| at.min(check_at));
+        self.table_bytes = self.table_bytes + table_bytes - monitored.table_bytes;
+        self.optimistic_bytes = self.optimistic_bytes + optimistic_bytes - monitored.optimistic_bytes;
+        monitored.table_bytes = table_bytes;
+        monitored.optimistic_bytes = optimistic_bytes;
+        if turn_at != monitored.turn_at {
+            self.queue.remove(&(monitored.turn_at, slot));
             self.queue.insert((turn_at, slot));
+            monitored.turn_at = turn_at;
         }
+        debug_assert!(
+            self.queue.len() <= self.by_slot.len(),
+            "a replica has several timers: {:?}",
+            self.queue
+        );
     }
 
     pub(crate) fn forget(&mut self, slot: usize) {
-        if let Some(watched) = self.by_slot.remove(&slot) {
-            self.queue.remove(&(watched.turn_at, slot));
-            self.table_bytes -= watched.table_bytes;
-            self.optimistic_bytes -= watched.optimistic_bytes;
+        if let Some(monitored) = self.by_slot.remove(&slot) {
+            self.queue.remove(&(monitored.turn_at, slot));
+            self.table_bytes -= monitored.table_bytes;
+            self.optimistic_bytes -= monitored.optimistic_bytes;
         }
+        debug_assert!(
+            !self.by_slot.is_empty() || self.table_bytes + self.optimistic_bytes == 0,
+            "no replica is monitored, but {} and {} bytes are counted",
+            self.table_bytes,
+            self.optimistic_bytes
+        );
     }
 
     /// Takes time linear in the number of parts on this core.
@@ -185,16 +209,19 @@ impl LockMonitor {
         if self.table_bytes == 0 {
             return stats;
         }
-        let led = self.by_slot.iter().filter(|(slot, it)| it.table_bytes > 0 && table[**slot].is_leading());
-        for (&slot, watched) in led {
+        for (&slot, monitored) in &self.by_slot {
+            if monitored.table_bytes == 0 || !table[slot].is_leading() {
+                continue;
+            }
             let parts = table[slot].system.locks.parts();
             stats.parts += parts.len();
-            let aged = parts.iter().filter_map(|(id, part)| Some((watched.ages.get(id)?.since, part)));
+            let aged = parts.iter().filter_map(|(id, part)| Some((monitored.ages.get(id)?.since, part)));
             let Some((since, part)) = aged.min_by_key(|(since, _)| *since) else { continue };
             let shard = table[slot].shard;
             let age_ns = table.now() - since;
             stats.oldest_ns = stats.oldest_ns.max(age_ns);
-            if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < NAMED_MAX {
+            if age_ns >= Nanos::from(part.time_to_live_ms) * MS && stats.overdue.len() < OVERDUE_REPORTED_MAX
+            {
                 let key = part.key();
                 let primary = part.primary.to_bytes();
                 stats.overdue.push(OverdueLock { shard, key, primary, age_ns });
@@ -204,36 +231,42 @@ impl LockMonitor {
     }
 }
 
-impl Watched {
+impl MonitoredReplica {
     /// Updates the ages of parts and records. On a leader, requests recovery for those that have stayed too long.
-    fn look(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
+    fn check_ages(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
         if let Some(leader) = participant.leader() {
             leader.expire(cx);
         }
         let now = cx.now;
-        let leads = cx.is_leading;
+        let is_leading = cx.is_leading;
         let locks = &cx.system.locks;
-        self.look_at = now + LOOK_EVERY_NS;
+        self.check_at = now + CHECK_INTERVAL_NS;
 
         let mut ages = Vec::new();
         let mut overdue = Vec::new();
-        let own = [Span::from(cx.descriptor.range.clone())];
-        let parts = locks.parts().iter().map(|(id, part)| {
-            let (kind, spans) = match locks.staged_hulls(*id) {
-                Some(hulls) => (RecoveryKind::StagedPrimary, hulls),
-                None => (RecoveryKind::Part, &own[..]),
+        let own_range = [Span::from(cx.descriptor.range.clone())];
+        let parts = locks.parts().iter().map(|(&id, part)| {
+            let (kind, spans) = match locks.staged_covering_spans(id) {
+                Some(all_parts) => (RecoveryKind::StagedPrimary, all_parts),
+                None => (RecoveryKind::Part, &own_range[..]),
             };
-            (id, kind, &part.primary, spans, Some(part.time_to_live_ms))
+            let wait_ns = Nanos::from(part.time_to_live_ms) * MS;
+            Unfinished { id, kind, key: &part.primary, spans, wait_ns }
         });
-        let records =
-            locks.records().iter().map(|(id, it)| (id, RecoveryKind::Record, &it.key, &it.others[..], None));
-        for (&id, kind, key, spans, time_to_live_ms) in parts.chain(records) {
-            // When a leader gets a record, somebody is already resolving its parts. A follower cannot count on that,
-            // so it requests a recovery as soon as it becomes the leader.
-            let of_record = if leads { TIMEOUT_MIN_NS } else { 0 };
-            let wait_ns = time_to_live_ms.map_or(of_record, |ms| Nanos::from(ms) * MS);
+        // When a leader gets a record, somebody is already resolving its parts. A follower cannot count on that, so it
+        // requests a recovery as soon as it becomes the leader.
+        let record_wait_ns = if is_leading { TIMEOUT_MIN_NS } else { 0 };
+        let records = locks.records().iter().map(|(&id, record)| Unfinished {
+            id,
+            kind: RecoveryKind::Record,
+            key: &record.key,
+            spans: &record.others,
+            wait_ns: record_wait_ns,
+        });
+
+        for Unfinished { id, kind, key, spans, wait_ns } in parts.chain(records) {
             let mut age = self.ages.get(&id).copied().unwrap_or(Age { since: now, due_at: now + wait_ns });
-            if leads && now >= age.due_at {
+            if is_leading && now >= age.due_at {
                 let timeout_ns = (now - age.since).clamp(TIMEOUT_MIN_NS, TIMEOUT_MAX_NS);
                 let route = cx.descriptor.route();
                 let recovery =
@@ -241,7 +274,10 @@ impl Watched {
                 cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + timeout_ns;
             }
-            overdue.extend((leads && time_to_live_ms.is_some() && now >= age.since + wait_ns).then_some(id));
+            let is_part = kind != RecoveryKind::Record;
+            if is_leading && is_part && now >= age.since + wait_ns {
+                overdue.push(id);
+            }
             ages.push((id, age));
         }
         // Rebuilding the map drops the ages of resolved parts and removed records.

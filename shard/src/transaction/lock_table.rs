@@ -43,7 +43,7 @@ use crate::descriptor::KeyRange;
 use crate::machine::{QueryResult, View};
 use crate::query::{Query, Versioned};
 use bytes::Bytes;
-use floe_raft::{Bug, mix};
+use floe_raft::{if_planted, mix};
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -112,7 +112,8 @@ pub enum Holding {
 }
 
 /// The saved form of the table: parts, records and watermarks.
-type Lists = (Vec<(TransactionId, PreparedPart)>, Vec<(TransactionId, CommitRecord)>, Vec<(u128, (u64, u64))>);
+type SavedLists =
+    (Vec<(TransactionId, PreparedPart)>, Vec<(TransactionId, CommitRecord)>, Vec<(u128, (u64, u64))>);
 
 /// A shard's replicated transaction state.
 #[derive(Clone, Debug, Default)]
@@ -155,7 +156,7 @@ impl floe_raft::Part for LockTable {
 impl PreparedPart {
     /// One of the part's keys, to identify it to operators.
     pub(super) fn key(&self) -> Bytes {
-        let span = self.changes.first().map(|it| it.span().cloned()).or(self.reads.first().cloned());
+        let span = self.changes.first().map(|change| change.span().cloned()).or(self.reads.first().cloned());
         span.map_or_else(Bytes::new, |span| span.to_range().start)
     }
 
@@ -214,14 +215,14 @@ impl LockTable {
         self.locks.conflict(span, access)
     }
 
-    /// Like [`LockTable::holder`], but considers only the transactions that `counts` selects.
+    /// Like [`LockTable::holder`], but considers only the transactions that `is_relevant` selects.
     pub(super) fn holder_among(
         &self,
         span: Span<&[u8]>,
         access: Access,
-        counts: impl Fn(TransactionId) -> bool,
+        is_relevant: impl Fn(TransactionId) -> bool,
     ) -> Option<TransactionId> {
-        self.locks.conflict_among(span, access, counts)
+        self.locks.conflict_among(span, access, is_relevant)
     }
 
     /// Whether a lock conflicts with the plain command that has this payload.
@@ -255,6 +256,11 @@ impl LockTable {
             self.locks.writes.remove(change.span().borrowed(), id);
         }
         self.bytes -= part.size();
+        debug_assert!(
+            !self.parts.is_empty() || (self.locks.reads.is_empty() && self.locks.writes.is_empty()),
+            "{id:?} was the last part, but locks remain: {:?}",
+            self.locks
+        );
         Some(part)
     }
 
@@ -266,15 +272,17 @@ impl LockTable {
     }
 
     pub(super) fn take_staged(&mut self, id: TransactionId) -> Option<StagedInfo> {
-        self.staged.remove(&id).inspect(|staged| self.bytes -= staged.record.size())
+        let staged = self.staged.remove(&id)?;
+        self.bytes -= staged.record.size();
+        Some(staged)
     }
 
     pub(super) fn is_staged(&self, id: TransactionId) -> bool {
         self.staged.contains_key(&id)
     }
 
-    /// If this shard has the primary's staged part of the transaction, returns the hulls of all its parts.
-    pub(super) fn staged_hulls(&self, id: TransactionId) -> Option<&[Span]> {
+    /// If this shard has the transaction's staged primary, returns the covering spans of all its parts.
+    pub(super) fn staged_covering_spans(&self, id: TransactionId) -> Option<&[Span]> {
         let record = &self.staged.get(&id)?.record;
         (record.key == self.parts.get(&id)?.primary).then_some(&record.others[..])
     }
@@ -282,10 +290,14 @@ impl LockTable {
     /// Looks up a transaction at a witness. The key must match too, because after a merge the shard may have the part
     /// or the record of the former neighbor, which has the same id.
     pub(super) fn status(&self, id: TransactionId, key: &SmallBytes) -> WitnessStatus {
-        let matches = |record: &CommitRecord| record.key == *key || Bug::StatusIgnoresKey.is_planted();
-        if self.records.get(&id).is_some_and(matches) {
+        let is_at_key = |record: &CommitRecord| {
+            let has_key = record.key == *key;
+            if_planted!(Bug::StatusIgnoresKey if !has_key => return true);
+            has_key
+        };
+        if self.records.get(&id).is_some_and(is_at_key) {
             WitnessStatus::Committed
-        } else if self.staged.get(&id).is_some_and(|staged| matches(&staged.record)) {
+        } else if self.staged.get(&id).is_some_and(|staged| is_at_key(&staged.record)) {
             WitnessStatus::Staged
         } else {
             WitnessStatus::Unknown
@@ -294,11 +306,21 @@ impl LockTable {
 
     pub(super) fn add_record(&mut self, id: TransactionId, record: CommitRecord) {
         self.bytes += record.size();
-        self.bytes -= self.records.insert(id, record).map_or(0, |former| former.size());
+        if let Some(replaced) = self.records.insert(id, record) {
+            self.bytes -= replaced.size();
+        }
     }
 
     pub(super) fn forget(&mut self, id: TransactionId) {
-        self.bytes -= self.records.remove(&id).map_or(0, |record| record.size());
+        if let Some(record) = self.records.remove(&id) {
+            self.bytes -= record.size();
+        }
+        debug_assert_eq!(
+            self.bytes == 0,
+            self.parts.is_empty() && self.records.is_empty() && self.staged.is_empty(),
+            "the table counts {} bytes after forgetting {id:?}",
+            self.bytes
+        );
     }
 
     /// Whether the coordinator's watermark prevents this transaction from committing.
@@ -310,7 +332,8 @@ impl LockTable {
     /// commit records are not affected.
     pub(super) fn bar(&mut self, id: TransactionId) {
         let watermark = self.watermarks.entry(id.coordinator).or_default();
-        *watermark = if Bug::WatermarkLowered.is_planted() { id.serial } else { id.serial.max(*watermark) };
+        *watermark = id.serial.max(*watermark);
+        if_planted!(Bug::WatermarkLowered => *watermark = id.serial);
     }
 
     /// Returns the table for one side of a split.
@@ -319,7 +342,7 @@ impl LockTable {
     /// longer, and could push the table over its size limit.
     pub(crate) fn within(&self, range: &KeyRange) -> Self {
         let own = Span::from(range.clone());
-        let (mut parts, mut records, watermarks) = self.lists();
+        let (mut parts, mut records, watermarks) = self.to_lists();
         parts.retain_mut(|(_, part)| {
             part.reads.retain(|span| span.overlaps(&own));
             part.changes.retain(|change| change.span().overlaps(&own));
@@ -330,7 +353,14 @@ impl LockTable {
         records.retain(|(_, record)| range.contains(&record.key));
         let mut staged = self.staged_list();
         staged.retain(|(_, staged)| range.contains(&staged.record.key));
-        Self::of((parts, records, watermarks), staged)
+        let side = Self::from_lists((parts, records, watermarks), staged);
+        debug_assert!(
+            side.bytes <= self.bytes,
+            "a split grew the table from {} to {}",
+            self.bytes,
+            side.bytes
+        );
+        side
     }
 
     /// Whether a part has a write lock on this key or a higher one.
@@ -350,9 +380,9 @@ impl LockTable {
     /// because it aborts the transaction if one of them is lost.
     pub(crate) fn keys_of_parts(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.parts.iter().flat_map(|(&id, part)| {
-            let hulls = self.staged_hulls(id).unwrap_or_default();
-            let others =
-                hulls.iter().map(|hull| witness_of(hull, &part.primary)).filter(|key| *key != part.primary);
+            let all_parts = self.staged_covering_spans(id).unwrap_or_default();
+            let witnesses = all_parts.iter().map(|span| witness_of(span, &part.primary));
+            let others = witnesses.filter(|key| *key != part.primary);
             let keys = std::iter::once(part.key()).chain(others.map(|key| key.to_bytes()));
             keys.map(|key| (key, part.primary.to_bytes()))
         })
@@ -361,9 +391,10 @@ impl LockTable {
     /// Wraps a view so that reads fail wherever a write lock currently exists. Published views are read on other
     /// threads, which cannot consult the table.
     pub(crate) fn guard(&self, view: Arc<dyn View>) -> Arc<dyn View> {
-        if self.locks.writes.is_empty() || Bug::ViewIgnoresLocks.is_planted() {
+        if self.locks.writes.is_empty() {
             return view;
         }
+        if_planted!(Bug::ViewIgnoresLocks => return view);
         Arc::new(GuardedView { view, locks: self.locks.writes.clone() })
     }
 
@@ -372,7 +403,7 @@ impl LockTable {
         let serials = self.parts.keys().chain(self.records.keys()).map(|id| &id.serial);
         serials
             .chain(self.watermarks.values())
-            .fold(self.bytes as u64, |hash, it| mix(mix(hash ^ it.0) ^ it.1))
+            .fold(self.bytes as u64, |hash, (boot_epoch, counter)| mix(mix(hash ^ boot_epoch) ^ counter))
     }
 
     /// Whether the table has staged parts, and therefore the encoding that release 0.4 cannot read.
@@ -382,9 +413,9 @@ impl LockTable {
 
     pub(crate) fn encode(&self) -> AlignedVec {
         if self.has_staged() {
-            rkyv::to_bytes::<Panic>(&(self.lists(), self.staged_list())).always_ok()
+            rkyv::to_bytes::<Panic>(&(self.to_lists(), self.staged_list())).always_ok()
         } else {
-            rkyv::to_bytes::<Panic>(&self.lists()).always_ok()
+            rkyv::to_bytes::<Panic>(&self.to_lists()).always_ok()
         }
     }
 
@@ -392,13 +423,13 @@ impl LockTable {
     pub(crate) fn decode(bytes: &[u8], has_staged: bool) -> Option<Self> {
         let (lists, staged) =
             if has_staged { unpack_behind(b"", bytes)? } else { (unpack_behind(b"", bytes)?, Vec::new()) };
-        let table = Self::of(lists, staged);
+        let table = Self::from_lists(lists, staged);
         let is_consistent =
             table.has_staged() == has_staged && table.staged.keys().all(|id| table.parts.contains_key(id));
         (is_consistent && bytes.len() <= LOCKS_ENCODED_BYTES_MAX && table.has_room_for(0)).then_some(table)
     }
 
-    fn lists(&self) -> Lists {
+    fn to_lists(&self) -> SavedLists {
         let Self { parts, records, watermarks, .. } = self.clone();
         (Vec::from_iter(parts), Vec::from_iter(records), Vec::from_iter(watermarks))
     }
@@ -407,7 +438,10 @@ impl LockTable {
         Vec::from_iter(self.staged.clone())
     }
 
-    fn of((parts, records, watermarks): Lists, staged: Vec<(TransactionId, StagedInfo)>) -> Self {
+    fn from_lists(
+        (parts, records, watermarks): SavedLists,
+        staged: Vec<(TransactionId, StagedInfo)>,
+    ) -> Self {
         let mut table = Self { watermarks: BTreeMap::from_iter(watermarks), ..Self::default() };
         for (id, part) in parts {
             table.add_part(id, part);
@@ -430,26 +464,29 @@ struct GuardedView {
 }
 
 impl GuardedView {
-    fn open(&self, span: Span<&[u8]>) -> Result<&dyn View, &'static str> {
-        self.locks.first(span).map_or(Ok(&*self.view), |_| Err("a transaction has locked the key"))
+    fn view_if_unlocked(&self, span: Span<&[u8]>) -> Result<&dyn View, &'static str> {
+        if self.locks.first(span).is_some() {
+            return Err("a transaction has locked the key");
+        }
+        Ok(&*self.view)
     }
 }
 
 impl View for GuardedView {
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, String> {
-        self.open(Span::Key(key))?.get(key)
+        self.view_if_unlocked(Span::Key(key))?.get(key)
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> Result<QueryResult, String> {
-        self.open(span_of(query))?.read(query, range)
+        self.view_if_unlocked(span_of(query))?.read(query, range)
     }
 
     fn get_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.open(Span::Key(key)).ok()?.get_now(key)
+        self.view_if_unlocked(Span::Key(key)).ok()?.get_now(key)
     }
 
     fn read_now(&self, query: &Query, range: &KeyRange) -> Option<QueryResult> {
-        self.open(span_of(query)).ok()?.read_now(query, range)
+        self.view_if_unlocked(span_of(query)).ok()?.read_now(query, range)
     }
 
     fn is_damaged(&self) -> bool {

@@ -24,7 +24,7 @@ pub(crate) fn encode_mutating_batch(part: Part, range_epoch: u64) -> Result<Byte
     let primary = part.first_key().ok_or(CommandError::EmptyBatch)?.clone();
     let wants_reply = part.changes.iter().any(|change| matches!(change, Change::Add(..)));
     let step = TransactionStep::Commit { id: TransactionId::default(), primary, others: Vec::new(), part };
-    let command = step.encode_under(CommandHead { range_epoch, wants_reply, stamp: None });
+    let command = step.encode_with_head(CommandHead { range_epoch, wants_reply, stamp: None });
     if command.len() > BATCH_BYTES_MAX {
         return Err(CommandError::BatchTooLarge(command.len()));
     }
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_with_mutations_is_read_back_as_it_was_built() {
+    fn mutating_batch_round_trips() {
         let command = encode(&batch(), 7).unwrap();
         assert_eq!(CommandHead::split(&command).unwrap().0.range_epoch, 7);
         assert_eq!(decode_mutating_batch(&command), Some(Part::from(&batch())));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_step_passes_for_a_batch() {
+    fn other_steps_do_not_decode_as_mutating_batch() {
         let id = TransactionId::default();
         let commit = |primary: &str, others, change: fn(&mut Part)| {
             let mut part = Part::from(&batch());
@@ -108,10 +108,10 @@ mod tests {
         for step in [
             commit("a", vec![Span::Key("z".into())], |_| {}),
             commit("z", Vec::new(), |_| {}),
-            commit("a", Vec::new(), |it| it.checks.push(Check::Rows(("a".into(), "b".into()), 0, 0))),
-            commit("a", Vec::new(), |it| it.changes.push(Change::Delete("".into()))),
-            commit("a", Vec::new(), |it| {
-                it.changes.push(Change::Append(Append::new("a".into(), "".into()).into()))
+            commit("a", Vec::new(), |part| part.checks.push(Check::Rows(("a".into(), "b".into()), 0, 0))),
+            commit("a", Vec::new(), |part| part.changes.push(Change::Delete("".into()))),
+            commit("a", Vec::new(), |part| {
+                part.changes.push(Change::Append(Append::new("a".into(), "".into()).into()))
             }),
             TransactionStep::Prepare { id, primary: "a".into(), time_to_live_ms: 1, part: (&batch()).into() },
         ] {

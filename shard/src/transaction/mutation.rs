@@ -162,12 +162,14 @@ impl Append {
     pub(super) fn check(&self) -> Result<(), CommandError> {
         check_key(&self.prefix)?;
         check_pair(&self.prefix, &self.value)?;
-        match self.end.len() {
-            len if len > KEY_BYTES_MAX => Err(CommandError::KeyTooLong(len)),
-            // A client's role is checked against the end, so it must be the true one.
-            _ if self.end != self.highest_key().successor() => Err(CommandError::Malformed),
-            _ => Ok(()),
+        if self.end.len() > KEY_BYTES_MAX {
+            return Err(CommandError::KeyTooLong(self.end.len()));
         }
+        // A client's role is checked against the end, so it must be the true one.
+        if self.end != self.highest_key().successor() {
+            return Err(CommandError::Malformed);
+        }
+        Ok(())
     }
 }
 

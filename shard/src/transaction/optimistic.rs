@@ -9,10 +9,10 @@
 //! ends.
 
 use super::request::{READ_KEYS_MAX, Token};
-use super::span::{Span, hull};
+use super::span::{Span, covering_span};
 use super::span_index::SpanIndex;
 use crate::request::RequestId;
-use floe_raft::{Bug, Nanos};
+use floe_raft::{Nanos, if_planted};
 use std::collections::BTreeMap;
 
 /// A lock that is unused for this long is dropped. A transaction may be idle for 30 s, and its last renewal may be
@@ -24,7 +24,7 @@ const ENTRY_BYTES: usize = 256;
 /// overwritten.
 const PAGE_WRITES_MAX: usize = 1024;
 
-struct Lock {
+struct OptimisticLock {
     reader: u128,
     used_at: Nanos,
     spans: Vec<Span>,
@@ -34,7 +34,7 @@ struct Lock {
 #[derive(Default)]
 pub(super) struct OptimisticLocks {
     /// Oldest first.
-    locks: BTreeMap<Token, Lock>,
+    locks: BTreeMap<Token, OptimisticLock>,
     readers: BTreeMap<u128, Token>,
     index: SpanIndex<Token>,
     bytes: usize,
@@ -43,7 +43,7 @@ pub(super) struct OptimisticLocks {
     /// For each page that a job is reading, the writes to its requested span since the job started.
     page_writes: BTreeMap<RequestId, Vec<Span>>,
     /// The requested spans of those pages.
-    asked: SpanIndex<RequestId>,
+    requested: SpanIndex<RequestId>,
 }
 
 impl OptimisticLocks {
@@ -63,14 +63,17 @@ impl OptimisticLocks {
     }
 
     /// Whether the lock is intact, which means that nothing read under it has been written since.
-    pub(super) fn is_whole(&self, lock: Token, span: Span<&[u8]>) -> bool {
-        self.locks.contains_key(&lock) || Bug::VouchAnyLock.is_planted() && self.index.first(span).is_some()
+    pub(super) fn is_intact(&self, lock: Token, span: Span<&[u8]>) -> bool {
+        let exists = self.locks.contains_key(&lock);
+        if_planted!(Bug::VouchAnyLock if !exists => return self.index.first(span).is_some());
+        exists
     }
 
     /// Creates an empty lock for a reader that has none.
     pub(super) fn open(&mut self, now: Nanos, reader: u128, token: Token) -> Token {
-        self.readers.insert(reader, token);
-        self.locks.insert(token, Lock { reader, used_at: now, spans: Vec::with_capacity(1) });
+        let previous = self.readers.insert(reader, token);
+        debug_assert_eq!(previous, None, "reader {reader} already has a lock");
+        self.locks.insert(token, OptimisticLock { reader, used_at: now, spans: Vec::with_capacity(1) });
         self.bytes += ENTRY_BYTES;
         token
     }
@@ -81,7 +84,7 @@ impl OptimisticLocks {
         // Checking for duplicates costs a lookup, so only large locks do it.
         if lock.spans.len() > READ_KEYS_MAX
             && matches!(span, Span::Key(_))
-            && self.index.find(span.borrowed(), |it| it == token).is_some()
+            && self.index.find(span.borrowed(), |owner| owner == token).is_some()
         {
             return;
         }
@@ -92,19 +95,20 @@ impl OptimisticLocks {
     }
 
     /// Starts recording the writes to a span that a background job is about to scan.
-    pub(super) fn begin_page(&mut self, id: RequestId, asked: Span) {
+    pub(super) fn begin_page(&mut self, id: RequestId, requested: Span) {
         self.page_writes.insert(id, Vec::new());
-        self.asked.insert(asked, id);
+        self.requested.insert(requested, id);
     }
 
     /// Called when a job has read a page. Adds the page to the lock, or drops the lock if a part of the page was
     /// written in the meantime.
-    pub(super) fn end_page(&mut self, id: RequestId, asked: &Span, token: Token, covered: &Span) {
+    pub(super) fn end_page(&mut self, id: RequestId, requested: &Span, token: Token, covered: &Span) {
         let Some(writes) = self.page_writes.remove(&id) else { return };
-        self.asked.remove(asked.borrowed(), id);
-        let is_overwritten =
+        self.requested.remove(requested.borrowed(), id);
+        let mut is_overwritten =
             writes.len() == PAGE_WRITES_MAX || writes.iter().any(|span| span.overlaps(covered));
-        if is_overwritten && !Bug::WritesDuringPageMissed.is_planted() {
+        if_planted!(Bug::WritesDuringPageMissed if is_overwritten => is_overwritten = false);
+        if is_overwritten {
             return self.remove(token);
         }
         self.cover(token, covered);
@@ -115,9 +119,9 @@ impl OptimisticLocks {
         while let Some(token) = self.index.first(span) {
             self.remove(token);
         }
-        self.asked.visit(span, |id| {
-            if let Some(writes) =
-                self.page_writes.get_mut(&id).filter(|writes| writes.len() < PAGE_WRITES_MAX)
+        self.requested.visit(span, |id| {
+            if let Some(writes) = self.page_writes.get_mut(&id)
+                && writes.len() < PAGE_WRITES_MAX
             {
                 writes.push(span.copied());
             }
@@ -145,15 +149,17 @@ impl OptimisticLocks {
     /// Reduces the memory to `bytes`, starting with the oldest locks. A lock with many spans is first replaced by
     /// one range that covers them all, and any other lock is dropped.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
-        while let Some((&token, lock)) = self.locks.first_key_value().filter(|_| self.bytes > bytes) {
-            let all = (lock.spans.len() > READ_KEYS_MAX)
-                .then(|| hull(lock.spans.iter().map(Span::borrowed)))
-                .flatten();
-            let Lock { reader, used_at, .. } = *lock;
+        while self.bytes > bytes
+            && let Some((&token, lock)) = self.locks.first_key_value()
+        {
+            let has_many_spans = lock.spans.len() > READ_KEYS_MAX;
+            let covering =
+                if has_many_spans { covering_span(lock.spans.iter().map(Span::borrowed)) } else { None };
+            let OptimisticLock { reader, used_at, .. } = *lock;
             self.remove(token);
-            if let Some(all) = all {
+            if let Some(covering) = covering {
                 self.open(used_at, reader, token);
-                self.cover(token, &all);
+                self.cover(token, &covering);
             }
         }
     }
@@ -166,5 +172,12 @@ impl OptimisticLocks {
             self.index.remove(span.borrowed(), token);
             self.bytes -= ENTRY_BYTES + span.size();
         }
+        debug_assert_eq!(self.readers.len(), self.locks.len(), "each lock has exactly one reader");
+        debug_assert!(
+            !self.locks.is_empty() || (self.bytes == 0 && self.index.is_empty()),
+            "the last lock has left {} bytes behind, and the spans {:?}",
+            self.bytes,
+            self.index
+        );
     }
 }

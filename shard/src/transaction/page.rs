@@ -5,8 +5,8 @@
 //! and in memory, and otherwise in a background job. The response includes the age of the rows.
 
 use super::claims::ClaimPosition;
-use super::decisions::{Decisions, Source};
-use super::evaluate::QUICK_ROWS_MAX;
+use super::decisions::{Decisions, RowSource};
+use super::evaluate::ON_CORE_ROWS_MAX;
 use super::leader_locks::LeaderLocks;
 use super::request::{Page, Pages, READ_KEYS_MAX, Reads, Token};
 use super::small_bytes::SmallBytes;
@@ -28,15 +28,15 @@ const PAGE_BYTES: u32 = (1 << 20) - 1;
 
 /// The request to respond to.
 #[derive(Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     pub(super) id: RequestId,
     /// The request is in the format of release 0.3, and expects a single page without an age.
-    pub(super) is_older: bool,
+    pub(super) is_legacy: bool,
 }
 
 /// A read that has its optimistic lock, and whose rows a background job is fetching.
 pub(crate) struct PageUnderWay {
-    asker: Asker,
+    requester: Requester,
     reads: Reads,
     lock: Token,
     pages: JobResult<Vec<Page>>,
@@ -46,12 +46,15 @@ impl Reads {
     /// Rejects a request that is malformed, or whose spans are not all in this shard.
     pub(super) fn check(&self, cx: &Context<'_>) -> Result<(), Refusal> {
         let are_keys = self.spans.iter().all(|(span, _)| matches!(span, Span::Key(_)));
-        if !(1..=if are_keys { READ_KEYS_MAX } else { 1 }).contains(&self.spans.len()) {
+        let spans_max = if are_keys { READ_KEYS_MAX } else { 1 };
+        if !(1..=spans_max).contains(&self.spans.len()) {
             let reason = format!("a transaction reads one range or 1 to {READ_KEYS_MAX} keys at a time");
             return Err(Refusal::BadCommand { reason });
         }
-        let are_here = self.spans.iter().all(|(span, _)| span.lies_in(&cx.descriptor.range));
-        are_here.then_some(()).ok_or_else(|| cx.descriptor.out_of_range())
+        if !self.spans.iter().all(|(span, _)| span.lies_in(&cx.descriptor.range)) {
+            return Err(cx.descriptor.out_of_range());
+        }
+        Ok(())
     }
 
     fn range(&self) -> Option<&Span> {
@@ -62,8 +65,8 @@ impl Reads {
     fn holder(&self, span: &Span, decisions: &Decisions, cx: &Context<'_>) -> Option<TransactionId> {
         match span {
             Span::Key(key) if self.takes_decided => match decisions.source_of(&cx.system.locks, key) {
-                Source::Locked(id) => Some(id),
-                Source::Store | Source::Part(_) => None,
+                RowSource::Locked(id) => Some(id),
+                RowSource::Store | RowSource::Part(_) => None,
             },
             _ => cx.system.locks.holder(span.borrowed(), Access::Read),
         }
@@ -71,23 +74,22 @@ impl Reads {
 
     /// Reads on the core. Returns `None` if that would need too many rows or disk access.
     fn read_now(&self, decisions: &Decisions, cx: &Context<'_>) -> Option<Vec<Page>> {
-        let limit = if self.limit == 0 { QUICK_ROWS_MAX } else { self.limit.min(QUICK_ROWS_MAX) };
-        let is_whole = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
-        let pages = self.pages_by(|span| match span {
+        let limit = if self.limit == 0 { ON_CORE_ROWS_MAX } else { self.limit.min(ON_CORE_ROWS_MAX) };
+        // A page that only the core's own limit has cut short is not what the client asked for.
+        let is_complete = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
+        let pages = self.read_pages_with(|span| match span {
             Span::Key(key) => row_now(key, decisions, cx).map(QueryResult::Value).ok_or(()),
-            _ => cx
-                .view()
-                .view
-                .read_now(&self.scan(span, limit), &cx.descriptor.range)
-                .filter(is_whole)
-                .ok_or(()),
+            Span::Range(..) => {
+                let found = cx.view().view.read_now(&self.scan(span, limit), &cx.descriptor.range);
+                found.filter(is_complete).ok_or(())
+            }
         });
         pages.ok()
     }
 
     /// Reads in a background job, which may block on the disk.
     fn read(&self, StateView { view, range }: &StateView) -> Result<Vec<Page>, String> {
-        self.pages_by(|span| match span {
+        self.read_pages_with(|span| match span {
             Span::Key(key) => view.get(key).map(QueryResult::Value),
             _ => view.read(&self.scan(span, self.limit), range),
         })
@@ -104,7 +106,7 @@ impl Reads {
     }
 
     /// Reads one page per span, and stops early when the response is full. The client requests the rest again.
-    fn pages_by<E>(&self, read: impl Fn(&Span) -> Result<QueryResult, E>) -> Result<Vec<Page>, E> {
+    fn read_pages_with<E>(&self, read: impl Fn(&Span) -> Result<QueryResult, E>) -> Result<Vec<Page>, E> {
         let mut pages = Vec::with_capacity(self.spans.len());
         let mut bytes = 0;
         for (span, _) in &self.spans {
@@ -126,7 +128,7 @@ impl Reads {
 
 /// Reads a key that no undecided part has locked. Returns `None` if that would need disk access.
 fn row_now(key: &[u8], decisions: &Decisions, cx: &Context<'_>) -> Option<Option<Versioned>> {
-    let Source::Part(value) = decisions.source_of(&cx.system.locks, key) else {
+    let RowSource::Part(value) = decisions.source_of(&cx.system.locks, key) else {
         return cx.machine.internals().row_now(key);
     };
     // The row gets its version only when the part is written, and other entries may come first.
@@ -141,10 +143,16 @@ impl Page {
     pub fn new(mut covered: Span, reverse: bool, found: QueryResult) -> Self {
         let rows = match (found, &mut covered) {
             (QueryResult::Rows(rows, has_more), covered) => {
-                match (rows.last().filter(|_| has_more), covered) {
-                    (Some(last), Span::Range(start, _)) if reverse => *start = SmallBytes::from(&last.key),
-                    (Some(last), Span::Range(_, end)) => *end = SmallBytes::from(&last.key).successor(),
-                    _ => {}
+                if has_more
+                    && let Some(last) = rows.last()
+                    && let Span::Range(start, end) = covered
+                {
+                    let last_key = SmallBytes::from(&last.key);
+                    if reverse {
+                        *start = last_key;
+                    } else {
+                        *end = last_key.successor();
+                    }
                 }
                 let rows = rows.into_iter().filter(|row| !row.is_place());
                 rows.map(|Row { key, value }| (key.into(), value.version, value.value.into())).collect()
@@ -159,51 +167,67 @@ impl Page {
 }
 
 /// What a read must wait for, and the spans that it reserves in the meantime.
-pub(super) type Wait = (Blocker, Vec<(Span, Access)>);
+pub(super) struct ReadWait {
+    pub(super) blocker: Blocker,
+    pub(super) reserved: Vec<(Span, Access)>,
+}
+
+impl ReadWait {
+    pub(super) fn without_reservations(blocker: Blocker) -> Self {
+        Self { blocker, reserved: Vec::new() }
+    }
+}
 
 /// Serves a read, or returns what it must wait for. The optimistic lock is extended in the same step in which the
 /// state is read or its view is taken, so no write can slip in between.
 pub(super) fn serve(
-    asker: Asker,
+    requester: Requester,
     reads: &Reads,
     locks: &mut LeaderLocks,
     cx: &mut Context<'_>,
-) -> Option<Wait> {
+) -> Option<ReadWait> {
     // Try the scan first to learn what its page covers. A scan with a limit then does not wait for, or block,
     // writers further along the range.
-    let peeked = reads.range().and_then(|_| reads.read_now(&locks.decisions, cx));
+    let is_scan = reads.range().is_some();
+    let peeked = if is_scan { reads.read_now(&locks.decisions, cx) } else { None };
     let covered = peeked.as_ref().map(|pages| [(pages[0].covered.clone(), reads.spans[0].1)]);
     let spans = covered.as_ref().map_or(&reads.spans[..], |covered| covered);
-    if let wait @ Some(_) = pass(reads, spans, peeked.is_none() && reads.range().is_some(), locks, cx) {
-        return wait;
+    let may_be_too_wide = is_scan && peeked.is_none();
+    if let Some(wait) = claim_or_wait(reads, spans, may_be_too_wide, locks, cx) {
+        return Some(wait);
     }
 
-    let found = if reads.range().is_some() { peeked } else { reads.read_now(&locks.decisions, cx) };
+    let found = if is_scan { peeked } else { reads.read_now(&locks.decisions, cx) };
     // A job sees only the stored rows, so it has to wait even for decided parts.
     if found.is_none()
         && let Some(holder) =
             spans.iter().find_map(|(span, _)| cx.system.locks.holder(span.borrowed(), Access::Read))
     {
-        return Some((Blocker::Part(holder), Vec::new()));
+        return Some(ReadWait::without_reservations(Blocker::Part(holder)));
     }
 
     cx.outbox.stats.reads += reads.spans.len() as u64;
     let lock = locks.open_read(reads.reader, cx);
     // The extent of a page that a job reads is not known yet, so record the writes to the whole range until then.
-    match reads.range().filter(|_| found.is_none()) {
-        Some(range) => locks.optimistic.begin_page(asker.id, range.clone()),
-        None => spans.iter().for_each(|(span, _)| locks.optimistic.cover(lock, span)),
+    if found.is_none()
+        && let Some(range) = reads.range()
+    {
+        locks.optimistic.begin_page(requester.id, range.clone());
+    } else {
+        for (span, _) in spans {
+            locks.optimistic.cover(lock, span);
+        }
     }
 
     if let Some(pages) = found {
         cx.outbox.read_budget.spend(pages.iter().map(Page::size).sum());
-        let pages = date(pages, reads, locks, cx);
-        reply(asker, lock, pages, cx.outbox);
+        let pages = annotate(pages, reads, locks, cx);
+        reply(requester, lock, pages, cx.outbox);
     } else {
-        let asked = reads.clone();
+        let requested = reads.clone();
         let state = cx.view();
-        let (job, pages) = job(move || asked.read(&state));
-        let waiter = Box::new(PageUnderWay { asker, reads: reads.clone(), lock, pages });
+        let (job, pages) = job(move || requested.read(&state));
+        let waiter = Box::new(PageUnderWay { requester, reads: reads.clone(), lock, pages });
         cx.outbox.start_job(Waiter::Page(cx.descriptor.shard, waiter), job);
     }
     None
@@ -211,22 +235,25 @@ pub(super) fn serve(
 
 /// Claims the spans if the read has a ticket, and returns what it must wait for. With `may_be_too_wide`, the page
 /// may cover much less than the requested range, so the range is claimed only once the read is first in the queue.
-fn pass(
+fn claim_or_wait(
     reads: &Reads,
     spans: &[(Span, Access)],
     may_be_too_wide: bool,
     locks: &mut LeaderLocks,
     cx: &mut Context<'_>,
-) -> Option<Wait> {
+) -> Option<ReadWait> {
     let as_read = spans.iter().map(|(span, _)| (span, Access::Read));
     let holder =
         spans.iter().find_map(|(span, _)| reads.holder(span, &locks.decisions, cx)).map(Blocker::Part);
     let Some(ticket) = reads.ticket else {
-        return Some((holder?, as_read.map(|(span, access)| (span.copied(), access)).collect()));
+        let blocker = holder?;
+        let reserved = as_read.map(|(span, access)| (span.copied(), access)).collect();
+        return Some(ReadWait { blocker, reserved });
     };
 
-    let all =
-        as_read.chain(spans.iter().filter(|it| it.1 == Access::Write).map(|(span, access)| (span, *access)));
+    // Every span is claimed for reading, and also for writing if the transaction intends that.
+    let to_write = spans.iter().filter(|(_, access)| *access == Access::Write);
+    let all = as_read.chain(to_write.map(|(span, access)| (span, *access)));
     if may_be_too_wide && let Some(ahead) = locks.claim_ahead(ClaimPosition::Ticket(ticket), all.clone(), cx)
     {
         // Claim just the first key, so that equal scans queue behind each other. Otherwise they would all wait for
@@ -234,21 +261,27 @@ fn pass(
         for (span, access) in all {
             locks.claims.add(ticket, &Span::Key(span.start().into()), access);
         }
-        return Some((ahead, Vec::new()));
+        return Some(ReadWait::without_reservations(ahead));
     }
-    Some((locks.claim(ticket, all, cx).or(holder)?, Vec::new()))
+    locks.claim(ticket, all, cx).or(holder).map(ReadWait::without_reservations)
 }
 
 /// Adds the age and the claim information to the pages, and releases the claims on the part of the range that they
 /// do not cover.
-fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'_>) -> Pages {
-    if let (Some(ticket), Some(asked)) = (reads.ticket, reads.range())
-        && *asked != pages[0].covered
-        && locks.claims.narrow(ticket, asked, &pages[0].covered)
+fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'_>) -> Pages {
+    debug_assert!(
+        (1..=reads.spans.len()).contains(&pages.len()),
+        "{} pages for {} spans",
+        pages.len(),
+        reads.spans.len()
+    );
+    if let (Some(ticket), Some(requested)) = (reads.ticket, reads.range())
+        && *requested != pages[0].covered
+        && locks.claims.narrow(ticket, requested, &pages[0].covered)
     {
         locks.waiting.free(Blocker::Claim(ticket));
     }
-    let is_claimed = |page: &Page| locks.claims.is_to_be_written(page.covered.borrowed());
+    let is_claimed = |page: &Page| locks.claims.has_write_claim(page.covered.borrowed());
     // If the history does not reach the rows' versions, the age is 0, which is always safe.
     let since = locks.history.unchanged_since(&pages).unwrap_or(cx.now);
     let decided_at = |page: &Page| locks.decisions.committed_at(&cx.system.locks, page.covered.borrowed());
@@ -262,34 +295,32 @@ fn date(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'
     }
 }
 
-fn reply(Asker { id, is_older }: Asker, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
+fn reply(Requester { id, is_legacy }: Requester, lock: Token, mut found: Pages, outbox: &mut TurnOutbox) {
     for page in found.pages.iter_mut() {
         page.lock = lock;
     }
-    outbox.reply(
-        id,
-        if is_older { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) },
-    );
+    let reply = if is_legacy { LeaderReply::Page(found.pages.remove(0)) } else { LeaderReply::Pages(found) };
+    outbox.reply(id, reply);
 }
 
 impl PageUnderWay {
     /// Completes the lock and the age after the job has finished, if the replica still has a leader's state.
     pub(super) fn end(&self, locks: &mut LeaderLocks, cx: &Context<'_>) -> Option<Pages> {
-        if let Some(asked) = self.reads.range() {
-            let covered = self.pages.get().map_or(asked, |pages| &pages[0].covered);
-            locks.optimistic.end_page(self.asker.id, asked, self.lock, covered);
+        if let Some(requested) = self.reads.range() {
+            let covered = self.pages.get().map_or(requested, |pages| &pages[0].covered);
+            locks.optimistic.end_page(self.requester.id, requested, self.lock, covered);
         }
-        Some(date(self.pages.get()?.clone(), &self.reads, locks, cx))
+        Some(annotate(self.pages.get()?.clone(), &self.reads, locks, cx))
     }
 
     /// Sends the response. It does not matter if the replica is gone or no longer leads, because the rows were
     /// valid when the view was taken.
-    pub(crate) fn finish(self, dated: Option<Pages>, failure: Option<String>, outbox: &mut TurnOutbox) {
+    pub(crate) fn finish(self, annotated: Option<Pages>, failure: Option<String>, outbox: &mut TurnOutbox) {
         if let Some(reason) = failure {
-            return outbox.answer(self.asker.id, Answer::Refused(Refusal::Unavailable { reason }));
+            return outbox.answer(self.requester.id, Answer::Refused(Refusal::Unavailable { reason }));
         }
-        let pages =
-            dated.unwrap_or_else(|| Pages::undated(self.pages.get().expect("the job has succeeded").clone()));
-        reply(self.asker, self.lock, pages, outbox);
+        let pages = annotated
+            .unwrap_or_else(|| Pages::undated(self.pages.get().expect("the job has succeeded").clone()));
+        reply(self.requester, self.lock, pages, outbox);
     }
 }

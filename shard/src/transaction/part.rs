@@ -5,7 +5,7 @@ use super::archived::CheckRef;
 use super::mutation::{Append, Mutation};
 use super::request::Token;
 use super::small_bytes::SmallBytes;
-use super::span::{Access, Span, hull};
+use super::span::{Access, Span, covering_span};
 use crate::changes::separate_range_deletes;
 use crate::command::{
     ADDITIONS_MAX, BATCH_BYTES_MAX, Command, CommandError, Condition, Effect, FIXED_BYTES, KEY_BYTES_MAX,
@@ -26,7 +26,7 @@ pub const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - FIXED_BYTES;
 /// boundary.
 pub const RANGE_DELETES_MAX: usize = 4096;
 /// Releases before 0.5 treat a step with more range deletes than this as malformed.
-const OLDER_RANGE_DELETES_MAX: usize = 256;
+const LEGACY_RANGE_DELETES_MAX: usize = 256;
 /// What each condition and each write counts as, besides its keys and its value.
 pub(super) const ITEM_BYTES: usize = 32;
 /// The length of the longest `i64` in decimal.
@@ -44,7 +44,7 @@ pub enum Check {
     /// A *range condition*: the range has exactly this many rows, and none has a version above this one. That
     /// detects any change, because a later put has a higher version and a delete lowers the count.
     Rows((SmallBytes, SmallBytes), u32, u64),
-    /// A range that the leader validates (*vouches* for): it proposes the entry only if nothing was written there
+    /// A range that the leader validates: it proposes the entry only if nothing was written there
     /// since it was read. Replicas lock the range without reading it.
     Vouched(Box<LeaderValidatedRange>),
 }
@@ -143,14 +143,14 @@ impl Change {
 
     /// The size that counts against [`TRANSACTION_BYTES_MAX`].
     pub fn size(&self) -> usize {
-        self.span().size()
-            + match self {
-                Self::Put(_, value) => value.len(),
-                Self::Add(..) => SUM_BYTES_MAX,
-                Self::Mutate(_, mutations) => mutations.iter().map(Mutation::size).sum(),
-                Self::Append(append) => ITEM_BYTES + append.value.len(),
-                Self::Delete(_) | Self::DeleteRange(..) => 0,
-            }
+        let value_bytes = match self {
+            Self::Put(_, value) => value.len(),
+            Self::Add(..) => SUM_BYTES_MAX,
+            Self::Mutate(_, mutations) => mutations.iter().map(Mutation::size).sum(),
+            Self::Append(append) => ITEM_BYTES + append.value.len(),
+            Self::Delete(_) | Self::DeleteRange(..) => 0,
+        };
+        self.span().size() + value_bytes
     }
 
     /// Checks the keys and the value against their limits.
@@ -199,13 +199,13 @@ impl Part {
     /// Replaces the range deletes with their union. This keeps the keys that the part touches, but not the order of its
     /// writes, so the result must not be applied.
     pub fn merge_range_deletes(&mut self) {
-        let deletes = Vec::from_iter(self.changes.extract_if(.., |it| matches!(it, Change::DeleteRange(..))));
+        let deletes =
+            Vec::from_iter(self.changes.extract_if(.., |change| matches!(change, Change::DeleteRange(..))));
         let (union, _) = separate_range_deletes(deletes.iter(), |change| change.span().slices());
-        self.changes.extend(
-            union
-                .map(|span| span.copied().to_range())
-                .map(|it| Change::DeleteRange(it.start.into(), it.end.into())),
-        );
+        for span in union {
+            let range = span.copied().to_range();
+            self.changes.push(Change::DeleteRange(range.start.into(), range.end.into()));
+        }
     }
 
     /// Whether the part uses features that release 0.3 cannot apply.
@@ -215,23 +215,27 @@ impl Part {
 
     /// Whether the part uses features that release 0.4 cannot apply.
     pub fn is_of_0_5(&self) -> bool {
-        let range_deletes = self.changes.iter().filter(|it| matches!(it, Change::DeleteRange(..))).count();
-        range_deletes > OLDER_RANGE_DELETES_MAX || self.has_mutations_or_appends()
+        let range_deletes =
+            self.changes.iter().filter(|change| matches!(change, Change::DeleteRange(..))).count();
+        range_deletes > LEGACY_RANGE_DELETES_MAX || self.has_mutations_or_appends()
     }
 
     /// Whether the part has writes whose rules depend on the command version.
     pub fn has_mutations_or_appends(&self) -> bool {
-        self.changes.iter().any(|it| matches!(it, Change::Mutate(..) | Change::Append(_)))
+        self.changes.iter().any(|change| matches!(change, Change::Mutate(..) | Change::Append(_)))
     }
 
     /// Whether the part writes a versionstamped key.
     pub fn has_appends(&self) -> bool {
-        self.changes.iter().any(|it| matches!(it, Change::Append(_)))
+        self.changes.iter().any(|change| matches!(change, Change::Append(_)))
     }
 
     /// The ranges that the leaders have to validate.
     pub fn validated_ranges(&self) -> impl Iterator<Item = &LeaderValidatedRange> {
-        self.checks.iter().filter_map(|check| if let Check::Vouched(it) = check { Some(&**it) } else { None })
+        self.checks.iter().filter_map(|check| match check {
+            Check::Vouched(range) => Some(&**range),
+            _ => None,
+        })
     }
 
     /// The spans that the part writes, followed by those that it reads.
@@ -247,7 +251,7 @@ impl Part {
 
     /// The smallest span that contains all its keys, or `None` if the part is empty.
     pub fn hull(&self) -> Option<Span> {
-        hull(self.spans().map(|(span, _)| span))
+        covering_span(self.spans().map(|(span, _)| span))
     }
 
     /// Encodes the part as a plain command (version 1). Returns `None` if that format cannot express it, for
@@ -278,10 +282,15 @@ pub(super) fn check_limits<'a>(
     })?;
     let additions: usize = changes.iter().map(Change::additions).sum();
     let ranges = changes.iter().filter(|change| matches!(change, Change::DeleteRange(..))).count();
-    match checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum::<usize>() {
-        size if size > PART_BYTES_MAX => Err(CommandError::TransactionTooLarge(size + FIXED_BYTES)),
-        _ if additions > ADDITIONS_MAX => Err(CommandError::TooManyAdditions(additions)),
-        _ if ranges > RANGE_DELETES_MAX => Err(CommandError::TooManyRangeDeletes(ranges)),
-        _ => Ok(()),
+    let size: usize = checks.map(CheckRef::size).chain(changes.iter().map(Change::size)).sum();
+    if size > PART_BYTES_MAX {
+        return Err(CommandError::TransactionTooLarge(size + FIXED_BYTES));
     }
+    if additions > ADDITIONS_MAX {
+        return Err(CommandError::TooManyAdditions(additions));
+    }
+    if ranges > RANGE_DELETES_MAX {
+        return Err(CommandError::TooManyRangeDeletes(ranges));
+    }
+    Ok(())
 }

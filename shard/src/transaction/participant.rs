@@ -17,8 +17,8 @@ use super::apply::{Applier, PendingEvaluation, StepEntry};
 use super::claims::ClaimPosition;
 use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
-use super::page::{self, Asker, PageUnderWay, Wait};
-use super::pauses::{Pause, Stage};
+use super::page::{self, PageUnderWay, ReadWait, Requester};
+use super::pauses::{Pause, PauseState};
 use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
@@ -28,7 +28,7 @@ use crate::group::{Applied, Context, PendingRead, Reading};
 use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
-use floe_raft::{Bug, Nanos, Term};
+use floe_raft::{Nanos, Term, if_planted};
 use std::sync::Weak;
 
 /// The part of a replica's transaction state that is not replicated.
@@ -61,11 +61,15 @@ impl Participant {
 
     /// Returns the note for a view of the current state, if there is a history of this term and range epoch.
     pub(super) fn view_note(&self, now: Nanos, term: Term, range_epoch: u64) -> Option<ViewNote> {
-        self.leader.as_ref().filter(|it| it.term == term && it.range_epoch == range_epoch)?.history.note(now)
+        let leader = self.leader.as_ref()?;
+        if leader.term != term || leader.range_epoch != range_epoch {
+            return None;
+        }
+        leader.history.note(now)
     }
 
     pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut Context<'_>) {
-        self.lead(cx).defer(id, cleanup, cx);
+        self.leader_locks(cx).defer(id, cleanup, cx);
     }
 
     pub(crate) fn bars_flush(&self) -> bool {
@@ -102,9 +106,11 @@ impl Participant {
     /// command.
     pub(crate) fn on_ticket(&mut self, ticket: Ticket, command: Option<RequestId>, cx: &mut Context<'_>) {
         cx.outbox.contention.on_ticket(ticket);
-        let claims = &mut self.lead(cx).claims;
+        let claims = &mut self.leader_locks(cx).claims;
         claims.renew(cx.now, ticket);
-        claims.commands.extend(command.map(|id| (id, ClaimPosition::Ticket(ticket))));
+        if let Some(id) = command {
+            claims.commands.insert(id, ClaimPosition::Ticket(ticket));
+        }
     }
 
     /// Called when a command is answered. If it has committed a call with a ticket, releases the call's claims.
@@ -143,38 +149,50 @@ impl Participant {
 
     /// Returns the state for the current term and range epoch, creating it if necessary. Only a leader may call
     /// this.
-    fn lead(&mut self, cx: &mut Context<'_>) -> &mut LeaderLocks {
+    fn leader_locks(&mut self, cx: &mut Context<'_>) -> &mut LeaderLocks {
         self.check_term(cx);
-        self.leader.get_or_insert_with(|| Box::new(LeaderLocks::new(cx)))
+        let leader = self.leader.get_or_insert_with(|| Box::new(LeaderLocks::new(cx)));
+        debug_assert_eq!(
+            (leader.term, leader.range_epoch),
+            (cx.raft.term(), cx.descriptor.epoch.range),
+            "a leader's locks have outlived their term or range epoch"
+        );
+        leader
     }
 
     /// Drops the leader's state if its term or range epoch has ended, and rejects the requests that wait in it.
     pub(crate) fn check_term(&mut self, cx: &mut Context<'_>) {
         let Some(leader) = &mut self.leader else { return };
-        // Both rejections make the sender reroute the request, to another shard or to the new leader.
-        let refusal = match () {
-            () if leader.range_epoch != cx.descriptor.epoch.range => cx.descriptor.wrong_epoch(),
-            () if leader.term == cx.raft.term() && cx.is_leading => return,
-            () => cx.descriptor.not_leader(cx.raft.leader()),
+        let is_same_epoch = leader.range_epoch == cx.descriptor.epoch.range;
+        let is_still_leading = leader.term == cx.raft.term() && cx.is_leading;
+        if is_same_epoch && is_still_leading {
+            return;
+        }
+        // Both rejections make the sender reroute the request, to the new leader or to another shard.
+        let refusal = if is_same_epoch {
+            cx.descriptor.not_leader(cx.raft.leader())
+        } else {
+            cx.descriptor.wrong_epoch()
         };
 
         let cleanups = leader.decisions.take_deferred().into_iter().map(|(id, _)| id);
         for id in leader.pauses.unanswered().chain(cleanups) {
             cx.outbox.answer(id, Answer::Refused(refusal.clone()));
         }
-        self.refuse_waiting(|_| true, &refusal, cx.outbox);
+        self.reject_waiting(|_| true, &refusal, cx.outbox);
         self.leader = None;
     }
 
-    /// Rejects the waiting requests that `is_refused` selects.
-    pub(super) fn refuse_waiting(
+    /// Rejects the waiting requests that `is_rejected` selects.
+    pub(super) fn reject_waiting(
         &mut self,
-        mut is_refused: impl FnMut(RequestId) -> bool,
+        mut is_rejected: impl FnMut(RequestId) -> bool,
         refusal: &Refusal,
         outbox: &mut TurnOutbox,
     ) {
-        let ids = self.leader.iter().flat_map(|leader| leader.waiting.ids());
-        for id in Vec::from_iter(ids.filter(|id| is_refused(*id))) {
+        let Some(leader) = &self.leader else { return };
+        let rejected = Vec::from_iter(leader.waiting.ids().filter(|id| is_rejected(*id)));
+        for id in rejected {
             self.withdraw(id, outbox);
             outbox.answer(id, Answer::Refused(refusal.clone()));
         }
@@ -182,8 +200,10 @@ impl Participant {
 
     /// Removes a waiting request without answering it. Returns whether it was waiting.
     pub(crate) fn withdraw(&mut self, id: RequestId, outbox: &mut TurnOutbox) -> bool {
-        let request = self.leader.as_mut().and_then(|leader| leader.waiting.take(id));
-        request.inspect(|request| outbox.callers.unblock(request.bytes())).is_some()
+        let Some(leader) = &mut self.leader else { return false };
+        let Some(request) = leader.waiting.take(id) else { return false };
+        outbox.callers.unblock(request.bytes());
+        true
     }
 
     /// Serves a request that needs no log entry. The response is emitted as an event.
@@ -193,7 +213,7 @@ impl Participant {
         request: LeaderRequest,
         cx: &mut Context<'_>,
     ) -> Result<(), Refusal> {
-        let leader = self.lead(cx);
+        let leader = self.leader_locks(cx);
         let LeaderLocks { term, optimistic, waiting, pauses, .. } = leader;
         match request {
             LeaderRequest::Leave(ticket) => {
@@ -211,8 +231,9 @@ impl Participant {
             }
             LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup } => {
                 // Entries that are already in the log are not paused, so the view must wait until they are applied.
-                let stage = Stage::Settling { id, index: cx.raft.last_mark().index, snapshot, is_for_backup };
-                let pause = Pause { spans, until: cx.now.saturating_add(limit_ns), stage };
+                let state =
+                    PauseState::Settling { id, index: cx.raft.last_mark().index, snapshot, is_for_backup };
+                let pause = Pause { spans, until: cx.now.saturating_add(limit_ns), state };
                 pauses.begin(Token(*term, cx.outbox.next_number()), pause, waiting)?;
             }
             LeaderRequest::Resume { pause, keeps_view } => {
@@ -224,7 +245,7 @@ impl Participant {
                     _ => cx.outbox.reply(id, LeaderReply::Broken { read: None }),
                 }
             }
-            other => unreachable!("{other:?} concerns no lock of the leader"),
+            other => unreachable!("{other:?} is not a request about optimistic locks, claims or pauses"),
         }
         Ok(())
     }
@@ -236,19 +257,21 @@ impl Participant {
         command: &[u8],
         cx: &mut Context<'_>,
     ) -> Result<bool, Refusal> {
-        self.lead(cx).pass_command(id, command, cx)
+        self.leader_locks(cx).admit_command(id, command, cx)
     }
 
     /// Serves a transaction's read or a claim, or queues it. The response is emitted as an event.
     pub(crate) fn serve_in_line(&mut self, read: PendingRead, cx: &mut Context<'_>) -> Result<(), Refusal> {
-        let Reading::Leader(request) = &read.reading else { unreachable!("it is a transaction's request") };
+        let Reading::Leader(request) = &read.reading else { unreachable!("a plain read has no claims") };
         let id = read.id;
-        let leader = self.lead(cx);
+        let leader = self.leader_locks(cx);
         let wait = match &**request {
-            LeaderRequest::Claim(claim) => leader.serve_claim(id, claim, cx).map(|it| (it, Vec::new())),
+            LeaderRequest::Claim(claim) => {
+                leader.serve_claim(id, claim, cx).map(ReadWait::without_reservations)
+            }
             LeaderRequest::ReadMany(reads) => {
                 reads.check(cx)?;
-                page::serve(Asker { id, is_older: false }, reads, leader, cx)
+                page::serve(Requester { id, is_legacy: false }, reads, leader, cx)
             }
             // A client of release 0.3 names the lock that it holds, and expects a conflict if that is gone.
             &LeaderRequest::Read { reader, lock: known @ Some(_), .. }
@@ -261,11 +284,14 @@ impl Participant {
                 let spans = vec![(span.clone(), Access::Read)];
                 let reads = Reads { reader: Some(reader), spans, limit, reverse, ..Reads::default() };
                 reads.check(cx)?;
-                page::serve(Asker { id, is_older: true }, &reads, leader, cx)
+                page::serve(Requester { id, is_legacy: true }, &reads, leader, cx)
             }
             other => unreachable!("{other:?} never waits"),
         };
-        wait.map_or(Ok(()), |wait| self.block(read, wait, cx))
+        match wait {
+            Some(wait) => self.block(read, wait, cx),
+            None => Ok(()),
+        }
     }
 
     /// Checks a plain read against the write locks. Returns the read if it may be served now, or `None` if it
@@ -278,18 +304,20 @@ impl Participant {
         read: PendingRead,
         cx: &mut Context<'_>,
     ) -> Result<Option<PendingRead>, Refusal> {
+        // This read accepts arbitrarily stale data, so it may ignore locks.
+        if read.consistency == Consistency::ANY_AGE {
+            return Ok(Some(read));
+        }
+        if_planted!(Bug::FollowerIgnoresLocks if !cx.raft.is_leader() => return Ok(Some(read)));
+
+        let is_locked = |span: &&Span| cx.system.locks.holder(span.borrowed(), Access::Read).is_some();
         let span = match &read.reading {
-            // This read accepts arbitrarily stale data, so it may ignore locks.
-            _ if read.consistency == Consistency::ANY_AGE => return Ok(Some(read)),
-            _ if !cx.raft.is_leader() && Bug::FollowerIgnoresLocks.is_planted() => return Ok(Some(read)),
             Reading::Query(query) => span_of(query),
             Reading::Own { key, .. } => Span::Key(&key[..]),
             Reading::Leader(request)
                 if let LeaderRequest::Changes(request) = &**request
                     && request.wait_policy() == Some(WaitPolicy::Locks)
-                    && let Some(locked) = request
-                        .spans()
-                        .find(|it| cx.system.locks.holder(it.borrowed(), Access::Read).is_some()) =>
+                    && let Some(locked) = request.spans().find(is_locked) =>
             {
                 locked.borrowed()
             }
@@ -297,30 +325,31 @@ impl Participant {
         };
 
         let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };
-        if Bug::GetSkipsDecided.is_planted()
-            && self.leader.as_ref().is_some_and(|it| it.decisions.has(holder))
-        {
-            return Ok(Some(read));
-        }
+        if_planted!(Bug::GetSkipsDecided if self.knows_outcome_of(holder) => return Ok(Some(read)));
         // Only leaders queue requests, so a follower redirects the read.
         if !cx.raft.is_leader() {
             let leader = cx.raft.leader().and_then(|id| cx.descriptor.node_of(id));
             return Err(Refusal::Locked { leader });
         }
-        let wait = (Blocker::Part(holder), vec![(span.copied(), Access::Read)]);
-        self.block(read, wait, cx).map(|()| None)
+        let wait = ReadWait { blocker: Blocker::Part(holder), reserved: vec![(span.copied(), Access::Read)] };
+        self.block(read, wait, cx)?;
+        Ok(None)
+    }
+
+    fn knows_outcome_of(&self, id: TransactionId) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.decisions.is_decided(id))
     }
 
     /// Queues a read behind its blocker, or rejects it as busy if the core has too many waiting requests.
     fn block(
         &mut self,
         read: PendingRead,
-        (blocker, reserved): Wait,
+        ReadWait { blocker, reserved }: ReadWait,
         cx: &mut Context<'_>,
     ) -> Result<(), Refusal> {
         let id = read.id;
         let request = Blocked::Read(read);
-        let leader = self.lead(cx);
+        let leader = self.leader_locks(cx);
         leader.make_room(request.ticket(), cx.outbox)?;
         leader.waiting.add(id, request, blocker, reserved);
         Ok(())
@@ -328,7 +357,7 @@ impl Participant {
 
     /// Marks a part as having exceeded its time to live, so that the requests behind it stop reserving their keys.
     pub(super) fn on_overdue(&mut self, id: TransactionId, cx: &mut Context<'_>) {
-        self.lead(cx).waiting.on_overdue(Blocker::Part(id));
+        self.leader_locks(cx).waiting.on_overdue(Blocker::Part(id));
     }
 
     /// Runs at the end of a leader's turn. Advances the pauses, and limits claims and optimistic locks to
@@ -344,8 +373,11 @@ impl Participant {
 
     /// Drops the leader's state if it is no longer needed. Returns its size, and the time at which it next needs a
     /// turn.
-    pub(super) fn rest(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
-        self.leader.take_if(|it| it.is_needless(now));
-        self.leader.as_ref().map_or((0, None), |it| (it.bytes(), it.deadline(now)))
+    pub(super) fn end_turn(&mut self, now: Nanos) -> (usize, Option<Nanos>) {
+        self.leader.take_if(|leader| leader.is_droppable(now));
+        match &self.leader {
+            Some(leader) => (leader.bytes(), leader.deadline(now)),
+            None => (0, None),
+        }
     }
 }

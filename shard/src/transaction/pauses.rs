@@ -16,7 +16,7 @@ use crate::group::Context;
 use crate::machine::DumpHead;
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
-use floe_raft::{Bug, Index, Nanos};
+use floe_raft::{Index, Nanos, if_planted};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -27,26 +27,26 @@ const LOCKED: Refusal = Refusal::Locked { leader: None };
 pub(super) struct Pause {
     pub(super) spans: Vec<Span>,
     pub(super) until: Nanos,
-    pub(super) stage: Stage,
+    pub(super) state: PauseState,
 }
 
-pub(super) enum Stage {
+pub(super) enum PauseState {
     /// The request `id` is waiting for the log to be applied up to `index`, and for write locks to be released.
     Settling { id: RequestId, index: Index, snapshot: u128, is_for_backup: bool },
     /// The view is taken, and the pause waits for `Resume`.
-    Taken(Box<Resumed>),
+    ViewTaken(Box<Resumed>),
 }
 
 /// The pauses of one shard.
 #[derive(Default)]
 pub(super) struct Pauses {
-    all: BTreeMap<Token, Pause>,
+    by_token: BTreeMap<Token, Pause>,
     index: SpanIndex<Token>,
 }
 
 impl Pauses {
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_token.is_empty()
     }
 
     pub(super) fn covering(&self, span: Span<&[u8]>) -> Option<Token> {
@@ -55,26 +55,29 @@ impl Pauses {
 
     /// When the next pause times out.
     pub(super) fn deadline(&self) -> Option<Nanos> {
-        self.all.values().map(|pause| pause.until).min()
+        self.by_token.values().map(|pause| pause.until).min()
     }
 
     /// The requests that are still waiting for their views.
     pub(super) fn unanswered(&self) -> impl Iterator<Item = RequestId> {
-        let asker = |it: &Pause| if let Stage::Settling { id, .. } = it.stage { Some(id) } else { None };
-        self.all.values().filter_map(asker)
+        self.by_token.values().filter_map(|pause| match pause.state {
+            PauseState::Settling { id, .. } => Some(id),
+            PauseState::ViewTaken(_) => None,
+        })
     }
 
     /// Starts a pause. It is rejected if writers are waiting for another pause, because a chain of overlapping
     /// pauses would starve them.
     pub(super) fn begin(&mut self, token: Token, pause: Pause, waiting: &Waiting) -> Result<(), Refusal> {
-        let holds_writers = |other: &Token| waiting.behind(Blocker::Pause(*other)).next().is_some();
-        if self.all.len() >= PAUSES_MAX || self.all.keys().any(holds_writers) {
+        let blocks_writers = |other: &Token| waiting.behind(Blocker::Pause(*other)).next().is_some();
+        if self.by_token.len() >= PAUSES_MAX || self.by_token.keys().any(blocks_writers) {
             return Err(LOCKED);
         }
         for span in pause.spans.iter() {
             self.index.insert(span.clone(), token);
         }
-        self.all.insert(token, pause);
+        let replaced = self.by_token.insert(token, pause);
+        debug_assert!(replaced.is_none(), "{token:?} was issued twice");
         Ok(())
     }
 
@@ -88,23 +91,31 @@ impl Pauses {
         cx: &mut Context<'_>,
     ) -> Vec<Token> {
         let mut broken = Vec::new();
-        for (&token, pause) in &mut self.all {
-            let counts = |id| !(Bug::PauseSkipsDecided.is_planted() && decisions.has(id));
-            let holder = pause
-                .spans
-                .iter()
-                .find_map(|it| cx.system.locks.holder_among(it.borrowed(), Access::Read, counts));
-            if cx.now >= pause.until || holder.is_some_and(|id| waiting.is_overdue(Blocker::Part(id))) {
+        for (&token, pause) in &mut self.by_token {
+            let locks = &cx.system.locks;
+            let mut spans = pause.spans.iter().map(Span::borrowed);
+            let mut holder = spans.clone().find_map(|span| locks.holder(span, Access::Read));
+            if_planted!(Bug::PauseSkipsDecided if holder.is_some() =>
+                holder = spans.find_map(|span| decisions.undecided_holder(locks, span, Access::Read)));
+            let is_holder_overdue = holder.is_some_and(|id| waiting.is_overdue(Blocker::Part(id)));
+            if cx.now >= pause.until || is_holder_overdue {
                 broken.push(token);
-            } else if let Stage::Settling { id, index, snapshot, is_for_backup } = pause.stage
-                && cx.applied.index >= index
-                && (holder.is_none() || Bug::PauseIgnoresLocks.is_planted())
-            {
-                let checkpoint = is_for_backup.then(|| checkpoint(guard, cx));
-                let resumed = Resumed { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
-                pause.stage = Stage::Taken(resumed.into());
-                cx.outbox.reply(id, LeaderReply::Paused(token));
+                continue;
             }
+
+            let PauseState::Settling { id, index, snapshot, is_for_backup } = pause.state else { continue };
+            if cx.applied.index < index {
+                continue;
+            }
+            if_planted!(Bug::PauseIgnoresLocks if holder.is_some() => holder = None);
+            // The holder may already have committed in other shards, whose views then contain its writes.
+            if holder.is_some() {
+                continue;
+            }
+            let checkpoint = is_for_backup.then(|| checkpoint(guard, cx));
+            let resumed = Resumed { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
+            pause.state = PauseState::ViewTaken(resumed.into());
+            cx.outbox.reply(id, LeaderReply::Paused(token));
         }
         for &token in &broken {
             drop(self.end(token, cx.outbox));
@@ -114,15 +125,22 @@ impl Pauses {
 
     /// Removes a pause. Returns its view if the pause still existed and had taken one.
     pub(super) fn end(&mut self, token: Token, outbox: &mut TurnOutbox) -> Option<Box<Resumed>> {
-        let pause = self.all.remove(&token)?;
+        let pause = self.by_token.remove(&token)?;
         for span in pause.spans.iter() {
             self.index.remove(span.borrowed(), token);
         }
-        match pause.stage {
-            Stage::Taken(resumed) => return Some(resumed),
-            Stage::Settling { id, .. } => outbox.answer(id, Answer::Refused(LOCKED)),
+        debug_assert!(
+            !self.by_token.is_empty() || self.index.is_empty(),
+            "spans stay paused: {:?}",
+            self.index
+        );
+        match pause.state {
+            PauseState::ViewTaken(resumed) => Some(resumed),
+            PauseState::Settling { id, .. } => {
+                outbox.answer(id, Answer::Refused(LOCKED));
+                None
+            }
         }
-        None
     }
 }
 

@@ -25,9 +25,10 @@ impl Replica {
     }
 
     pub(crate) fn check_takes_transactions(&self) -> Result<(), Refusal> {
-        let refusal =
-            || Refusal::BadCommand { reason: "the state machine does not support transactions".into() };
-        self.machine.internals().takes_transactions().then_some(()).ok_or_else(refusal)
+        if self.machine.internals().takes_transactions() {
+            return Ok(());
+        }
+        Err(Refusal::BadCommand { reason: "the state machine does not support transactions".into() })
     }
 
     /// Calls the participant. Nothing is allocated if it stays idle, as it usually does on a follower.
@@ -39,7 +40,8 @@ impl Replica {
     ) -> T {
         let (mut cx, work) = Context::of(self, now, outbox);
         let mut fresh = Participant::IDLE;
-        let result = call(if work.is_there() { &mut work.participant } else { &mut fresh }, &mut cx);
+        let participant = if work.is_there() { &mut work.participant } else { &mut fresh };
+        let result = call(participant, &mut cx);
         if !fresh.is_idle() {
             work.participant = fresh;
         }
@@ -56,8 +58,9 @@ impl Replica {
         payload: &Aligned,
         outbox: &mut TurnOutbox,
     ) -> Option<Applied> {
-        let step = ArchivedTransactionStep::within(payload)?;
-        let (applied, failure) = self.with_participant(now, outbox, |it, cx| it.apply(entry, sums, step, cx));
+        let step = ArchivedTransactionStep::validate(payload)?;
+        let (applied, failure) =
+            self.with_participant(now, outbox, |participant, cx| participant.apply(entry, sums, step, cx));
         if let Some(why) = failure {
             self.break_down(why);
         }
@@ -73,7 +76,7 @@ impl Replica {
         outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
         if outbox.takes_transaction_shortcuts && cleanup.may_be_deferred() {
-            self.with_participant(now, outbox, |it, cx| it.defer(id, cleanup, cx));
+            self.with_participant(now, outbox, |participant, cx| participant.defer(id, cleanup, cx));
             return Ok(());
         }
         self.propose_deferred_cleanups(now, outbox);
@@ -89,7 +92,7 @@ impl Replica {
         let deferred = self.work.participant.leader().map(|leader| leader.decisions.take_deferred());
         let mut requests = Vec::new();
         let mut committed = Vec::new();
-        for (request, cleanup) in deferred.into_iter().flatten() {
+        for (request, cleanup) in deferred.unwrap_or_default() {
             match cleanup {
                 // Each staged commit sends its own `Resolve`, but they can share an entry. A staged part also proves
                 // that all replicas are new enough for `CommitAll`.
@@ -149,10 +152,8 @@ impl Replica {
     /// Returns the note for a view of the current state, if this replica is a leader that keeps a history.
     #[inline]
     pub(crate) fn view_note(&self, now: Nanos) -> Option<ViewNote> {
-        self.work
-            .participant
-            .view_note(now, self.raft.term(), self.descriptor.epoch.range)
-            .filter(|_| self.is_leading())
+        let note = self.work.participant.view_note(now, self.raft.term(), self.descriptor.epoch.range)?;
+        self.is_leading().then_some(note)
     }
 
     /// Records that views of everything applied so far were published before `now`.
@@ -173,8 +174,11 @@ impl Replica {
             let mut reads = Vec::new();
             for (id, request) in woken {
                 outbox.callers.unblock(request.bytes());
+                if !outbox.callers.wants(id) {
+                    outbox.callers.close(id);
+                    continue;
+                }
                 match request {
-                    _ if !outbox.callers.wants(id) => outbox.callers.close(id),
                     Blocked::Write(command) => self.hold(id, command),
                     Blocked::Read(read) => reads.push((id, read)),
                 }

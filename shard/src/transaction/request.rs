@@ -52,7 +52,7 @@ pub struct Reads {
     /// Marks the first request of a retried attempt, which the metrics count.
     pub begins_retry: bool,
     /// A key may be read from a committed part that is not written yet. Such a row has version 0. Release 0.4 has
-    /// zeroed padding in place of this flag, so it neither sets nor heeds it.
+    /// zeroed padding in place of this flag, so it neither sets nor reads it.
     pub takes_decided: bool,
 }
 

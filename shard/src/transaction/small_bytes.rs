@@ -31,7 +31,7 @@ impl From<&[u8]> for SmallBytes {
     fn from(bytes: &[u8]) -> Self {
         let mut inline = [0; INLINE_BYTES];
         match inline.get_mut(..bytes.len()) {
-            Some(place) => place.copy_from_slice(bytes),
+            Some(prefix) => prefix.copy_from_slice(bytes),
             None => return Self(Storage::Shared(Bytes::copy_from_slice(bytes))),
         }
         Self(Storage::Inline(inline, bytes.len() as u8))

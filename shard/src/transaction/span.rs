@@ -115,16 +115,23 @@ impl Span {
 }
 
 /// The smallest span that contains all the given ones.
-pub(super) fn hull<K: AsRef<[u8]> + Copy + Eq>(mut spans: impl Iterator<Item = Span<K>>) -> Option<Span> {
+pub(super) fn covering_span<K: AsRef<[u8]> + Copy + Eq>(
+    mut spans: impl Iterator<Item = Span<K>>,
+) -> Option<Span> {
     let (mut first, mut last) = spans.next().map(|span| (span, span))?;
     for span in spans {
-        first = if span.start() < first.start() { span } else { first };
-        last = if span.end() > last.end() { span } else { last };
+        if span.start() < first.start() {
+            first = span;
+        }
+        if span.end() > last.end() {
+            last = span;
+        }
     }
-    Some(match first == last {
-        true => first.copied(),
-        false => Span::Range(first.start().into(), last.copied().to_range().end.into()),
-    })
+    if first == last {
+        return Some(first.copied());
+    }
+    let end = last.copied().to_range().end;
+    Some(Span::Range(first.start().into(), end.into()))
 }
 
 impl From<KeyRange> for Span {

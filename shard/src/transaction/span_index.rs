@@ -42,7 +42,7 @@ impl<O: Copy + Ord> Default for SpanIndex<O> {
 impl<O: Copy + Ord> SpanIndex<O> {
     const EMPTY: Self = Self { few: None, root: None, inserted: 0 };
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.few.is_none() && self.root.is_none()
     }
 
@@ -61,7 +61,7 @@ impl<O: Copy + Ord> SpanIndex<O> {
 
     pub(crate) fn remove(&mut self, span: Span<&[u8]>, owner: O) {
         if let (Span::Key(_), Some(few)) = (span, &mut self.few)
-            && let Some((at, _)) = few.find(span, |it| it == owner)
+            && let Some((at, _)) = few.find(span, |listed| listed == owner)
         {
             Arc::make_mut(few).remove(at);
             self.few.take_if(|few| few.is_empty());
@@ -70,10 +70,10 @@ impl<O: Copy + Ord> SpanIndex<O> {
         }
     }
 
-    /// Returns the first owner of an overlapping span that satisfies `takes`.
-    pub(super) fn find(&self, span: Span<&[u8]>, mut takes: impl FnMut(O) -> bool) -> Option<O> {
-        let listed = self.few.as_ref().and_then(|few| few.find(span, &mut takes));
-        listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut takes))
+    /// Returns the first owner of an overlapping span that satisfies `accepts`.
+    pub(super) fn find(&self, span: Span<&[u8]>, mut accepts: impl FnMut(O) -> bool) -> Option<O> {
+        let listed = self.few.as_ref().and_then(|few| few.find(span, &mut accepts));
+        listed.map(|(_, owner)| owner).or_else(|| find(&self.root, span, &mut accepts))
     }
 
     /// Returns the owner of any span that overlaps this one.
@@ -116,12 +116,18 @@ impl<O: Copy + Ord> Node<O> {
 
     fn on_children_changed(&mut self) {
         let below = self.left.iter().chain(&self.right).filter_map(|child| child.furthest.as_ref());
-        self.furthest = match (below.max_by_key(|range| range.end()), &self.span) {
-            (below, own @ Span::Range(..)) if below.is_none_or(|it| it.end() < own.end()) => {
-                Some(own.clone().into())
-            }
-            (below, _) => below.cloned(),
+        let below = below.max_by_key(|range| range.end());
+        let is_range = matches!(self.span, Span::Range(..));
+        self.furthest = if is_range && below.is_none_or(|range| range.end() < self.span.end()) {
+            Some(self.span.clone().into())
+        } else {
+            below.cloned()
         };
+        debug_assert!(
+            self.left.iter().chain(&self.right).all(|child| child.priority <= self.priority),
+            "a child of {:?} has a higher priority",
+            self.span
+        );
     }
 }
 
@@ -141,14 +147,18 @@ fn insert<O: Copy + Ord>(tree: &mut Tree<O>, mut new: Node<O>) {
 fn split<O: Copy + Ord>(tree: Tree<O>, at: &Node<O>) -> (Tree<O>, Tree<O>) {
     let Some(mut root) = tree else { return (None, None) };
     let node = Arc::make_mut(&mut root);
-    let other = &mut None;
-    let is_lower = node.compare(at.span.borrowed(), at.owner).is_lt();
-    match is_lower {
-        true => (node.right, *other) = split(node.right.take(), at),
-        false => (*other, node.left) = split(node.left.take(), at),
+    if node.compare(at.span.borrowed(), at.owner).is_lt() {
+        // The root and its left subtree are below the split point, which lies in the right subtree.
+        let (lower, upper) = split(node.right.take(), at);
+        node.right = lower;
+        node.on_children_changed();
+        (Some(root), upper)
+    } else {
+        let (lower, upper) = split(node.left.take(), at);
+        node.left = upper;
+        node.on_children_changed();
+        (lower, Some(root))
     }
-    node.on_children_changed();
-    if is_lower { (Some(root), other.take()) } else { (other.take(), Some(root)) }
 }
 
 fn remove<O: Copy + Ord>(tree: &mut Tree<O>, span: Span<&[u8]>, owner: O) {
@@ -156,13 +166,24 @@ fn remove<O: Copy + Ord>(tree: &mut Tree<O>, span: Span<&[u8]>, owner: O) {
     match node.compare(span, owner) {
         Ordering::Less => remove(&mut node.right, span, owner),
         Ordering::Greater => remove(&mut node.left, span, owner),
-        Ordering::Equal => return *tree = join(node.left.take(), node.right.take()),
+        Ordering::Equal => {
+            *tree = join(node.left.take(), node.right.take());
+            return;
+        }
     }
     node.on_children_changed();
 }
 
 /// Joins two trees. All nodes of `low` must sort before those of `high`.
 fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
+    if let (Some(low), Some(high)) = (&low, &high) {
+        debug_assert!(
+            low.compare(high.span.borrowed(), high.owner).is_le(),
+            "{:?} does not sort before {:?}",
+            low.span,
+            high.span
+        );
+    }
     match (low, high) {
         (Some(mut low), Some(high)) if low.priority > high.priority => {
             let node = Arc::make_mut(&mut low);
@@ -180,26 +201,26 @@ fn join<O: Copy + Ord>(low: Tree<O>, high: Tree<O>) -> Tree<O> {
     }
 }
 
-fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, takes: &mut impl FnMut(O) -> bool) -> Option<O> {
+fn find<O: Copy + Ord>(tree: &Tree<O>, span: Span<&[u8]>, accepts: &mut impl FnMut(O) -> bool) -> Option<O> {
     let node = tree.as_ref()?;
     #[cfg(test)]
-    super::tests::count_step();
+    super::tests::count_visited_node();
     let begins_lower = node.span.start() < span.start();
-    let has_range_into_it =
-        |node: &Node<O>| node.furthest.as_ref().is_some_and(|it| it.reaches(span.start()));
+    let reaches_span =
+        |node: &Node<O>| node.furthest.as_ref().is_some_and(|range| range.reaches(span.start()));
     // If this node starts before the span, so does its whole left subtree. They can overlap the span only through a
     // range that reaches into it.
-    if !begins_lower || has_range_into_it(node) {
-        let looks_left = !begins_lower || node.left.as_deref().is_some_and(has_range_into_it);
-        let found = if looks_left { find(&node.left, span, takes) } else { None };
+    if !begins_lower || reaches_span(node) {
+        let searches_left = !begins_lower || node.left.as_deref().is_some_and(reaches_span);
+        let found = if searches_left { find(&node.left, span, accepts) } else { None };
         if found.is_some() || !span.reaches(node.span.start()) {
             return found;
         }
-        if node.span.reaches(span.start()) && takes(node.owner) {
+        if node.span.reaches(span.start()) && accepts(node.owner) {
             return Some(node.owner);
         }
     }
-    find(&node.right, span, takes)
+    find(&node.right, span, accepts)
 }
 
 /// The state of [`SpanIndex::highest`].
@@ -221,7 +242,7 @@ impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
     fn descend(&mut self, tree: &Tree<O>, floor: Option<&[u8]>, ceiling: Option<&[u8]>) {
         let Some(node) = tree else { return };
         #[cfg(test)]
-        super::tests::count_step();
+        super::tests::count_visited_node();
         let start = node.span.start();
         if self.span.reaches(start) {
             // If every relevant node on the right has this node's start, it also has this owner or a higher one.
@@ -234,12 +255,12 @@ impl<O: Copy + Ord, F: FnMut(O) -> bool> OwnerSearch<'_, O, F> {
             }
         }
         let furthest_left = node.left.as_ref().and_then(|left| left.furthest.as_ref());
-        let has_range_on_left = furthest_left.is_some_and(|it| it.reaches(self.span.start()));
+        let has_range_on_left = furthest_left.is_some_and(|range| range.reaches(self.span.start()));
         if start < self.span.start() && !has_range_on_left {
             return;
         }
         // Likewise, if every relevant node on the left has this node's start, it has this owner or a lower one.
-        let is_first_start = floor == Some(start) || start == self.span.start() && !has_range_on_left;
+        let is_first_start = floor == Some(start) || (start == self.span.start() && !has_range_on_left);
         if !is_first_start || Some(node.owner) > self.best {
             self.descend(&node.left, floor, Some(start));
         }
@@ -271,16 +292,16 @@ impl<O: Copy + Ord> AccessIndex<O> {
         self.conflict_among(span, access, |_| true)
     }
 
-    /// Like [`AccessIndex::conflict`], but considers only the owners that `counts` selects.
+    /// Like [`AccessIndex::conflict`], but considers only the owners that `is_relevant` selects.
     pub(super) fn conflict_among(
         &self,
         span: Span<&[u8]>,
         access: Access,
-        counts: impl Fn(O) -> bool,
+        is_relevant: impl Fn(O) -> bool,
     ) -> Option<O> {
         self.writes
-            .find(span, &counts)
-            .or_else(|| if access == Access::Write { self.reads.find(span, &counts) } else { None })
+            .find(span, &is_relevant)
+            .or_else(|| if access == Access::Write { self.reads.find(span, &is_relevant) } else { None })
     }
 }
 
@@ -300,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finds_what_a_list_finds_and_a_clone_keeps_its_spans() {
+    fn span_index_matches_linear_search_and_clones_stay_unchanged() {
         let mut index = SpanIndex::default();
         let mut list = Vec::<(Span, u64)>::new();
         for step in 1..5_000 {
@@ -313,18 +334,18 @@ mod tests {
                 index.remove(span.borrowed(), owner);
             }
             for (index, list) in [(&index, &list), (&before.0, &before.1)] {
-                let asked = random_span(!step);
+                let requested = random_span(!step);
                 let mut found = Vec::new();
-                index.visit(asked.borrowed(), |owner| found.push(owner));
-                let overlapping = list.iter().filter(|(span, _)| span.clip(&asked.to_range()).is_some());
+                index.visit(requested.borrowed(), |owner| found.push(owner));
+                let overlapping = list.iter().filter(|(span, _)| span.clip(&requested.to_range()).is_some());
                 let mut expected = Vec::from_iter(overlapping.map(|(_, owner)| *owner));
                 expected.sort();
                 found.sort();
-                assert_eq!(found, expected, "step {step}: {asked:?}");
+                assert_eq!(found, expected, "step {step}: {requested:?}");
                 let limit = mix(step + 1) % 8;
                 let highest = expected.into_iter().filter(|owner| *owner <= limit && *owner != 2).max();
                 assert_eq!(
-                    index.highest(asked.borrowed(), limit, |owner| owner != 2),
+                    index.highest(requested.borrowed(), limit, |owner| owner != 2),
                     highest,
                     "step {step}"
                 );

@@ -23,7 +23,7 @@ use super::span::Span;
 use crate::archive::{SHORT_BYTES, unpack_behind};
 use crate::command::{CommandHead, Stamp};
 use bytes::Bytes;
-use floe_raft::Bug;
+use floe_raft::if_planted;
 use rkyv::rancor::{Panic, ResultExt};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -77,9 +77,9 @@ pub fn with_precise_mutations(step: &Bytes) -> Bytes {
     }
 }
 
-/// Returns the witness key of the staged part with this hull.
-pub fn witness_of(hull: &Span, primary: &SmallBytes) -> SmallBytes {
-    if hull.overlaps(&Span::Key(primary)) { primary.clone() } else { hull.start().into() }
+/// Returns the witness key of the staged part with this covering span.
+pub fn witness_of(covering_span: &Span, primary: &SmallBytes) -> SmallBytes {
+    if covering_span.overlaps(&Span::Key(primary)) { primary.clone() } else { covering_span.start().into() }
 }
 
 /// A step that releases locks or records. It is idempotent, and exempt from backpressure.
@@ -110,10 +110,12 @@ impl Cleanup {
         match self {
             Self::Resolve { id, commits } => (std::slice::from_ref(id), *commits),
             Self::CommitAll(ids) => (ids, true),
-            Self::Decide { id, commits, .. } if Bug::VerdictTakenForNews.is_planted() => {
-                (std::slice::from_ref(id), *commits)
+            // The outcome of a `Decide` is settled only when its entry is applied.
+            Self::Decide { id, commits, .. } => {
+                if_planted!(Bug::VerdictTakenForNews => return (std::slice::from_ref(id), *commits));
+                (&[], false)
             }
-            Self::CheckStatus { .. } | Self::Forget(_) | Self::Decide { .. } => (&[], false),
+            Self::CheckStatus { .. } | Self::Forget(_) => (&[], false),
         }
     }
 
@@ -128,10 +130,10 @@ const _: () = assert!(size_of::<ArchivedTransactionStep>() == 80, "the archived 
 impl TransactionStep {
     /// Encodes the step as a command.
     pub fn encode(&self, range_epoch: u64, stamp: Option<Stamp>) -> Bytes {
-        self.encode_under(CommandHead { range_epoch, wants_reply: false, stamp })
+        self.encode_with_head(CommandHead { range_epoch, wants_reply: false, stamp })
     }
 
-    pub(super) fn encode_under(&self, head: CommandHead) -> Bytes {
+    pub(super) fn encode_with_head(&self, head: CommandHead) -> Bytes {
         let buffer = Vec::with_capacity(SHORT_BYTES + self.part().map_or(0, Part::size));
         let archive = rkyv::api::high::to_bytes_in::<_, Panic>(self, buffer).always_ok();
         head.join_step(self.version(), &archive)
@@ -160,7 +162,7 @@ impl TransactionStep {
     }
 
     pub(crate) fn only_deletes(&self) -> bool {
-        let mut changes = self.part().into_iter().flat_map(|part| &part.changes);
-        changes.all(|change| matches!(change, Change::Delete(_) | Change::DeleteRange(..)))
+        let Some(part) = self.part() else { return true };
+        part.changes.iter().all(|change| matches!(change, Change::Delete(_) | Change::DeleteRange(..)))
     }
 }

@@ -3,8 +3,8 @@
 
 mod appends;
 mod backups;
+mod claims;
 mod decisions;
-mod lines;
 mod merges;
 mod mutations;
 mod queues;
@@ -27,11 +27,11 @@ const LOCKED: Option<Answer> = Some(Answer::Refused(Refusal::Locked { leader: No
 
 thread_local! {
     /// The number of nodes that searches in span indexes have visited.
-    static STEPS: Cell<u64> = const { Cell::new(0) };
+    static VISITED_NODES: Cell<u64> = const { Cell::new(0) };
 }
 
-pub(super) fn count_step() {
-    STEPS.set(STEPS.get() + 1);
+pub(super) fn count_visited_node() {
+    VISITED_NODES.set(VISITED_NODES.get() + 1);
 }
 
 struct Leader {
@@ -47,23 +47,26 @@ struct Leader {
 
 /// A state machine with files, which stops supporting transactions once the flag is set.
 #[derive(Default)]
-struct Fickle(MemoryStore, Arc<AtomicBool>);
+struct FileBackedStore {
+    store: MemoryStore,
+    rejects_transactions: Arc<AtomicBool>,
+}
 
-impl StateMachine for Fickle {
+impl StateMachine for FileBackedStore {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
-        self.0.check(payload, range)
+        self.store.check(payload, range)
     }
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        self.0.apply(at, payload, range)
+        self.store.apply(at, payload, range)
     }
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-        StateMachine::read(&self.0, query, range)
+        StateMachine::read(&self.store, query, range)
     }
     fn view(&self) -> Option<Arc<dyn View>> {
-        self.0.view()
+        self.store.view()
     }
     fn dump(&self) -> Box<dyn Dump> {
-        self.0.dump()
+        self.store.dump()
     }
     fn has_files(&self) -> bool {
         true
@@ -75,28 +78,28 @@ impl StateMachine for Fickle {
         self.size_bytes()
     }
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        self.0.restore(snapshot)
+        self.store.restore(snapshot)
     }
     fn size_bytes(&self) -> u64 {
-        self.0.size_bytes()
+        self.store.size_bytes()
     }
     fn state_hash(&self) -> u64 {
-        self.0.state_hash()
+        self.store.state_hash()
     }
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
-        self.0.split(shard, range)
+        self.store.split(shard, range)
     }
     fn internals(&self) -> &dyn StoreInternals {
         self
     }
 }
 
-impl StoreInternals for Fickle {
+impl StoreInternals for FileBackedStore {
     fn takes_transactions(&self) -> bool {
-        !self.1.load(Relaxed)
+        !self.rejects_transactions.load(Relaxed)
     }
     fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
-        self.0.row_now(key)
+        self.store.row_now(key)
     }
 }
 
@@ -104,7 +107,7 @@ fn id(coordinator: u128, number: u64) -> TransactionId {
     TransactionId { coordinator, serial: (1, number) }
 }
 
-fn putting(key: &'static str, bytes: usize) -> Part {
+fn put_part(key: &'static str, bytes: usize) -> Part {
     Part { checks: Vec::new(), changes: vec![Change::Put(key.into(), vec![b'x'; bytes][..].into())] }
 }
 
@@ -148,13 +151,21 @@ impl Leader {
         let mut multi = MultiRaft::new(CoreAddr { node: NodeId(1), core: 0 }, ShardConfig::default(), 1, 1);
         multi.limit_blocked(3);
         multi.bootstrap(0, pre_split(&[NodeId(1)], 1, 1).remove(0), Box::new(machine));
-        let (now, requests, answers, replies, recoveries, resumed, flushes) = Default::default();
-        let mut leader = Self { multi, now, requests, answers, replies, recoveries, resumed, flushes };
-        leader.pass(SECOND);
+        let mut leader = Self {
+            multi,
+            now: 0,
+            requests: 0,
+            answers: BTreeMap::new(),
+            replies: Vec::new(),
+            recoveries: Vec::new(),
+            resumed: Vec::new(),
+            flushes: 0,
+        };
+        leader.run_for(SECOND);
         leader
     }
 
-    fn pass(&mut self, ns: Nanos) {
+    fn run_for(&mut self, ns: Nanos) {
         for _ in 0..100 {
             let mut out = Output::default();
             self.now += ns / 100;
@@ -180,13 +191,15 @@ impl Leader {
     fn submit(&mut self, request: Request) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.answers.extend(self.multi.submit(self.now, id, request).err().map(|answer| (id, answer)));
+        if let Err(answer) = self.multi.submit(self.now, id, request) {
+            self.answers.insert(id, answer);
+        }
         id
     }
 
     /// Returns `None` while the request is still waiting.
     fn answer(&mut self, id: RequestId) -> Option<Answer> {
-        self.pass(0);
+        self.run_for(0);
         self.answers.remove(&id)
     }
 
@@ -195,7 +208,7 @@ impl Leader {
         self.answer(id)
     }
 
-    fn ask(&mut self, request: LeaderRequest) -> Option<Answer> {
+    fn request_leader(&mut self, request: LeaderRequest) -> Option<Answer> {
         let refused = self
             .multi
             .submit_to_leader(self.now, RequestId(0), crate::Route { shard: SHARD, range_epoch: 1 }, request)
@@ -205,7 +218,10 @@ impl Leader {
 
     fn abort(&mut self, number: u64) {
         assert!(is_written(
-            self.ask(LeaderRequest::Cleanup(Cleanup::Resolve { id: id(1, number), commits: false }))
+            self.request_leader(LeaderRequest::Cleanup(Cleanup::Resolve {
+                id: id(1, number),
+                commits: false
+            }))
         ));
     }
 
@@ -215,9 +231,9 @@ impl Leader {
 }
 
 #[test]
-fn writes_wait_in_order_and_within_a_bound_and_one_that_is_withdrawn_is_never_proposed() {
+fn blocked_writes_are_bounded_run_in_order_and_can_be_withdrawn() {
     let mut leader = Leader::new();
-    leader.submit(prepare(1, putting("a", 1)));
+    leader.submit(prepare(1, put_part("a", 1)));
     // These writes are proposed right after the prepare, and run into its lock when they are applied.
     let [first, second, third] = ["1", "2", "3"].map(|value| leader.submit(put("a", value)));
     assert_eq!((leader.answer(first), leader.multi.blocked_requests()), (None, 3));
@@ -231,25 +247,25 @@ fn writes_wait_in_order_and_within_a_bound_and_one_that_is_withdrawn_is_never_pr
 }
 
 #[test]
-fn a_waiting_scan_keeps_new_locks_away_until_its_lock_is_overdue() {
+fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     let mut leader = Leader::new();
-    assert!(is_written(leader.call(prepare(1, putting("a", 1)))));
+    assert!(is_written(leader.call(prepare(1, put_part("a", 1)))));
     assert!(matches!(leader.call(scan(Consistency::ANY_AGE)), Some(Answer::Rows { .. })));
     let waiting = leader.submit(scan(Consistency::Linearizable));
-    assert_eq!((leader.answer(waiting), leader.call(prepare(2, putting("b", 1)))), (None, LOCKED));
-    leader.pass(SECOND * 9 / 10);
+    assert_eq!((leader.answer(waiting), leader.call(prepare(2, put_part("b", 1)))), (None, LOCKED));
+    leader.run_for(SECOND * 9 / 10);
     assert_eq!(leader.recoveries, []);
-    leader.pass(SECOND / 2);
+    leader.run_for(SECOND / 2);
     assert!(matches!(leader.recoveries[..], [Recovery { kind: RecoveryKind::Part, .. }]));
-    assert!(is_written(leader.call(prepare(3, putting("b", 1)))));
+    assert!(is_written(leader.call(prepare(3, put_part("b", 1)))));
     leader.abort(1);
-    assert_eq!(leader.answer(waiting), None, "it tests the new lock, too");
+    assert_eq!(leader.answer(waiting), None, "the woken scan must wait for the newer lock");
     leader.multi.cancel_split(leader.now, SHARD, 1);
     assert!(matches!(leader.answer(waiting), Some(Answer::Refused(Refusal::WrongEpoch { .. }))));
 }
 
 #[test]
-fn each_coordinator_has_a_watermark_of_its_own_which_never_falls() {
+fn abort_watermark_is_per_coordinator_and_never_decreases() {
     let mut leader = Leader::new();
     let primary = SmallBytes::from("p");
     let aborted = Some(Answer::Refused(Refusal::Aborted));
@@ -260,31 +276,38 @@ fn each_coordinator_has_a_watermark_of_its_own_which_never_falls() {
                 id,
                 primary: primary.clone(),
                 others: vec![Span::Key("z".into())],
-                part: putting("p", 1),
+                part: put_part("p", 1),
             }
             .encode(1, None),
         )
     };
     assert!(is_written(leader.call(commit(id(1, 1)))));
     assert_eq!(
-        [leader.ask(check(id(1, 9))), leader.ask(check(id(1, 2))), leader.call(commit(id(1, 9)))],
+        [
+            leader.request_leader(check(id(1, 9))),
+            leader.request_leader(check(id(1, 2))),
+            leader.call(commit(id(1, 9)))
+        ],
         [(); 3].map(|()| aborted.clone())
     );
-    assert!(is_written(leader.ask(check(id(1, 1)))), "a record counts more than the watermark");
+    assert!(
+        is_written(leader.request_leader(check(id(1, 1)))),
+        "a commit record takes precedence over the watermark"
+    );
     assert!(is_written(leader.call(commit(id(2, 1)))) && is_written(leader.call(commit(id(1, 10)))));
 }
 
 #[test]
-fn parts_in_flight_do_not_pass_the_bound_of_the_table_together() {
+fn concurrent_prepares_cannot_exceed_lock_table_limit() {
     let mut leader = Leader::new();
     let [.., second, third] =
-        [(1, "a"), (2, "b"), (3, "c")].map(|(at, key)| leader.submit(prepare(at, putting(key, 3 << 20))));
+        [(1, "a"), (2, "b"), (3, "c")].map(|(at, key)| leader.submit(prepare(at, put_part(key, 3 << 20))));
     assert!(is_written(leader.answer(second)));
     assert_eq!(leader.answer(third), Some(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
 }
 
 #[test]
-fn a_pause_holds_only_its_writers_and_breaks_by_itself() {
+fn pause_blocks_only_writes_to_its_spans_and_times_out() {
     let mut leader = Leader::new();
     let pause = || LeaderRequest::Pause {
         spans: vec![Span::Key("a".into())],
@@ -292,25 +315,25 @@ fn a_pause_holds_only_its_writers_and_breaks_by_itself() {
         snapshot: 1,
         is_for_backup: false,
     };
-    leader.ask(pause());
+    leader.request_leader(pause());
     let Some(LeaderReply::Paused(token)) = leader.replies.pop() else { panic!("no view is taken") };
     let held = leader.submit(put("a", "1"));
     assert!(is_written(leader.call(put("b", "1"))));
     assert_eq!(
-        [leader.answer(held), leader.call(prepare(1, putting("a", 1))), leader.ask(pause())],
+        [leader.answer(held), leader.call(prepare(1, put_part("a", 1))), leader.request_leader(pause())],
         [None, LOCKED, LOCKED]
     );
-    leader.pass(SECOND);
+    leader.run_for(SECOND);
     assert!(is_written(leader.answer(held)));
-    leader.ask(LeaderRequest::Resume { pause: token, keeps_view: true });
+    leader.request_leader(LeaderRequest::Resume { pause: token, keeps_view: true });
     assert_eq!(leader.replies, [LeaderReply::Broken { read: None }]);
 }
 
 #[test]
-fn only_steps_have_version_3_and_no_garbled_one_does_harm() {
+fn only_steps_have_version_3_and_corrupted_steps_are_answered() {
     let stamp = Some(Stamp { handle: 1, number: 1, lowest_open: 1 });
     let mut leader = Leader::new();
-    let mut part = putting("a", 3);
+    let mut part = put_part("a", 3);
     part.changes.extend([Change::Add("b".into(), 1), Change::DeleteRange("c".into(), "d".into())]);
     part.checks.push(Check::Rows(("e".into(), "f".into()), 0, 0));
     let step = TransactionStep::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part };
@@ -326,45 +349,48 @@ fn only_steps_have_version_3_and_no_garbled_one_does_harm() {
 }
 
 #[test]
-fn a_replica_whose_machine_takes_no_transactions_stops_at_a_step() {
-    let refuses = Arc::new(AtomicBool::new(false));
-    let mut leader = Leader::with(Fickle(MemoryStore::new(), refuses.clone()));
-    leader.submit(prepare(1, putting("a", 1)));
-    refuses.store(true, Relaxed);
-    leader.pass(0);
+fn replica_stops_at_step_if_machine_does_not_support_transactions() {
+    let rejects_transactions = Arc::new(AtomicBool::new(false));
+    let mut leader = Leader::with(FileBackedStore {
+        store: MemoryStore::new(),
+        rejects_transactions: rejects_transactions.clone(),
+    });
+    leader.submit(prepare(1, put_part("a", 1)));
+    rejects_transactions.store(true, Relaxed);
+    leader.run_for(0);
     let answer = format!("{:?}", leader.call(put("b", "1")));
     assert!(answer.contains("this state machine does not support"), "{answer}");
 }
 
 #[test]
-fn a_shard_does_not_flush_until_its_checkpoint_is_saved() {
-    let mut leader = Leader::with(Fickle::default());
+fn shard_does_not_flush_until_backup_checkpoint_is_released() {
+    let mut leader = Leader::with(FileBackedStore::default());
     let spans = vec![KeyRange::all().into()];
-    leader.ask(LeaderRequest::Pause { spans, limit_ns: SECOND, snapshot: 1, is_for_backup: true });
+    leader.request_leader(LeaderRequest::Pause { spans, limit_ns: SECOND, snapshot: 1, is_for_backup: true });
     let Some(LeaderReply::Paused(pause)) = leader.replies.pop() else { panic!("no view is taken") };
-    leader.ask(LeaderRequest::Resume { pause, keeps_view: true });
+    leader.request_leader(LeaderRequest::Resume { pause, keeps_view: true });
     assert!(is_written(leader.call(put("a", "newer"))));
     for flushes in [0, 1] {
         leader.multi.flush_largest();
-        leader.pass(2 * SECOND);
+        leader.run_for(2 * SECOND);
         assert_eq!(leader.flushes, flushes);
         leader.resumed.clear();
     }
 }
 
 #[test]
-fn an_optimistic_lock_whose_release_is_lost_expires() {
+fn unreleased_optimistic_lock_expires() {
     let mut leader = Leader::new();
-    leader.ask(LeaderRequest::Read {
+    leader.request_leader(LeaderRequest::Read {
         reader: 1,
         lock: None,
         span: Span::Key("a".into()),
         limit: 1,
         reverse: false,
     });
-    leader.pass(39 * SECOND);
+    leader.run_for(39 * SECOND);
     assert!(leader.multi.lock_stats().optimistic_bytes > 0);
-    leader.pass(2 * SECOND);
+    leader.run_for(2 * SECOND);
     assert_eq!(leader.multi.lock_stats(), LockStats::default());
 }
 
@@ -380,8 +406,8 @@ fn ownership_and_locks_are_encoded_before_the_sessions() {
     assert_eq!(bytes, [&heads, &locks[..], &[0; 8]].concat());
     assert_eq!(Results::decode(&bytes), Some(results));
     for at in (24..32).chain(36..64) {
-        let mut damaged = bytes.to_vec();
-        damaged[at] = 1;
-        assert_eq!(Results::decode(&damaged), None, "byte {at}");
+        let mut corrupted = bytes.to_vec();
+        corrupted[at] = 1;
+        assert_eq!(Results::decode(&corrupted), None, "byte {at}");
     }
 }

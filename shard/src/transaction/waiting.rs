@@ -48,20 +48,20 @@ impl Blocked {
     }
 }
 
-struct Waiter {
+struct WaitingRequest {
     request: Blocked,
     /// The request's key in `Waiting::queues`: its blocker and its arrival number.
-    place: (Blocker, u64),
+    queue_key: (Blocker, u64),
     reserved: Vec<(Span, Access)>,
 }
 
 /// The waiting requests of one shard.
 #[derive(Default)]
 pub(super) struct Waiting {
-    waiters: BTreeMap<RequestId, Waiter>,
+    waiters: BTreeMap<RequestId, WaitingRequest>,
     queues: BTreeMap<(Blocker, u64), RequestId>,
     /// The requests that have a ticket.
-    in_line: BTreeSet<(Ticket, RequestId)>,
+    with_tickets: BTreeSet<(Ticket, RequestId)>,
     /// The tickets of requests that have stopped waiting, until [`Waiting::take_ended_waits`].
     ended_waits: Vec<Ticket>,
     arrivals: u64,
@@ -88,12 +88,14 @@ impl Waiting {
     }
 
     /// The requests that wait with a ticket, from the lowest ticket to the highest.
-    pub(super) fn in_line(&self) -> impl DoubleEndedIterator<Item = (Ticket, RequestId)> + ExactSizeIterator {
-        self.in_line.iter().copied()
+    pub(super) fn with_tickets(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = (Ticket, RequestId)> + ExactSizeIterator {
+        self.with_tickets.iter().copied()
     }
 
     pub(super) fn with_ticket(&self, ticket: Ticket) -> impl Iterator<Item = RequestId> {
-        self.in_line.range((ticket, RequestId(0))..=(ticket, RequestId(u64::MAX))).map(|(_, id)| *id)
+        self.with_tickets.range((ticket, RequestId(0))..=(ticket, RequestId(u64::MAX))).map(|(_, id)| *id)
     }
 
     /// Returns up to `count` requests with tickets that wait for these calls, directly or transitively, nearest
@@ -123,7 +125,7 @@ impl Waiting {
 
     /// If a waiting request has a reservation that conflicts with this access, returns that request's blocker.
     pub(super) fn reserved_until(&self, span: Span<&[u8]>, access: Access) -> Option<Blocker> {
-        self.reservations.conflict(span, access).map(|id| self.waiters[&id].place.0)
+        self.reservations.conflict(span, access).map(|id| self.waiters[&id].queue_key.0)
     }
 
     pub(super) fn is_overdue(&self, blocker: Blocker) -> bool {
@@ -141,18 +143,20 @@ impl Waiting {
         for (span, access) in reserved.iter() {
             self.reservations.of(*access).insert(span.clone(), id);
         }
-        self.in_line.extend(request.ticket().map(|ticket| (ticket, id)));
+        if let Some(ticket) = request.ticket() {
+            self.with_tickets.insert((ticket, id));
+        }
         self.arrivals += 1;
         self.queues.insert((blocker, self.arrivals), id);
-        self.waiters.insert(id, Waiter { request, place: (blocker, self.arrivals), reserved });
+        self.waiters.insert(id, WaitingRequest { request, queue_key: (blocker, self.arrivals), reserved });
     }
 
     pub(super) fn take(&mut self, id: RequestId) -> Option<Blocked> {
         self.drop_reservations(id);
         let waiter = self.waiters.remove(&id)?;
-        self.queues.remove(&waiter.place);
+        self.queues.remove(&waiter.queue_key);
         if let Some(ticket) = waiter.request.ticket() {
-            self.in_line.remove(&(ticket, id));
+            self.with_tickets.remove(&(ticket, id));
             self.ended_waits.push(ticket);
         }
         Some(waiter.request)
@@ -171,7 +175,9 @@ impl Waiting {
         // `Entry` is the first variant, so this range contains exactly the waiters for applied entries.
         let behind_entries = self.queues.range(..=(Blocker::Entry(applied), u64::MAX));
         let mut ids = Vec::from_iter(behind_entries.map(|(_, id)| *id));
-        ids.extend(std::mem::take(&mut self.freed).into_iter().flat_map(|blocker| self.behind(blocker)));
+        for blocker in std::mem::take(&mut self.freed) {
+            ids.extend(self.behind(blocker));
+        }
         ids.into_iter().filter_map(|id| Some((id, self.take(id)?))).collect()
     }
 
@@ -184,7 +190,8 @@ impl Waiting {
     }
 
     fn drop_reservations(&mut self, id: RequestId) {
-        for (span, access) in self.waiters.get_mut(&id).into_iter().flat_map(|it| it.reserved.drain(..)) {
+        let Some(waiter) = self.waiters.get_mut(&id) else { return };
+        for (span, access) in waiter.reserved.drain(..) {
             self.reservations.of(access).remove(span.borrowed(), id);
         }
     }

@@ -21,13 +21,13 @@ pub(super) trait Item: Clone {
 /// A tree, or one of its nodes. Only a root may be empty.
 #[derive(Clone)]
 pub(super) enum Tree<T> {
-    Leaf(Row<T>),
-    Inner(Row<Child<T>>),
+    Leaf(Entries<T>),
+    Inner(Entries<Child<T>>),
 }
 
 /// The sorted content of a node: its items and their heads.
 #[derive(Clone)]
-pub(super) struct Row<T> {
+pub(super) struct Entries<T> {
     /// Stored inline, which saves a pointer dereference per level. The extra element holds the overflow before a
     /// split.
     heads: [u64; WIDTH + 1],
@@ -47,11 +47,11 @@ impl<T: Clone> Item for Child<T> {
     }
 }
 
-impl<T: Item> Row<T> {
+impl<T: Item> Entries<T> {
     fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
         let mut heads = [0; WIDTH + 1];
-        let items = items.zip(&mut heads).map(|((head, item), place)| {
-            *place = head;
+        let items = items.zip(&mut heads).map(|((head, item), stored_head)| {
+            *stored_head = head;
             item
         });
         let items = items.collect();
@@ -85,40 +85,42 @@ impl<T: Item> Row<T> {
         self.items.remove(at);
     }
 
-    /// Inserts an item. If the row overflows, it is split and its upper half is returned.
+    /// Inserts an item. If the node overflows, it is split and its upper half is returned.
     fn insert(&mut self, at: usize, head: u64, item: T) -> Option<Self> {
+        debug_assert!(at == 0 || self.heads[at - 1] <= head, "head {head} is out of order at {at}");
         self.heads.copy_within(at..self.items.len(), at + 1);
         self.heads[at] = head;
         self.items.reserve_exact(1);
         self.items.insert(at, item);
-        (self.items.len() > WIDTH).then(|| {
-            let upper = Self::of(self.heads[WIDTH / 2..].iter().copied().zip(self.items.drain(WIDTH / 2..)));
-            self.items.shrink_to_fit();
-            upper
-        })
+        if self.items.len() <= WIDTH {
+            return None;
+        }
+        let upper = Self::of(self.heads[WIDTH / 2..].iter().copied().zip(self.items.drain(WIDTH / 2..)));
+        self.items.shrink_to_fit();
+        Some(upper)
     }
 }
 
 impl<T> Default for Tree<T> {
     fn default() -> Self {
-        Self::Leaf(Row { heads: [0; WIDTH + 1], items: Vec::new() })
+        Self::Leaf(Entries { heads: [0; WIDTH + 1], items: Vec::new() })
     }
 }
 
 impl<T: Item> Tree<T> {
     /// Builds a tree from sorted items. It takes O(items).
     pub(super) fn of(items: impl Iterator<Item = (u64, T)>) -> Self {
-        let mut level = Vec::from_iter(rows(items).map(Self::Leaf));
+        let mut level = Vec::from_iter(full_nodes(items).map(Self::Leaf));
         while level.len() > 1 {
-            level = rows(level.into_iter().map(Self::into_child)).map(Self::Inner).collect();
+            level = full_nodes(level.into_iter().map(Self::into_child)).map(Self::Inner).collect();
         }
         level.pop().unwrap_or_default()
     }
 
     fn first(&self) -> (u64, Bytes) {
         match self {
-            Self::Leaf(row) => row.first(),
-            Self::Inner(row) => row.first(),
+            Self::Leaf(entries) => entries.first(),
+            Self::Inner(entries) => entries.first(),
         }
     }
 
@@ -132,9 +134,11 @@ impl<T: Item> Tree<T> {
         let mut node = self;
         loop {
             match node {
-                Self::Leaf(row) => return row.items.get(row.count_before(head, &is_before).checked_sub(1)?),
-                Self::Inner(row) => {
-                    node = &row.items[row.count_before(head, &is_before).checked_sub(1)?].tree;
+                Self::Leaf(entries) => {
+                    return entries.items.get(entries.count_before(head, &is_before).checked_sub(1)?);
+                }
+                Self::Inner(entries) => {
+                    node = &entries.items[entries.count_before(head, &is_before).checked_sub(1)?].tree;
                     // Otherwise each step of the binary search would wait for its own cache miss.
                     floe_raft::prefetch(node);
                 }
@@ -149,14 +153,14 @@ impl<T: Item> Tree<T> {
         let mut above = Vec::new();
         loop {
             match node {
-                Self::Leaf(row) => {
-                    let at = row.count_before(head, &is_before).saturating_sub(1);
-                    return Iter { above, leaf: row.items[at..].iter() };
+                Self::Leaf(entries) => {
+                    let at = entries.count_before(head, &is_before).saturating_sub(1);
+                    return Iter { above, leaf: entries.items[at..].iter() };
                 }
-                Self::Inner(row) => {
-                    let at = row.count_before(head, &is_before).saturating_sub(1);
-                    above.push(row.items[at + 1..].iter());
-                    node = &row.items[at].tree;
+                Self::Inner(entries) => {
+                    let at = entries.count_before(head, &is_before).saturating_sub(1);
+                    above.push(entries.items[at + 1..].iter());
+                    node = &entries.items[at].tree;
                 }
             }
         }
@@ -167,7 +171,7 @@ impl<T: Item> Tree<T> {
         let mut replaced = None;
         if let Some(upper) = self.put_below(head, item, &mut replaced) {
             let halves = [std::mem::take(self), upper];
-            *self = Self::Inner(Row::of(halves.into_iter().map(Self::into_child)));
+            *self = Self::Inner(Entries::of(halves.into_iter().map(Self::into_child)));
         }
         replaced
     }
@@ -175,14 +179,15 @@ impl<T: Item> Tree<T> {
     /// Removes the last item with this head and key. It must exist, and must not be the only item in the tree.
     pub(super) fn remove(&mut self, head: u64, key: &[u8]) {
         match self {
-            Self::Leaf(row) => row.remove(row.count_before(head, &|other| other <= key) - 1),
-            Self::Inner(row) => {
-                let at = row.count_before(head, &|other| other <= key) - 1;
-                let child = Arc::make_mut(&mut row.items[at].tree);
+            Self::Leaf(entries) => entries.remove(entries.count_before(head, &|other| other <= key) - 1),
+            Self::Inner(entries) => {
+                let at = entries.count_before(head, &|other| other <= key) - 1;
+                let child = Arc::make_mut(&mut entries.items[at].tree);
                 child.remove(head, key);
-                match child.is_empty() {
-                    true => row.remove(at),
-                    false => (row.heads[at], row.items[at].key) = child.first(),
+                if child.is_empty() {
+                    entries.remove(at);
+                } else {
+                    (entries.heads[at], entries.items[at].key) = child.first();
                 }
             }
         }
@@ -190,40 +195,45 @@ impl<T: Item> Tree<T> {
 
     fn is_empty(&self) -> bool {
         match self {
-            Self::Leaf(row) => row.items.is_empty(),
-            Self::Inner(row) => row.items.is_empty(),
+            Self::Leaf(entries) => entries.items.is_empty(),
+            Self::Inner(entries) => entries.items.is_empty(),
         }
     }
 
     /// Inserts into this subtree. Returns the node's upper half if it has split.
     fn put_below(&mut self, head: u64, item: T, replaced: &mut Option<T>) -> Option<Self> {
         match self {
-            Self::Leaf(row) => {
-                let after = row.count_before(head, &|key| key <= &item.key()[..]);
-                if after > 0 && row.heads[after - 1] == head && row.items[after - 1].key() == item.key() {
-                    *replaced = Some(std::mem::replace(&mut row.items[after - 1], item));
+            Self::Leaf(entries) => {
+                let after = entries.count_before(head, &|key| key <= &item.key()[..]);
+                if after > 0
+                    && entries.heads[after - 1] == head
+                    && entries.items[after - 1].key() == item.key()
+                {
+                    *replaced = Some(std::mem::replace(&mut entries.items[after - 1], item));
                     return None;
                 }
-                row.insert(after, head, item).map(Self::Leaf)
+                entries.insert(after, head, item).map(Self::Leaf)
             }
-            Self::Inner(row) => {
-                let after = row.count_before(head, &|key| key <= &item.key()[..]);
+            Self::Inner(entries) => {
+                let after = entries.count_before(head, &|key| key <= &item.key()[..]);
                 if after == 0 {
-                    row.heads[0] = head;
-                    row.items[0].key = item.key().clone();
+                    entries.heads[0] = head;
+                    entries.items[0].key = item.key().clone();
                 }
                 let at = after.saturating_sub(1);
-                let upper = Arc::make_mut(&mut row.items[at].tree).put_below(head, item, replaced)?;
+                let upper = Arc::make_mut(&mut entries.items[at].tree).put_below(head, item, replaced)?;
                 let (head, child) = upper.into_child();
-                row.insert(at + 1, head, child).map(Self::Inner)
+                entries.insert(at + 1, head, child).map(Self::Inner)
             }
         }
     }
 }
 
-/// Groups items into full rows.
-fn rows<T: Item>(mut items: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item = Row<T>> {
-    std::iter::from_fn(move || Some(Row::of(items.by_ref().take(WIDTH))).filter(|row| !row.items.is_empty()))
+/// Groups items into full nodes.
+fn full_nodes<T: Item>(mut items: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item = Entries<T>> {
+    std::iter::from_fn(move || {
+        Some(Entries::of(items.by_ref().take(WIDTH))).filter(|entries| !entries.items.is_empty())
+    })
 }
 
 /// An in-order iterator over a tree.
@@ -242,8 +252,8 @@ impl<'a, T> Iterator for Iter<'a, T> {
                 return Some(item);
             }
             match self.above.last_mut()?.next().map(|child| &*child.tree) {
-                Some(Tree::Leaf(row)) => self.leaf = row.items.iter(),
-                Some(Tree::Inner(row)) => self.above.push(row.items.iter()),
+                Some(Tree::Leaf(entries)) => self.leaf = entries.items.iter(),
+                Some(Tree::Inner(entries)) => self.above.push(entries.items.iter()),
                 None => drop(self.above.pop()),
             }
         }

@@ -1,9 +1,9 @@
 //! Versionstamped keys.
 
-use super::lines::ticket;
+use super::claims::ticket;
 use super::*;
 
-fn appending(prefix: &str) -> Part {
+fn append_part(prefix: &str) -> Part {
     let append = |value: &str| Change::Append(Append::new(prefix.into(), value.into()).into());
     Part { checks: Vec::new(), changes: vec![append("first"), append("second")] }
 }
@@ -13,29 +13,31 @@ fn commit(part: Part) -> Bytes {
 }
 
 #[test]
-fn an_append_waits_for_a_lock_on_its_prefix_and_gets_the_version_of_its_entry() {
+fn append_waits_for_lock_on_prefix_and_uses_version_of_its_entry() {
     let mut leader = Leader::new();
     let scanned = Check::Rows(("q".into(), "r".into()), 0, 0);
     assert!(is_written(leader.call(prepare(1, Part { checks: vec![scanned], changes: Vec::new() }))));
-    assert_eq!(CommandHead::version_of(&commit(appending("q"))), 5);
-    let appended = leader.submit(write(commit(appending("q"))));
+    assert_eq!(CommandHead::version_of(&commit(append_part("q"))), 5);
+    let appended = leader.submit(write(commit(append_part("q"))));
     assert_eq!(leader.answer(appended), None);
     leader.abort(1);
 
-    let Some(Answer::Written { version }) = leader.answer(appended) else { panic!("it is still waiting") };
+    let Some(Answer::Written { version }) = leader.answer(appended) else {
+        panic!("the append is still waiting")
+    };
     let view = leader.multi.view(SHARD).unwrap().view;
     let value_at = |position| view.get(&[b"q", &version.to_be_bytes()[..], &[0, position]].concat()).unwrap();
     assert_eq!([0, 1].map(|at| value_at(at).unwrap().value), ["first", "second"]);
 }
 
 #[test]
-fn an_append_in_flight_invalidates_a_scan_of_its_prefix() {
+fn in_flight_append_invalidates_scan_of_its_prefix() {
     let mut leader = Leader::new();
     let range = (SmallBytes::from("q"), SmallBytes::from("r"));
     let lock = leader.read(None, Span::Range(range.0.clone(), range.1.clone())).unwrap().pages[0].lock;
-    leader.submit(write(commit(appending("q"))));
+    leader.submit(write(commit(append_part("q"))));
     let scanned = Check::Vouched(LeaderValidatedRange { range, shard: SHARD.0, lock }.into());
-    let command = commit(Part { checks: vec![scanned], ..putting("a", 1) });
+    let command = commit(Part { checks: vec![scanned], ..put_part("a", 1) });
     assert_eq!(
         leader.send(LeaderRequest::Propose(ticket(1), command)),
         Some(LeaderReply::Broken { read: Some(0) })
@@ -44,25 +46,25 @@ fn an_append_in_flight_invalidates_a_scan_of_its_prefix() {
 
 /// Appends two rows, and returns the range from the start of the prefix to just behind them.
 fn filled_queue(leader: &mut Leader) -> (SmallBytes, SmallBytes) {
-    let Some(Answer::Written { version }) = leader.call(write(commit(appending("q")))) else {
+    let Some(Answer::Written { version }) = leader.call(write(commit(append_part("q")))) else {
         panic!("the append was not written")
     };
     ("q".into(), Append::new("q".into(), "".into()).key(version, 1).successor())
 }
 
 fn precise_append() -> Request {
-    write(with_precise_mutations(&commit(appending("q"))))
+    write(with_precise_mutations(&commit(append_part("q"))))
 }
 
 #[test]
-fn from_version_6_on_an_append_passes_the_locks_on_earlier_rows() {
+fn version_6_append_ignores_locks_on_earlier_rows() {
     let mut leader = Leader::new();
     let (start, end) = filled_queue(&mut leader);
     let trim = Part { checks: Vec::new(), changes: vec![Change::DeleteRange(start, end.clone())] };
     assert!(is_written(leader.call(prepare(1, trim))));
     assert!(is_written(leader.call(precise_append())));
     assert_eq!(
-        leader.call(write(commit(appending("q")))),
+        leader.call(write(commit(append_part("q")))),
         None,
         "replicas of release 0.5 would find it locked"
     );
@@ -71,12 +73,12 @@ fn from_version_6_on_an_append_passes_the_locks_on_earlier_rows() {
     let mut leader = Leader::new();
     let tail = Check::Rows((filled_queue(&mut leader).1, "r".into()), 0, 0);
     leader.submit(prepare(1, Part { checks: vec![tail], changes: Vec::new() }));
-    assert_eq!(leader.call(precise_append()), None, "it meets the lock when it is applied");
-    assert_eq!(leader.call(precise_append()), None, "it meets the lock before it is proposed");
+    assert_eq!(leader.call(precise_append()), None, "the append must find the lock when it is applied");
+    assert_eq!(leader.call(precise_append()), None, "the append must find the lock before it is proposed");
 }
 
 #[test]
-fn from_version_6_on_an_append_neither_waits_for_a_consumer_nor_invalidates_its_scan() {
+fn version_6_append_neither_waits_for_consumer_nor_invalidates_its_scan() {
     let mut leader = Leader::new();
     filled_queue(&mut leader);
     let head = leader.read(Some(1), Span::Range("q".into(), "r".into())).unwrap().pages.remove(0);
@@ -85,12 +87,12 @@ fn from_version_6_on_an_append_neither_waits_for_a_consumer_nor_invalidates_its_
     leader.submit(precise_append());
     let Span::Range(start, end) = head.covered else { panic!("a scan covers a range") };
     let scanned = LeaderValidatedRange { range: (start, end), shard: SHARD.0, lock: head.lock };
-    let consume = commit(Part { checks: vec![Check::Vouched(scanned.into())], ..putting("a", 1) });
-    assert!(is_written(leader.ask(LeaderRequest::Propose(ticket(1), consume))));
+    let consume = commit(Part { checks: vec![Check::Vouched(scanned.into())], ..put_part("a", 1) });
+    assert!(is_written(leader.request_leader(LeaderRequest::Propose(ticket(1), consume))));
 }
 
 #[test]
-fn only_a_commit_may_append() {
-    let answer = Leader::new().call(prepare(1, appending("q")));
+fn prepare_with_append_is_rejected() {
+    let answer = Leader::new().call(prepare(1, append_part("q")));
     assert!(matches!(answer, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{answer:?}");
 }

@@ -3,19 +3,21 @@
 use super::*;
 
 #[test]
-fn a_pause_that_lasts_does_not_wake_its_core() {
+fn long_pause_causes_no_extra_wakeups() {
     let [idle, paused] = [false, true].map(|is_paused| {
         let mut leader = Leader::new();
         let spans = vec![KeyRange::all().into()];
         let mut wakeups = 0;
         // Shift the time, so that the pause's timers do not coincide with the heartbeats.
-        leader.pass(SECOND / 77);
-        leader.ask(match is_paused {
-            true => LeaderRequest::Pause { spans, limit_ns: 10 * SECOND, snapshot: 1, is_for_backup: true },
-            false => LeaderRequest::Ping,
-        });
+        leader.run_for(SECOND / 77);
+        let request = if is_paused {
+            LeaderRequest::Pause { spans, limit_ns: 10 * SECOND, snapshot: 1, is_for_backup: true }
+        } else {
+            LeaderRequest::Ping
+        };
+        leader.request_leader(request);
         while leader.multi.deadline() < 6 * SECOND {
-            leader.pass(leader.multi.deadline().saturating_sub(leader.now).max(SECOND / 1000));
+            leader.run_for(leader.multi.deadline().saturating_sub(leader.now).max(SECOND / 1000));
             wakeups += 1;
         }
         wakeups
@@ -24,13 +26,13 @@ fn a_pause_that_lasts_does_not_wake_its_core() {
 }
 
 #[test]
-fn versions_are_never_lowered_and_never_raised_so_far_that_they_overflow() {
+fn raise_versions_never_lowers_them_and_rejects_overflow() {
     let mut leader = Leader::new();
     for (floor, reply) in [(1000, None), (1000, Some(LeaderReply::Done)), (10, Some(LeaderReply::Done))] {
-        leader.ask(LeaderRequest::RaiseVersions(floor));
+        leader.request_leader(LeaderRequest::RaiseVersions(floor));
         assert_eq!(leader.replies.pop(), reply);
     }
-    let refused = leader.ask(LeaderRequest::RaiseVersions(u64::MAX));
+    let refused = leader.request_leader(LeaderRequest::RaiseVersions(u64::MAX));
     assert!(matches!(refused, Some(Answer::Refused(Refusal::BadCommand { .. }))), "{refused:?}");
     assert_eq!(leader.call(put("a", "")), Some(Answer::Written { version: 1001 }));
 }

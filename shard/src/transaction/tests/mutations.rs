@@ -13,7 +13,7 @@ fn lease_version(leader: &Leader) -> u64 {
 
 /// Replicas of release 0.5 write the row, and all replicas must agree on its version.
 #[test]
-fn only_command_version_6_leaves_the_row_alone() {
+fn no_op_mutation_keeps_row_version_only_from_command_version_6() {
     let mut leader = Leader::new();
     leader.call(put("lease", "owner"));
     let before = lease_version(&leader);
@@ -31,7 +31,7 @@ fn only_command_version_6_leaves_the_row_alone() {
 
 /// With another value, the mutation might have changed something, so the value must stay until the part is resolved.
 #[test]
-fn a_prepared_mutation_that_changes_nothing_still_locks_its_key() {
+fn prepared_no_op_mutation_still_locks_its_key() {
     let mut leader = Leader::new();
     leader.call(put("lease", "owner"));
     let Request::Write { command, .. } = prepare(1, failing_release()) else { unreachable!() };

@@ -1,6 +1,6 @@
 //! Long queues on a hot key: the cost of a commit, the limits of the queue, and how a dead client's calls are removed.
 
-use super::lines::ticket;
+use super::claims::ticket;
 use super::*;
 
 const ROUTE: Route = Route { shard: SHARD, range_epoch: 1 };
@@ -8,7 +8,7 @@ const MS: Nanos = SECOND / 1000;
 const BUSY: Answer = Answer::Refused(Refusal::Busy(BusyReason::Requests));
 
 /// Competing calls, each of which reads a span for update and then writes the key "hot".
-struct Crowd {
+struct Contenders {
     leader: Leader,
     span: Span,
     /// The ticket number of each read that has no reply yet.
@@ -18,7 +18,7 @@ struct Crowd {
     served: Vec<u64>,
 }
 
-impl Crowd {
+impl Contenders {
     fn new(span: Span) -> Self {
         let mut leader = Leader::new();
         leader.multi.limit_blocked(usize::MAX);
@@ -33,7 +33,9 @@ impl Crowd {
         let Leader { multi, now, requests, answers, .. } = &mut self.leader;
         *requests += 1;
         let id = RequestId(*requests);
-        answers.extend(multi.submit_to_leader(*now, id, ROUTE, request).err().map(|answer| (id, answer)));
+        if let Err(answer) = multi.submit_to_leader(*now, id, ROUTE, request) {
+            answers.insert(id, answer);
+        }
         id
     }
 
@@ -88,115 +90,127 @@ impl Crowd {
         panic!("the queue is stuck after {:?}", self.served);
     }
 
-    /// Returns the number of requests sent, and the number of index nodes searched.
-    fn work(&self) -> [u64; 2] {
-        [self.leader.requests, STEPS.get()]
+    fn cost(&self) -> Cost {
+        Cost { requests: self.leader.requests, visited_nodes: VISITED_NODES.get() }
     }
 
     /// Measures the work for 200 commits with a queue of this length. Together they take longer than a claim's lease.
-    fn work_with_queue(mut self, length: u64) -> [u64; 2] {
+    fn cost_with_queue(mut self, length: u64) -> Cost {
         for _ in 0..length {
             self.join();
         }
         self.serve(1);
-        let before = self.work();
+        let before = self.cost();
         self.serve(200);
         assert!(self.served.iter().copied().eq(1..=201), "{:?}", self.served);
-        assert!(self.leader.answers.values().all(|it| matches!(it, Answer::Written { .. })));
-        let after = self.work();
-        [after[0] - before[0], after[1] - before[1]]
+        assert!(self.leader.answers.values().all(|answer| matches!(answer, Answer::Written { .. })));
+        let after = self.cost();
+        Cost {
+            requests: after.requests - before.requests,
+            visited_nodes: after.visited_nodes - before.visited_nodes,
+        }
     }
 }
 
+/// The number of requests sent, and of index nodes searched.
+#[derive(Debug)]
+struct Cost {
+    requests: u64,
+    visited_nodes: u64,
+}
+
 #[track_caller]
-fn assert_about_equal(short: [u64; 2], long: [u64; 2]) {
-    assert!(long[0] < 2 * short[0] && long[1] < 3 * short[1], "requests and steps: {short:?}, {long:?}");
+fn assert_about_equal(short: Cost, long: Cost) {
+    assert!(
+        long.requests < 2 * short.requests && long.visited_nodes < 3 * short.visited_nodes,
+        "the short queue costs {short:?}, and the long one {long:?}"
+    );
 }
 
 #[test]
-fn a_commit_takes_about_the_same_work_with_100_and_with_10_000_calls_in_the_queue() {
-    let [short, long] = [100, 10_000].map(|length| Crowd::on_hot_key().work_with_queue(length));
+fn commit_cost_is_similar_with_100_and_10_000_queued_calls() {
+    let [short, long] = [100, 10_000].map(|length| Contenders::on_hot_key().cost_with_queue(length));
     assert_about_equal(short, long);
 }
 
 /// The leader can't tell in advance what such a scan will cover, so it doesn't claim its range while it waits.
 #[test]
-fn a_commit_wakes_only_the_next_of_many_long_scans() {
+fn commit_wakes_only_the_next_of_many_long_scans() {
     let [short, long] = [100, 1_000].map(|length| {
-        let mut crowd = Crowd::new(Span::Range("h".into(), "i".into()));
+        let mut contenders = Contenders::new(Span::Range("h".into(), "i".into()));
         let mut batch = WriteBatch::new();
-        for at in 0..=evaluate::QUICK_ROWS_MAX {
+        for at in 0..=evaluate::ON_CORE_ROWS_MAX {
             batch.put(format!("h{at}"), "");
         }
-        crowd.leader.call(write(encode(&batch, 1).unwrap()));
-        crowd.work_with_queue(length)
+        contenders.leader.call(write(encode(&batch, 1).unwrap()));
+        contenders.cost_with_queue(length)
     });
     assert_about_equal(short, long);
 }
 
 #[test]
-fn a_put_waits_for_the_queue_that_it_finds_and_not_for_later_calls() {
-    let mut crowd = Crowd::on_hot_key();
+fn plain_put_waits_only_for_calls_that_queued_before_it() {
+    let mut contenders = Contenders::on_hot_key();
     for _ in 0..500 {
-        crowd.join();
+        contenders.join();
     }
-    crowd.serve(1);
-    let waiting = crowd.leader.submit(put("hot", "plain"));
-    crowd.serve(499);
-    assert!(!crowd.leader.answers.contains_key(&waiting));
-    crowd.serve(2);
-    assert!(is_written(crowd.leader.answers.remove(&waiting)));
+    contenders.serve(1);
+    let waiting = contenders.leader.submit(put("hot", "plain"));
+    contenders.serve(499);
+    assert!(!contenders.leader.answers.contains_key(&waiting));
+    contenders.serve(2);
+    assert!(is_written(contenders.leader.answers.remove(&waiting)));
 }
 
 #[test]
-fn a_full_queue_rejects_its_last_call_at_once_and_keeps_one_that_was_sent_back() {
-    let mut crowd = Crowd::on_hot_key();
-    crowd.leader.multi.limit_blocked(2);
-    let [.., beyond] = [(); 4].map(|()| crowd.join());
-    assert_eq!(crowd.turn(0).len(), 1);
-    assert_eq!(crowd.leader.answers.remove(&beyond), Some(BUSY));
-    assert!(crowd.turn(400 * MS).iter().map(|(_, reply)| reply).eq([&LeaderReply::AskAgain; 2]));
+fn full_queue_rejects_highest_ticket_and_readmits_probed_call() {
+    let mut contenders = Contenders::on_hot_key();
+    contenders.leader.multi.limit_blocked(2);
+    let [.., beyond] = [(); 4].map(|()| contenders.join());
+    assert_eq!(contenders.turn(0).len(), 1);
+    assert_eq!(contenders.leader.answers.remove(&beyond), Some(BUSY));
+    assert!(contenders.turn(400 * MS).iter().map(|(_, reply)| reply).eq([&LeaderReply::AskAgain; 2]));
 
     // New calls fill the queue before call 2 has resent its read.
-    let [_, last] = [(); 2].map(|()| crowd.join());
-    crowd.turn(0);
-    crowd.read(2);
-    crowd.turn(0);
-    assert_eq!(crowd.leader.answers, BTreeMap::from([(last, BUSY)]));
+    let [_, last] = [(); 2].map(|()| contenders.join());
+    contenders.turn(0);
+    contenders.read(2);
+    contenders.turn(0);
+    assert_eq!(contenders.leader.answers, BTreeMap::from([(last, BUSY)]));
 }
 
 #[test]
-fn a_queue_whose_claims_exceed_their_memory_rejects_its_last_calls() {
-    let mut crowd = Crowd::new(Span::Key(vec![b'k'; KEY_BYTES_MAX][..].into()));
+fn queue_over_claim_memory_budget_rejects_its_last_calls() {
+    let mut contenders = Contenders::new(Span::Key(vec![b'k'; KEY_BYTES_MAX][..].into()));
     let fitting = (32 << 20) / (2 * KEY_BYTES_MAX);
-    let reads = Vec::from_iter((0..2 * fitting).map(|_| crowd.join()));
-    crowd.turn(0);
-    let rejected = &crowd.leader.answers;
+    let reads = Vec::from_iter((0..2 * fitting).map(|_| contenders.join()));
+    contenders.turn(0);
+    let rejected = &contenders.leader.answers;
     assert!(rejected.len() > fitting / 2 && rejected.len() < fitting * 3 / 2, "{}", rejected.len());
     assert!(reads.iter().rev().take(rejected.len()).all(|id| rejected.get(id) == Some(&BUSY)));
 }
 
 #[test]
-fn a_dead_clients_long_queue_is_gone_within_three_seconds() {
-    let mut crowd = Crowd::on_hot_key();
+fn long_queue_of_dead_client_expires_within_three_seconds() {
+    let mut contenders = Contenders::on_hot_key();
     for _ in 0..10_000 {
-        crowd.join();
+        contenders.join();
     }
-    crowd.turn(0);
-    let waiting = crowd.leader.submit(put("hot", ""));
-    crowd.leader.pass(3 * SECOND);
-    assert!(is_written(crowd.leader.answer(waiting)));
-    assert_eq!(crowd.leader.multi.blocked_requests(), 0);
+    contenders.turn(0);
+    let waiting = contenders.leader.submit(put("hot", ""));
+    contenders.leader.run_for(3 * SECOND);
+    assert!(is_written(contenders.leader.answer(waiting)));
+    assert_eq!(contenders.leader.multi.blocked_requests(), 0);
 }
 
 #[test]
-fn a_call_that_leaves_frees_its_room_in_the_queue() {
-    let mut crowd = Crowd::on_hot_key();
-    crowd.join();
-    crowd.join();
-    crowd.turn(0);
-    assert_eq!(crowd.leader.multi.blocked_requests(), 1);
-    crowd.submit(LeaderRequest::Leave(ticket(2)));
-    crowd.turn(0);
-    assert_eq!(crowd.leader.multi.blocked_requests(), 0);
+fn leave_removes_waiting_request_from_queue() {
+    let mut contenders = Contenders::on_hot_key();
+    contenders.join();
+    contenders.join();
+    contenders.turn(0);
+    assert_eq!(contenders.leader.multi.blocked_requests(), 1);
+    contenders.submit(LeaderRequest::Leave(ticket(2)));
+    contenders.turn(0);
+    assert_eq!(contenders.leader.multi.blocked_requests(), 0);
 }

@@ -1,11 +1,11 @@
 //! A shard splits while it has a prepared part.
 
 use super::*;
-use crate::transaction::lock_table::{LockTable, PreparedPart, CommitRecord, WitnessStatus};
+use crate::transaction::lock_table::{CommitRecord, LockTable, PreparedPart, WitnessStatus};
 
 /// Clipped one by one, these ranges would take 20 MB, which is more than a command may have.
 #[test]
-fn a_part_with_many_range_deletes_is_written_after_a_split_at_a_long_key() {
+fn part_with_many_range_deletes_is_written_after_split_at_long_key() {
     let mut leader = Leader::new();
     for key in ["a", "o"] {
         leader.call(put(key, "old"));
@@ -19,7 +19,7 @@ fn a_part_with_many_range_deletes_is_written_after_a_split_at_a_long_key() {
 
     let split = Split { shard: SHARD, range_epoch: 1, child: ShardId(2), key: "p".repeat(5_000).into() };
     leader.multi.order_split(leader.now, split);
-    leader.pass(SECOND / 2);
+    leader.run_for(SECOND / 2);
     let resolve = LeaderRequest::Cleanup(Cleanup::Resolve { id: id(1, 1), commits: true });
     leader
         .multi
@@ -34,15 +34,17 @@ fn a_part_with_many_range_deletes_is_written_after_a_split_at_a_long_key() {
 
 /// Tries every span over a few keys as a read and as a write, with a split at each of those keys.
 #[test]
-fn a_split_keeps_every_lock_record_and_watermark_on_the_side_of_its_key() {
+fn split_keeps_locks_records_and_watermarks_with_their_keys() {
     let keys = ["a", "b", "c", "d", "e"];
-    let ranges = keys.into_iter().flat_map(|start| keys.map(|end| (start, end))).filter(|it| it.0 < it.1);
+    let ranges =
+        keys.into_iter().flat_map(|start| keys.map(|end| (start, end))).filter(|(start, end)| start < end);
     let ranges = ranges.map(|(start, end)| Change::DeleteRange(start.into(), end.into()));
     for change in ranges.chain(keys.map(|key| Change::Delete(key.into()))) {
         let span = change.span().cloned();
         for (reads, changes) in [(vec![span.clone()], vec![]), (vec![], vec![change])] {
             let mut table = LockTable::default();
-            table.add_part(id(1, 2), PreparedPart { primary: "p".into(), time_to_live_ms: 1, reads, changes });
+            table
+                .add_part(id(1, 2), PreparedPart { primary: "p".into(), time_to_live_ms: 1, reads, changes });
             table.add_record(id(1, 3), CommitRecord { key: span.start().into(), others: Vec::new() });
             table.bar(id(1, 1));
 

@@ -16,7 +16,7 @@ impl Leader {
         self.requests += 1;
         let route = Route { shard: SHARD, range_epoch: 1 };
         self.multi.submit_to_leader(self.now, RequestId(self.requests), route, request).unwrap();
-        self.pass(0);
+        self.run_for(0);
         self.replies.pop()
     }
 
@@ -33,46 +33,55 @@ impl Leader {
 }
 
 #[test]
-fn a_queues_consumers_wait_for_lower_tickets_and_its_producers_go_on() {
+fn queue_consumers_wait_for_lower_tickets_while_producers_proceed() {
     let mut leader = Leader::new();
-    ["a", "b"].into_iter().for_each(|key| _ = leader.call(put(key, "")));
+    for key in ["a", "b"] {
+        leader.call(put(key, ""));
+    }
     assert!(leader.read(Some(5), all()).is_some() && leader.read(Some(7), all()).is_none());
     assert!(leader.read(Some(3), all()).is_some());
-    assert!(leader.read(None, all()).is_some_and(|it| it.claimed == Some(0) && it.highest_ticket == 7));
+    assert!(
+        leader.read(None, all()).is_some_and(|found| found.claimed == Some(0) && found.highest_ticket == 7)
+    );
     assert!(is_written(leader.call(put("c", ""))));
-    assert_eq!(leader.call(prepare(1, putting("a", 1))), LOCKED);
+    assert_eq!(leader.call(prepare(1, put_part("a", 1))), LOCKED);
     leader.send(LeaderRequest::Leave(ticket(3)));
     let delete = encode(WriteBatch::new().delete("a"), 1).unwrap();
     let next = leader.send(LeaderRequest::Propose(ticket(5), delete));
-    assert!(matches!(&next, Some(LeaderReply::Pages(it)) if it.pages[0].rows[0].0 == "b".into()), "{next:?}");
+    assert!(
+        matches!(&next, Some(LeaderReply::Pages(found)) if found.pages[0].rows[0].0 == "b".into()),
+        "{next:?}"
+    );
 }
 
 #[test]
-fn the_claims_of_a_dead_clients_whole_line_lapse_together() {
+fn queued_claims_of_dead_client_expire_together() {
     let mut leader = Leader::new();
     leader.multi.limit_blocked(100);
-    (1..50).for_each(|number| _ = leader.read(Some(number), all()));
+    for number in 1..50 {
+        leader.read(Some(number), all());
+    }
     let waiting = leader.submit(put("a", ""));
-    leader.pass(SECOND * 9 / 10);
+    leader.run_for(SECOND * 9 / 10);
     assert_eq!((leader.answer(waiting), &leader.replies), (None, &vec![LeaderReply::AskAgain; 48]));
-    leader.pass(SECOND * 3 / 10);
+    leader.run_for(SECOND * 3 / 10);
     assert!(is_written(leader.answer(waiting)));
 }
 
 #[test]
-fn a_claimed_read_sees_the_put_that_is_in_flight() {
+fn read_with_ticket_sees_in_flight_put() {
     let mut leader = Leader::new();
     leader.submit(put("a", ""));
     assert_eq!(leader.read(Some(1), all()).unwrap().pages[0].rows.len(), 1);
 }
 
 #[test]
-fn a_row_is_as_old_as_its_put_and_a_gap_as_old_as_the_last_delete() {
+fn read_age_counts_from_put_of_row_or_from_last_delete_if_absent() {
     let mut leader = Leader::new();
     let age_ms =
         |leader: &mut Leader, key: &str| leader.read(None, Span::Key(key.into())).unwrap().age_ns / 1_000_000;
     leader.call(put("old", ""));
-    leader.pass(SECOND);
+    leader.run_for(SECOND);
     // The age counts from the next turn, 10 ms after the put, and is reduced by safety margins of 1 % and 1 ms.
     assert_eq!(age_ms(&mut leader, "old"), 979);
     leader.call(put("new", ""));
@@ -82,16 +91,18 @@ fn a_row_is_as_old_as_its_put_and_a_gap_as_old_as_the_last_delete() {
 }
 
 #[test]
-fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
+fn leader_validated_range_has_version_4_and_conflicts_with_in_flight_put() {
     for meets_put in [false, true] {
         let mut leader = Leader::new();
         let lock = leader.read(None, all()).unwrap().pages[0].lock;
         let validated_range = LeaderValidatedRange { range: ("".into(), "".into()), shard: SHARD.0, lock };
-        let part = Part { checks: vec![Check::Vouched(validated_range.into())], ..putting("a", 1) };
+        let part = Part { checks: vec![Check::Vouched(validated_range.into())], ..put_part("a", 1) };
         let command = TransactionStep::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part }
             .encode(1, None);
         assert_eq!(CommandHead::version_of(&command), 4);
-        meets_put.then(|| leader.submit(put("b", "")));
+        if meets_put {
+            leader.submit(put("b", ""));
+        }
         assert_eq!(
             leader.send(LeaderRequest::Propose(ticket(1), command)),
             meets_put.then_some(LeaderReply::Broken { read: Some(0) })
@@ -103,14 +114,14 @@ fn a_voucher_has_version_4_and_fails_behind_a_put_in_flight() {
 /// A `Leave` overtakes a read of the same call, so the read must not leave a claim behind. Such a stale claim used to
 /// make the next attempt fail, which then left a stale claim of its own.
 #[test]
-fn a_request_that_its_leave_has_overtaken_claims_nothing() {
+fn read_that_arrives_after_its_leave_claims_nothing() {
     let mut leader = Leader::new();
     leader.send(LeaderRequest::Leave(ticket(1)));
     assert!(leader.read(Some(1), all()).is_some() && leader.read(Some(2), all()).is_some());
 }
 
 #[test]
-fn a_call_that_reads_more_keys_than_memory_holds_keeps_its_claims_and_its_lock() {
+fn call_over_memory_budget_keeps_its_claims_and_optimistic_lock() {
     let mut leader = Leader::new();
     let key = |at: usize| format!("{at:05}{}", "x".repeat(16_000));
     let locks = Vec::from_iter((0..20).map(|page| {
@@ -118,7 +129,7 @@ fn a_call_that_reads_more_keys_than_memory_holds_keeps_its_claims_and_its_lock()
             (0..250).map(|at| (Span::Key(key(250 * page + at).as_str().into()), Access::Write)).collect();
         let reads = Reads { reader: Some(1), ticket: Some(ticket(1)), spans, ..Reads::default() };
         let Some(LeaderReply::Pages(found)) = leader.send(LeaderRequest::ReadMany(reads.into())) else {
-            panic!()
+            panic!("the reply has no pages")
         };
         found.pages[0].lock
     }));
@@ -130,7 +141,7 @@ fn a_call_that_reads_more_keys_than_memory_holds_keeps_its_claims_and_its_lock()
 
 /// Claims must not be widened to other keys, because the client's role may cover only the keys that it has read.
 #[test]
-fn a_call_with_very_many_claims_blocks_only_the_keys_that_it_has_named() {
+fn call_with_many_claims_blocks_only_the_claimed_keys() {
     let mut leader = Leader::new();
     leader.read(Some(1), Span::Key("c/1".into()));
     for page in 0..20 {
@@ -151,19 +162,19 @@ fn a_call_with_very_many_claims_blocks_only_the_keys_that_it_has_named() {
 /// A transaction renews a lock at least every 10 s while it uses it, and may then pause for 30 s. The lock must
 /// therefore survive 39 s without a renewal, but not 41 s.
 #[test]
-fn an_optimistic_lock_outlasts_a_pause_of_its_transaction_but_not_its_death() {
+fn optimistic_lock_expires_only_after_40_seconds_without_renewal() {
     let mut leader = Leader::new();
     let lock = leader.read(None, all()).unwrap().pages[0].lock;
     for (seconds, reply) in
         [(39, LeaderReply::Done), (39, LeaderReply::Done), (41, LeaderReply::Broken { read: None })]
     {
-        leader.pass(seconds * SECOND);
+        leader.run_for(seconds * SECOND);
         assert_eq!(leader.send(LeaderRequest::Validate { reader: 0, lock }), Some(reply));
     }
 }
 
 #[test]
-fn a_claim_is_told_which_of_its_reads_is_outdated() {
+fn claim_reply_names_the_outdated_read() {
     let mut leader = Leader::new();
     leader.call(put("c", ""));
     let reads = Vec::from(["a", "b", "c", "d"].map(|key| Check::Absent(key.into())));
@@ -175,7 +186,7 @@ fn a_claim_is_told_which_of_its_reads_is_outdated() {
 }
 
 #[test]
-fn the_positions_in_replies_are_compatible_with_release_0_4() {
+fn conflict_positions_in_replies_are_compatible_with_release_0_4() {
     #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Debug, PartialEq)]
     enum OldReply {
         Done,
