@@ -4,7 +4,7 @@
 //!
 //! For example, a plain put arrives for a key that a prepared part has locked:
 //!
-//! 1. `pass_command` finds the lock, and queues the put behind that part instead of proposing it.
+//! 1. `admit_command` finds the lock, and queues the put behind that part instead of proposing it.
 //! 2. The part's `Resolve` entry commits. `apply` writes the part, unlocks the key and marks the queue as ready.
 //! 3. At the end of the replica's turn, `Replica::wake` takes the put from the queue and proposes it.
 //! 4. When the put is applied, `on_written` drops the optimistic locks of the transactions that have read the key.
