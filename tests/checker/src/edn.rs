@@ -279,7 +279,11 @@ impl<'a> Reader<'a> {
                 self.rest = &self.rest[2..];
                 let low = self.unit()?.wrapping_sub(0xdc00);
                 let code = 0x1_0000 + ((high - 0xd800) << 10) + (low & 0x3ff);
-                Ok(char::from_u32(code).filter(|_| low < 0x400).unwrap_or(char::REPLACEMENT_CHARACTER))
+                Ok(if low < 0x400 {
+                    char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER)
+                } else {
+                    char::REPLACEMENT_CHARACTER
+                })
             }
             _ => Err(BadInput::new(line, "expected one of n t r b f u \" \\ / after '\\'")),
         }
@@ -310,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn both_syntaxes_mean_the_same() {
+    fn edn_and_json_parse_to_the_same_forms() {
         let edn = r#" #jepsen.history.Op{:process 0, :f :cas, #_ :skipped :value [3 nil], "x" "a\"\u00e9\n"} ; end"#;
         let json = r#"{"process": 0, "f": "cas", "value": [3, null], "x": "a\"\u00e9\n"}"#;
         for (text, syntax) in [(edn, Syntax::Edn), (json, Syntax::Json)] {
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named_with_its_line() {
+    fn parse_error_names_its_line_and_what_was_expected() {
         for (text, line, expected) in [
             ("\n{:a 1\n", 2, "'}' to close this '{', found the end"),
             ("[1\n {:a 1]]", 2, "'}' to close this '{', found ']'"),
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_is_bounded() {
+    fn nesting_beyond_the_limit_is_rejected() {
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
         assert!(read(&nested(NESTING_MAX), Syntax::Edn).is_ok());
         for deep in [nested(1_000_000), "#_".repeat(1_000_000), "#a ".repeat(1_000_000)] {

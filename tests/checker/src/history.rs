@@ -91,7 +91,7 @@ enum Outcome {
 
 /// The position of an event in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Point {
+struct EventPosition {
     /// The event's zero-based index, which the search uses as its timestamp.
     event: u64,
     /// The event's line in the file.
@@ -100,16 +100,16 @@ struct Point {
 
 /// One operation: its invocation and, if it has one, its completion.
 #[derive(Clone, Debug)]
-struct Recorded {
+struct RecordedOperation {
     process: i64,
     /// The operation's name, from the `:f` field.
     f: String,
     call: Call,
-    called: Point,
-    completed: Option<(Point, Outcome)>,
+    called: EventPosition,
+    completed: Option<(EventPosition, Outcome)>,
 }
 
-impl Recorded {
+impl RecordedOperation {
     /// The outcome as it is known in the prefix that ends with the event `last`.
     fn outcome(&self, last: u64) -> &Outcome {
         let known = self.completed.as_ref().filter(|(at, _)| at.event <= last);
@@ -117,9 +117,11 @@ impl Recorded {
     }
 
     /// The position of the operation's `:ok`, if that is in the prefix that ends with the event `last`.
-    fn answered(&self, last: u64) -> Option<Point> {
-        let is_ok = matches!(self.outcome(last), Outcome::Ok(_));
-        self.completed.as_ref().filter(|_| is_ok).map(|(at, _)| *at)
+    fn answered(&self, last: u64) -> Option<EventPosition> {
+        match (self.outcome(last), &self.completed) {
+            (Outcome::Ok(_), Some((at, _))) => Some(*at),
+            _ => None,
+        }
     }
 
     /// Converts the operation for the search. Returns `None` if it failed or is a read with an unknown outcome,
@@ -134,35 +136,35 @@ impl Recorded {
             (Call::Append(piece), _) => Action::Append(texts.number(piece)),
         };
         let answered = self.answered(last).map(|at| at.event);
-        // Reports take the process from `Recorded`, so the search does not need to know the client.
+        // Reports take the process from `RecordedOperation`, so the search does not need to know the client.
         Some(Operation { client: 0, called: self.called.event, answered, action })
     }
 
     /// Describes the operation as it is known after the event `last`.
     fn describe(&self, last: u64) -> String {
         let show = |content: &Content| content.clone().map_or("nil".to_owned(), |text| format!("{text:?}"));
-        let asked = match &self.call {
+        let arguments = match &self.call {
             Call::Read => String::new(),
             Call::Write(new) => format!(" {}", show(new)),
             Call::Cas(expected, new) => format!(" {} to {}", show(expected), show(new)),
             Call::Append(piece) => format!(" {piece:?}"),
         };
         let from = self.called.line;
-        let (to, came) = match (self.outcome(last), &self.completed) {
+        let (to, result) = match (self.outcome(last), &self.completed) {
             (Outcome::Ok(seen), Some((at, _))) if matches!(self.call, Call::Read) => {
                 (at.line.to_string(), format!("saw {}", show(seen)))
             }
             (Outcome::Ok(_), Some((at, _))) => (at.line.to_string(), "ok".to_owned()),
             _ => ("?".to_owned(), "unknown".to_owned()),
         };
-        format!("lines {from} to {to}: process {} {}{asked}, {came}", self.process, self.f)
+        format!("lines {from} to {to}: process {} {}{arguments}, {result}", self.process, self.f)
     }
 }
 
 /// A parsed history, with its operations grouped by key.
 #[derive(Clone, Debug)]
 pub struct History {
-    keys: BTreeMap<Key, Vec<Recorded>>,
+    keys: BTreeMap<Key, Vec<RecordedOperation>>,
 }
 
 /// The result of checking a history.
@@ -177,10 +179,10 @@ pub enum Judgement {
 }
 
 /// The number of search steps between two checks of the time and memory limits.
-const STEPS: u64 = 20_000;
+const STEPS_BETWEEN_LIMIT_CHECKS: u64 = 20_000;
 
 /// The memory limit for the search of one key, in 64-bit words. It equals 1 GiB.
-const REMEMBERED_MAX: usize = 1 << 27;
+const MEMO_WORDS_MAX: usize = 1 << 27;
 
 /// The maximum number of operations that a report shows from a failing prefix.
 const SHOWN_MAX: usize = 24;
@@ -232,8 +234,8 @@ impl History {
         for (at, (key, calls)) in self.keys.iter().enumerate() {
             let elapsed = started.elapsed();
             let keys_left = u32::try_from(self.keys.len() - at).unwrap_or(u32::MAX);
-            let share = elapsed + limit.saturating_sub(elapsed) / keys_left;
-            match verdict(calls, u64::MAX, &|| started.elapsed() < share) {
+            let deadline = elapsed + limit.saturating_sub(elapsed) / keys_left;
+            match verdict(calls, u64::MAX, &|| started.elapsed() < deadline) {
                 Verdict::Linearizable => {}
                 Verdict::Unknown => undecided.push(format!("{key} ({} operations)", calls.len())),
                 Verdict::NotLinearizable { .. } => {
@@ -268,18 +270,21 @@ fn syntax_of(text: &str) -> Syntax {
 
 /// Checks the prefix that ends with the event `last`. Gives up when `has_time` returns false or the memory limit is
 /// reached.
-fn verdict(calls: &[Recorded], last: u64, has_time: &dyn Fn() -> bool) -> Verdict {
+fn verdict(calls: &[RecordedOperation], last: u64, has_time: &dyn Fn() -> bool) -> Verdict {
     let mut texts = Texts::default();
     let until = calls.iter().filter(|recorded| recorded.called.event <= last);
     let operations: Vec<_> = until.filter_map(|recorded| recorded.operation(last, &mut texts)).collect();
-    check_texts(&operations, texts, STEPS, &mut |words| words < REMEMBERED_MAX && has_time())
+    check_texts(&operations, texts, STEPS_BETWEEN_LIMIT_CHECKS, &mut |words| {
+        words < MEMO_WORDS_MAX && has_time()
+    })
 }
 
 /// Finds the shortest failing prefix of a history that is known to fail, and describes it.
-fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
-    let mut answers: Vec<Point> = calls.iter().filter_map(|recorded| recorded.answered(u64::MAX)).collect();
+fn explain(calls: &[RecordedOperation], has_time: &dyn Fn() -> bool) -> String {
+    let mut answers: Vec<EventPosition> =
+        calls.iter().filter_map(|recorded| recorded.answered(u64::MAX)).collect();
     answers.sort_unstable();
-    assert!(!answers.is_empty(), "{} operations without an answer fail", calls.len());
+    assert!(!answers.is_empty(), "a history of {} unanswered operations cannot fail", calls.len());
 
     // Binary search over the responses. `high` only moves to a prefix that is known to fail, so an undecided prefix
     // can make the result longer than necessary, but never wrong.
@@ -300,13 +305,14 @@ fn explain(calls: &[Recorded], has_time: &dyn Fn() -> bool) -> String {
     describe(calls, answers[high], is_shortest)
 }
 
-/// Describes the failing prefix that ends with the response `broken`.
-fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
-    let last = broken.event;
-    let mut prefix: Vec<&Recorded> = calls.iter().filter(|recorded| recorded.called.event <= last).collect();
+/// Describes the failing prefix that ends with the response `unexplained`.
+fn describe(calls: &[RecordedOperation], unexplained: EventPosition, is_shortest: bool) -> String {
+    let last = unexplained.event;
+    let mut prefix: Vec<&RecordedOperation> =
+        calls.iter().filter(|recorded| recorded.called.event <= last).collect();
     let count = prefix.len();
     let all = calls.len();
-    let line = broken.line;
+    let line = unexplained.line;
 
     // Leave out failed operations and unanswered reads, because they explain nothing.
     prefix.retain(|recorded| recorded.operation(last, &mut Texts::default()).is_some());
@@ -323,7 +329,7 @@ fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
         text.push_str(&format!("\n  ({left_out} earlier ones)"));
     }
     for recorded in shown {
-        let mark = if recorded.answered(last) == Some(broken) { "  <-- not explained" } else { "" };
+        let mark = if recorded.answered(last) == Some(unexplained) { "  <-- not explained" } else { "" };
         text.push_str(&format!("\n  {}{mark}", recorded.describe(last)));
     }
     text
@@ -333,7 +339,7 @@ fn describe(calls: &[Recorded], broken: Point, is_shortest: bool) -> String {
 struct Recorder {
     model: Model,
     events: u64,
-    calls: Vec<(Key, Recorded)>,
+    calls: Vec<(Key, RecordedOperation)>,
     /// For each process, the index in `calls` of the operation that it has in flight.
     open: BTreeMap<i64, usize>,
 }
@@ -355,7 +361,7 @@ impl Recorder {
         let kind = field(form, "type", line)?;
         let f = field(form, "f", line)?;
         let f = f.name().ok_or_else(|| bad(format!("expected a name as :f, found {f}")))?;
-        let at = Point { event: self.events, line };
+        let at = EventPosition { event: self.events, line };
         self.events += 1;
         match kind.name() {
             Some("invoke") => self.call(process, f, form, at),
@@ -366,7 +372,7 @@ impl Recorder {
         }
     }
 
-    fn call(&mut self, process: i64, f: &str, form: &Form, called: Point) -> Result<(), BadInput> {
+    fn call(&mut self, process: i64, f: &str, form: &Form, called: EventPosition) -> Result<(), BadInput> {
         let line = called.line;
         let (key, value) = self.key_and_value(form, line)?;
         let given = || value.ok_or_else(|| BadInput::new(line, "expected :value"));
@@ -399,7 +405,7 @@ impl Recorder {
             let detail = format!("expected the completion of what process {process} called in line {before}");
             return Err(BadInput::new(line, format!("{detail}, found another call")));
         }
-        self.calls.push((key, Recorded { process, f: f.to_owned(), call, called, completed: None }));
+        self.calls.push((key, RecordedOperation { process, f: f.to_owned(), call, called, completed: None }));
         Ok(())
     }
 
@@ -409,14 +415,14 @@ impl Recorder {
         kind: &str,
         f: &str,
         form: &Form,
-        at: Point,
+        at: EventPosition,
     ) -> Result<(), BadInput> {
         let line = at.line;
         let Some(open) = self.open.remove(&process) else {
             let detail = format!("expected an :invoke of process {process} before this :{kind}");
             return Err(BadInput::new(line, detail));
         };
-        let (key, Recorded { f: called_f, called, call, .. }) = &self.calls[open];
+        let (key, RecordedOperation { f: called_f, called, call, .. }) = &self.calls[open];
         if f != called_f {
             let detail = format!("expected the :f of line {}, :{called_f}, found {f}", called.line);
             return Err(BadInput::new(line, detail));
@@ -471,7 +477,7 @@ impl Recorder {
         if self.calls.is_empty() {
             return Err(BadInput::new(1, "expected at least one operation"));
         }
-        let mut keys: BTreeMap<Key, Vec<Recorded>> = BTreeMap::new();
+        let mut keys: BTreeMap<Key, Vec<RecordedOperation>> = BTreeMap::new();
         for (key, recorded) in self.calls {
             keys.entry(key).or_default().push(recorded);
         }

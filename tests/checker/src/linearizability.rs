@@ -71,15 +71,15 @@ pub fn check_keys<K: fmt::Debug>(keys: &BTreeMap<K, Vec<Operation>>, budget: u64
     check_keys_while(keys, budget, &mut |_| false)
 }
 
-/// Like [`check_keys`], but calls `goes_on` to ask for more budget, as [`check_texts`] does.
+/// Like [`check_keys`], but calls `should_continue` to ask for more budget, as [`check_texts`] does.
 pub fn check_keys_while<K: fmt::Debug>(
     keys: &BTreeMap<K, Vec<Operation>>,
     budget: u64,
-    goes_on: &mut dyn FnMut(usize) -> bool,
+    should_continue: &mut dyn FnMut(usize) -> bool,
 ) -> Verdict {
     let mut verdict = Verdict::Linearizable;
     for (key, operations) in keys {
-        match check_texts(operations, Texts::default(), budget, goes_on) {
+        match check_texts(operations, Texts::default(), budget, should_continue) {
             Verdict::Linearizable => {}
             Verdict::Unknown => verdict = Verdict::Unknown,
             Verdict::NotLinearizable { evidence } => {
@@ -99,13 +99,13 @@ pub fn check(operations: &[Operation], budget: u64) -> Verdict {
 
 /// Like [`check`], but values may be strings from `texts`, which allows appends.
 ///
-/// After every `budget` steps, the search calls `goes_on` with its approximate memory use in 64-bit words. If that
-/// returns true, the search continues for another `budget` steps. Otherwise the verdict is `Unknown`.
+/// After every `budget` steps, the search calls `should_continue` with its approximate memory use in 64-bit words. If
+/// that returns true, the search continues for another `budget` steps. Otherwise the verdict is `Unknown`.
 pub fn check_texts(
     operations: &[Operation],
     mut texts: Texts,
     budget: u64,
-    goes_on: &mut dyn FnMut(usize) -> bool,
+    should_continue: &mut dyn FnMut(usize) -> bool,
 ) -> Verdict {
     let prepared = match prepare(operations, &mut texts) {
         Ok(prepared) => prepared,
@@ -115,7 +115,7 @@ pub fn check_texts(
     let mut search = Search::new(&prepared, texts, budget);
     loop {
         match search.run() {
-            Verdict::Unknown if goes_on(search.remembered()) => search.allow(budget),
+            Verdict::Unknown if should_continue(search.memo_words()) => search.set_budget(budget),
             verdict => return verdict,
         }
     }
@@ -133,7 +133,7 @@ mod tests {
         Operation { client, called, answered, action }
     }
 
-    fn verdict_of(operations: &[Operation]) -> bool {
+    fn is_linearizable(operations: &[Operation]) -> bool {
         match check(operations, BUDGET) {
             Verdict::Linearizable => true,
             Verdict::NotLinearizable { .. } => false,
@@ -142,69 +142,75 @@ mod tests {
     }
 
     #[test]
-    fn a_read_overlapping_a_write_may_see_either_value() {
+    fn read_overlapping_a_write_may_see_either_value() {
         for seen in [None, Some(1)] {
-            assert!(verdict_of(&[op(1, 1, 5, Write(Some(1))), op(2, 2, 3, Read(seen))]));
+            assert!(is_linearizable(&[op(1, 1, 5, Write(Some(1))), op(2, 2, 3, Read(seen))]));
         }
-        assert!(!verdict_of(&[op(1, 1, 5, Write(Some(1))), op(2, 6, 7, Read(None))]), "a stale read");
-        assert!(!verdict_of(&[op(1, 4, 5, Write(Some(1))), op(2, 1, 3, Read(Some(1)))]), "from the future");
-        assert!(!verdict_of(&[op(2, 1, 3, Read(Some(1)))]), "out of thin air");
+        assert!(!is_linearizable(&[op(1, 1, 5, Write(Some(1))), op(2, 6, 7, Read(None))]), "a stale read");
+        assert!(
+            !is_linearizable(&[op(1, 4, 5, Write(Some(1))), op(2, 1, 3, Read(Some(1)))]),
+            "from the future"
+        );
+        assert!(!is_linearizable(&[op(2, 1, 3, Read(Some(1)))]), "out of thin air");
     }
 
     #[test]
-    fn new_then_old_is_refused() {
+    fn reading_new_then_old_value_is_not_linearizable() {
         let write = op(1, 1, 20, Write(Some(1)));
-        assert!(!verdict_of(&[write, op(2, 2, 3, Read(Some(1))), op(3, 4, 5, Read(None))]));
-        assert!(verdict_of(&[write, op(2, 2, 4, Read(Some(1))), op(3, 4, 5, Read(None))]), "they overlap");
+        assert!(!is_linearizable(&[write, op(2, 2, 3, Read(Some(1))), op(3, 4, 5, Read(None))]));
+        assert!(
+            is_linearizable(&[write, op(2, 2, 4, Read(Some(1))), op(3, 4, 5, Read(None))]),
+            "they overlap"
+        );
     }
 
     #[test]
-    fn two_writers_fix_one_order_for_all_readers() {
+    fn all_readers_must_agree_on_the_order_of_two_writes() {
         let writes = [op(1, 1, 10, Write(Some(1))), op(2, 1, 10, Write(Some(2)))];
         let reads = |a, b| [op(3, 11, 12, Read(Some(a))), op(4, 13, 14, Read(Some(b)))];
         let both = |a, b| [writes, reads(a, b)].concat();
-        assert!(verdict_of(&both(1, 1)) && verdict_of(&both(2, 2)));
-        assert!(!verdict_of(&both(1, 2)) && !verdict_of(&both(2, 1)));
+        assert!(is_linearizable(&both(1, 1)) && is_linearizable(&both(2, 2)));
+        assert!(!is_linearizable(&both(1, 2)) && !is_linearizable(&both(2, 1)));
     }
 
     #[test]
     fn only_one_of_two_conditional_writes_wins() {
         let cas = |client, new| op(client, 3, 9, Cas { expected: Some(1), new: Some(new) });
         let first = op(1, 1, 2, Write(Some(1)));
-        assert!(!verdict_of(&[first, cas(2, 2), cas(3, 3)]));
-        assert!(verdict_of(&[first, cas(2, 2), op(3, 3, 9, CasFailed { expected: Some(1) })]));
-        assert!(!verdict_of(&[first, op(3, 3, 9, CasFailed { expected: Some(1) })]));
+        assert!(!is_linearizable(&[first, cas(2, 2), cas(3, 3)]));
+        assert!(is_linearizable(&[first, cas(2, 2), op(3, 3, 9, CasFailed { expected: Some(1) })]));
+        assert!(!is_linearizable(&[first, op(3, 3, 9, CasFailed { expected: Some(1) })]));
         let late = op(3, 3, 4, CasFailed { expected: Some(1) });
-        assert!(!verdict_of(&[first, op(2, 5, 9, Cas { expected: Some(1), new: Some(2) }), late]));
+        assert!(!is_linearizable(&[first, op(2, 5, 9, Cas { expected: Some(1), new: Some(2) }), late]));
     }
 
     #[test]
-    fn an_unknown_write_may_take_effect_later_or_never_but_not_twice() {
+    fn unknown_write_may_take_effect_later_or_never_but_not_twice() {
         let first = op(1, 1, 2, Write(Some(1)));
         let unknown = op(2, 3, 0, Write(Some(2)));
         let read = |at, value| op(3, at, at + 1, Read(Some(value)));
-        assert!(verdict_of(&[first, unknown, read(10, 1), read(20, 1)]));
-        assert!(verdict_of(&[first, unknown, read(10, 1), read(20, 2)]));
-        assert!(!verdict_of(&[first, unknown, read(10, 2), read(20, 1)]));
+        assert!(is_linearizable(&[first, unknown, read(10, 1), read(20, 1)]));
+        assert!(is_linearizable(&[first, unknown, read(10, 1), read(20, 2)]));
+        assert!(!is_linearizable(&[first, unknown, read(10, 2), read(20, 1)]));
         let third = op(4, 12, 13, Write(Some(3)));
-        assert!(!verdict_of(&[first, unknown, read(10, 2), third, read(20, 2)]));
-        assert!(verdict_of(&[first, unknown, read(10, 1), third, read(20, 2)]));
-        assert!(!verdict_of(&[first, read(2, 2), op(2, 5, 0, Write(Some(2)))]), "before its call");
+        assert!(!is_linearizable(&[first, unknown, read(10, 2), third, read(20, 2)]));
+        assert!(is_linearizable(&[first, unknown, read(10, 1), third, read(20, 2)]));
+        assert!(!is_linearizable(&[first, read(2, 2), op(2, 5, 0, Write(Some(2)))]), "before its call");
     }
 
     #[test]
-    fn an_unseen_unknown_write_explains_a_failed_condition() {
+    fn unobserved_unknown_write_can_explain_a_failed_condition() {
         let first = op(1, 1, 2, Write(Some(1)));
         let failed = op(3, 10, 11, CasFailed { expected: Some(1) });
         let unknown = |client, called| op(client, called, 0, Write(Some(u64::from(client))));
-        assert!(verdict_of(&[first, unknown(8, 3), failed]));
-        assert!(!verdict_of(&[first, unknown(8, 12), failed]), "called too late");
+        assert!(is_linearizable(&[first, unknown(8, 3), failed]));
+        assert!(!is_linearizable(&[first, unknown(8, 12), failed]), "called too late");
         let delete = op(5, 3, 0, Write(None));
-        assert!(verdict_of(&[first, delete, failed]));
+        assert!(is_linearizable(&[first, delete, failed]));
         let again = op(3, 12, 13, Read(Some(1)));
-        assert!(!verdict_of(&[first, delete, failed, again]), "nothing brings the value back");
+        assert!(!is_linearizable(&[first, delete, failed, again]), "nothing brings the value back");
         let unknown_cas = op(6, 3, 0, Cas { expected: Some(1), new: Some(9) });
-        assert!(verdict_of(&[first, unknown_cas, failed]));
+        assert!(is_linearizable(&[first, unknown_cas, failed]));
     }
 
     /// A brute-force reference implementation that tries every order.
@@ -220,8 +226,8 @@ mod tests {
 
     #[test]
     fn small_arbitrary_histories_agree_with_brute_force() {
-        let mut yes = 0;
-        let mut no = 0;
+        let mut linearizable = 0;
+        let mut not_linearizable = 0;
         for seed in 0..4000 {
             let mut random = Random::new(seed);
             let mut history = Vec::new();
@@ -240,17 +246,21 @@ mod tests {
                 history.push(op(number as u32, called, answered, action));
             }
             let expected = brute_force(&history, None, &mut Texts::default());
-            assert_eq!(verdict_of(&history), expected, "seed {seed}: {history:#?}");
-            *(if expected { &mut yes } else { &mut no }) += 1;
+            assert_eq!(is_linearizable(&history), expected, "seed {seed}: {history:#?}");
+            if expected {
+                linearizable += 1;
+            } else {
+                not_linearizable += 1;
+            }
         }
-        assert!(yes > 500 && no > 500, "one-sided: {yes} {no}");
+        assert!(linearizable > 500 && not_linearizable > 500, "one-sided: {linearizable} {not_linearizable}");
     }
 
     /// These histories repeat values and append to them, so the reductions for unique values don't apply.
     #[test]
     fn small_histories_of_repeated_values_agree_with_brute_force() {
-        let mut yes = 0;
-        let mut no = 0;
+        let mut linearizable = 0;
+        let mut not_linearizable = 0;
         for seed in 0..4000 {
             let mut random = Random::new(seed);
             let mut texts = Texts::default();
@@ -279,19 +289,25 @@ mod tests {
             let verdict = check_texts(&history, texts, BUDGET, &mut |_| false);
             assert_ne!(verdict, Verdict::Unknown, "seed {seed}");
             assert_eq!(verdict == Verdict::Linearizable, expected, "seed {seed}: {history:#?}");
-            *(if expected { &mut yes } else { &mut no }) += 1;
+            if expected {
+                linearizable += 1;
+            } else {
+                not_linearizable += 1;
+            }
         }
-        assert!(yes > 500 && no > 500, "one-sided: {yes} {no}");
+        assert!(linearizable > 500 && not_linearizable > 500, "one-sided: {linearizable} {not_linearizable}");
     }
 
     #[test]
-    fn a_value_that_is_written_twice_may_come_back() {
+    fn value_written_twice_may_be_read_again() {
         let write = |at, value| op(1, at, at + 1, Write(Some(value)));
         let read = |called, answered, value| op(called as u32, called, answered, Read(Some(value)));
         let history = [write(1, 1), write(3, 2), write(5, 1), read(2, 20, 1), read(7, 8, 1)];
-        assert!(verdict_of(&history));
+        assert!(is_linearizable(&history));
         let late = op(3, 9, 10, Write(Some(2)));
-        assert!(!verdict_of(&[&history[..], &[late, read(11, 12, 1)]].concat()));
-        assert!(verdict_of(&[&history[..], &[late, op(4, 9, 0, Write(Some(1))), read(11, 12, 1)]].concat()));
+        assert!(!is_linearizable(&[&history[..], &[late, read(11, 12, 1)]].concat()));
+        assert!(is_linearizable(
+            &[&history[..], &[late, op(4, 9, 0, Write(Some(1))), read(11, 12, 1)]].concat()
+        ));
     }
 }

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn appends_that_lead_nowhere_are_all_alike() {
+    fn appends_that_cannot_produce_an_observed_string_collapse_to_unseen() {
         let mut texts = Texts::default();
         let [a, b, ab] = ["a", "b", "ab"].map(|text| texts.number(text));
         texts.observe(Some(ab));

@@ -1,7 +1,7 @@
 //! Generates random histories whose verdict is known in advance, in order to test the checker.
 //!
 //! [`draw`] runs operations against a sequential store. Each one takes effect at a random instant between its call
-//! and its response, so the history is linearizable by construction. [`spoil`] then changes one response in a way
+//! and its response, so the history is linearizable by construction. [`corrupt`] then changes one response in a way
 //! that is provably wrong, whatever the other operations did. These proofs rely on each value being written only
 //! once.
 
@@ -66,8 +66,8 @@ pub fn draw(random: &mut Random, shape: Shape) -> BTreeMap<u32, Vec<Operation>> 
         let client = random.index(free_at.len());
         let called = free_at[client] + random.between(1, 30);
         let is_answered = !random.percent(shape.unknown_percent);
-        let takes = if is_answered { 40 } else { 1_000 };
-        let effect = called + random.between(0, takes);
+        let delay_max = if is_answered { 40 } else { 1_000 };
+        let effect = called + random.between(0, delay_max);
         let answered = is_answered.then(|| effect + random.between(0, 40));
         // A client that gets no response times out and starts its next operation.
         free_at[client] = answered.unwrap_or(called + 60) + 1;
@@ -112,9 +112,10 @@ impl Key {
                 } else {
                     self.values[recent.start + random.index(recent.len())]
                 };
-                match expected == self.value {
-                    false if is_answered => Action::CasFailed { expected },
-                    _ => Action::Cas { expected, new },
+                if is_answered && expected != self.value {
+                    Action::CasFailed { expected }
+                } else {
+                    Action::Cas { expected, new }
                 }
             }
         };
@@ -137,17 +138,17 @@ impl Key {
 
 /// Injects one violation of a random kind at a random position. Returns `None` if the history offers no opportunity
 /// for any kind.
-pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> Option<Corruption> {
-    let mut ways = Corruption::ALL;
-    random.shuffle(&mut ways);
+pub fn corrupt(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> Option<Corruption> {
+    let mut corruptions = Corruption::ALL;
+    random.shuffle(&mut corruptions);
     let mut order: Vec<u32> = keys.keys().copied().collect();
     random.shuffle(&mut order);
-    for way in ways {
+    for corruption in corruptions {
         for key in &order {
             let history = keys.get_mut(key)?;
-            if let Some((at, action)) = wrong_answer(random, history, way) {
+            if let Some((at, action)) = wrong_answer(random, history, corruption) {
                 history[at].action = action;
-                return Some(way);
+                return Some(corruption);
             }
         }
     }
@@ -155,7 +156,11 @@ pub fn spoil(random: &mut Random, keys: &mut BTreeMap<u32, Vec<Operation>>) -> O
 }
 
 /// Finds a way to inject this kind of violation. Returns the index of the operation to change and its new action.
-fn wrong_answer(random: &mut Random, history: &[Operation], way: Corruption) -> Option<(usize, Action)> {
+fn wrong_answer(
+    random: &mut Random,
+    history: &[Operation],
+    corruption: Corruption,
+) -> Option<(usize, Action)> {
     let is_read = |at: &usize| matches!(history[*at].action, Action::Read(_));
     let mut reads: Vec<usize> = (0..history.len()).filter(is_read).collect();
     random.shuffle(&mut reads);
@@ -163,7 +168,7 @@ fn wrong_answer(random: &mut Random, history: &[Operation], way: Corruption) -> 
     reads.truncate(20);
     reads.into_iter().find_map(|at| {
         let read = &history[at];
-        match way {
+        match corruption {
             Corruption::ThinAir => Some((at, Action::Read(Some(u64::MAX - 1)))),
             Corruption::Future => future(history, read).map(|value| (at, Action::Read(Some(value)))),
             Corruption::Stale => stale(history, read).map(|value| (at, Action::Read(Some(value)))),
@@ -236,22 +241,28 @@ mod tests {
     use crate::linearizability::{BUDGET, Verdict, check_keys};
 
     #[test]
-    fn random_histories_are_judged_right() {
+    fn random_histories_get_the_expected_verdict() {
         let mut corrupted: BTreeMap<Corruption, u32> = BTreeMap::new();
         for seed in 0..120 {
             let mut random = Random::new(seed);
             let shape = Shape::draw(&mut random, 2_000, 50);
             let mut keys = draw(&mut random, shape);
-            let way = if seed % 2 == 0 { None } else { spoil(&mut random, &mut keys) };
+            let corruption = if seed % 2 == 0 { None } else { corrupt(&mut random, &mut keys) };
             let verdict = check_keys(&keys, BUDGET);
-            match (way, &verdict) {
+            match (corruption, &verdict) {
                 (None, Verdict::Linearizable) | (Some(_), Verdict::NotLinearizable { .. }) => {}
-                _ => panic!("seed {seed}, {shape:?}, corrupted: {way:?}, but the verdict is {verdict:?}"),
+                _ => panic!(
+                    "seed {seed}, {shape:?}, corrupted: {corruption:?}, but the verdict is {verdict:?}"
+                ),
             }
-            if let Some(way) = way {
-                *corrupted.entry(way).or_default() += 1;
+            if let Some(corruption) = corruption {
+                *corrupted.entry(corruption).or_default() += 1;
             }
         }
-        assert_eq!(corrupted.len(), Corruption::ALL.len(), "not every way was taken: {corrupted:?}");
+        assert_eq!(
+            corrupted.len(),
+            Corruption::ALL.len(),
+            "not every kind of corruption was tested: {corrupted:?}"
+        );
     }
 }

@@ -78,9 +78,9 @@ impl Repeated {
 /// Returns the values that some operation read or expected.
 fn observations(operations: &[Operation]) -> BTreeSet<u64> {
     let observed = operations.iter().filter_map(|operation| match operation.action {
-        Action::Read(value) => value.filter(|_| operation.answered.is_some()),
+        Action::Read(value) if operation.answered.is_some() => value,
         Action::Cas { expected, .. } | Action::CasFailed { expected } => expected,
-        Action::Write(_) | Action::Append(_) => None,
+        Action::Read(_) | Action::Write(_) | Action::Append(_) => None,
     });
     observed.collect()
 }
@@ -104,10 +104,8 @@ pub(crate) fn prepare(operations: &[Operation], texts: &mut Texts) -> Result<Pre
         narrow(&mut operations, &repeated.values)?;
     }
 
-    let is_observed = |number: u64| match repeated.all {
-        true => texts.leads_to_observed(number),
-        false => observed.contains(&number),
-    };
+    let is_observed =
+        |number: u64| if repeated.all { texts.leads_to_observed(number) } else { observed.contains(&number) };
     let canonical = |value: Value| if value.is_none_or(is_observed) { value } else { UNSEEN };
 
     let mut prepared =

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A node of the linked list: either the call or the response of an answered operation.
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct ListNode {
     operation: usize,
     /// For a call, the index of the matching response. For a response, `None`.
     answer: Option<usize>,
@@ -38,7 +38,7 @@ struct End {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Choice {
     /// False if the operation writes the value that is needed by the next deadline, which makes it sort first.
-    is_idle: bool,
+    is_unneeded: bool,
     candidate: Candidate,
 }
 
@@ -70,8 +70,8 @@ type Configuration = (usize, usize, Vec<u64>, Value);
 pub(crate) struct Search<'a> {
     history: &'a Prepared,
     texts: Texts,
-    ends: Vec<End>,
-    /// For each answered operation, the index of its call in `ends`.
+    list_nodes: Vec<ListNode>,
+    /// For each answered operation, the index of its call in `list_nodes`.
     calls: Vec<usize>,
     /// The bit set of the answered operations that have been taken.
     bits: Vec<u64>,
@@ -86,17 +86,17 @@ pub(crate) struct Search<'a> {
     taken: Vec<Taken>,
     answered_left: usize,
     /// For each value that is written only once, the number of remaining operations that must observe it.
-    wanted: BTreeMap<u64, usize>,
+    observers_left: BTreeMap<u64, usize>,
     seen: BTreeSet<Configuration>,
     /// The approximate size of `seen`, in 64-bit words.
-    remembered: usize,
+    memo_words: usize,
     /// Steps left before the search pauses.
     budget: u64,
     /// The choice to try next, or `None` to backtrack.
     next: Option<Choice>,
     /// The furthest point reached, for the failure report: the smallest number of answered operations that
     /// remained, and the operation with the next deadline at that point.
-    best: (usize, usize),
+    furthest: (usize, usize),
 }
 
 /// Index of the list's head.
@@ -116,7 +116,7 @@ fn expected_by(group: &[Operation]) -> Option<Value> {
 ///
 /// When times are equal, calls sort before responses. The operations then count as concurrent, which is the more
 /// permissive interpretation.
-fn list(history: &Prepared) -> (Vec<End>, Vec<usize>) {
+fn build_list(history: &Prepared) -> (Vec<ListNode>, Vec<usize>) {
     let count = history.answered.len();
     let mut order: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * count);
     for (number, operation) in history.answered.iter().enumerate() {
@@ -126,30 +126,30 @@ fn list(history: &Prepared) -> (Vec<End>, Vec<usize>) {
     }
     order.sort_unstable();
 
-    let mut ends = vec![End { operation: NONE, answer: None, before: NONE, after: NONE }];
+    let mut list_nodes = vec![ListNode { operation: NONE, answer: None, before: NONE, after: NONE }];
     let mut calls = vec![NONE; count];
     for (_, is_answer, operation) in order {
-        let here = ends.len();
+        let here = list_nodes.len();
         if is_answer {
-            ends[calls[operation]].answer = Some(here);
+            list_nodes[calls[operation]].answer = Some(here);
         } else {
             calls[operation] = here;
         }
-        ends[here - 1].after = here;
-        ends.push(End { operation, answer: None, before: here - 1, after: NONE });
+        list_nodes[here - 1].after = here;
+        list_nodes.push(ListNode { operation, answer: None, before: here - 1, after: NONE });
     }
-    (ends, calls)
+    (list_nodes, calls)
 }
 
 impl<'a> Search<'a> {
     /// Creates a search in which no operation has been taken yet, with a budget of `budget` steps.
     pub(crate) fn new(history: &'a Prepared, texts: Texts, budget: u64) -> Self {
         let count = history.answered.len();
-        let (ends, calls) = list(history);
-        let mut wanted = BTreeMap::new();
+        let (list_nodes, calls) = build_list(history);
+        let mut observers_left = BTreeMap::new();
         let seen = history.answered.iter().filter_map(|operation| seen_by(operation.action));
         for value in seen.filter(|value| !history.repeated.contains(*value)) {
-            *wanted.entry(value).or_default() += 1;
+            *observers_left.entry(value).or_default() += 1;
         }
 
         let matters = |group: &usize| match expected_by(&history.unanswered[*group]) {
@@ -161,9 +161,9 @@ impl<'a> Search<'a> {
             history,
             texts,
             next: None,
-            ends,
+            list_nodes,
             calls,
-            wanted,
+            observers_left,
             bits: vec![0; count.div_ceil(64)],
             full_words: 0,
             used: vec![0; history.unanswered.len()],
@@ -172,9 +172,9 @@ impl<'a> Search<'a> {
             taken: Vec::new(),
             answered_left: count,
             seen: BTreeSet::new(),
-            remembered: 0,
+            memo_words: 0,
             budget,
-            best: (usize::MAX, NONE),
+            furthest: (usize::MAX, NONE),
         };
         if count > 0 {
             search.next = search.next();
@@ -194,7 +194,7 @@ impl<'a> Search<'a> {
 
             // When no choice is left, backtrack. If there is nothing to undo, every order has failed.
             let Some(choice) = self.next else {
-                let Some(taken) = self.give_back() else {
+                let Some(taken) = self.backtrack() else {
                     return Verdict::NotLinearizable { evidence: self.evidence() };
                 };
                 self.next = self.choice_after(Some(taken));
@@ -205,22 +205,24 @@ impl<'a> Search<'a> {
                 Candidate::Answered(answer) => self.try_answered(choice, answer),
                 Candidate::Group(group) => self.try_group(choice, group),
             };
-            self.next = match is_taken {
-                true if self.answered_left == 0 => None,
-                true => self.next(),
-                false => self.choice_after(Some(choice)),
+            self.next = if !is_taken {
+                self.choice_after(Some(choice))
+            } else if self.answered_left > 0 {
+                self.next()
+            } else {
+                None
             };
         }
         Verdict::Linearizable
     }
 
     /// The approximate size of the memoization table, in 64-bit words.
-    pub(crate) fn remembered(&self) -> usize {
-        self.remembered
+    pub(crate) fn memo_words(&self) -> usize {
+        self.memo_words
     }
 
     /// Sets the remaining budget, so that a paused search can continue.
-    pub(crate) fn allow(&mut self, budget: u64) {
+    pub(crate) fn set_budget(&mut self, budget: u64) {
         self.budget = budget;
     }
 
@@ -229,25 +231,25 @@ impl<'a> Search<'a> {
     /// An open operation that changes nothing and is consistent with the current value is preferred, because taking
     /// it cannot rule out any order.
     fn next(&mut self) -> Option<Choice> {
-        let blocking = self.blocking();
-        if self.answered_left < self.best.0 {
-            self.best = (self.answered_left, self.ends[blocking].operation);
+        let blocking = self.first_response();
+        if self.answered_left < self.furthest.0 {
+            self.furthest = (self.answered_left, self.list_nodes[blocking].operation);
         }
 
-        let mut end = self.ends[HEAD].after;
-        while let Some(answer) = self.ends[end].answer {
-            let action = self.history.answered[self.ends[end].operation].action;
+        let mut end = self.list_nodes[HEAD].after;
+        while let Some(answer) = self.list_nodes[end].answer {
+            let action = self.history.answered[self.list_nodes[end].operation].action;
             if step(self.value, action, &mut self.texts).is_some_and(|(_, changes)| !changes) {
-                return Some(Choice { is_idle: false, candidate: Candidate::Answered(answer) });
+                return Some(Choice { is_unneeded: false, candidate: Candidate::Answered(answer) });
             }
-            end = self.ends[end].after;
+            end = self.list_nodes[end].after;
         }
         self.choice_after(None)
     }
 
     /// Returns the write to try after `last`, or the first one if `last` is `None`.
     fn choice_after(&self, last: Option<Choice>) -> Option<Choice> {
-        let next_deadline = self.history.answered[self.ends[self.blocking()].operation].action;
+        let next_deadline = self.history.answered[self.list_nodes[self.first_response()].operation].action;
         let needed = match next_deadline {
             Action::Read(seen) | Action::Cas { expected: seen, .. } => Some(seen),
             Action::Write(_) | Action::CasFailed { .. } | Action::Append(_) => None,
@@ -256,28 +258,29 @@ impl<'a> Search<'a> {
         let answered = self.open().map(|(answer, action)| (Candidate::Answered(answer), action));
         // A value that is written only once must not be overwritten while a remaining operation needs to observe
         // it. A conditional write is itself one of the observers, so only the others can block it.
-        let is_wanted = self.is_wanted(0);
-        let is_wanted_by_others = self.is_wanted(1);
-        let groups = self.fitting_groups().filter(|_| !is_wanted);
+        let is_still_needed = self.is_still_needed(0);
+        let is_needed_by_others = self.is_still_needed(1);
+        let groups = (!is_still_needed).then(|| self.fitting_groups()).into_iter().flatten();
         let groups = groups.map(|at| (Candidate::Group(at), self.history.unanswered[at][0].action));
         let choices = answered.chain(groups).filter_map(|(candidate, action)| {
             let (written, fits) = match action {
-                Action::Write(new) => (Some(new), !is_wanted),
-                Action::Append(_) => (None, !is_wanted),
-                Action::Cas { expected, new } => (Some(new), expected == self.value && !is_wanted_by_others),
+                Action::Write(new) => (Some(new), !is_still_needed),
+                Action::Append(_) => (None, !is_still_needed),
+                Action::Cas { expected, new } => (Some(new), expected == self.value && !is_needed_by_others),
                 Action::Read(_) | Action::CasFailed { .. } => return None,
             };
-            let is_idle = written.is_none() || written != needed;
-            fits.then_some(Choice { is_idle, candidate })
+            let is_unneeded = written.is_none() || written != needed;
+            fits.then_some(Choice { is_unneeded, candidate })
         });
         choices.filter(|choice| last.is_none_or(|last| *choice > last)).min()
     }
 
     /// Iterates over the open operations, yielding the index of each one's response and its action.
     fn open(&self) -> impl Iterator<Item = (usize, Action)> {
-        let ends = std::iter::successors(Some(self.ends[HEAD].after), |end| Some(self.ends[*end].after));
-        ends.map_while(|end| {
-            let End { operation, answer, .. } = self.ends[end];
+        let list_nodes =
+            std::iter::successors(Some(self.list_nodes[HEAD].after), |end| Some(self.list_nodes[*end].after));
+        list_nodes.map_while(|end| {
+            let ListNode { operation, answer, .. } = self.list_nodes[end];
             Some((answer?, self.history.answered[operation].action))
         })
     }
@@ -293,19 +296,19 @@ impl<'a> Search<'a> {
 
     /// Tries to take the answered operation with this response, and returns whether it did.
     fn try_answered(&mut self, choice: Choice, answer: usize) -> bool {
-        let operation = self.ends[answer].operation;
+        let operation = self.list_nodes[answer].operation;
         let action = self.history.answered[operation].action;
         let Some((value, changes)) = step(self.value, action, &mut self.texts) else { return false };
 
         // Identical open operations are interchangeable, so only the one with the earliest response is tried.
-        let is_later_alike = || self.open().any(|(other, alike)| other < answer && alike == action);
-        if changes && is_later_alike() {
+        let has_earlier_identical = || self.open().any(|(other, alike)| other < answer && alike == action);
+        if changes && has_earlier_identical() {
             return false;
         }
 
         // Skip a configuration that has been explored before.
         self.flip(operation);
-        if changes && !self.is_new(value) {
+        if changes && !self.memoize(value) {
             self.flip(operation);
             return false;
         }
@@ -314,7 +317,7 @@ impl<'a> Search<'a> {
         self.value = value;
         self.unlink(self.calls[operation]);
         self.unlink(answer);
-        self.count_wanted(operation, true);
+        self.update_observers_left(operation, true);
         self.answered_left -= 1;
         true
     }
@@ -323,19 +326,21 @@ impl<'a> Search<'a> {
     fn try_group(&mut self, choice: Choice, group: usize) -> bool {
         let Some(operation) = self.history.unanswered[group].get(self.used[group]) else { return false };
         // The operation can't come next if it was called after the next deadline.
-        let blocking = self.history.answered[self.ends[self.blocking()].operation];
+        let blocking = self.history.answered[self.list_nodes[self.first_response()].operation];
         if operation.called > blocking.answered.unwrap_or(u64::MAX) {
             return false;
         }
 
         let stepped = step(self.value, operation.action, &mut self.texts);
         let stepped = stepped.filter(|(value, _)| *value != self.value);
-        let Some((value, _)) = stepped.filter(|(value, _)| self.explains(*value, operation.action)) else {
+        let Some((value, _)) =
+            stepped.filter(|(value, _)| self.enables_an_operation(*value, operation.action))
+        else {
             return false;
         };
 
         self.used[group] += 1;
-        if !self.is_new(value) {
+        if !self.memoize(value) {
             self.used[group] -= 1;
             return false;
         }
@@ -349,7 +354,7 @@ impl<'a> Search<'a> {
     /// It is only useful if another operation can then apply. If its value were overwritten immediately, it might
     /// as well never take effect. It is also unnecessary while an identical answered operation is open, because
     /// that one has to be taken anyway.
-    fn explains(&self, value: Value, action: Action) -> bool {
+    fn enables_an_operation(&self, value: Value, action: Action) -> bool {
         let groups = &self.history.unanswered;
         let is_expected = groups.binary_search_by(|group| expected_by(group).cmp(&Some(value))).is_ok();
         // An append can apply to any value, and its result depends on that value.
@@ -369,18 +374,18 @@ impl<'a> Search<'a> {
 
     /// Backtracks: undoes operations up to and including the most recent write, and returns that write's choice.
     /// Returns `None` if there is no write to undo.
-    fn give_back(&mut self) -> Option<Choice> {
+    fn backtrack(&mut self) -> Option<Choice> {
         loop {
             let Taken { choice, value_before, changes } = self.taken.pop()?;
             self.value = value_before;
             match choice.candidate {
                 Candidate::Answered(answer) => {
-                    let operation = self.ends[answer].operation;
+                    let operation = self.list_nodes[answer].operation;
                     // Relink in the reverse order of unlinking, so that the nodes' own links are still valid.
                     self.link(answer);
                     self.link(self.calls[operation]);
                     self.flip(operation);
-                    self.count_wanted(operation, false);
+                    self.update_observers_left(operation, false);
                     self.answered_left += 1;
                 }
                 Candidate::Group(group) => self.used[group] -= 1,
@@ -392,41 +397,43 @@ impl<'a> Search<'a> {
     }
 
     /// Whether more than `by` remaining operations must observe the current value.
-    fn is_wanted(&self, by: usize) -> bool {
-        self.value.and_then(|value| self.wanted.get(&value)).is_some_and(|wanted| *wanted > by)
+    fn is_still_needed(&self, by: usize) -> bool {
+        self.value
+            .and_then(|value| self.observers_left.get(&value))
+            .is_some_and(|observers_left| *observers_left > by)
     }
 
-    /// Updates `wanted` when an operation is taken (`takes_effect` is true) or undone.
-    fn count_wanted(&mut self, operation: usize, takes_effect: bool) {
+    /// Updates `observers_left` when an operation is taken (`takes_effect` is true) or undone.
+    fn update_observers_left(&mut self, operation: usize, takes_effect: bool) {
         let value = seen_by(self.history.answered[operation].action);
-        if let Some(wanted) = value.and_then(|value| self.wanted.get_mut(&value)) {
-            *wanted = if takes_effect { *wanted - 1 } else { *wanted + 1 };
+        if let Some(observers_left) = value.and_then(|value| self.observers_left.get_mut(&value)) {
+            *observers_left = if takes_effect { *observers_left - 1 } else { *observers_left + 1 };
         }
     }
 
     /// Returns the first response in the list, which is the next deadline.
-    fn blocking(&self) -> usize {
-        let mut end = self.ends[HEAD].after;
-        while self.ends[end].answer.is_some() {
-            end = self.ends[end].after;
+    fn first_response(&self) -> usize {
+        let mut end = self.list_nodes[HEAD].after;
+        while self.list_nodes[end].answer.is_some() {
+            end = self.list_nodes[end].after;
         }
         end
     }
 
     /// Removes a node from the list. The node keeps its own links, so that `link` can put it back.
     fn unlink(&mut self, end: usize) {
-        let End { before, after, .. } = self.ends[end];
-        self.ends[before].after = after;
+        let ListNode { before, after, .. } = self.list_nodes[end];
+        self.list_nodes[before].after = after;
         if after != NONE {
-            self.ends[after].before = before;
+            self.list_nodes[after].before = before;
         }
     }
 
     fn link(&mut self, end: usize) {
-        let End { before, after, .. } = self.ends[end];
-        self.ends[before].after = end;
+        let ListNode { before, after, .. } = self.list_nodes[end];
+        self.list_nodes[before].after = end;
         if after != NONE {
-            self.ends[after].before = end;
+            self.list_nodes[after].before = end;
         }
     }
 
@@ -440,10 +447,10 @@ impl<'a> Search<'a> {
     }
 
     /// Memoizes the configuration of the taken operations and `value`. Returns false if it was already known.
-    fn is_new(&mut self, value: Value) -> bool {
+    fn memoize(&mut self, value: Value) -> bool {
         let configuration = self.configuration(value);
         // The tuple and its share of the tree's nodes take about nine words.
-        self.remembered += configuration.2.len() + 9;
+        self.memo_words += configuration.2.len() + 9;
         self.seen.insert(configuration)
     }
 
@@ -458,7 +465,7 @@ impl<'a> Search<'a> {
 
     /// Describes the operation at the furthest point reached, along with the operations before and around it.
     fn evidence(&self) -> String {
-        let (left, blocked) = self.best;
+        let (left, blocked) = self.furthest;
         let blocked = &self.history.answered[blocked];
         let from = blocked.called;
         let to = blocked.answered.unwrap_or(u64::MAX);
@@ -495,28 +502,28 @@ mod tests {
     }
 
     /// A budget that is far smaller than the number of subsets of the operations.
-    const FEW: u64 = 200_000;
+    const SMALL_BUDGET: u64 = 200_000;
 
     #[test]
-    fn answered_operations_that_are_alike_have_one_order() {
+    fn identical_answered_operations_are_tried_in_one_order_only() {
         let unseen = (0..40).map(|value| op(1, 90 + value, Write(Some(value))));
         let deletes = (0..20).map(|number| op(2, 150 + number, Write(None)));
         let last = [op(180, 181, Write(Some(50))), op(182, 183, Read(None))];
         let history: Vec<_> = unseen.chain(deletes).chain(last).collect();
-        assert!(matches!(check(&history, FEW), Verdict::NotLinearizable { .. }));
+        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
     }
 
     #[test]
-    fn unanswered_operations_that_explain_nothing_are_not_tried() {
+    fn unanswered_operations_that_enable_nothing_are_skipped() {
         let writes = (0..40).map(|value| op(1, 0, Write(Some(value))));
         let failed = (0..40).map(|value| op(2, 3, CasFailed { expected: Some(value) }));
         let last = [op(4, 5, Write(Some(50))), op(6, 7, Read(None))];
         let history: Vec<_> = writes.chain(failed).chain(last).collect();
-        assert!(matches!(check(&history, FEW), Verdict::NotLinearizable { .. }));
+        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
     }
 
     #[test]
-    fn what_the_next_deadline_waits_for_is_tried_first() {
+    fn write_needed_by_the_next_deadline_is_tried_first() {
         // In each of twenty rounds, a read observes a delete and then a failed condition proves that something was
         // written. All the writes have the same interval. A search that takes them all before the first delete has
         // none left for the later rounds.
@@ -529,12 +536,16 @@ mod tests {
                 history.push(op(at, at + 1, Read(None)));
                 history.push(op(at + 2, at + 3, CasFailed { expected: None }));
             }
-            assert_eq!(check(&history, FEW), Verdict::Linearizable, "deletes are answered at {answered}");
+            assert_eq!(
+                check(&history, SMALL_BUDGET),
+                Verdict::Linearizable,
+                "deletes are answered at {answered}"
+            );
         }
     }
 
     #[test]
-    fn conditional_writes_of_values_that_are_gone_are_forgotten() {
+    fn memo_omits_conditional_writes_whose_expected_value_is_gone() {
         // Each failed condition can be explained by the unanswered conditional write or by the next write. The
         // choice makes no difference afterwards.
         let mut history = Vec::new();
@@ -546,6 +557,6 @@ mod tests {
         }
         history.push(op(290, 291, Write(Some(24))));
         history.push(op(300, 301, Read(None)));
-        assert!(matches!(check(&history, FEW), Verdict::NotLinearizable { .. }));
+        assert!(matches!(check(&history, SMALL_BUDGET), Verdict::NotLinearizable { .. }));
     }
 }

@@ -27,8 +27,8 @@ use crate::linearizability::Operation;
 use crate::model::{Action, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of narrowing rounds. Each round makes the search easier, but none is needed for correctness.
-const ROUNDS_MAX: usize = 8;
+/// The maximum number of narrowing passes. Each pass makes the search easier, but none is needed for correctness.
+const PASSES_MAX: usize = 8;
 
 /// A summary of the operations that wrote or observed a value that is written only once.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ type Zone = (u64, u64, u64);
 /// # Errors
 /// Returns a description of the violation if the rules prove that the history is not linearizable.
 pub(crate) fn narrow(operations: &mut [Operation], repeated: &BTreeSet<u64>) -> Result<(), String> {
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..PASSES_MAX {
         let clusters = clusters(operations, repeated)?;
         let zones = zones(&clusters)?;
         let mut changed = false;
@@ -74,10 +74,8 @@ pub(crate) fn narrow(operations: &mut [Operation], repeated: &BTreeSet<u64>) -> 
 /// The value that an operation observed. Returns `None` for an unanswered one, which may never have taken effect.
 fn seen(operation: &Operation) -> Value {
     match operation.action {
-        Action::Read(seen) | Action::Cas { expected: seen, .. } => {
-            seen.filter(|_| operation.answered.is_some())
-        }
-        Action::Write(_) | Action::CasFailed { .. } | Action::Append(_) => None,
+        Action::Read(seen) | Action::Cas { expected: seen, .. } if operation.answered.is_some() => seen,
+        _ => None,
     }
 }
 
@@ -104,13 +102,13 @@ fn clusters(operations: &[Operation], repeated: &BTreeSet<u64>) -> Result<BTreeM
     for operation in operations {
         let Some(value) = seen(operation).filter(|value| !repeated.contains(value)) else { continue };
         let Some(cluster) = clusters.get_mut(&value) else {
-            return Err(format!("nobody wrote what was seen by {operation}"));
+            return Err(format!("the value seen by {operation} was never written"));
         };
         cluster.first_answer = cluster.first_answer.min(operation.answered.unwrap_or(u64::MAX));
         cluster.last_call = cluster.last_call.max(operation.called);
         let replaces = matches!(operation.action, Action::Cas { .. });
         if replaces && std::mem::replace(&mut cluster.is_replaced, true) {
-            return Err(format!("value {value} had been replaced when it was by {operation}"));
+            return Err(format!("value {value} is replaced a second time by {operation}"));
         }
     }
     Ok(clusters)
@@ -125,7 +123,7 @@ fn zones(clusters: &BTreeMap<u64, Cluster>) -> Result<Vec<Zone>, String> {
         let [(from, to, value), (other_from, other_to, other)] = [pair[0], pair[1]];
         if other_from < to {
             return Err(format!(
-                "value {value} stands from {from} to {to}, and value {other} from {other_from} to {other_to}"
+                "value {value} is current from {from} to {to}, and value {other} from {other_from} to {other_to}"
             ));
         }
     }
@@ -172,14 +170,14 @@ fn narrowed(mut operation: Operation, clusters: &BTreeMap<u64, Cluster>, zones: 
 fn zone_around(moment: u64, operation: &Operation, zones: &[Zone]) -> Option<Zone> {
     let after = zones.partition_point(|(from, _, _)| *from < moment);
     let zone = *zones.get(after.checked_sub(1)?)?;
-    let stands = Some(zone.2);
-    let is_foreign = match operation.action {
-        Action::Read(value) | Action::Write(value) => value != stands,
-        Action::Cas { expected, new } => expected != stands && new != stands,
-        Action::CasFailed { expected } => expected == stands,
+    let current_value = Some(zone.2);
+    let is_incompatible = match operation.action {
+        Action::Read(value) | Action::Write(value) => value != current_value,
+        Action::Cas { expected, new } => expected != current_value && new != current_value,
+        Action::CasFailed { expected } => expected == current_value,
         Action::Append(_) => false,
     };
-    (moment < zone.1 && is_foreign).then_some(zone)
+    (moment < zone.1 && is_incompatible).then_some(zone)
 }
 
 #[cfg(test)]
@@ -196,25 +194,25 @@ mod tests {
     }
 
     #[test]
-    fn what_no_order_explains_is_refuted_without_a_search() {
+    fn narrowing_alone_refutes_simple_violations() {
         let write = |called, answered, value| op(called, answered, Write(Some(value)));
         let read = |called, answered, value| op(called, answered, Read(Some(value)));
-        assert!(refuted(&[read(1, 2, 7)]).starts_with("nobody wrote"));
+        assert!(refuted(&[read(1, 2, 7)]).ends_with("was never written"));
         assert!(refuted(&[read(1, 2, 7), write(3, 4, 7)]).starts_with("no moment"), "from the future");
         assert!(refuted(&[write(1, 2, 7), write(3, 4, 8), read(5, 6, 7)]).starts_with("no moment"), "stale");
         let deleted = op(3, 4, Write(None));
         assert!(refuted(&[write(1, 2, 7), deleted, read(5, 6, 7)]).starts_with("no moment"), "deleted");
         let both = [write(1, 9, 7), write(1, 9, 8)];
         let back = [read(10, 11, 7), read(12, 13, 8), read(14, 15, 7)];
-        assert!(refuted(&[&both[..], &back].concat()).contains(" stands from "), "back again");
+        assert!(refuted(&[&both[..], &back].concat()).contains(" is current from "), "back again");
         let crossed = [read(2, 3, 7), read(4, 5, 8), read(6, 7, 7), read(8, 9, 8)];
-        assert!(refuted(&[&both[..], &crossed].concat()).contains(" stands from "), "to and fro");
+        assert!(refuted(&[&both[..], &crossed].concat()).contains(" is current from "), "alternating reads");
         let cas = |new| op(3, 9, Cas { expected: Some(7), new: Some(new) });
-        assert!(refuted(&[write(1, 2, 7), cas(8), cas(9)]).contains("had been replaced"), "two winners");
+        assert!(refuted(&[write(1, 2, 7), cas(8), cas(9)]).contains("replaced a second time"), "two winners");
     }
 
     #[test]
-    fn intervals_shrink_to_what_zones_leave() {
+    fn intervals_are_narrowed_to_exclude_incompatible_zones() {
         let mut operations = [
             op(1, 30, Write(Some(7))),
             op(2, 5, Read(Some(7))),
@@ -223,13 +221,13 @@ mod tests {
             op(1, 10, Read(None)),
         ];
         narrow(&mut operations, &BTreeSet::new()).expect("there is an order");
-        assert_eq!(operations[0].answered, Some(5), "it comes before what saw it");
-        assert_eq!(operations[3].called, 20, "it would overwrite what is seen later");
-        assert_eq!(operations[4].answered, Some(5), "it saw that nothing was there yet");
+        assert_eq!(operations[0].answered, Some(5), "the write precedes its first reader's response");
+        assert_eq!(operations[3].called, 20, "the write of 8 follows the zone of 7");
+        assert_eq!(operations[4].answered, Some(5), "the read of nothing precedes the zone of 7");
     }
 
     #[test]
-    fn repeated_values_say_nothing() {
+    fn repeated_values_narrow_no_interval() {
         let mut operations = [op(1, 2, Write(Some(7))), op(3, 4, Write(Some(8))), op(5, 6, Read(Some(7)))];
         let before = operations;
         narrow(&mut operations, &BTreeSet::from([7, 8])).expect("7 may have been written again");

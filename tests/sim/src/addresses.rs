@@ -3,7 +3,7 @@
 //! A node dials the address that its cluster state has for a peer. Founders that are listed in `members` keep their
 //! addresses. Other nodes may restart at each other's addresses, at those of dead nodes, or at new ones. A node of
 //! another cluster, called a *stranger*, may take over an address that they have left. In addition, any address may
-//! temporarily lead to the wrong node, as a stale DNS name does. That is called a *detour*.
+//! temporarily lead to the wrong node, as a stale DNS name does. That is called a *redirect*.
 //!
 //! Each node periodically exchanges node infos with the peers that it is missing, at the addresses that the
 //! production `ClusterState` chooses. The seed address for joining leads to the oldest other live node.
@@ -31,7 +31,7 @@ const FOREIGN: u128 = u128::MAX;
 
 /// The party that listens at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Party {
+pub(crate) enum Endpoint {
     Node(usize),
     Stranger,
 }
@@ -40,7 +40,7 @@ pub(crate) enum Party {
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     /// Where an address leads instead, and until when.
-    detours: BTreeMap<String, (Party, Nanos)>,
+    redirects: BTreeMap<String, (Endpoint, Nanos)>,
     /// The addresses that strangers have taken over permanently.
     foreign: BTreeSet<String>,
     /// The number of new addresses issued so far.
@@ -48,19 +48,19 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    pub(crate) fn end_detours(&mut self) {
-        self.detours.clear();
+    pub(crate) fn clear_redirects(&mut self) {
+        self.redirects.clear();
     }
 }
 
 /// Returns a node's initial address.
-pub(crate) fn first_address(node: NodeId) -> String {
+pub(crate) fn initial_address(node: NodeId) -> String {
     format!("first-{}", node.0)
 }
 
 /// Creates the state of a node in another cluster that has the same settings, the same node ids and a newer
 /// registry.
-fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
+fn stranger_state(node: NodeId, founding: Founding) -> Arc<ClusterState> {
     let node_info = NodeInfo {
         node: node.0,
         store: FOREIGN,
@@ -69,13 +69,12 @@ fn stranger(node: NodeId, founding: Founding) -> Arc<ClusterState> {
         ..NodeInfo::default()
     };
     let policy = Policy::new(Balance::Off, founding.replication);
-    let (listed, machine) = Default::default();
     let setup = ClusterStateSetup {
         cluster: 0xF10E,
         founding,
         node_info,
-        listed,
-        machine,
+        listed: Default::default(),
+        machine: Default::default(),
         can_split: true,
         can_merge: true,
         has_files: true,
@@ -94,31 +93,37 @@ impl Cluster {
     pub(crate) fn address_of(&self, node: usize, peer: NodeId) -> Option<String> {
         self.nodes[node]
             .cluster_state()
-            .map_or(Some(first_address(peer)), |cluster_state| cluster_state.members().remove(&peer))
+            .map_or(Some(initial_address(peer)), |cluster_state| cluster_state.members().remove(&peer))
     }
 
     /// Returns the party that a node reaches at an address, if any.
-    pub(crate) fn who_answers(&self, caller: usize, address: &str) -> Option<Party> {
-        let detour = self.addresses.detours.get(address).filter(|(_, until)| self.now() < *until);
-        let party = (detour.map(|(party, _)| *party))
-            .or_else(|| self.nodes.iter().position(|node| node.address == address).map(Party::Node))
-            .or(self.addresses.foreign.contains(address).then_some(Party::Stranger))?;
-        let Party::Node(node) = party else { return Some(party) };
+    pub(crate) fn endpoint_at(&self, caller: usize, address: &str) -> Option<Endpoint> {
+        let redirect = self.addresses.redirects.get(address).filter(|(_, until)| self.now() < *until);
+        let endpoint = if let Some((endpoint, _)) = redirect {
+            *endpoint
+        } else if let Some(node) = self.nodes.iter().position(|node| node.address == address) {
+            Endpoint::Node(node)
+        } else if self.addresses.foreign.contains(address) {
+            Endpoint::Stranger
+        } else {
+            return None;
+        };
+        let Endpoint::Node(node) = endpoint else { return Some(endpoint) };
         let Node { id, process, .. } = &self.nodes[node];
-        (process.is_some() && self.network.reach(self.nodes[caller].id, *id)).then_some(party)
+        (process.is_some() && self.network.can_reach(self.nodes[caller].id, *id)).then_some(endpoint)
     }
 
     /// Temporarily swaps the addresses of two nodes, or makes one node's address lead to a stranger.
-    pub(crate) fn detour(&mut self, node: usize, lasts: Nanos) {
+    pub(crate) fn redirect_address(&mut self, node: usize, duration_ns: Nanos) {
         let other = (node + 1 + self.random.index(self.nodes.len() - 1)) % self.nodes.len();
-        let detours = if self.random.percent(30) {
-            vec![(node, Party::Stranger)]
+        let redirects = if self.random.percent(30) {
+            vec![(node, Endpoint::Stranger)]
         } else {
-            vec![(node, Party::Node(other)), (other, Party::Node(node))]
+            vec![(node, Endpoint::Node(other)), (other, Endpoint::Node(node))]
         };
         let now = self.now();
-        for (node, party) in detours {
-            self.addresses.detours.insert(self.nodes[node].address.clone(), (party, now + lasts));
+        for (node, endpoint) in redirects {
+            self.addresses.redirects.insert(self.nodes[node].address.clone(), (endpoint, now + duration_ns));
             self.network.cut(now, self.nodes[node].id, None);
         }
         self.pump_network();
@@ -126,22 +131,24 @@ impl Cluster {
 
     /// Crashes nodes and restarts them at other addresses. Either several nodes rotate their addresses, or one
     /// takes an address that no live node has. In the second case, a stranger may take over its old one.
-    pub(crate) fn change_addresses(&mut self, node: usize, down: Nanos) {
-        let may_move = |node: &&Node| !node.is_condemned && !self.plan.lists(node.id);
+    pub(crate) fn change_addresses(&mut self, node: usize, downtime_ns: Nanos) {
+        let may_move = |node: &&Node| !node.is_condemned && !self.plan.is_listed_founder(node.id);
         let mut moving = Vec::from_iter(self.nodes.iter().filter(may_move).map(|node| index(node.id)));
         if moving.is_empty() {
-            return self.strike_at(FaultKind::Join, node);
+            return self.inject_fault_at(FaultKind::Join, node);
         }
         self.random.shuffle(&mut moving);
         moving.truncate(1 + self.random.index(moving.len()));
-        self.count_fault(FaultKind::NewAddress, moving[0]);
+        self.count_fault(FaultKind::ChangeAddress, moving[0]);
         let mut addresses = Vec::from_iter(moving.iter().map(|&node| self.nodes[node].address.clone()));
-        if let [left] = &mut addresses[..] {
+        if let [address] = &mut addresses[..] {
             self.addresses.issued += 1;
             let new =
                 self.maybe_take_dead_address().unwrap_or_else(|| format!("later-{}", self.addresses.issued));
-            let left = std::mem::replace(left, new);
-            self.addresses.foreign.extend(self.random.percent(70).then_some(left));
+            let vacated = std::mem::replace(address, new);
+            if self.random.percent(70) {
+                self.addresses.foreign.insert(vacated);
+            }
         }
         addresses.rotate_left(1);
         for (node, address) in moving.into_iter().zip(addresses) {
@@ -149,7 +156,7 @@ impl Cluster {
                 format!("node {} moves to {address}", node + 1)
             });
             let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
-            self.crash_node(node, crash, down);
+            self.crash_node(node, crash, downtime_ns);
             self.nodes[node].address = address;
         }
     }
@@ -159,20 +166,19 @@ impl Cluster {
     pub(crate) fn maybe_take_dead_address(&mut self) -> Option<String> {
         let is_dead =
             |node: &&mut Node| node.is_condemned && node.process.is_none() && !node.address.is_empty();
-        let dead = self.nodes.iter_mut().find(is_dead).filter(|_| self.random.percent(70))?;
-        Some(std::mem::take(&mut dead.address))
+        let dead = self.nodes.iter_mut().find(is_dead)?;
+        self.random.percent(70).then(|| std::mem::take(&mut dead.address))
     }
 
-    /// Runs one round of what a real node's background threads do: dial the members that are down, and exchange
+    /// Runs one pass of what a real node's background threads do: dial the members that are down, and exchange
     /// node infos.
-    pub(crate) fn look_for_peers(&mut self, node: usize, incarnation: u64, round: usize) {
+    pub(crate) fn discover_peers(&mut self, node: usize, incarnation: u64, pass: usize) {
         let Node { id, incarnation: current, paused_until, .. } = self.nodes[node];
-        let Some(cluster_state) =
-            self.nodes[node].cluster_state().filter(|_| current == incarnation).cloned()
-        else {
+        if current != incarnation {
             return;
-        };
-        self.queue.after(REPORT_EVERY_NS, Event::Round(node, incarnation, round + 1));
+        }
+        let Some(cluster_state) = self.nodes[node].cluster_state().cloned() else { return };
+        self.queue.after(REPORT_EVERY_NS, Event::DiscoverPeers(node, incarnation, pass + 1));
         if !self.nodes[node].is_started() || paused_until > self.now() {
             return;
         }
@@ -187,19 +193,19 @@ impl Cluster {
             other.id != id && !other.is_condemned && !self.disaster.returned.contains(&index(other.id))
         });
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
-        self.compare_losses(node, &cluster_state, &seeds);
+        self.exchange_lost_nodes(node, &cluster_state, &seeds);
         if cluster_state.why_lost().is_some() {
             return;
         }
-        for address in cluster_state.whom_to_ask(round, (!self.plan.lists(id)).then_some(|| seeds)) {
-            match self.who_answers(node, &address) {
-                Some(Party::Node(other)) if self.takes_clients(other) => {
-                    self.nodes[other]
-                        .cluster_state()
-                        .into_iter()
-                        .for_each(|other| swap_node_infos(&cluster_state, other));
+        for address in cluster_state.whom_to_ask(pass, (!self.plan.is_listed_founder(id)).then_some(|| seeds))
+        {
+            match self.endpoint_at(node, &address) {
+                Some(Endpoint::Node(other)) if self.accepts_clients(other) => {
+                    if let Some(other_state) = self.nodes[other].cluster_state() {
+                        exchange_node_infos(&cluster_state, other_state);
+                    }
                 }
-                Some(Party::Stranger) => self.swap_with_stranger(node, &cluster_state),
+                Some(Endpoint::Stranger) => self.exchange_with_stranger(node, &cluster_state),
                 _ => {}
             }
         }
@@ -207,12 +213,12 @@ impl Cluster {
 
     /// Handles a node that dials a peer and reaches a stranger with that peer's id. The stranger also dials the
     /// node.
-    pub(crate) fn greet_stranger(&mut self, node: usize, peer: NodeId) {
+    pub(crate) fn handshake_with_stranger(&mut self, node: usize, peer: NodeId) {
         let own = self.hello_to(node, peer);
         if own.origin == 0 {
             return;
         }
-        self.found.strangers += 1;
+        self.rare_events.strangers += 1;
         let identity =
             HelloIdentity { cluster: own.cluster, node: peer, store_uuid: FOREIGN, boot_epoch: 1, cores: 1 };
         let foreign = Hello {
@@ -222,40 +228,41 @@ impl Cluster {
             known: u32::MAX - 1,
             ..identity.hello(0, 0)
         };
-        self.stray(node, foreign, RefusalCode::WrongCluster);
+        self.check_hello_is_rejected(node, foreign, RefusalCode::WrongCluster);
         if let Some(cluster_state) = self.nodes[node].cluster_state().cloned() {
-            self.swap_with_stranger(node, &cluster_state);
+            self.exchange_with_stranger(node, &cluster_state);
         }
     }
 
-    fn swap_with_stranger(&mut self, node: usize, cluster_state: &ClusterState) {
+    fn exchange_with_stranger(&mut self, node: usize, cluster_state: &ClusterState) {
         let knowledge = || (cluster_state.origin(), cluster_state.members(), cluster_state.show());
         let before = knowledge();
         if before.0 == 0 {
             return;
         }
-        self.found.strangers += 1;
+        self.rare_events.strangers += 1;
         let number = self.nodes[self.random.index(self.nodes.len())].id;
-        swap_node_infos(cluster_state, &stranger(number, self.plan.founding()));
+        exchange_node_infos(cluster_state, &stranger_state(number, self.plan.founding()));
         if knowledge() != before {
-            let detail = format!("node {} believes a stranger: {:?}", node + 1, knowledge());
-            self.break_promise(Violation::new("identity", detail));
+            let detail = format!("node {} has accepted the state of a stranger: {:?}", node + 1, knowledge());
+            self.record_violation(Violation::new("identity", detail));
         }
     }
 
     /// Describes a live node whose address in the registry is wrong, if there is one.
-    pub(crate) fn wrong_address(&self) -> Option<String> {
+    pub(crate) fn find_wrong_address(&self) -> Option<String> {
         let registry = self.elastic.registry.as_ref()?;
         self.nodes.iter().filter(|node| !node.is_condemned).find_map(|Node { id, address, .. }| {
-            let noted = &registry.node(id.0)?.node_info.address;
-            (noted != address).then(|| format!("{id} is at {address}, and the registry says {noted}"))
+            let registered = &registry.node(id.0)?.node_info.address;
+            (registered != address)
+                .then(|| format!("{id} is at {address}, and the registry says {registered}"))
         })
     }
 }
 
 /// Sends one node's node infos and registry to the other, which responds with its own.
-fn swap_node_infos(asker: &ClusterState, asked: &ClusterState) {
-    for (from, to) in [(asker, asked), (asked, asker)] {
+fn exchange_node_infos(caller: &ClusterState, callee: &ClusterState) {
+    for (from, to) in [(caller, callee), (callee, caller)] {
         let (node_infos, copy) = from.show();
         to.see(node_infos, copy);
     }

@@ -23,41 +23,41 @@ impl Cluster {
         {
             return self.queue.after(0, Event::Answer(client, Some(answer)));
         }
-        let open = match &call.request {
+        let view = match &call.request {
             // A page of a view that another node holds must be read by that node.
             Op::Read { shard, consistency, .. } if call.request.view().is_none() => {
                 process.as_ref().and_then(|process| process.cells.load(*shard, *consistency))
             }
             _ => None,
         };
-        match open {
-            Some(open) => {
+        match view {
+            Some(view) => {
                 let pause = *self.random.pick(&[0, 0, 0, US, 10 * MS, 400 * MS]);
                 let pause = self.random.below(pause + 1);
-                let read = Event::ReadHere(node, incarnation, client, Box::new((open, call)));
+                let read = Event::ReadFromView(node, incarnation, client, Box::new((view, call)));
                 self.queue.after(pause, read);
             }
-            None => self.ask_core(client, node, call),
+            None => self.send_to_core(client, node, call),
         }
     }
 
     /// Finishes a read from a view that was loaded earlier. Falls back to the core if the view cannot serve it by
     /// now.
-    pub(crate) fn read_here(
+    pub(crate) fn read_from_view(
         &mut self,
         node: usize,
         incarnation: u64,
         client: ClientId,
-        (open, call): (Arc<Open>, Call),
+        (view, call): (Arc<Open>, Call),
     ) {
         let now = self.queue.now();
         if self.nodes[node].process_of(incarnation).is_none() {
-            return self.on_copy_answered(client, None);
+            return self.on_copy_response(client, None);
         }
         let local = self.nodes[node].clock.local(now);
         let answer = match &call.request {
             Op::Read { range_epoch, query, consistency, .. } => {
-                open.read(*range_epoch, query, *consistency, local)
+                view.read(*range_epoch, query, *consistency, local)
             }
             _ => None,
         };
@@ -65,15 +65,15 @@ impl Cluster {
             Some(answer) => {
                 let process = self.nodes[node].process.as_ref().expect("it was there right above");
                 let answer = process.cells.views.hold_rest(local, None, answer);
-                self.found.reads_here += 1;
-                self.on_copy_answered(client, Some(answer));
+                self.rare_events.reads_here += 1;
+                self.on_copy_response(client, Some(answer));
             }
-            None => self.ask_core(client, node, call),
+            None => self.send_to_core(client, node, call),
         }
     }
 
     /// Puts a client's request into the inbox of the core that owns the shard.
-    pub(crate) fn ask_core(&mut self, client: ClientId, node: usize, call: Call) {
+    pub(crate) fn send_to_core(&mut self, client: ClientId, node: usize, call: Call) {
         let Call { request, timeout_ns } = call;
         let now = self.queue.now();
         let Node { incarnation, clock, ref mut process, .. } = self.nodes[node];

@@ -11,13 +11,13 @@
 
 use self::keys::Keys;
 use self::scans::Page;
-use self::writes::{Effect, Value, Write};
+use self::writes::{Effect, Write, WrittenValue};
 use crate::checker::Violation;
-use crate::checker::durability::Durability;
-use crate::checker::intent::{Intent, Stored};
-use crate::checker::raft_safety::RaftSafety;
-use crate::checker::snapshots::{Seen, Snapshots};
-use crate::checker::totals::Totals;
+use crate::checker::durability::DurabilityChecker;
+use crate::checker::intent::{Intent, StoredValue};
+use crate::checker::raft_safety::RaftSafetyChecker;
+use crate::checker::snapshots::{ScanChecker, ScannedRows};
+use crate::checker::totals::CounterChecker;
 use crate::clock::{MS, SEC};
 use crate::counter;
 use crate::load::Load;
@@ -47,7 +47,7 @@ const SLACK_NS: Nanos = 500 * MS;
 
 /// An operation in flight.
 #[derive(Clone, Debug)]
-enum Doing {
+enum OperationKind {
     Write {
         write: Write,
         intent: Intent,
@@ -59,7 +59,7 @@ enum Doing {
     },
     Scan(Page),
     /// A deliberately misrouted request. It has a command id if it is a write.
-    Stray {
+    Misrouted {
         command: Option<u64>,
     },
     Transfer,
@@ -67,24 +67,24 @@ enum Doing {
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingOperation {
     called: Nanos,
     timeout_ns: Nanos,
     shard: ShardId,
-    doing: Doing,
+    kind: OperationKind,
 }
 
 #[derive(Debug, Default)]
 struct Client {
-    pending: Option<Pending>,
+    pending: Option<PendingOperation>,
     /// What it last saw of each key. `None` means that the key did not exist.
-    seen: BTreeMap<u32, Option<Stored>>,
+    seen: BTreeMap<u32, Option<StoredValue>>,
     /// The next page of its scan.
     scan: Option<Page>,
     /// What its scan has seen so far of the current shard.
-    scanned: Seen,
+    scanned: ScannedRows,
     /// A write with an unknown outcome that it will retry.
-    again: Option<Write>,
+    retry: Option<Write>,
 }
 
 /// What a client sends.
@@ -137,19 +137,19 @@ pub struct Clients {
     clients: BTreeMap<ClientId, Client>,
     keys: Keys,
     /// Whether shards split, so that routes can become outdated.
-    pub(crate) meet_splits: bool,
-    values: BTreeMap<u64, Value>,
+    pub(crate) shards_may_split: bool,
+    values: BTreeMap<u64, WrittenValue>,
     value_next: u64,
     /// The time until which a write with an unknown outcome may still reach a Raft log.
     pub open_until: Nanos,
     /// The history of each key, for the linearizability checker.
     pub history: BTreeMap<u32, Vec<Operation>>,
     /// The checker of the writes' outcomes.
-    pub durability: Durability,
+    pub durability: DurabilityChecker,
     /// The checker of scans.
-    pub snapshots: Snapshots,
+    pub snapshots: ScanChecker,
     /// The checker of counters.
-    pub totals: Totals,
+    pub totals: CounterChecker,
     /// Counts of operations.
     pub counts: Counts,
 }
@@ -164,12 +164,12 @@ impl Clients {
             load,
             values: BTreeMap::new(),
             value_next: 0,
-            meet_splits: false,
+            shards_may_split: false,
             open_until: 0,
             history: BTreeMap::new(),
-            durability: Durability::default(),
-            snapshots: Snapshots::default(),
-            totals: Totals::default(),
+            durability: DurabilityChecker::default(),
+            snapshots: ScanChecker::default(),
+            totals: CounterChecker::default(),
             counts: Counts::default(),
         }
     }
@@ -200,12 +200,14 @@ impl Clients {
 
     /// Returns the routing key of a client's pending get or write, and the checker's id for a write.
     pub(crate) fn routing_key_of(&self, client: ClientId) -> Option<(RoutingKey, u64)> {
-        match &self.clients.get(&client)?.pending.as_ref()?.doing {
-            Doing::Write { write, command, .. } => Some(match write.effects[..] {
-                [Effect::Put(key)] if self.load.counts => (RoutingKey::Key(self.keys.name(key)), *command),
+        match &self.clients.get(&client)?.pending.as_ref()?.kind {
+            OperationKind::Write { write, command, .. } => Some(match write.effects[..] {
+                [Effect::Put(key)] if self.load.uses_counters => {
+                    (RoutingKey::Key(self.keys.name(key)), *command)
+                }
                 _ => (RoutingKey::UpTo(write.shard.range.end.clone()), *command),
             }),
-            Doing::Get { .. } => Some((RoutingKey::Inside, 0)),
+            OperationKind::Get { .. } => Some((RoutingKey::Inside, 0)),
             _ => None,
         }
     }
@@ -235,23 +237,23 @@ impl Clients {
     pub fn begin(&mut self, now: Nanos, client: ClientId) -> Call {
         let state = self.clients.entry(client).or_default();
         if let Some(page) = state.scan.take() {
-            return self.go_on(now, client, page);
+            return self.request_next_page(now, client, page);
         }
-        if let Some(write) = state.again.take() {
+        if let Some(write) = state.retry.take() {
             self.counts.retried += 1;
             return self.send(now, client, write);
         }
         let key = self.random.below(u64::from(self.keys.len())) as u32;
         if self.random.percent(self.load.stale_percent) {
-            return self.stale(now, client, key);
+            return self.stale_read(now, client, key);
         }
         match self.random.below(100) {
-            0 if !self.meet_splits => self.stray(now, client, key),
+            0 if !self.shards_may_split => self.misrouted(now, client, key),
             0..24 => self.get(now, client, key),
             24..34 => self.read(now, client, key, Consistency::LinearizableLocal),
-            34..38 => self.stale(now, client, key),
+            34..38 => self.stale_read(now, client, key),
             38..40 => self.read(now, client, key, Consistency::ANY_AGE),
-            40..44 if self.load.transacts => self.get(now, client, key),
+            40..44 if self.load.has_transactions => self.get(now, client, key),
             40..44 => self.scan(now, client, key),
             44..82 => self.write(now, client, key, false),
             _ => self.write(now, client, key, true),
@@ -284,7 +286,7 @@ impl Clients {
 
     /// Begins a request for a leadership transfer.
     pub fn transfer(&mut self, now: Nanos, client: ClientId, shard: ShardId, to: NodeId) -> Call {
-        self.call(now, client, shard, Doing::Transfer, Op::TransferLeadership { shard, to })
+        self.call(now, client, shard, OperationKind::Transfer, Op::TransferLeadership { shard, to })
     }
 
     /// Begins a request for a membership change.
@@ -297,11 +299,11 @@ impl Clients {
         force: bool,
     ) -> Call {
         let request = Op::ChangeMembers { shard, changes, force };
-        self.call(now, client, shard, Doing::Members, request)
+        self.call(now, client, shard, OperationKind::Members, request)
     }
 
     /// Begins a read with bounded staleness.
-    fn stale(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
+    fn stale_read(&mut self, now: Nanos, client: ClientId, key: u32) -> Call {
         let max = Duration::from_millis(*self.random.pick(&[10, 80, 150, 400]));
         self.read(now, client, key, Consistency::Stale { max })
     }
@@ -318,14 +320,21 @@ impl Clients {
             consistency,
             is_keys_only: false,
         };
-        self.call(now, client, shard, Doing::Get { key, consistency }, request)
+        self.call(now, client, shard, OperationKind::Get { key, consistency }, request)
     }
 
-    fn call(&mut self, now: Nanos, client: ClientId, shard: ShardId, doing: Doing, request: Op) -> Call {
+    fn call(
+        &mut self,
+        now: Nanos,
+        client: ClientId,
+        shard: ShardId,
+        kind: OperationKind,
+        request: Op,
+    ) -> Call {
         let state = self.clients.entry(client).or_default();
-        assert!(state.pending.is_none(), "client {client} waits for an answer already");
+        assert!(state.pending.is_none(), "client {client} already has an operation in flight");
         let timeout_ns = *self.random.pick(&[100 * MS, SEC, 3 * SEC]);
-        state.pending = Some(Pending { called: now, timeout_ns, shard, doing });
+        state.pending = Some(PendingOperation { called: now, timeout_ns, shard, kind });
         self.counts.begun += 1;
         Call { request, timeout_ns }
     }
@@ -340,12 +349,12 @@ impl Clients {
         now: Nanos,
         client: ClientId,
         answer: Option<Reply>,
-        history: &RaftSafety,
+        history: &RaftSafetyChecker,
     ) -> Result<bool, Violation> {
-        let state = self.clients.get_mut(&client).expect("only what was begun ends");
-        let pending = state.pending.take().expect("an answer ends one operation");
-        self.expected_refusal(&pending, &answer)?;
-        let done = matches!(
+        let state = self.clients.get_mut(&client).expect("the client has begun an operation");
+        let pending = state.pending.take().expect("the client has an operation in flight");
+        self.check_rejection(&pending, &answer)?;
+        let is_executed = matches!(
             answer,
             Some(
                 Reply::Written { .. }
@@ -355,45 +364,49 @@ impl Clients {
                     | Reply::Done
             )
         );
-        match &pending.doing {
-            Doing::Write { .. } => self.end_write(now, client, &pending, answer, history)?,
-            Doing::Get { key, consistency } => {
+        match &pending.kind {
+            OperationKind::Write { .. } => self.end_write(now, client, &pending, answer, history)?,
+            OperationKind::Get { key, consistency } => {
                 if let Some(Reply::Value(value)) = answer {
-                    self.saw(now, client, &pending, *key, value.as_ref(), *consistency, history)?;
+                    self.record_read(now, client, &pending, *key, value.as_ref(), *consistency, history)?;
                     self.counts.read += 1;
-                } else if done {
-                    return Err(odd(&pending, &answer));
+                } else if is_executed {
+                    return Err(unexpected_response(&pending, &answer));
                 }
             }
-            Doing::Scan(page) => match answer {
+            OperationKind::Scan(page) => match answer {
                 Some(Reply::Rows { rows, rest }) => {
                     self.end_page(now, client, pending.clone(), page, &rows, &rest, history)?;
                 }
-                answer if done => return Err(odd(&pending, &answer)),
+                answer if is_executed => return Err(unexpected_response(&pending, &answer)),
                 _ => self.scan_ended(client, pending.shard),
             },
-            Doing::Stray { .. } if done => return Err(odd(&pending, &answer)),
-            Doing::Stray { command } => self.end_stray(&pending, *command, &answer, history)?,
-            Doing::Transfer => {}
-            Doing::Members => self.counts.changed_members += u64::from(done),
+            OperationKind::Misrouted { .. } if is_executed => {
+                return Err(unexpected_response(&pending, &answer));
+            }
+            OperationKind::Misrouted { command } => {
+                self.end_misrouted(&pending, *command, &answer, history)?
+            }
+            OperationKind::Transfer => {}
+            OperationKind::Members => self.counts.changed_members += u64::from(is_executed),
         }
-        Ok(done)
+        Ok(is_executed)
     }
 
     /// Checks the value that a read has returned, and adds the read to the key's history.
     #[allow(clippy::too_many_arguments)]
-    fn saw(
+    fn record_read(
         &mut self,
         now: Nanos,
         client: ClientId,
-        pending: &Pending,
+        pending: &PendingOperation,
         key: u32,
         value: Option<&Versioned>,
         consistency: Consistency,
-        history: &RaftSafety,
-    ) -> Result<Option<Stored>, Violation> {
+        history: &RaftSafetyChecker,
+    ) -> Result<Option<StoredValue>, Violation> {
         let stored = match value {
-            Some(versioned) => Some(self.stored(pending.shard, key, versioned, history)?),
+            Some(versioned) => Some(self.identify_value(pending.shard, key, versioned, history)?),
             None => None,
         };
         if consistency.is_linearizable() {
@@ -414,30 +427,30 @@ impl Clients {
 
     /// Identifies the write that a value came from. The value must be intact, belong to this key, and be committed
     /// at this version.
-    fn stored(
+    fn identify_value(
         &mut self,
         shard: ShardId,
         key: u32,
         versioned: &Versioned,
-        history: &RaftSafety,
-    ) -> Result<Stored, Violation> {
+        history: &RaftSafetyChecker,
+    ) -> Result<StoredValue, Violation> {
         let wrong = |why: String| Violation::new("read", format!("{shard}, key {key}: {why}"));
         let Some(number) = versioned.value.first_chunk().map(|first| u64::from_le_bytes(*first)) else {
             return Err(wrong(format!("a value of {} bytes", versioned.value.len())));
         };
-        let Some(&Value { key: written_to, command, .. }) = self.values.get(&number) else {
-            return Err(wrong(format!("a value {number} that nobody wrote")));
+        let Some(&WrittenValue { key: written_to, command, .. }) = self.values.get(&number) else {
+            return Err(wrong(format!("a value {number} that no client wrote")));
         };
         let version = versioned.version;
-        let total = counter::total(&versioned.value).filter(|_| self.load.counts);
-        let is_whole = total.is_some() || versioned.value == self.value_bytes(number);
-        if written_to != key || !is_whole {
-            return Err(wrong(format!("value {number} of key {written_to}, or damaged")));
+        let total = if self.load.uses_counters { counter::total(&versioned.value) } else { None };
+        let is_intact = total.is_some() || versioned.value == self.value_bytes(number);
+        if written_to != key || !is_intact {
+            return Err(wrong(format!("value {number} belongs to key {written_to}, or is corrupt")));
         }
         if let Some(total) = total {
-            self.totals.saw(key, version, total);
+            self.totals.record_read(key, version, total);
         }
-        self.durability.must_be_committed(shard, version, command, history)?;
+        self.durability.check_committed(shard, version, command, history)?;
         Ok((number, version))
     }
 
@@ -447,13 +460,13 @@ impl Clients {
     }
 
     /// What a client last saw of a key, for the final comparison.
-    pub fn last_seen(&self, client: ClientId, key: u32) -> Option<Option<Stored>> {
+    pub fn last_seen(&self, client: ClientId, key: u32) -> Option<Option<StoredValue>> {
         self.clients.get(&client)?.seen.get(&key).copied()
     }
 }
 
-fn odd(pending: &Pending, answer: &Option<Reply>) -> Violation {
-    Violation::new("answer", format!("{:?} was answered with {answer:?}", pending.doing))
+fn unexpected_response(pending: &PendingOperation, answer: &Option<Reply>) -> Violation {
+    Violation::new("answer", format!("{:?} was answered with {answer:?}", pending.kind))
 }
 
 /// Converts a staleness bound on the nodes' clocks into true time. Each clock drifts by up to 0.5 %, so two differ

@@ -99,7 +99,7 @@ const MILLION: i128 = 1_000_000;
 impl NodeClock {
     /// A clock that reads `origin` at true time `now` and runs `drift_ppm` too fast.
     pub fn new(now: Nanos, origin: Nanos, drift_ppm: i64) -> Self {
-        assert!(drift_ppm.abs() < 100_000, "no clock is {drift_ppm} ppm off");
+        assert!(drift_ppm.abs() < 100_000, "a drift of {drift_ppm} ppm is too large");
         Self { started_at: now, origin, drift_ppm }
     }
 
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_in_order_of_time_and_then_of_arrival() {
+    fn events_are_ordered_by_time_then_by_insertion() {
         let mut queue = Queue::default();
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             queue.at(at, event);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_in_local_time_is_due_when_the_clock_shows_it() {
+    fn true_time_is_the_earliest_at_which_the_clock_reaches_a_local_time() {
         for drift in [-4000, 0, 3999] {
             let clock = NodeClock::new(77, SEC, drift);
             for local in [SEC, SEC + 1, SEC + 12_345, 1000 * SEC] {

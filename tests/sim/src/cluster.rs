@@ -7,35 +7,35 @@
 //! 2. The step passes the inbox to `Worker::step`, along with the time on the node's own clock (`run_core`).
 //! 3. The checkers inspect the core's replicas (`check_core` in `step_checks.rs`).
 //! 4. The step's effects, such as disk calls, frames and responses, become new events with random latencies
-//!    (`carry_out`).
+//!    (`execute_effects`).
 //!
-//! The first violation is recorded by `break_promise`, and ends the run when control returns to `run_until`.
+//! The first violation is recorded by `record_violation`, and ends the run when control returns to `run_until`.
 
 use crate::addresses::Addresses;
 use crate::checker::Violation;
-use crate::checker::ages::Ages;
-use crate::checker::protocol::Invariants;
-use crate::checker::raft_safety::RaftSafety;
-use crate::checker::ranges::Ranges;
-use crate::checker::recovery::Recovery;
-use crate::checker::votes::Votes;
+use crate::checker::ages::AgeChecker;
+use crate::checker::protocol::ProtocolChecker;
+use crate::checker::raft_safety::RaftSafetyChecker;
+use crate::checker::ranges::RangeChecker;
+use crate::checker::recovery::CrashRecoveryChecker;
+use crate::checker::votes::VoteChecker;
 use crate::client::{Call, ClientId, Clients};
 use crate::clock::{MS, Queue, US};
 use crate::coverage::Coverage;
 use crate::disk::{Crash, Disk};
 use crate::elastic::{Elastic, JOINER};
 pub use crate::event::Event;
-use crate::fault::Plot;
-pub use crate::found::Found;
+use crate::fault::MultiStageFault;
+pub use crate::found::RareEvents;
 use crate::network::{Delivery, NetEvent, Network};
 use crate::node::{Core, Node};
-use crate::plan::{FaultKind, Plan};
+use crate::plan::{FaultKind, RunPlan};
 use crate::routed_requests::RoutedRequests;
 use crate::run::FAULTS_MIN;
 use crate::splits::Splits;
 use crate::store::StoreWorld;
 use crate::trace::Trace;
-use crate::transactions::{TRANSACTIONS, Transactions};
+use crate::transactions::{TRANSACTION_CLIENTS, Transactions};
 use crate::upgrade::Upgrade;
 use crate::wipe::Wipes;
 use floe_checker::random::Random;
@@ -47,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// When pacing the load, this many faults that were drawn but did not strike count as one that struck.
-const IN_VAIN: u64 = 10;
+const SKIPPED_FAULTS_PER_STRIKE: u64 = 10;
 
 /// Whether clients begin operations on their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub enum Traffic {
 /// A running cluster.
 pub struct Cluster {
     /// The configuration of the run.
-    pub plan: Plan,
+    pub plan: RunPlan,
     pub(crate) random: Random,
     pub(crate) queue: Queue<Event>,
     pub(crate) nodes: Vec<Node>,
@@ -70,22 +70,22 @@ pub struct Cluster {
     /// The clients and their history.
     pub clients: Clients,
     /// The checker of Raft's safety properties, which also holds each shard's committed history.
-    pub safety: RaftSafety,
-    pub(crate) votes: Votes,
-    pub(crate) ages: Ages,
-    pub(crate) recovery: Recovery,
-    pub(crate) ranges: Ranges,
-    pub(crate) protocol: Invariants,
+    pub safety: RaftSafetyChecker,
+    pub(crate) votes: VoteChecker,
+    pub(crate) ages: AgeChecker,
+    pub(crate) recovery: CrashRecoveryChecker,
+    pub(crate) ranges: RangeChecker,
+    pub(crate) protocol: ProtocolChecker,
     /// The trace of the run.
     pub trace: Trace,
     /// The current data shards, updated as splits and merges take effect.
     pub shards: Arc<Vec<Descriptor>>,
     /// The shards that the cluster was bootstrapped with.
-    pub(crate) founded: Arc<Vec<Descriptor>>,
+    pub(crate) initial_shards: Arc<Vec<Descriptor>>,
     /// The faults that have struck so far.
     pub faults: Coverage,
     pub(crate) traffic: Traffic,
-    pub(crate) faults_on: bool,
+    pub(crate) faults_enabled: bool,
     /// The number of faults so far. It includes those that the plan suppressed, so that a minimized run paces its
     /// load as the original did.
     pub faults_total: u64,
@@ -95,11 +95,11 @@ pub struct Cluster {
     /// changes.
     pub(crate) operators: ClientId,
     /// The node and shard of a new leader that will be struck as soon as its commit index exceeds this index.
-    pub(crate) spared: Option<(usize, ShardId, Index)>,
+    pub(crate) watched_new_leader: Option<(usize, ShardId, Index)>,
     /// The multi-stage fault that is in progress.
-    pub(crate) plot: Option<Plot>,
+    pub(crate) multi_stage_fault: Option<MultiStageFault>,
     /// A fault that is waiting for a replica to become a candidate.
-    pub(crate) armed: Option<FaultKind>,
+    pub(crate) fault_awaiting_candidate: Option<FaultKind>,
     /// No further fault waits for a candidate until this time, because otherwise no election would ever succeed.
     pub(crate) candidates_spared_until: Nanos,
     /// The nodes whose disks may have lost durable data. They are few enough for every shard to keep a quorum.
@@ -120,19 +120,19 @@ pub struct Cluster {
     /// Steps taken by all cores.
     pub steps: u64,
     /// Counts of rare events.
-    pub found: Found,
+    pub rare_events: RareEvents,
 }
 
 /// The first id of burst clients, which arrive many at once and send a single operation each.
-pub const BURSTS: ClientId = 1 << 19;
+pub const FIRST_BURST_CLIENT: ClientId = 1 << 19;
 /// The first id of probes, the clients that the simulator uses for its own checks.
-pub const PROBES: ClientId = 1 << 20;
+pub const FIRST_PROBE_CLIENT: ClientId = 1 << 20;
 /// The first id of the probes that ask for leadership transfers and membership changes.
-pub const OPERATORS: ClientId = 1 << 21;
+pub const FIRST_OPERATOR_CLIENT: ClientId = 1 << 21;
 
 impl Cluster {
     /// A cluster whose nodes all start at once, on empty disks.
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: RunPlan) -> Self {
         let mut random = Random::new(plan.seed ^ 0xF10E);
         let ids: Vec<NodeId> = (1..=plan.cores.len() as u64).map(NodeId).collect();
         let shards = Arc::new(pre_split(&ids, plan.shards, plan.replication));
@@ -143,8 +143,8 @@ impl Cluster {
         let mut network = Network::new(random.fork(), plan.network.clone());
         network.draw_distances(&ids, plan.distance_ns_max);
         let mut clients = Clients::new(random.fork(), plan.load.clone(), &shards);
-        clients.meet_splits = plan.splits;
-        clients.durability.reached = plan.load.transacts.then(Default::default);
+        clients.shards_may_split = plan.splits;
+        clients.durability.reached = plan.load.has_transactions.then(Default::default);
         clients.durability.has_merges = plan.merges;
         let transactions = Transactions::new(&plan, clients.key_names());
         let mut cluster = Self {
@@ -153,14 +153,14 @@ impl Cluster {
             nodes,
             network,
             clients,
-            safety: RaftSafety::default(),
-            votes: Votes::default(),
-            ages: Ages::default(),
-            recovery: Recovery::default(),
-            ranges: Ranges::default(),
-            protocol: Invariants::default(),
+            safety: RaftSafetyChecker::default(),
+            votes: VoteChecker::default(),
+            ages: AgeChecker::default(),
+            recovery: CrashRecoveryChecker::default(),
+            ranges: RangeChecker::default(),
+            protocol: ProtocolChecker::default(),
             trace: Trace::new(plan.prints),
-            founded: shards.clone(),
+            initial_shards: shards.clone(),
             splits: Splits::default(),
             merges: Default::default(),
             disaster: Default::default(),
@@ -170,13 +170,13 @@ impl Cluster {
             shards,
             faults: Coverage::default(),
             traffic: Traffic::None,
-            faults_on: false,
+            faults_enabled: false,
             faults_total: 0,
             faults_drawn: 0,
             operators: 0,
-            spared: None,
-            plot: None,
-            armed: None,
+            watched_new_leader: None,
+            multi_stage_fault: None,
+            fault_awaiting_candidate: None,
             candidates_spared_until: 0,
             damaged: BTreeSet::new(),
             addresses: Addresses::default(),
@@ -186,7 +186,7 @@ impl Cluster {
             violation: None,
             probes: BTreeMap::new(),
             steps: 0,
-            found: Found::default(),
+            rare_events: RareEvents::default(),
             plan,
         };
         for node in 0..cluster.nodes.len() {
@@ -211,7 +211,7 @@ impl Cluster {
         self.traffic = Traffic::Load;
         self.start_transactions();
         if self.plan.splits {
-            self.queue.after(100 * MS, Event::AskForSplits);
+            self.queue.after(100 * MS, Event::RequestSplits);
         }
         for client in 0..self.plan.load.clients {
             let after = self.random.below(10 * MS);
@@ -259,7 +259,7 @@ impl Cluster {
     }
 
     /// Records a violation. Only the first one is kept.
-    pub(crate) fn break_promise(&mut self, violation: Violation) {
+    pub(crate) fn record_violation(&mut self, violation: Violation) {
         let now = self.now();
         self.trace.note(now, &[0xBAD], || format!("VIOLATION {violation}"));
         self.violation.get_or_insert(violation);
@@ -268,8 +268,9 @@ impl Cluster {
     fn handle(&mut self, event: Event) {
         let now = self.queue.now();
         match event {
-            // A connection is established only if the handshake succeeds. `agree` handles the failures.
-            Event::Net(NetEvent::Connect(pair)) if self.network.meet(&pair) && !self.agree(pair) => {}
+            // A connection is established only if the handshake succeeds. `handshake` handles the failures.
+            Event::Net(NetEvent::Connect(pair))
+                if self.network.can_connect(&pair) && !self.handshake(pair) => {}
             Event::Net(event) => {
                 self.network.handle(now, event);
                 self.pump_network();
@@ -281,7 +282,7 @@ impl Cluster {
                 }
             }
             Event::Background(node, incarnation) => self.run_background(node, incarnation),
-            Event::Run(node, incarnation, core) => self.run_core(node, incarnation, core),
+            Event::StepCore(node, incarnation, core) => self.run_core(node, incarnation, core),
             Event::Timer(node, incarnation, core, at) => {
                 if let Some(process) = self.nodes[node].process_of(incarnation) {
                     let waiting = &mut process.cores[usize::from(core)];
@@ -293,43 +294,45 @@ impl Cluster {
                 }
             }
             Event::Input(node, incarnation, core, input) => self.input(node, incarnation, core, *input),
-            Event::Client(client) => self.client_turn(client),
-            Event::AskToJoin => self.ask_to_join(),
+            Event::Client(client) => self.begin_next_call(client),
+            Event::RequestJoin => self.request_join(),
             Event::RemoveGuests => self.remove_guests(),
-            Event::Round(node, incarnation, round) => self.look_for_peers(node, incarnation, round),
-            Event::Reply(client, reply) => self.on_reply(client, Some(*reply)),
+            Event::DiscoverPeers(node, incarnation, round) => self.discover_peers(node, incarnation, round),
+            Event::MetaReply(client, reply) => self.on_reply(client, Some(*reply)),
             Event::Answer(client @ JOINER.., _) => self.on_reply(client, None),
-            Event::Answer(client, answer) => self.on_copy_answered(client, answer),
+            Event::Answer(client, answer) => self.on_copy_response(client, answer),
             Event::RoutedRequest(client) => self.route(client),
-            Event::Result(number, result) => self.on_transaction_answer(number, Some(result)),
+            Event::TransactionReply(number, result) => self.on_transaction_response(number, Some(result)),
             Event::Job(number) => self.run_job(number),
-            Event::AskForSplits => self.ask_for_splits(),
-            Event::Crowd(node, key) => self.crowd_in(node, key),
+            Event::RequestSplits => self.request_splits(),
+            Event::BurstCall(node, key) => self.send_burst_call(node, key),
             Event::SplitAgain(key) => self.split_again(key),
-            Event::AmidSplit => self.strike_amid_split(),
-            Event::ReadHere(node, incarnation, client, read) => {
-                self.read_here(node, incarnation, client, *read)
+            Event::CrashDuringSplit => self.crash_during_split(),
+            Event::ReadFromView(node, incarnation, client, read) => {
+                self.read_from_view(node, incarnation, client, *read)
             }
-            Event::FirstLearners => self.seat_learners(),
+            Event::AddInitialLearners => self.add_initial_learners(),
             Event::NextFault => self.next_fault(),
-            Event::NewLeader(node) => self.strike_new_leader(node),
-            Event::NewState(node) => self.strike_new_state(node),
-            Event::Usurp(leader, followers, lasts) => self.restart_followers(leader, &followers, lasts),
-            Event::Mute(node, lasts) if self.faults_on => self.isolate(node, true, false, lasts),
+            Event::FailNewLeader(node) => self.fail_new_leader(node),
+            Event::CrashAfterSnapshotInstall(node) => self.crash_after_snapshot_install(node),
+            Event::RestartLeaseFollowers(leader, followers, duration_ns) => {
+                self.restart_followers(leader, &followers, duration_ns)
+            }
+            Event::Mute(node, duration_ns) if self.faults_enabled => self.mute(node, duration_ns),
             Event::Mute(..) => {}
-            Event::Plot => self.go_on_plotting(),
-            Event::Candidate(node) => self.strike_armed(Some(node)),
-            Event::NoCandidate => self.strike_armed(None),
+            Event::AdvanceMultiStageFault => self.advance_multi_stage_fault(),
+            Event::InjectAtCandidate(node) => self.inject_at_candidate(Some(node)),
+            Event::CandidateTimeout => self.inject_at_candidate(None),
             Event::Tune(seed) => self.tune_at_random(seed),
-            Event::Undo(fault) => self.undo(&fault),
-            Event::OlderCopy(node, step) => self.age_copy(node, step),
+            Event::EndFault(fault) => self.end_fault(&fault),
+            Event::OlderCopy(node, step) => self.advance_older_copy(node, step),
             Event::Restart(node, incarnation) => {
                 if self.nodes[node].incarnation == incarnation && self.nodes[node].process.is_none() {
                     self.start_node(node);
                 }
             }
-            Event::Wipe(node, down) => self.lose_directories(node, down),
-            Event::BringBack(node) => self.go_on_bringing_back(node),
+            Event::WipeDirectory(node, down) => self.try_wipe(node, down),
+            Event::Readmit(node) => self.advance_readmission(node),
             Event::Kill(node, incarnation) => {
                 if self.nodes[node].process_of(incarnation).is_some() {
                     self.end_node(node, Crash::Process);
@@ -340,7 +343,7 @@ impl Cluster {
 
     /// Moves the network's scheduled events into the queue, and its deliveries into the cores' inboxes.
     pub(crate) fn pump_network(&mut self) {
-        for (at, event) in std::mem::take(&mut self.network.later) {
+        for (at, event) in std::mem::take(&mut self.network.scheduled) {
             self.queue.at(at, Event::Net(event));
         }
         for delivery in std::mem::take(&mut self.network.deliveries) {
@@ -375,7 +378,8 @@ impl Cluster {
         let state = &mut process.cores[usize::from(core)];
         if !std::mem::replace(&mut state.is_scheduled, true) {
             let soon = now + self.random.skewed(5 * US);
-            self.queue.at(soon.max(state.free_at).max(paused_until), Event::Run(node, incarnation, core));
+            self.queue
+                .at(soon.max(state.free_at).max(paused_until), Event::StepCore(node, incarnation, core));
         }
     }
 
@@ -383,34 +387,37 @@ impl Cluster {
     fn run_core(&mut self, node: usize, incarnation: u64, core: u16) {
         let now = self.queue.now();
         let Node { id, paused_until, clock, ref mut process, incarnation: current, .. } = self.nodes[node];
-        let Some(process) = process.as_mut().filter(|_| current == incarnation) else { return };
+        if current != incarnation {
+            return;
+        }
+        let Some(process) = process else { return };
         if paused_until > now {
-            return self.queue.at(paused_until, Event::Run(node, incarnation, core));
+            return self.queue.at(paused_until, Event::StepCore(node, incarnation, core));
         }
 
         let state = &mut process.cores[usize::from(core)];
         state.is_scheduled = false;
         // A starting core gets one input per step, so that the checkers see the state that it has recovered before
         // a new leader changes it.
-        let most = if state.worker.multi().is_some() { state.inbox.len() } else { 1 };
-        let later = state.inbox.split_off(most.min(state.inbox.len()));
+        let inputs_max = if state.worker.multi().is_some() { state.inbox.len() } else { 1 };
+        let deferred_inputs = state.inbox.split_off(inputs_max.min(state.inbox.len()));
         let local = clock.local(now);
         let me = CoreAddr { node: id, core };
         for input in &state.inbox {
-            self.trace.input(now, me, input);
+            self.trace.record_input(now, me, input);
         }
 
         // Model the CPU time of the step: 2 µs, plus 1 µs per input.
         state.free_at = now + US * (2 + state.inbox.len() as u64);
         let Core { worker, inbox, effects, .. } = state;
-        let hears_support = inbox.iter().any(|input| matches!(input, Input::Support { .. }));
+        let has_received_support = inbox.iter().any(|input| matches!(input, Input::Support { .. }));
         worker.step(local, inbox, effects);
-        let has_more = !later.is_empty();
-        inbox.extend(later);
+        let has_more = !deferred_inputs.is_empty();
+        inbox.extend(deferred_inputs);
         self.steps += 1;
 
-        self.check_core(node, core, hears_support);
-        self.carry_out(node, core);
+        self.check_core(node, core, has_received_support);
+        self.execute_effects(node, core);
 
         // The effects may have ended the process.
         let Some(process) = self.nodes[node].process_of(incarnation) else { return };
@@ -428,7 +435,7 @@ impl Cluster {
     }
 
     /// Executes the effects of a core's last step.
-    pub(crate) fn carry_out(&mut self, node: usize, core: u16) {
+    pub(crate) fn execute_effects(&mut self, node: usize, core: u16) {
         let now = self.queue.now();
         let Node { id, incarnation, ref mut process, ref mut disk, ref mut writes, .. } = self.nodes[node];
         let Some(process) = process else { return };
@@ -438,15 +445,15 @@ impl Cluster {
 
         for (op, call) in effects.disk.drain(..) {
             let number = crate::disk::op_number(op);
-            self.trace.core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
-            let delay = if self.faults_on { self.splits.delay_ns(now, node, &call) } else { 0 };
+            self.trace.record_on_core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
+            let delay = if self.faults_enabled { self.splits.delay_ns(now, node, &call) } else { 0 };
             let delay = delay + writes.wait_ns(now, &call, self.plan.write_every_ns);
             let (ticket, latency) = disk.issue(core, op, call);
             self.queue.after(delay + latency, Event::Disk(node, ticket));
         }
 
         for (to, message) in effects.to_cores.drain(..) {
-            self.trace.core(now, me, &[4, u64::from(to)], || format!("-> core {to} {message:?}"));
+            self.trace.record_on_core(now, me, &[4, u64::from(to)], || format!("-> core {to} {message:?}"));
             let input = Box::new(Input::Core { from: core, message });
             // Messages between cores are always delivered, and in order, because their delays are equal and the
             // queue is FIFO for equal times.
@@ -455,9 +462,12 @@ impl Cluster {
 
         for (frames, is_urgent) in [(&mut effects.urgent_sends, true), (&mut effects.sends, false)] {
             for (to, frame) in frames.drain(..) {
-                self.trace.core(now, me, &[5, to.node.0, u64::from(to.core), frame.len() as u64], || {
-                    format!("-> {to} frame of {} bytes", frame.len())
-                });
+                self.trace.record_on_core(
+                    now,
+                    me,
+                    &[5, to.node.0, u64::from(to.core), frame.len() as u64],
+                    || format!("-> {to} frame of {} bytes", frame.len()),
+                );
                 self.network.send(now, me, to, &frame, is_urgent);
             }
         }
@@ -465,20 +475,23 @@ impl Cluster {
         for (peer, reason) in effects.disconnects.drain(..) {
             // The simulated network never corrupts a frame, so a bad one is a bug in its sender or receiver.
             if let DisconnectReason::BadFrame(error) = reason {
-                self.violation
-                    .get_or_insert(Violation::new("protocol", format!("{me} refuses {peer}: {error}")));
+                self.violation.get_or_insert(Violation::new(
+                    "protocol",
+                    format!("{me} rejects a frame of {peer}: {error}"),
+                ));
             }
             self.network.disconnect(now, me, peer);
         }
 
-        let misrouted = effects.misrouted.drain(..).map(|(id, it)| (id, Reply::Refused(it.refusal)));
+        let misrouted =
+            effects.misrouted.drain(..).map(|(id, misrouted)| (id, Reply::Refused(misrouted.refusal)));
         let mut answers: Vec<_> = effects.answers.drain(..).chain(misrouted).collect();
         answers.sort_by_key(|(id, _)| state.clients.get(id).map(|(_, class)| *class));
         let events: Vec<_> = effects.events.drain(..).collect();
         let tasks = std::mem::take(&mut effects.tasks);
         state.effects = effects;
 
-        self.follow_transactions(node, tasks);
+        self.observe_transactions(node, tasks);
         self.pump_network();
         for (id, answer) in answers {
             self.on_answer(node, core, id, answer);
@@ -491,22 +504,24 @@ impl Cluster {
     fn on_answer(&mut self, node: usize, core: u16, id: RequestId, answer: Reply) {
         let now = self.queue.now();
         let me = CoreAddr { node: self.nodes[node].id, core };
-        self.trace.core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
+        self.trace.record_on_core(now, me, &[6, id.0], || format!("-> answer {} {answer:?}", id.0));
         let Some(process) = &mut self.nodes[node].process else { return };
         match process.cores[usize::from(core)].clients.remove(&id) {
             Some((client, class)) => {
                 let event = match class {
                     OpClass::Shard => Event::Answer(client, Some(answer)),
-                    OpClass::Coordination => Event::Result(client, answer),
-                    OpClass::Meta if TRANSACTIONS.contains(&client) => Event::Result(client, answer),
-                    OpClass::Meta => Event::Reply(client, answer.into_meta().into()),
+                    OpClass::Coordination => Event::TransactionReply(client, answer),
+                    OpClass::Meta if TRANSACTION_CLIENTS.contains(&client) => {
+                        Event::TransactionReply(client, answer)
+                    }
+                    OpClass::Meta => Event::MetaReply(client, answer.into_meta().into()),
                 };
                 let after = self.random.skewed(10 * US);
                 self.queue.after(after, event);
             }
-            None => self.break_promise(Violation::new(
+            None => self.record_violation(Violation::new(
                 "one answer",
-                format!("{me} answered request {} once more, or nobody asked: {answer:?}", id.0),
+                format!("{me} answered request {} twice, or it was never sent: {answer:?}", id.0),
             )),
         }
     }
@@ -518,12 +533,12 @@ impl Cluster {
     /// The load is spread over the minimum number of faults, so that each fault meets some of it. Faults that were
     /// drawn but did not strike count a little too, because some kinds need load in order to strike.
     fn is_ahead_of_faults(&self) -> bool {
-        let faults = self.faults_total.max(self.faults_drawn / IN_VAIN);
-        let share = self.plan.load.operations * (faults + 1) / FAULTS_MIN;
-        self.faults_on && !self.plan.faults.is_empty() && self.clients.counts.begun >= share
+        let faults = self.faults_total.max(self.faults_drawn / SKIPPED_FAULTS_PER_STRIKE);
+        let operations_allowed = self.plan.load.operations * (faults + 1) / FAULTS_MIN;
+        self.faults_enabled && !self.plan.faults.is_empty() && self.clients.counts.begun >= operations_allowed
     }
 
-    fn client_turn(&mut self, client: ClientId) {
+    fn begin_next_call(&mut self, client: ClientId) {
         if self.traffic == Traffic::None || self.disaster.has_begun || self.clients.is_waiting(client) {
             return;
         }
@@ -546,7 +561,7 @@ impl Cluster {
     }
 
     /// Sends a call that a client has begun to a node.
-    pub fn ask(&mut self, client: ClientId, node: usize, call: Call) {
+    pub fn submit(&mut self, client: ClientId, node: usize, call: Call) {
         self.send_call(client, node, call);
     }
 
@@ -561,19 +576,19 @@ impl Cluster {
     }
 
     /// Completes a client's operation, checks the response, and schedules the client's next operation.
-    pub(crate) fn client_answer(&mut self, client: ClientId, answer: Option<Reply>) {
+    pub(crate) fn complete_client_call(&mut self, client: ClientId, answer: Option<Reply>) {
         let now = self.queue.now();
         match self.clients.end(now, client, answer, &self.safety) {
             // These clients were checked before the disaster began, and their checkers cannot follow a recovery.
             Err(_) if self.disaster.has_begun => {}
-            Err(violation) => self.break_promise(violation),
-            Ok(done) if client < BURSTS => {
+            Err(violation) => self.record_violation(violation),
+            Ok(done) if client < FIRST_BURST_CLIENT => {
                 // A client whose operation was not executed backs off a little.
                 let back_off = if done { 0 } else { self.random.below(4 * self.plan.load.think_ns) };
                 let after = self.clients.think() + back_off;
                 self.queue.after(after, Event::Client(client));
             }
-            Ok(_) if client < PROBES => {}
+            Ok(_) if client < FIRST_PROBE_CLIENT => {}
             Ok(done) => {
                 self.probes.insert(client, done);
             }

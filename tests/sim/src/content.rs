@@ -73,7 +73,10 @@ impl Content {
         let len = self.len.saturating_sub(offset).min(buffer.len() as u64) as usize;
         buffer[..len].fill(0);
         let sectors = offset / SECTOR_U64..(offset + len as u64).div_ceil(SECTOR_U64);
-        for (&number, bytes) in self.sectors.range(sectors).filter(|_| len > 0) {
+        if len == 0 {
+            return 0;
+        }
+        for (&number, bytes) in self.sectors.range(sectors) {
             let at = (number * SECTOR_U64 - offset) as usize;
             let part = SECTOR.min(len - at);
             buffer[at..at + part].copy_from_slice(&bytes[..part]);
@@ -90,10 +93,10 @@ pub(super) fn encoded(recipe: &dyn Recipe) -> Bytes {
 }
 
 /// Serializes a file that is being saved. This fails if it is the flush of a store whose file calls fail.
-pub(super) fn written(snapshot: Box<dyn Dump>) -> Result<Bytes, DiskError> {
+pub(super) fn serialize(snapshot: Box<dyn Dump>) -> Result<Bytes, DiskError> {
     let mut bytes = Vec::new();
     snapshot
         .write(&mut bytes)
-        .map_err(|it| DiskError { kind: DiskErrorKind::Io, message: it.to_string() })?;
+        .map_err(|error| DiskError { kind: DiskErrorKind::Io, message: error.to_string() })?;
     Ok(bytes.into())
 }

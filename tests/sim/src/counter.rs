@@ -45,7 +45,10 @@ pub(crate) fn factory() -> MachineFactory {
 
 /// The counters, and the value that the last addition produced.
 #[derive(Default)]
-struct Counters(MemoryStore, Vec<u8>);
+struct Counters {
+    rows: MemoryStore,
+    last_value: Vec<u8>,
+}
 
 fn parse(payload: &[u8]) -> Option<(u64, &[u8])> {
     let (number, key) = payload.split_first_chunk()?;
@@ -63,47 +66,47 @@ impl StateMachine for Counters {
 
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
         let Some((number, key)) = parse(payload) else { return CommandResult::Malformed };
-        let before = match self.0.read(&Query::Get { key: Bytes::copy_from_slice(key) }, range) {
+        let before = match self.rows.read(&Query::Get { key: Bytes::copy_from_slice(key) }, range) {
             QueryResult::Value(Some(row)) => total(&row.value).expect("only counters are put"),
             _ => 0,
         };
         let value = [number.to_le_bytes(), added(before, number).to_le_bytes()].concat();
         let put = encode_put(0, key, &value).expect("a key that was sent is short enough");
-        self.1 = value;
-        self.0.apply(at, &put[COMMAND_HEAD_BYTES..], range)
+        self.last_value = value;
+        self.rows.apply(at, &put[COMMAND_HEAD_BYTES..], range)
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
-        self.0.read(query, range)
+        self.rows.read(query, range)
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        self.0.dump()
+        self.rows.dump()
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        self.0.restore(snapshot)
+        self.rows.restore(snapshot)
     }
 
     fn size_bytes(&self) -> u64 {
-        self.0.size_bytes()
+        self.rows.size_bytes()
     }
 
     fn state_hash(&self) -> u64 {
-        self.0.state_hash()
+        self.rows.state_hash()
     }
 
     fn split(&self, _: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
-        let mut part = self.0.clone();
+        let mut part = self.rows.clone();
         part.shrink(range);
-        Some(Box::new(Self(part, Vec::new())))
+        Some(Box::new(Self { rows: part, last_value: Vec::new() }))
     }
 
     fn shrink(&mut self, range: &KeyRange) {
-        self.0.shrink(range);
+        self.rows.shrink(range);
     }
 
     fn reply(&self) -> Bytes {
-        [&self.1[..], &REPLY[self.1.len()..]].concat().into()
+        [&self.last_value[..], &REPLY[self.last_value.len()..]].concat().into()
     }
 }

@@ -107,12 +107,12 @@ impl Coverage {
         self.kinds.iter().map(|(kind, hits)| (format!("{kind:?}"), hits.strikes)).collect()
     }
 
-    /// Returns the reachable combinations that were hit fewer than `least` times.
-    pub fn rarer_than(&self, least: u64) -> Vec<(FaultKind, Role)> {
+    /// Returns the reachable combinations that were hit fewer than `hits_min` times.
+    pub fn rarer_than(&self, hits_min: u64) -> Vec<(FaultKind, Role)> {
         let hits = |kind| self.kinds.get(&kind).copied().unwrap_or_default();
         let pairs = FaultKind::ALL.into_iter().flat_map(|kind| Role::ALL.map(|role| (kind, role)));
         pairs
-            .filter(|&(kind, role)| hits(kind).of(role) < least && unreachable(kind, role).is_none())
+            .filter(|&(kind, role)| hits(kind).of(role) < hits_min && unreachable(kind, role).is_none())
             .collect()
     }
 }
@@ -123,15 +123,17 @@ pub const fn unreachable(kind: FaultKind, role: Role) -> Option<&'static str> {
         // These faults target a leader. Its node has a candidate in another shard only by chance.
         (
             FaultKind::IsolateLeader
-            | FaultKind::NewLeader
-            | FaultKind::Usurp
-            | FaultKind::Rivals
-            | FaultKind::Outrun
-            | FaultKind::BreakLeader,
+            | FaultKind::FailNewLeader
+            | FaultKind::RestartLeaseFollowers
+            | FaultKind::ConcurrentMembershipChanges
+            | FaultKind::OverwriteUnsyncedLog
+            | FaultKind::FailLeaderReplica,
             Role::Candidate,
-        ) => Some("it is aimed at leaders; what isolates a candidate is `Partition`"),
-        (FaultKind::Replaced, Role::Candidate) => Some("it begins when all is well"),
-        (FaultKind::Usurp, Role::Learner) => Some("seeds about leases change no members"),
+        ) => Some("it targets leaders; `Partition` isolates candidates"),
+        (FaultKind::ReplaceReplica, Role::Candidate) => Some("it starts only in a healthy group"),
+        (FaultKind::RestartLeaseFollowers, Role::Learner) => {
+            Some("seeds with the lease theme change no members")
+        }
         _ => None,
     }
 }
@@ -139,11 +141,11 @@ pub const fn unreachable(kind: FaultKind, role: Role) -> Option<&'static str> {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let head = ["strikes", "leader", "follower", "candidate", "learner"];
-        writeln!(f, "{:<16}{}", "fault", head.map(|word| format!(" {word:>9}")).concat())?;
+        writeln!(f, "{:<28}{}", "fault", head.map(|word| format!(" {word:>9}")).concat())?;
         for (kind, hits) in &self.kinds {
             let Hits { strikes, leader, follower, candidate, learner } = *hits;
             let row = [strikes, leader, follower, candidate, learner];
-            writeln!(f, "{:<16}{}", format!("{kind:?}"), row.map(|hits| format!(" {hits:>9}")).concat())?;
+            writeln!(f, "{:<28}{}", format!("{kind:?}"), row.map(|hits| format!(" {hits:>9}")).concat())?;
         }
         Ok(())
     }
@@ -154,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_cell_is_named_and_an_unreachable_one_is_not() {
+    fn rarer_than_lists_only_reachable_combinations() {
         let mut coverage = Coverage::default();
         for kind in FaultKind::ALL {
             coverage.count(kind, &[Role::Follower, Role::Leader, Role::Follower, Role::Learner]);
@@ -166,7 +168,7 @@ mod tests {
         for once in [Role::Leader, Role::Follower] {
             assert!(coverage.rarer_than(2).contains(&(FaultKind::Pause, once)), "each role once per strike");
         }
-        assert!(!coverage.rarer_than(2).contains(&(FaultKind::NewLeader, Role::Candidate)));
+        assert!(!coverage.rarer_than(2).contains(&(FaultKind::FailNewLeader, Role::Candidate)));
         let mut sum = coverage.clone();
         sum.add(&coverage);
         assert!(!sum.rarer_than(2).contains(&(FaultKind::Pause, Role::Leader)), "{sum}");

@@ -23,7 +23,7 @@ const RECENT: usize = 16;
 
 /// A kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// A few bits flip.
     BitRot,
     /// Bit rot in a snapshot only. If the WAL is corrupt as well, a start fails before it reads any snapshot.
@@ -31,12 +31,12 @@ pub enum Damage {
     /// An acknowledged write left the previous contents in place.
     LostWrite,
     /// An acknowledged write landed at another offset, and corrupted the data there too.
-    Misdirected,
+    MisdirectedWrite,
 }
 
 /// A frame that was written, and what it replaced.
 #[derive(Debug)]
-struct Stored {
+struct WrittenFrame {
     inode: Inode,
     offset: u64,
     seq: u64,
@@ -44,7 +44,7 @@ struct Stored {
     before: Vec<(u64, Option<Sector>)>,
 }
 
-impl Stored {
+impl WrittenFrame {
     fn sectors(&self) -> impl Iterator<Item = u64> + use<> {
         self.offset / SECTOR_U64..(self.offset + self.bytes) / SECTOR_U64
     }
@@ -52,9 +52,9 @@ impl Stored {
 
 #[derive(Debug, Default)]
 struct Stream {
-    frames: VecDeque<Stored>,
+    frames: VecDeque<WrittenFrame>,
     /// The highest sequence number that a frame on the disk declares durable.
-    proved: u64,
+    proven_durable: u64,
 }
 
 /// The recent, completely written frames of each WAL stream.
@@ -65,7 +65,7 @@ pub(super) struct FrameLog {
 
 impl FrameLog {
     /// Records a write that is about to replace part of `live`, if it is a WAL frame.
-    pub(super) fn written(&mut self, dir: &str, inode: Inode, offset: u64, data: &[u8], live: &Content) {
+    pub(super) fn on_write(&mut self, dir: &str, inode: Inode, offset: u64, data: &[u8], live: &Content) {
         // A frame header starts with `floe`, and a segment header with `floewal`.
         if !data.starts_with(b"floe") || data.starts_with(b"floewal") {
             return;
@@ -74,7 +74,7 @@ impl FrameLog {
         let seq = word(16);
         let durable = word(24);
         let stream = self.streams.entry(dir.into()).or_default();
-        stream.proved = stream.proved.max(durable);
+        stream.proven_durable = stream.proven_durable.max(durable);
         let sectors = offset / SECTOR_U64..(offset + data.len() as u64) / SECTOR_U64;
         let before: Vec<_> = sectors.map(|sector| (sector, live.sector(sector).cloned())).collect();
         // Crash recovery rewrites frames with identical bytes. Losing such a write would change nothing.
@@ -82,7 +82,7 @@ impl FrameLog {
             before.as_ref().map_or_else(|| now.iter().any(|byte| *byte != 0), |before| before[..] != *now)
         });
         if is_new {
-            stream.frames.push_back(Stored { inode, offset, seq, bytes: data.len() as u64, before });
+            stream.frames.push_back(WrittenFrame { inode, offset, seq, bytes: data.len() as u64, before });
             if stream.frames.len() > FRAMES_MAX {
                 stream.frames.pop_front();
             }
@@ -97,11 +97,13 @@ impl FrameLog {
     }
 
     /// Removes and returns one of the newest frames that are proven durable, with its directory.
-    fn take(&mut self, random: &mut Random) -> Option<(DiskPath, Stored)> {
+    fn take(&mut self, random: &mut Random) -> Option<(DiskPath, WrittenFrame)> {
         let mut candidates = Vec::new();
         for (dir, stream) in &self.streams {
-            let proved = |(at, frame): (usize, &Stored)| (frame.seq <= stream.proved).then_some((dir, at));
-            candidates.extend(stream.frames.iter().enumerate().rev().filter_map(proved).take(RECENT));
+            let proven_durable = |(at, frame): (usize, &WrittenFrame)| {
+                (frame.seq <= stream.proven_durable).then_some((dir, at))
+            };
+            candidates.extend(stream.frames.iter().enumerate().rev().filter_map(proven_durable).take(RECENT));
         }
         if candidates.is_empty() {
             return None;
@@ -114,12 +116,12 @@ impl FrameLog {
 
     /// Whether these bytes overlap a frame that is not yet proven durable. The loss of such a frame would be
     /// undetectable.
-    fn holds_unproved(&self, inode: Inode, from: u64, to: u64) -> bool {
+    fn overlaps_unproven_frame(&self, inode: Inode, from: u64, to: u64) -> bool {
         self.streams.values().any(|stream| {
-            let overlaps = |frame: &Stored| {
+            let overlaps = |frame: &WrittenFrame| {
                 frame.inode == inode && frame.offset < to && from < frame.offset + frame.bytes
             };
-            stream.frames.iter().any(|frame| frame.seq > stream.proved && overlaps(frame))
+            stream.frames.iter().any(|frame| frame.seq > stream.proven_durable && overlaps(frame))
         })
     }
 
@@ -135,9 +137,9 @@ impl FrameLog {
 
 impl Disk {
     /// Corrupts some stored data. Returns the affected file, or `None` if nothing is eligible.
-    pub fn damage(&mut self, damage: Damage) -> Option<DiskPath> {
-        let inode = match damage {
-            Damage::BitRot => match self.random.below(20) {
+    pub fn corrupt(&mut self, corruption: Corruption) -> Option<DiskPath> {
+        let inode = match corruption {
+            Corruption::BitRot => match self.random.below(20) {
                 0 => self.rot_file(|path| path == "node.floe"),
                 1..8 => match self.rot_file(|path| path.starts_with("dump/")) {
                     None => self.rot_frame(),
@@ -146,32 +148,32 @@ impl Disk {
                 8..10 => self.rot_header(),
                 _ => self.rot_frame(),
             },
-            Damage::SnapshotRot => self.rot_file(|path| path.starts_with("dump/")),
-            Damage::LostWrite => self.lose_frame().map(|(_, frame, _)| frame.inode),
-            Damage::Misdirected => self.misdirect_frame(),
+            Corruption::SnapshotRot => self.rot_file(|path| path.starts_with("dump/")),
+            Corruption::LostWrite => self.lose_frame().map(|(_, frame, _)| frame.inode),
+            Corruption::MisdirectedWrite => self.misdirect_frame(),
         }?;
         self.damaged.insert(inode);
         self.names.iter().find(|(_, named)| **named == inode).map(|(path, _)| path.clone())
     }
 
     /// Whether the disk has been corrupted.
-    pub fn is_damaged(&self) -> bool {
+    pub fn is_corrupted(&self) -> bool {
         !self.damaged.is_empty() || self.has_lost_files
     }
 
     /// Whether the simulator has caused the corruption that this message reports.
     pub(crate) fn explains(&self, message: &str) -> bool {
-        self.has_lost_files || self.damaged_files().any(|path| message.contains(&**path))
+        self.has_lost_files || self.corrupted_files().any(|path| message.contains(&**path))
     }
 
     /// Whether the boot record says that the node has created its WAL.
     pub(crate) fn has_settled(&self) -> bool {
         let record = self.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
-        record.is_some_and(|it| it.settled && it.has_frames && !it.stage.is_open())
+        record.is_some_and(|record| record.settled && record.has_frames && !record.stage.is_open())
     }
 
     /// Returns the corrupted files that still exist.
-    pub fn damaged_files(&self) -> impl Iterator<Item = &DiskPath> {
+    pub fn corrupted_files(&self) -> impl Iterator<Item = &DiskPath> {
         self.names.iter().filter(|(_, inode)| self.damaged.contains(inode)).map(|(path, _)| path)
     }
 
@@ -208,20 +210,20 @@ impl Disk {
         self.rot(inode, copy, copy + BLOCK as u64)
     }
 
-    fn rot_file(&mut self, is_it: impl Fn(&str) -> bool) -> Option<Inode> {
-        let inode = self.pick_file(is_it)?;
+    fn rot_file(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<Inode> {
+        let inode = self.pick_file(is_eligible)?;
         let len = self.files.get(&inode).map_or(0, |file| file.durable.len);
         if len > 0 { self.rot(inode, 0, len) } else { None }
     }
 
-    fn pick_file(&mut self, is_it: impl Fn(&str) -> bool) -> Option<Inode> {
-        let matching = self.names.iter().filter(|(path, _)| is_it(path)).map(|(_, inode)| *inode);
+    fn pick_file(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<Inode> {
+        let matching = self.names.iter().filter(|(path, _)| is_eligible(path)).map(|(_, inode)| *inode);
         let matching: Vec<Inode> = matching.collect();
         if matching.is_empty() { None } else { Some(*self.random.pick(&matching)) }
     }
 
     /// Undoes the write of a frame by restoring what it overwrote. Returns its directory, the frame and its bytes.
-    fn lose_frame(&mut self) -> Option<(DiskPath, Stored, Vec<Option<Sector>>)> {
+    fn lose_frame(&mut self) -> Option<(DiskPath, WrittenFrame, Vec<Option<Sector>>)> {
         let (dir, frame) = self.frames.take(&mut self.random)?;
         let file = self.files.get(&frame.inode)?;
         let bytes = frame.sectors().map(|sector| file.live.sector(sector).cloned()).collect();
@@ -239,7 +241,7 @@ impl Disk {
         let len = self.files.get(&inode).map_or(0, |file| file.durable.len);
         if len >= frame.bytes {
             let offset = self.random.between(0, (len - frame.bytes) / BLOCK as u64) * BLOCK as u64;
-            if !self.frames.holds_unproved(inode, offset, offset + frame.bytes) {
+            if !self.frames.overlaps_unproven_frame(inode, offset, offset + frame.bytes) {
                 self.frames.forget_within(inode, offset, offset + frame.bytes);
                 for (sector, bytes) in (offset / SECTOR_U64..).zip(bytes) {
                     self.put_sector(inode, sector, bytes);
@@ -287,32 +289,36 @@ mod tests {
         let read = DiskCall::Read { path: SEGMENT.into(), offset: at * BLOCK as u64, len: BLOCK };
         match call(disk, read) {
             DiskDone::Read(bytes) => bytes,
-            other => panic!("a read answers {other:?}"),
+            other => panic!("unexpected result of a read: {other:?}"),
         }
     }
 
     #[test]
-    fn only_frames_that_a_later_one_proves_are_lost() {
+    fn only_frames_proven_durable_can_be_lost() {
         for seed in 0..20 {
             let mut disk = disk(seed, &[(1, 0), (2, 0)]);
-            assert_eq!(disk.damage(Damage::LostWrite), None, "nothing proves that 1 was acknowledged");
-            assert!(!disk.is_damaged());
+            assert_eq!(disk.corrupt(Corruption::LostWrite), None, "no later frame proves frame 1 durable");
+            assert!(!disk.is_corrupted());
             let mut disk = self::disk(seed, &[(1, 0), (2, 0), (3, 1)]);
-            assert_eq!(disk.damage(Damage::LostWrite).as_deref(), Some(SEGMENT));
+            assert_eq!(disk.corrupt(Corruption::LostWrite).as_deref(), Some(SEGMENT));
             disk.crash(Crash::Power);
-            assert!(block(&mut disk, 2).iter().all(|byte| *byte == 0), "1 is what it was before");
-            assert_eq!((block(&mut disk, 3)[100], block(&mut disk, 4)[100]), (2, 3), "2 and 3 stay");
-            assert_eq!(disk.damaged_files().count(), 1);
+            assert!(block(&mut disk, 2).iter().all(|byte| *byte == 0), "the write of frame 1 is undone");
+            assert_eq!(
+                (block(&mut disk, 3)[100], block(&mut disk, 4)[100]),
+                (2, 3),
+                "frames 2 and 3 are intact"
+            );
+            assert_eq!(disk.corrupted_files().count(), 1);
         }
     }
 
     #[test]
-    fn rot_changes_few_bits_and_no_unproved_frame() {
+    fn bit_rot_flips_few_bits_and_spares_unproven_frames() {
         let mut struck = 0;
         for seed in 0..50 {
             let mut disk = disk(seed, &[(1, 0), (2, 0), (3, 1)]);
             let before: Vec<Bytes> = (0..5).map(|at| block(&mut disk, at)).collect();
-            if disk.damage(Damage::BitRot).is_none() {
+            if disk.corrupt(Corruption::BitRot).is_none() {
                 continue;
             }
             struck += 1;
@@ -326,11 +332,11 @@ mod tests {
     }
 
     #[test]
-    fn a_misdirected_frame_spares_what_nothing_proves() {
+    fn misdirected_write_spares_unproven_frames() {
         let mut elsewhere = 0;
         for seed in 0..100 {
             let mut disk = disk(seed, &[(1, 0), (2, 0), (3, 1)]);
-            disk.damage(Damage::Misdirected).expect("1 may be struck");
+            disk.corrupt(Corruption::MisdirectedWrite).expect("frame 1 is proven durable");
             assert_eq!((block(&mut disk, 3)[100], block(&mut disk, 4)[100]), (2, 3), "seed {seed}");
             elsewhere += u32::from([0, 1, 5, 6, 7].iter().any(|at| block(&mut disk, *at)[100] == 1));
         }

@@ -8,9 +8,9 @@ use crate::checker::Violation;
 use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
 use crate::disk::Crash;
-use crate::hellos::Papers;
+use crate::hellos::IdentityFiles;
 use crate::node::{Node, Process};
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use crate::store::{RunningStore, StoreWorld};
 use floe_checker::random::Random;
 use floe_core::placement::{ClusterState, Registry};
@@ -42,7 +42,7 @@ pub struct RunningDirectory {
 }
 
 /// What the start of a process has opened.
-pub(crate) struct Opened {
+pub(crate) struct OpenedDirectory {
     pub directory: RunningDirectory,
     pub store: RunningStore,
     pub cluster_state: Option<Arc<ClusterState>>,
@@ -51,12 +51,12 @@ pub(crate) struct Opened {
 /// Runs the steps of a start that precede the cores. `cluster_state_of` builds the process's view of its cluster.
 pub(crate) fn open(
     node: &mut Node,
-    plan: &Plan,
+    plan: &RunPlan,
     world: &StoreWorld,
     cells: &Arc<ReadCells>,
     has_faults: bool,
     cluster_state_of: impl FnOnce(Option<Registry>) -> Option<Arc<ClusterState>>,
-) -> Result<Opened, StartError> {
+) -> Result<OpenedDirectory, StartError> {
     let Node { id, incarnation, ref mut disk, ref mut papers, .. } = *node;
     let mut random = Random::new(plan.seed ^ id.0 << 48 ^ incarnation << 32);
     if random.percent(30) {
@@ -64,7 +64,9 @@ pub(crate) fn open(
     }
     let root = disk.mount(random.fork(), has_faults);
     // A node that has just joined saves the response before anything else.
-    if let Some(registry) = papers.copy.as_ref().filter(|_| incarnation == 1) {
+    if incarnation == 1
+        && let Some(registry) = &papers.registry
+    {
         notes::write(&root, COPY, &registry.encode())?;
     }
 
@@ -73,14 +75,15 @@ pub(crate) fn open(
         if has_faults && random.percent(5) {
             disk.store_files.fail_soon();
         }
-        disk.lend(|_, _| {
+        disk.with_data_directory(|_, _| {
             let mut open = OpenDirectory::lock(&root)?;
             let mut store = RunningStore::open(&root, world, plan, &reports, random)?;
             let peers = peers::read(&root)?;
             open.check_machine(LSM_KIND)?;
             let copy = notes::read(&root, COPY)?;
             let cluster_state = cluster_state_of(copy.clone());
-            let stores = store.background.stores().upgrade().expect("the guard keeps them");
+            let stores =
+                store.background.stores().upgrade().expect("the background guard keeps the stores alive");
             match &cluster_state {
                 Some(cluster_state) => {
                     load_recovery(cluster_state, &root)?;
@@ -91,7 +94,7 @@ pub(crate) fn open(
             let checkpoints = CheckpointFiles::open(&root, cells, &store.machines);
             store.adopt_pools(world);
             papers.incarnations = peers.clone();
-            papers.copy = copy.map(Arc::new);
+            papers.registry = copy.map(Arc::new);
             let directory = RunningDirectory {
                 root: root.clone(),
                 open,
@@ -99,7 +102,7 @@ pub(crate) fn open(
                 checkpoints,
                 peers,
             };
-            Ok(Opened { directory, store, cluster_state })
+            Ok(OpenedDirectory { directory, store, cluster_state })
         })
     })
 }
@@ -125,7 +128,7 @@ impl Node {
     /// Writes the node's record of its peers to its file. A real node uses no connection before that has succeeded, so
     /// no fault is injected here.
     pub(crate) fn save_peers(&mut self) {
-        let Papers { incarnations, .. } = &self.papers;
+        let IdentityFiles { incarnations, .. } = &self.papers;
         let Some(Process { directory: Some(directory), .. }) = &mut self.process else { return };
         if directory.peers != *incarnations {
             peers::write(&directory.root, incarnations).expect("no fault is injected");
@@ -145,7 +148,7 @@ impl Node {
             disk.store_files.has_failed()
         });
         if !has_failed && state.why_lost().is_none() {
-            self.papers.copy = state.registry();
+            self.papers.registry = state.registry();
         }
         true
     }
@@ -170,12 +173,12 @@ impl Cluster {
         if matches!(error.downcast_ref(), Some(NoteError::NodeLost { .. }))
             && self.disaster.returned.contains(&node)
         {
-            self.condemn(node, error.to_string());
+            self.retire_node(node, error.to_string());
         } else if saw_errors {
             let down = self.random.between(20 * MS, 200 * MS);
             self.queue.after(down, Event::Restart(node, incarnation));
         } else {
-            self.break_promise(Violation::new("start", format!("{id} does not start: {error}")));
+            self.record_violation(Violation::new("start", format!("{id} does not start: {error}")));
         }
     }
 }

@@ -39,7 +39,7 @@ use crate::cluster::{Cluster, Traffic};
 use crate::disk::Crash;
 use crate::plan::FaultKind;
 
-const PATIENCE_NS: Nanos = 120 * SEC;
+const TIMEOUT_NS: Nanos = 120 * SEC;
 /// Only a recovery raises a term by this much.
 const FORCED_TERM: u64 = 1_000_000;
 
@@ -50,20 +50,27 @@ pub(crate) struct Disaster {
     /// complete.
     pub(crate) has_begun: bool,
     /// Whether nodes have been lost and a recovery has started. The Raft checkers are off from then on.
-    pub(crate) has_struck: bool,
+    pub(crate) is_recovery_started: bool,
     /// Whether some range had no surviving replica, and was recreated empty.
-    pub(crate) has_founded_empty: bool,
-    /// The key, shard and version of each acknowledged put.
-    pub(crate) acknowledged: Vec<(Key, ShardId, u64)>,
+    pub(crate) has_recreated_empty_range: bool,
+    /// The puts that were acknowledged.
+    pub(crate) acknowledged: Vec<AcknowledgedPut>,
     survivors: Vec<usize>,
     /// The lost nodes, once they have been started again.
     pub(crate) returned: Vec<usize>,
     /// Nodes are lost and the recovery hasn't begun, so a watch could never catch up.
     pub(crate) awaits_recovery: bool,
-    pub(crate) rewinds: rewinds::Rewinds,
+    pub(crate) rollbacks: rewinds::Rollbacks,
 }
 
 pub(crate) type Key = [u8; 2];
+
+/// A put of the disaster phase that has succeeded.
+pub(crate) struct AcknowledgedPut {
+    key: Key,
+    shard: ShardId,
+    version: u64,
+}
 
 fn keys() -> impl Iterator<Item = Key> {
     (3..=255).step_by(12).map(|first| [first, b'r'])
@@ -79,7 +86,7 @@ impl Cluster {
         loop {
             let lost = self.lose_nodes()?;
             self.recover_and_check(&lost)?;
-            if !self.plan.combines || self.disaster.survivors.len() < 2 {
+            if !self.plan.is_combined || self.disaster.survivors.len() < 2 {
                 return Ok(());
             }
             self.disaster.survivors.clear();
@@ -88,7 +95,7 @@ impl Cluster {
     }
 
     pub(super) fn recover_and_check(&mut self, lost: &[usize]) -> Result<(), Violation> {
-        self.doubt_transactions()?;
+        self.mark_transactions_in_doubt()?;
         // A meta shard that has kept its majority may have admitted a new node since the loss.
         for node in 0..self.nodes.len() {
             if !self.nodes[node].is_condemned && !self.disaster.survivors.contains(&node) {
@@ -97,86 +104,89 @@ impl Cluster {
         }
 
         // Remember the newest version of each row that has survived. The recovery must not lose it.
-        let had = BTreeMap::from_iter(keys().map(|key| (key, self.newest_survived(&key))));
-        self.disaster.has_struck = true;
+        let survived_versions =
+            BTreeMap::from_iter(keys().map(|key| (key, self.newest_surviving_version(&key))));
+        self.disaster.is_recovery_started = true;
         self.disaster.awaits_recovery = false;
-        self.found.forked_logs = self.count_forked_logs();
-        let commits = self.found.commits;
+        self.rare_events.forked_logs = self.count_forked_logs();
+        let commits = self.rare_events.commits;
 
-        self.spare_keys(keys());
+        self.exclude_from_range_deletes(keys());
         self.traffic = Traffic::Load;
         self.start_transactions();
         self.recover(lost)?;
         self.run_for(SEC)?;
         self.traffic = Traffic::None;
-        self.demand_end_of_lost_nodes()?;
-        self.run_while(Self::disorder)?;
-        self.demand_ends_of_transactions()?;
-        self.found.commits_after_loss = self.found.commits - commits;
+        self.require_lost_nodes_stopped()?;
+        self.run_until_resolved(Self::find_unrecovered)?;
+        self.require_transactions_finished()?;
+        self.rare_events.commits_after_loss = self.rare_events.commits - commits;
 
-        for (key, had) in had {
-            let leaders = self.multis().flat_map(|(_, multi)| {
-                multi.glances().filter_map(|it| it.leads_in.and(version_of(multi, it.descriptor.shard, &key)))
+        for (key, survived) in survived_versions {
+            let leader_versions = self.multis().flat_map(|(_, multi)| {
+                multi.glances().filter_map(|glance| {
+                    glance.leads_in.and(version_of(multi, glance.descriptor.shard, &key))
+                })
             });
-            if let Some(has) = leaders.max().filter(|has| *has < had) {
+            if let Some(version) = leader_versions.max().filter(|version| *version < survived) {
                 return Err(Violation::new(
                     "lost by recovery",
-                    format!("{key:?} has version {has}, and a survivor had {had}"),
+                    format!("{key:?} has version {version}, but a survivor had {survived}"),
                 ));
             }
         }
 
         // Finally, every key must accept a new write.
         let before = self.disaster.acknowledged.len();
-        self.run_while(|cluster| {
+        self.run_until_resolved(|cluster| {
             let is_written =
-                |key: &Key| cluster.disaster.acknowledged[before..].iter().any(|(done, ..)| done == key);
+                |key: &Key| cluster.disaster.acknowledged[before..].iter().any(|put| put.key == *key);
             let key = keys().find(|key| !is_written(key))?;
             for key in keys() {
-                cluster.put_last_row(key);
+                cluster.put_disaster_row(key);
             }
-            Some(format!("{key:?} takes no write"))
+            Some(format!("{key:?} accepts no write"))
         })
     }
 
     /// Runs load and faults for a while, and then loses all nodes but the chosen survivors. Often one survivor is
     /// partitioned away beforehand, so that it lags. Returns the lost nodes once the survivors are running.
     fn lose_nodes(&mut self) -> Result<Vec<usize>, Violation> {
-        self.plan
-            .faults
-            .retain(|(kind, _)| !matches!(kind, FaultKind::Join | FaultKind::Loss | FaultKind::Drain));
+        self.plan.faults.retain(|(kind, _)| {
+            !matches!(kind, FaultKind::Join | FaultKind::PermanentLoss | FaultKind::Drain)
+        });
         self.disaster.has_begun = true;
         self.traffic = Traffic::Load;
-        let living = |cluster: &Self| {
+        let live_nodes = |cluster: &Self| {
             Vec::from_iter((0..cluster.nodes.len()).filter(|&node| !cluster.nodes[node].is_condemned))
         };
-        let mut lost = living(self);
-        let survivors_max = if self.plan.combines { lost.len() - 1 } else { lost.len() / 2 };
+        let mut lost = live_nodes(self);
+        let survivors_max = if self.plan.is_combined { lost.len() - 1 } else { lost.len() / 2 };
         for _ in 0..self.random.between(1, survivors_max as u64) {
             self.disaster.survivors.push(lost.swap_remove(self.random.below(lost.len() as u64) as usize));
         }
 
-        self.spare_keys(keys());
+        self.exclude_from_range_deletes(keys());
         self.start_transactions();
         self.start_faults();
-        for round in 0..self.random.between(10, 80) {
-            if round == 5 && self.random.percent(50) {
-                self.isolate(self.disaster.survivors[0], false, false, 5 * SEC);
-            } else if round % 10 == 3 {
+        for step in 0..self.random.between(10, 80) {
+            if step == 5 && self.random.percent(50) {
+                self.isolate(self.disaster.survivors[0], 5 * SEC);
+            } else if step % 10 == 3 {
                 let key = self.random.below(self.clients.keys().into()) as u32;
                 self.split_at(&[key]);
-            } else if round % 10 == 7 {
+            } else if step % 10 == 7 {
                 self.maybe_restore();
             }
-            for key in keys().skip(round as usize % 3).step_by(3) {
-                self.put_last_row(key);
+            for key in keys().skip(step as usize % 3).step_by(3) {
+                self.put_disaster_row(key);
             }
             let pause = self.random.below(100 * MS);
             self.run_for(pause)?;
         }
 
         // Forking a log needs the checkers' list of shards, which is not maintained after a recovery.
-        if self.plan.voters == 5 && !self.disaster.has_struck && self.random.percent(50) {
+        if self.plan.voters == 5 && !self.disaster.is_recovery_started && self.random.percent(50) {
             self.maybe_fork_log()?;
         } else if self.random.percent(20) {
             // The leader of an idle shard doesn't notice that its majority is gone.
@@ -186,11 +196,11 @@ impl Cluster {
         }
 
         // A pending join may have added a node meanwhile.
-        lost = living(self);
+        lost = live_nodes(self);
         lost.retain(|node| !self.disaster.survivors.contains(node));
         self.disaster.awaits_recovery = true;
         for &node in &lost {
-            self.condemn(node, "it is lost with others".into());
+            self.retire_node(node, "it is lost with others".into());
             self.end_node(node, Crash::Power);
         }
         self.traffic = Traffic::None;
@@ -201,43 +211,55 @@ impl Cluster {
 
     /// Returns the newest version of a row that a surviving member has in its state or in the committed part of its
     /// log.
-    fn newest_survived(&self, key: &Key) -> u64 {
-        if self.disaster.has_struck {
-            return self.newest_applied(key);
+    fn newest_surviving_version(&self, key: &Key) -> u64 {
+        if self.disaster.is_recovery_started {
+            return self.newest_applied_version(key);
         }
-        let replicas = self.multis().flat_map(|(_, multi)| {
-            self.shards.iter().filter_map(move |it| Some((multi, it.shard, multi.raft(it.shard)?)))
-        });
-        let members = replicas
-            .filter(|(_, shard, raft)| self.safety.members(*shard).is_none_or(|it| it.contains(raft.id())));
-        let newest = members.filter_map(|(multi, shard, raft)| {
-            let applied = version_of(multi, shard, key)?;
-            let is_committed =
-                |index: &u64| self.safety.committed(shard, *index).map(|it| it.term) == raft.term_at(*index);
-            let through = (raft.first_index()..=multi.durable_index(shard)?)
-                .rev()
-                .find(is_committed)
-                .map_or(0, |it| self.safety.version(shard, it));
-            let logged = self
-                .disaster
-                .acknowledged
-                .iter()
-                .filter(|it| (it.0, it.1) == (*key, shard) && it.2 <= through);
-            logged.map(|it| it.2).chain([applied]).max()
-        });
-        newest.max().unwrap_or(0)
+        let mut newest = 0;
+        for (_, multi) in self.multis() {
+            for &Descriptor { shard, .. } in self.shards.iter() {
+                newest = newest.max(self.newest_on_member(multi, shard, key).unwrap_or(0));
+            }
+        }
+        newest
+    }
+
+    /// Like `newest_surviving_version`, for one replica. Returns `None` unless it is a member, and its range has the
+    /// key.
+    fn newest_on_member(&self, multi: &MultiRaft, shard: ShardId, key: &Key) -> Option<u64> {
+        let raft = multi.raft(shard)?;
+        if self.safety.members(shard).is_some_and(|members| !members.contains(raft.id())) {
+            return None;
+        }
+        let applied = version_of(multi, shard, key)?;
+
+        // A put that is not applied yet has survived if it is in the durable and committed part of the log.
+        let is_committed = |index: &u64| {
+            self.safety.committed(shard, *index).map(|entry| entry.term) == raft.term_at(*index)
+        };
+        let last_committed = (raft.first_index()..=multi.durable_index(shard)?).rev().find(is_committed);
+        let through = last_committed.map_or(0, |index| self.safety.version(shard, index));
+        let logged = self
+            .disaster
+            .acknowledged
+            .iter()
+            .filter(|put| put.key == *key && put.shard == shard && put.version <= through);
+        logged.map(|put| put.version).chain([applied]).max()
     }
 
     /// Returns the newest version of a row that a surviving member has applied. After the first recovery, the
     /// checkers no longer know which entries are committed or who is a member, so this relies on the survivors' own
     /// descriptors.
-    fn newest_applied(&self, key: &Key) -> u64 {
+    fn newest_applied_version(&self, key: &Key) -> u64 {
         let is_removed = |shard, id| {
-            self.multis().any(|(_, multi)| multi.descriptor(shard).is_some_and(|it| it.has_removed(id)))
+            self.multis().any(|(_, multi)| {
+                multi.descriptor(shard).is_some_and(|descriptor| descriptor.has_removed(id))
+            })
         };
         let versions = self.multis().flat_map(|(_, multi)| {
-            let members =
-                multi.shards().filter(|&it| multi.raft(it).is_some_and(|raft| !is_removed(it, raft.id())));
+            let members = multi
+                .shards()
+                .filter(|&shard| multi.raft(shard).is_some_and(|raft| !is_removed(shard, raft.id())));
             members.filter_map(|shard| version_of(multi, shard, key))
         });
         versions.max().unwrap_or(0)
@@ -246,28 +268,28 @@ impl Cluster {
     /// Acts as `floe recover`: surveys the survivors and follows the planner's steps until it is done.
     fn recover(&mut self, lost: &[usize]) -> Result<(), Violation> {
         let mut options =
-            RecoveryOptions::lost(self.nodes.iter().filter(|it| it.is_condemned).map(|it| it.id.0));
-        let end = self.now() + PATIENCE_NS;
-        let mut recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
+            RecoveryOptions::lost(self.nodes.iter().filter(|node| node.is_condemned).map(|node| node.id.0));
+        let end = self.now() + TIMEOUT_NS;
+        let mut recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
         let mut carries_out = None;
-        let refused = |why: RecoveryError| Violation::new("recovery", why.to_string());
+        let recovery_failed = |error: RecoveryError| Violation::new("recovery", error.to_string());
         // No replica may reach this term before a plan is executed.
-        let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|it| it.term);
+        let terms = self.multis().flat_map(|(_, multi)| multi.statuses()).map(|status| status.term);
         let mut forced_term = terms.max().unwrap_or(0) + FORCED_TERM;
         loop {
             let round = self.random.next_u64();
-            let Some(surveys) = self.ask_survivors(&RecoveryRequest::Survey(SurveyPage {
+            let Some(surveys) = self.send_to_survivors(&RecoveryRequest::Survey(SurveyPage {
                 round,
                 carries_out: carries_out.take(),
                 skipped: 0,
             }))?
             else {
                 // The run was interrupted. A new one starts with no memory of it.
-                recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
+                recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
                 continue;
             };
             self.check_surveys(&surveys, lost, forced_term)?;
-            match recoverer.next(&surveys).map_err(refused)? {
+            match recoverer.next(&surveys).map_err(recovery_failed)? {
                 step if self.now() > end => {
                     return Err(Violation::new("liveness", format!("the recovery stays at {step:?}")));
                 }
@@ -275,21 +297,24 @@ impl Cluster {
                     self.trace.note(self.queue.now(), &[30, plan.number], || {
                         format!("recovery: {:?}", plan.orders)
                     });
-                    self.disaster.rewinds.on_plan(&plan);
-                    self.found.recovery_orders += plan.orders.len() as u64;
-                    self.ask_survivors(&RecoveryRequest::Store(plan))?;
+                    self.disaster.rollbacks.on_plan(&plan);
+                    self.rare_events.recovery_orders += plan.orders.len() as u64;
+                    self.send_to_survivors(&RecoveryRequest::Store(plan))?;
                 }
-                RecoveryStep::CarryOut(number) => (carries_out, forced_term) = (Some(number), u64::MAX),
+                RecoveryStep::CarryOut(number) => {
+                    carries_out = Some(number);
+                    forced_term = u64::MAX;
+                }
                 RecoveryStep::Wait(_) => self.run_for(50 * MS)?,
                 RecoveryStep::Done => {
-                    let missing = recoverer.assess(&surveys).map_err(refused)?.missing;
+                    let missing = recoverer.assess(&surveys).map_err(recovery_failed)?.missing;
                     if missing.is_empty() {
                         return Ok(());
                     }
                     // Some ranges have no surviving replica. Run again, and ask for them to be recreated empty.
-                    self.disaster.has_founded_empty = true;
+                    self.disaster.has_recreated_empty_range = true;
                     options.found_empty = missing.iter().map(|range| range.start.to_vec()).collect();
-                    recoverer = Recoverer::new(options.clone(), self.operators_wall_clock());
+                    recoverer = Recoverer::new(options.clone(), self.operator_wall_clock());
                 }
             }
         }
@@ -302,17 +327,22 @@ impl Cluster {
         lost: &[usize],
         forced_term: u64,
     ) -> Result<(), Violation> {
-        if surveys.iter().flat_map(|it| &it.replicas).any(|it| it.term >= forced_term) {
-            return Err(Violation::new("plan before steps", "a quorum is forced, and nobody has said so"));
+        if surveys.iter().flat_map(|survey| &survey.replicas).any(|replica| replica.term >= forced_term) {
+            return Err(Violation::new(
+                "plan before steps",
+                "a quorum was forced before its plan was executed",
+            ));
         }
         let ids = Vec::from_iter(lost.iter().map(|&node| self.nodes[node].id.0));
-        let is_back = !self.disaster.returned.is_empty();
-        match surveys.iter().find(|it| it.connected.iter().any(|node| ids.contains(node))) {
-            Some(Survey { node, connected, .. }) if is_back => {
+        let have_returned = !self.disaster.returned.is_empty();
+        match surveys.iter().find(|survey| survey.connected.iter().any(|node| ids.contains(node))) {
+            Some(Survey { node, connected, .. }) if have_returned => {
                 return Err(Violation::new("barred", format!("n{node} is connected to {connected:?}")));
             }
-            None if !is_back && surveys.iter().all(|it| ids.iter().all(|id| it.plan.lost.contains(id))) => {
-                self.bring_lost_nodes_back(lost)
+            None if !have_returned
+                && surveys.iter().all(|survey| ids.iter().all(|id| survey.plan.lost.contains(id))) =>
+            {
+                self.restart_lost_nodes(lost)
             }
             _ => {}
         }
@@ -321,7 +351,7 @@ impl Cluster {
 
     /// Sends a request to each survivor in turn. Returns `None` to simulate an interruption of the operator's run,
     /// which sometimes comes with a power failure on a survivor.
-    fn ask_survivors(&mut self, request: &RecoveryRequest) -> Result<Option<Vec<Survey>>, Violation> {
+    fn send_to_survivors(&mut self, request: &RecoveryRequest) -> Result<Option<Vec<Survey>>, Violation> {
         let mut surveys = Vec::new();
         for node in self.disaster.survivors.clone() {
             for tries in 0.. {
@@ -336,7 +366,7 @@ impl Cluster {
                     ));
                 }
                 self.run_for(15 * MS)?;
-                let cores = self.nodes[node].process.as_ref().map_or(0, |it| it.cores.len() as u16);
+                let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len() as u16);
                 let Some(state) = self.nodes[node].cluster_state().cloned() else { continue };
                 // Save a pending plan, as a real node's background thread would.
                 if !self.nodes[node].save_cluster_notes()
@@ -356,15 +386,19 @@ impl Cluster {
                 break;
             }
         }
-        Ok(Some(surveys).filter(|_| !self.random.percent(3)))
+        let is_interrupted = self.random.percent(3);
+        Ok(if is_interrupted { None } else { Some(surveys) })
     }
 
-    /// Runs until `left` reports nothing. Fails with its last report if that takes too long.
-    fn run_while(&mut self, left: impl Fn(&mut Self) -> Option<String>) -> Result<(), Violation> {
-        let end = self.now() + PATIENCE_NS / 2;
-        while let Some(what) = left(self) {
+    /// Runs until `find_problem` reports nothing. Fails with its last report if that takes too long.
+    fn run_until_resolved(
+        &mut self,
+        find_problem: impl Fn(&mut Self) -> Option<String>,
+    ) -> Result<(), Violation> {
+        let end = self.now() + TIMEOUT_NS / 2;
+        while let Some(problem) = find_problem(self) {
             if self.now() > end {
-                return Err(Violation::new("liveness", format!("after the recovery, {what}")));
+                return Err(Violation::new("liveness", format!("after the recovery, {problem}")));
             }
             self.run_for(200 * MS)?;
         }
@@ -373,9 +407,10 @@ impl Cluster {
 
     /// Describes what is still wrong after a recovery. Returns `None` once every key is in exactly one serving
     /// shard, and each shard has as many replicas as the survivors allow.
-    fn disorder(&mut self) -> Option<String> {
+    fn find_unrecovered(&mut self) -> Option<String> {
         let mut shards = BTreeMap::<ShardId, Vec<&Descriptor>>::new();
-        for (multi, glance) in self.multis().flat_map(|(_, multi)| multi.glances().map(move |it| (multi, it)))
+        for (multi, glance) in
+            self.multis().flat_map(|(_, multi)| multi.glances().map(move |glance| (multi, glance)))
         {
             let shard = glance.descriptor.shard;
             if !glance.knows_leader || multi.service(shard) != Some(Service::Serving) {
@@ -383,13 +418,15 @@ impl Cluster {
             }
             shards.entry(shard).or_default().push(glance.descriptor);
         }
-        if let Some((shard, _)) = shards.iter().find(|(shard, all)| {
+        if let Some((shard, _)) = shards.iter().find(|(shard, descriptors)| {
             let voters = if **shard == ShardId::META { 3 } else { self.plan.voters };
-            all.len() < self.disaster.survivors.len().min(voters) || all.iter().any(|it| *it != all[0])
+            descriptors.len() < self.disaster.survivors.len().min(voters)
+                || descriptors.iter().any(|descriptor| *descriptor != descriptors[0])
         }) {
             return Some(format!("{shard} isn't repaired:\n{}", self.describe(*shard)));
         }
-        let mut ranges = Vec::from_iter(shards.range(ShardId(1)..).map(|(_, all)| &all[0].range));
+        let mut ranges =
+            Vec::from_iter(shards.range(ShardId(1)..).map(|(_, descriptors)| &descriptors[0].range));
         ranges.sort_by_key(|range| &range.start);
         let is_chain =
             ranges.iter().zip(ranges.iter().cycle().skip(1)).all(|(left, right)| left.end == right.start);

@@ -18,7 +18,7 @@
 //!
 //! The disk panics if a caller breaks a contract of
 //! [`DiskCall`], such as by an unaligned write or by overlapping writes in flight, because that is a bug in the
-//! caller. The files of state machines are modeled separately, by [`StoreFiles`] and [`Files`].
+//! caller. The files of state machines are modeled separately, by [`StoreFiles`] and [`MachineFiles`].
 
 mod copy;
 mod crash;
@@ -30,7 +30,7 @@ pub use crash::Crash;
 
 use crate::content::{Content, SECTOR, SECTOR_U64, encoded};
 use crate::damage::FrameLog;
-use crate::machine::Files;
+use crate::machine::MachineFiles;
 use crate::store::StoreFiles;
 use bytes::Bytes;
 use floe_checker::random::Random;
@@ -162,7 +162,7 @@ impl DirChange {
 
 /// The work of a call in flight.
 #[derive(Debug)]
-enum Work {
+enum PendingCall {
     /// Its file was opened when it was issued.
     Write {
         path: DiskPath,
@@ -177,10 +177,10 @@ enum Work {
 
 /// A call in flight, with the error that was drawn for it.
 #[derive(Debug)]
-struct InFlight {
+struct CallInFlight {
     core: u16,
     op: OpId,
-    work: Work,
+    work: PendingCall,
     fault: Option<DiskErrorKind>,
 }
 
@@ -206,7 +206,7 @@ pub struct Disk {
     inode_next: Inode,
     /// Errors injected so far.
     pub errors: u64,
-    in_flight: BTreeMap<u64, InFlight>,
+    in_flight: BTreeMap<u64, CallInFlight>,
     pub(super) ticket_next: u64,
     mounted: Option<Mounted>,
     /// If not, WAL writes go through the page cache.
@@ -226,7 +226,7 @@ pub struct Disk {
     /// What those were at an earlier start.
     pub(crate) older_store_files: Option<StoreFiles>,
     /// The files of the node's other state machines.
-    pub machine_files: Files,
+    pub machine_files: MachineFiles,
     /// Every snapshot that was serialized in memory, by the name of its file. The checks use this for snapshots that
     /// are stored in a WAL.
     pub(crate) serialized: BTreeMap<DiskPath, Bytes>,
@@ -263,7 +263,7 @@ impl Disk {
             has_lost_files: false,
             store_files: StoreFiles::default(),
             older_store_files: None,
-            machine_files: Files::default(),
+            machine_files: MachineFiles::default(),
             serialized: BTreeMap::new(),
             serialized_since_start: Vec::new(),
         }
@@ -273,11 +273,11 @@ impl Disk {
     pub fn issue(&mut self, core: u16, op: OpId, call: DiskCall) -> (u64, u64) {
         let latency = self.latency(&call);
         let fault = self.draw_fault(&call);
-        let work = self.resolve(core, call);
+        let work = self.prepare(core, call);
         self.assert_no_overlap(&work);
         let ticket = self.ticket_next;
         self.ticket_next += 1;
-        self.in_flight.insert(ticket, InFlight { core, op, work, fault });
+        self.in_flight.insert(ticket, CallInFlight { core, op, work, fault });
         (ticket, latency)
     }
 
@@ -286,21 +286,23 @@ impl Disk {
     /// Returns `None` if a crash has cancelled the call, or if the disk is stuck. In the second case,
     /// [`Self::take_held`] returns the ticket later.
     pub fn complete(&mut self, ticket: u64) -> Option<(u16, OpId, DiskResult)> {
-        let is_write = |call: &InFlight| matches!(call.work, Work::Write { .. });
+        let is_write = |call: &CallInFlight| matches!(call.work, PendingCall::Write { .. });
         let waits = self.profile.overwrites_wait && self.in_flight.get(&ticket).is_some_and(is_write);
         if self.profile.stuck || waits {
             self.held.push(ticket);
             return None;
         }
-        let InFlight { core, op, work, fault } = self.in_flight.remove(&ticket)?;
+        let CallInFlight { core, op, work, fault } = self.in_flight.remove(&ticket)?;
         let result = match fault {
             Some(kind) => {
                 self.errors += 1;
                 // A call that fails may still have had part of its effect, unless it is a rename that had no room.
-                if kind != DiskErrorKind::Full || !matches!(work, Work::Other(DiskCall::Rename { .. }, _)) {
+                if kind != DiskErrorKind::Full
+                    || !matches!(work, PendingCall::Other(DiskCall::Rename { .. }, _))
+                {
                     self.with_store_faults(|disk| {
                         disk.store_files.fail_soon();
-                        disk.land_partly(work, Crash::Process);
+                        disk.apply_partially(work, Crash::Process);
                     });
                 }
                 Err(DiskError { kind, message: format!("injected {kind:?}") })
@@ -337,7 +339,7 @@ impl Disk {
         let names = self.names.values().chain(self.durable_names.values()).copied();
         let changes = self.changes.values().filter_map(inode_of);
         let calls = self.in_flight.values().filter_map(|call| match call.work {
-            Work::Write { inode, .. } => Some(inode),
+            PendingCall::Write { inode, .. } => Some(inode),
             _ => None,
         });
         let reachable: BTreeSet<Inode> = names.chain(changes).chain(calls).collect();
@@ -364,10 +366,10 @@ impl Disk {
         };
         let usual = self.profile.latency_ns;
         let own = (usual / 2 + self.random.skewed(usual)).saturating_mul(self.profile.slowness);
-        own.saturating_add(self.time_of_bytes(bytes))
+        own.saturating_add(self.transfer_time_ns(bytes))
     }
 
-    fn time_of_bytes(&self, bytes: u64) -> u64 {
+    fn transfer_time_ns(&self, bytes: u64) -> u64 {
         (bytes / 2).saturating_mul(self.profile.slowness)
     }
 
@@ -392,19 +394,21 @@ impl Disk {
         (writes && self.random.chance_ppm(self.profile.write_error_ppm)).then_some(DiskErrorKind::Io)
     }
 
-    fn resolve(&mut self, core: u16, call: DiskCall) -> Work {
+    fn prepare(&mut self, core: u16, call: DiskCall) -> PendingCall {
         let is_aligned = |number: u64| number.is_multiple_of(BLOCK as u64);
-        let keeps_contract = match &call {
+        let is_block_aligned = match &call {
             DiskCall::Create { len, .. } => is_aligned(*len),
             DiskCall::Read { offset, .. } => is_aligned(*offset),
             DiskCall::Write { offset, data, .. } => is_aligned(*offset) && is_aligned(data.len() as u64),
             _ => true,
         };
-        assert!(keeps_contract, "{call:?} is not in whole blocks");
+        assert!(is_block_aligned, "{call:?} is not in whole blocks");
 
         let open = self.open_segments.entry(core).or_default();
         open.close_affected(&call);
-        let DiskCall::Write { path, offset, data } = call else { return Work::Other(call, self.change_next) };
+        let DiskCall::Write { path, offset, data } = call else {
+            return PendingCall::Other(call, self.change_next);
+        };
         let inode = match (open.get(&path), self.names.get(&path)) {
             (Some(inode), _) => inode,
             (None, Some(&inode)) => {
@@ -413,19 +417,20 @@ impl Disk {
             }
             (None, None) => {
                 let message = format!("{path}: no such file or directory");
-                return Work::Fail(DiskError { kind: DiskErrorKind::NotFound, message });
+                return PendingCall::Fail(DiskError { kind: DiskErrorKind::NotFound, message });
             }
         };
-        Work::Write { path, inode, offset, data: encoded(&*data) }
+        PendingCall::Write { path, inode, offset, data: encoded(&*data) }
     }
 
     /// Panics if two writes in flight put different data into the same bytes. Either could win, so no caller may do
     /// that.
-    fn assert_no_overlap(&self, new: &Work) {
-        let Work::Write { inode, offset, data, .. } = new else { return };
+    fn assert_no_overlap(&self, new: &PendingCall) {
+        let PendingCall::Write { inode, offset, data, .. } = new else { return };
         let end = offset + data.len() as u64;
         for other in self.in_flight.values() {
-            let Work::Write { inode: other_inode, offset: other_offset, data: other_data, .. } = &other.work
+            let PendingCall::Write { inode: other_inode, offset: other_offset, data: other_data, .. } =
+                &other.work
             else {
                 continue;
             };
@@ -440,16 +445,16 @@ impl Disk {
         }
     }
 
-    fn perform(&mut self, work: Work) -> DiskResult {
+    fn perform(&mut self, work: PendingCall) -> DiskResult {
         let call = match work {
-            Work::Fail(error) => return Err(error),
-            Work::Other(call, changes) => {
+            PendingCall::Fail(error) => return Err(error),
+            PendingCall::Other(call, changes) => {
                 self.changes_before_call = changes;
                 call
             }
-            Work::Write { path, inode, offset, data } => {
+            PendingCall::Write { path, inode, offset, data } => {
                 if let Some(file) = self.files.get(&inode) {
-                    self.frames.written(parent(&path), inode, offset, &data, &file.live);
+                    self.frames.on_write(parent(&path), inode, offset, &data, &file.live);
                 }
                 if self.has_direct_io {
                     self.write(inode, offset, &data, |_| (true, true));
@@ -459,7 +464,7 @@ impl Disk {
             }
         };
         let serialized = if let DiskCall::Serialize { path, .. } = &call { Some(path.clone()) } else { None };
-        let done = self.lend(|_, executor| executor.carry_out(call))?;
+        let done = self.with_data_directory(|_, executor| executor.carry_out(call))?;
         if let (Some(path), DiskDone::Read(snapshot)) = (serialized, &done) {
             self.serialized.insert(path.clone(), snapshot.clone());
             self.serialized_since_start.push(path);

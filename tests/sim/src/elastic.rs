@@ -11,16 +11,16 @@
 
 mod demands;
 
-use crate::addresses::first_address;
+use crate::addresses::initial_address;
 use crate::checker::Violation;
-use crate::checker::moves::Moves;
+use crate::checker::moves::MoveChecker;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, index};
 use crate::disk::{Crash, Disk};
-use crate::hellos::store_of;
+use crate::hellos::directory_id_of;
 use crate::node::Node;
-use crate::plan::{FaultKind, Meta};
+use crate::plan::{FaultKind, MetaShardMode};
 use floe_core::op::Op;
 use floe_core::placement::{Change, MemberState, MetaReply, MetaRequest, NodeInfo, Registry};
 use floe_core::protocol::control::MetaResult;
@@ -41,7 +41,7 @@ const CANCEL_PERCENT: u64 = 20;
 /// The simulator's state for a changing cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Elastic {
-    pub(crate) moves: Moves,
+    pub(crate) moves: MoveChecker,
     /// The newest registry that some node has had.
     pub(crate) registry: Option<Arc<Registry>>,
     is_joining: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Elastic {
 
 impl Cluster {
     /// Injects one of the faults of a changing cluster.
-    pub(crate) fn strike_elastic(&mut self, kind: FaultKind, node: usize, lasts: Nanos) {
+    pub(crate) fn inject_elastic_fault(&mut self, kind: FaultKind, node: usize, duration_ns: Nanos) {
         let id = self.nodes[node].id.0;
         let active = self.active_nodes();
         match kind {
@@ -59,24 +59,29 @@ impl Cluster {
                 self.join()
             }
             FaultKind::Drain if active.len() > 2 && self.random.percent(80) => {
-                self.ask_for(Change::Drain(id))
+                self.request_change(Change::Drain(id))
             }
-            FaultKind::Drain => self.ask_for(Change::Admit(id)),
+            FaultKind::Drain => self.request_change(Change::Admit(id)),
             FaultKind::Move if !active.is_empty() => {
                 let shard = *self.random.pick(&Vec::from_iter(self.shard_ids()));
                 let Some(descriptor) = self.newest_descriptor(shard).cloned() else { return };
                 let from = self.random.pick(&descriptor.replicas).node.0;
                 let to = *self.random.pick(&active);
-                self.ask_for(Change::Move { shard: shard.0, epoch: descriptor.epoch.membership, from, to });
+                self.request_change(Change::Move {
+                    shard: shard.0,
+                    epoch: descriptor.epoch.membership,
+                    from,
+                    to,
+                });
             }
-            FaultKind::Absence => self.crash_node(node, Crash::Power, 2 * SEC + lasts),
-            FaultKind::Loss if self.may_lose_a_node() && !self.nodes[node].is_condemned => {
-                self.lose(node, lasts)
+            FaultKind::LongOutage => self.crash_node(node, Crash::Power, 2 * SEC + duration_ns),
+            FaultKind::PermanentLoss if self.may_lose_a_node() && !self.nodes[node].is_condemned => {
+                self.lose_node(node, duration_ns)
             }
-            FaultKind::PlacementDriverCutOff => {
+            FaultKind::IsolatePlacementDriver => {
                 let placement_driver = self.leader(ShardId::META).unwrap_or(node);
-                let hears = self.random.percent(30);
-                self.isolate(placement_driver, hears, false, 2 * lasts);
+                let can_receive = self.random.percent(30);
+                self.restrict_traffic(placement_driver, can_receive, false, 2 * duration_ns);
             }
             _ => return,
         }
@@ -84,17 +89,22 @@ impl Cluster {
     }
 
     /// Sometimes adds a guest to a shard to which a move has just added a learner.
-    fn maybe_meddle(&mut self, shard: ShardId) {
+    fn maybe_add_guest(&mut self, shard: ShardId) {
         let (Some(leader), Some(descriptor)) = (self.leader(shard), self.newest_descriptor(shard)) else {
             return;
         };
         let ids = self.nodes.iter().map(|node| node.id);
         let spare = Vec::from_iter(ids.filter(|&node| descriptor.replica_on(node).is_none()));
-        if self.faults_on && shard != ShardId::META && !spare.is_empty() && self.random.percent(25) {
+        if self.faults_enabled && shard != ShardId::META && !spare.is_empty() && self.random.percent(25) {
             let node = *self.random.pick(&spare);
             self.elastic.moves.invite(shard, node);
-            self.ask_for_members(leader, shard, vec![MemberChange { node, to: Seat::Learner }], false);
-            self.found.meddlings += 1;
+            self.request_membership_change(
+                leader,
+                shard,
+                vec![MemberChange { node, to: Seat::Learner }],
+                false,
+            );
+            self.rare_events.meddlings += 1;
             if !std::mem::replace(&mut self.elastic.has_invited, true) {
                 self.queue.after(0, Event::RemoveGuests);
             }
@@ -106,10 +116,12 @@ impl Cluster {
     pub(crate) fn remove_guests(&mut self) {
         for (shard, place) in Vec::from_iter(self.elastic.moves.guests()) {
             // The checker doesn't follow a recovery, which may give a former guest's node another replica.
-            let is_there = !self.disaster.has_struck
-                || self.newest_descriptor(shard).is_some_and(|it| it.replicas.contains(&place));
-            if let Some(leader) = self.leader(shard).filter(|_| is_there) {
-                self.ask_for_members(
+            let is_there = !self.disaster.is_recovery_started
+                || self
+                    .newest_descriptor(shard)
+                    .is_some_and(|descriptor| descriptor.replicas.contains(&place));
+            if is_there && let Some(leader) = self.leader(shard) {
+                self.request_membership_change(
                     leader,
                     shard,
                     vec![MemberChange { node: place.node, to: Seat::Vacant }],
@@ -123,26 +135,31 @@ impl Cluster {
 
     /// Loses a node permanently. It either stays down, or returns with an empty directory or an older copy and is
     /// rejected.
-    fn lose(&mut self, node: usize, lasts: Nanos) {
+    fn lose_node(&mut self, node: usize, duration_ns: Nanos) {
         match self.random.below(3) {
-            0 => self.copy_directory(node, lasts),
+            0 => self.copy_directory(node, duration_ns),
             1 if node < self.plan.cores.len()
                 && self.plan.cores.len() > 1
-                && self.is_on_every_record(node) =>
+                && self.is_start_known_to_all_registries(node) =>
             {
                 self.damaged.insert(node);
-                self.wipe(node, lasts);
+                self.wipe(node, duration_ns);
             }
-            _ => self.condemn(node, "its machine is lost".into()),
+            _ => self.retire_node(node, "its machine is lost".into()),
         }
     }
 
     /// Whether every node's saved copy of the registry records this node's latest start.
-    pub(crate) fn is_on_every_record(&self, node: usize) -> bool {
+    pub(crate) fn is_start_known_to_all_registries(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
         let epoch = self.nodes[node].boot_epoch.values().max().copied();
         let knows = |other: &Node| {
-            other.papers.copy.as_ref().and_then(|copy| copy.node(id.0)).map(|it| it.node_info.boot_epoch)
+            other
+                .papers
+                .registry
+                .as_ref()
+                .and_then(|copy| copy.node(id.0))
+                .map(|record| record.node_info.boot_epoch)
                 == epoch
         };
         !self.elastic.is_joining && self.nodes.iter().filter(|other| !other.is_condemned).all(knows)
@@ -155,20 +172,20 @@ impl Cluster {
 
     /// Whether every shard has three voters or more, and no replica on a node that is lost.
     pub(crate) fn may_lose_a_node(&self) -> bool {
-        let bears = |shard: ShardId| {
+        let tolerates_a_loss = |shard: ShardId| {
             self.newest_descriptor(shard).is_some_and(|descriptor| {
-                let has_it =
-                    |node| self.multis().any(|(of, multi)| of.id == node && multi.raft(shard).is_some());
+                let has_replica =
+                    |node| self.multis().any(|(host, multi)| host.id == node && multi.raft(shard).is_some());
                 self.safety.members(shard).is_none_or(|members| *members == descriptor.membership())
                     && descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count()
                         >= 3
                     && descriptor
                         .replicas
                         .iter()
-                        .all(|place| !self.is_lost_node(place.node) && has_it(place.node))
+                        .all(|place| !self.is_lost_node(place.node) && has_replica(place.node))
             })
         };
-        self.shard_ids().all(bears)
+        self.shard_ids().all(tolerates_a_loss)
     }
 
     /// The nodes that may get replicas.
@@ -181,30 +198,30 @@ impl Cluster {
     }
 
     /// Sends a change to the placement driver once, and ignores the outcome.
-    pub fn ask_for(&mut self, change: Change) {
-        self.ask_placement_driver(OPERATOR, MetaRequest::Change(change));
+    pub fn request_change(&mut self, change: Change) {
+        self.send_to_placement_driver(OPERATOR, MetaRequest::Change(change));
     }
 
-    pub(crate) fn ask_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
+    pub(crate) fn send_to_placement_driver(&mut self, client: ClientId, meta_request: MetaRequest) {
         let nodes: Vec<_> = (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_condemned).collect();
         let now = self.now();
         let node = *self.random.pick(&nodes);
         self.trace.note(now, &[27, node as u64], || format!("ask node {} for {meta_request:?}", node + 1));
-        self.ask_core(client, node, Call { request: Op::Meta(meta_request.into()), timeout_ns: SEC });
+        self.send_to_core(client, node, Call { request: Op::Meta(meta_request.into()), timeout_ns: SEC });
     }
 
     /// Makes one more node join, unless a join is already in progress.
     pub fn join(&mut self) {
         if !std::mem::replace(&mut self.elastic.is_joining, true) {
-            self.ask_to_join();
+            self.request_join();
         }
     }
 
-    pub(crate) fn ask_to_join(&mut self) {
+    pub(crate) fn request_join(&mut self) {
         let id = NodeId(self.nodes.len() as u64 + 1);
         let node_info =
-            NodeInfo { store: store_of(id, 0), address: first_address(id), ..NodeInfo::default() };
-        self.ask_placement_driver(
+            NodeInfo { store: directory_id_of(id, 0), address: initial_address(id), ..NodeInfo::default() };
+        self.send_to_placement_driver(
             JOINER,
             MetaRequest::Change(Change::Join(node_info, self.plan.machine_kind())),
         );
@@ -216,7 +233,7 @@ impl Cluster {
         match reply {
             _ if client == OPERATOR => {}
             // Abandon the join, because the node ids that are assigned after a recovery cannot be used as indexes.
-            _ if self.disaster.has_struck => {}
+            _ if self.disaster.is_recovery_started => {}
             Some(Ok(MetaReply::Changed(registry))) if self.random.percent(70) => {
                 let id = NodeId(self.nodes.len() as u64 + 1);
                 let cores = self.random.between(1, 2) as u16;
@@ -226,27 +243,27 @@ impl Cluster {
                     Disk::new(self.random.fork(), self.plan.disk.clone()),
                     self.random.fork(),
                 );
-                node.papers.copy = Some(Arc::new(registry));
+                node.papers.registry = Some(Arc::new(registry));
                 if let Some(address) = self.maybe_take_dead_address() {
                     node.address = address;
                 }
                 self.nodes.push(node);
                 self.start_node(index(id));
                 self.elastic.is_joining = false;
-                self.found.joins += 1;
+                self.rare_events.joins += 1;
             }
             _ => {
                 let after = self.random.between(MS, 400 * MS);
-                self.queue.after(after, Event::AskToJoin);
+                self.queue.after(after, Event::RequestJoin);
             }
         }
     }
 
     /// Runs after each step. Saves the node's copy of the registry with a small delay, as a real node's background
     /// thread does, and checks each new registry. A drained node is shut down immediately.
-    pub(crate) fn follow_registry(&mut self, node: usize) -> Result<(), Violation> {
+    pub(crate) fn observe_registry(&mut self, node: usize) -> Result<(), Violation> {
         if let Some(shard) = self.elastic.moves.take_added() {
-            self.maybe_meddle(shard);
+            self.maybe_add_guest(shard);
         }
         let Some(registry) =
             self.nodes[node].cluster_state().and_then(|cluster_state| cluster_state.registry())
@@ -254,15 +271,15 @@ impl Cluster {
             return Ok(());
         };
         if self.steps.is_multiple_of(8) && !self.nodes[node].save_cluster_notes() {
-            self.nodes[node].papers.copy = Some(registry.clone());
+            self.nodes[node].papers.registry = Some(registry.clone());
         }
         for order in registry.moves() {
-            self.elastic.moves.note(order);
+            self.elastic.moves.record_order(order);
         }
         if self.elastic.registry.as_ref().is_some_and(|known| known.version >= registry.version) {
             return Ok(());
         }
-        self.found.moves = self.elastic.moves.count();
+        self.rare_events.moves = self.elastic.moves.count();
         self.elastic.moves.on_orders(&Vec::from_iter(registry.moves()))?;
         for record in &registry.nodes {
             let id = NodeId(record.node_info.node);
@@ -270,10 +287,10 @@ impl Cluster {
                 return Err(Violation::new("one number per store", format!("{:?}", registry.nodes)));
             }
             if record.standing == MemberState::Gone
-                && self.plan.meta == Meta::Elastic
+                && self.plan.meta == MetaShardMode::Elastic
                 && !self.is_lost_node(id)
             {
-                self.switch_off(id)?;
+                self.retire_drained_node(id)?;
             }
         }
         self.maybe_cancel(&registry);
@@ -285,21 +302,21 @@ impl Cluster {
     fn maybe_cancel(&mut self, registry: &Registry) {
         let splits = registry.splits().map(|order| order.shard);
         let shards = Vec::from_iter(splits.chain(registry.moves().map(|order| order.shard)));
-        if self.faults_on && !shards.is_empty() && self.random.percent(CANCEL_PERCENT) {
+        if self.faults_enabled && !shards.is_empty() && self.random.percent(CANCEL_PERCENT) {
             let change = Change::Cancel(self.random.pick(&shards).0);
-            self.ask_placement_driver(OPERATOR, MetaRequest::ChangeAt(Some(registry.version), change));
+            self.send_to_placement_driver(OPERATOR, MetaRequest::ChangeAt(Some(registry.version), change));
         }
     }
 
-    fn switch_off(&mut self, node: NodeId) -> Result<(), Violation> {
+    fn retire_drained_node(&mut self, node: NodeId) -> Result<(), Violation> {
         if let Some(shard) = self.elastic.moves.shard_on(node) {
             return Err(Violation::new(
                 "drained",
                 format!("{node} counts as gone, but {shard} has a replica there"),
             ));
         }
-        self.found.drains += 1;
-        self.condemn(index(node), "it is drained".into());
+        self.rare_events.drains += 1;
+        self.retire_node(index(node), "it is drained".into());
         Ok(())
     }
 }

@@ -33,7 +33,7 @@ impl Environment {
     }
 
     pub(crate) fn take_pools(&self) -> Vec<Arc<Pool>> {
-        std::mem::take(&mut self.pools.lock().expect("nothing panics under it"))
+        std::mem::take(&mut self.pools.lock().expect("the lock is not poisoned"))
     }
 }
 
@@ -47,7 +47,7 @@ impl Simulation for Environment {
     }
 
     fn adopt(&self, pool: &Arc<Pool>) {
-        self.pools.lock().expect("nothing panics under it").push(pool.clone());
+        self.pools.lock().expect("the lock is not poisoned").push(pool.clone());
     }
 
     /// One seed in four keeps a limit. The others shrink it to any order of magnitude.

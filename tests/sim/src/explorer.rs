@@ -46,10 +46,10 @@ use self::requests::{Message, Requests};
 use self::scenario::Features;
 use self::scheduler::{Disturbance, Lane, Scheduler, Target};
 use crate::checker::Violation;
-use crate::checker::protocol::Invariants;
+use crate::checker::protocol::ProtocolChecker;
 use crate::clock::SEC;
 use crate::environment::Environment;
-use crate::machine::{Files, Shelf};
+use crate::machine::{MachineFiles, ModelStore};
 use floe_core::op::Reply;
 use floe_core::routing::slot::Slot;
 use floe_core::worker::MachineFactory;
@@ -60,7 +60,7 @@ use std::sync::Arc;
 
 const NODES: usize = 2;
 /// How long a phase may last after its last disturbance. An optimistic lock whose release was lost stays for 30 s.
-const PATIENCE_NS: Nanos = 90 * SEC;
+const TIMEOUT_NS: Nanos = 90 * SEC;
 
 /// The result of a scenario.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,9 +107,9 @@ struct Explorer {
     leaders: BTreeMap<ShardId, Leader>,
     requests: Requests,
     operator: Operator,
-    invariants: Invariants,
+    invariants: ProtocolChecker,
     effects: Effects,
-    files: Files,
+    files: MachineFiles,
     machines: MachineFactory,
     /// The number of clients that have not ended.
     open_clients: u64,
@@ -135,16 +135,16 @@ impl Explorer {
         let features = Features::draw(scenario.seed);
         let shards = pre_split(&[NodeId(1)], features.shards, 1);
         let mailbox = Mailbox::new(&features);
-        let files = Files::default();
+        let files = MachineFiles::default();
         let mut explorer = Self {
             scheduler: Scheduler::new(scenario, &features),
             nodes: std::array::from_fn(|index| Node::new(index, &features, &shards, &mailbox)),
             leaders: BTreeMap::new(),
             requests: Requests::default(),
             operator: Operator::new(&shards),
-            invariants: Invariants::default(),
+            invariants: ProtocolChecker::default(),
             effects: Effects::default(),
-            machines: Shelf::factory(&files, u64::MAX),
+            machines: ModelStore::factory(&files, u64::MAX),
             open_clients: 0,
             features,
             mailbox,
@@ -179,9 +179,10 @@ impl Explorer {
                 return Err(violation);
             }
             let Some(unfinished) = self.unfinished_work() else { return Ok(()) };
-            let is_late = self.scheduler.now() > began_at.max(self.scheduler.disturbed_until()) + PATIENCE_NS;
-            let Some(event) = self.scheduler.pop().filter(|_| !is_late) else {
-                return Err(Violation::new(unfinished, self.invariants.to_string()));
+            let is_late = self.scheduler.now() > began_at.max(self.scheduler.disturbed_until()) + TIMEOUT_NS;
+            let event = match self.scheduler.pop() {
+                Some(event) if !is_late => event,
+                _ => return Err(Violation::new(unfinished, self.invariants.to_string())),
             };
             self.mailbox.set_time(self.scheduler.now());
             self.handle(event)?;
@@ -244,7 +245,7 @@ impl Explorer {
 
     fn add_leader(&mut self, shard: ShardId, node: usize) -> &mut Leader {
         let leader = Leader::new(shard, &self.nodes[node], &self.features, self.scheduler.now());
-        // Observe it while it is empty, so that a split child's first snapshot does not excuse a gap in a watch.
+        // Observe it while it is empty, so that a split child's first snapshot does not explain a gap in a watch.
         leader.report_gap_causes(&mut self.mailbox.checkers().gap_causes);
         self.leaders.entry(shard).or_insert(leader)
     }

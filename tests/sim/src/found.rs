@@ -2,7 +2,7 @@
 
 /// Counts of rare events. They show whether the seeds actually reach the rare code paths.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub struct Found {
+pub struct RareEvents {
     /// Starts of processes.
     pub starts: u64,
     /// Cores that found a torn tail in their WAL.
@@ -65,7 +65,7 @@ pub struct Found {
     pub expired_rows: u64,
 }
 
-impl std::ops::AddAssign for Found {
+impl std::ops::AddAssign for RareEvents {
     fn add_assign(&mut self, other: Self) {
         self.starts += other.starts;
         self.torn_tails += other.torn_tails;

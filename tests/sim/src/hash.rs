@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_length_and_content_count() {
+    fn hash_depends_on_order_length_and_content() {
         let all =
             [hash_bytes(b""), hash_bytes(b"\0"), hash_bytes(b"ab"), hash_bytes(b"ba"), hash_bytes(&[0; 8])];
         for (i, a) in all.iter().enumerate() {

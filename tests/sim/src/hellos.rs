@@ -6,7 +6,7 @@
 //! A hello goes to whichever node listens at the address (`addresses.rs`). A node for which it was not meant must
 //! reject it for exactly that reason, because any other rejection would be held against a node.
 
-use crate::addresses::Party;
+use crate::addresses::Endpoint;
 use crate::checker::Violation;
 use crate::cluster::{Cluster, index};
 use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
@@ -19,12 +19,12 @@ use std::sync::Arc;
 /// saved and loaded by the product's code (`directory.rs`). Handshakes need the contents of `peers.floe` and of the
 /// boot record.
 #[derive(Clone, Debug, Default)]
-pub struct Papers {
+pub struct IdentityFiles {
     pub(crate) incarnations: PeerIncarnations,
     /// Each peer's last hello to the current process.
-    met: BTreeMap<NodeId, Hello>,
+    last_hellos: BTreeMap<NodeId, Hello>,
     /// The contents of `cluster.floe`: the node's copy of the registry.
-    pub(crate) copy: Option<Arc<floe_core::placement::Registry>>,
+    pub(crate) registry: Option<Arc<floe_core::placement::Registry>>,
     /// The contents of `recovery.floe`: the stored recovery plan.
     pub(crate) recovery: Option<Arc<floe_core::placement::recovery::Plan>>,
     boots: u64,
@@ -35,29 +35,29 @@ pub struct Papers {
 }
 
 /// The directory id of a node that has had this many directories before.
-pub(crate) fn store_of(node: NodeId, directory: u64) -> u128 {
+pub(crate) fn directory_id_of(node: NodeId, directory: u64) -> u128 {
     u128::from(directory) << 64 | u128::from(node.0)
 }
 
-impl Papers {
+impl IdentityFiles {
     pub(crate) fn store(&self, node: NodeId) -> u128 {
-        store_of(node, self.directory)
+        directory_id_of(node, self.directory)
     }
 
     /// Records the start of a process, under a start number that is unique across all nodes.
     pub(crate) fn start(&mut self, node: NodeId, incarnation: u64) {
         self.boots += 1;
-        self.met.clear();
+        self.last_hellos.clear();
         self.incarnations.begin((node.0 << 20 | incarnation) as u32);
     }
 
     /// Replaces the directory with an empty one.
-    pub(crate) fn lose(&mut self) {
+    pub(crate) fn wipe(&mut self) {
         *self = Self { directory: self.directory + 1, ..Self::default() };
     }
 
     /// Marks the directory as restored from a copy.
-    pub(crate) fn into_copy(self) -> Self {
+    pub(crate) fn into_restored_copy(self) -> Self {
         Self { is_copy: true, ..self }
     }
 }
@@ -72,7 +72,7 @@ impl Cluster {
     pub(crate) fn record_directory(&mut self, node: usize) {
         let Hello { node, store_uuid, boot_epoch, .. } = self.hello(node, node);
         for other in self.nodes.iter_mut().filter(|other| other.is_started()) {
-            if let Some(last) = other.papers.met.get(&node) {
+            if let Some(last) = other.papers.last_hellos.get(&node) {
                 other.papers.incarnations.record_again(last, store_uuid, boot_epoch);
             }
             other.save_peers();
@@ -90,11 +90,11 @@ impl Cluster {
     }
 
     fn judge(&self, judge: usize, judged: usize) -> Result<(), Objection> {
-        self.hear(judge, self.hello(judged, judge))
+        self.judge_hello(judge, self.hello(judged, judge))
     }
 
     /// Returns a node's verdict on a hello that it receives.
-    fn hear(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
+    fn judge_hello(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
         let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
         self.nodes[judge].papers.incarnations.judge(&own, &peer)?;
@@ -104,23 +104,23 @@ impl Cluster {
     }
 
     /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
-    pub(crate) fn stray(&mut self, node: usize, hello: Hello, wanted: RefusalCode) {
-        let verdict = self.hear(node, hello);
-        if !verdict.as_ref().is_err_and(|(code, _)| *code == wanted) {
-            let what = format!("node {} says {verdict:?} to {hello:?}", node + 1);
-            self.break_promise(Violation::new("identity", what));
+    pub(crate) fn check_hello_is_rejected(&mut self, node: usize, hello: Hello, expected_code: RefusalCode) {
+        let verdict = self.judge_hello(node, hello);
+        if !verdict.as_ref().is_err_and(|(code, _)| *code == expected_code) {
+            let detail = format!("node {} responds with {verdict:?} to {hello:?}", node + 1);
+            self.record_violation(Violation::new("identity", detail));
         }
     }
 
     /// Sends a hello to the address that a node has for a peer. Returns whether that peer is listening there.
     pub(crate) fn dial(&mut self, node: usize, peer: NodeId) -> bool {
-        match self.address_of(node, peer).and_then(|address| self.who_answers(node, &address)) {
-            Some(Party::Node(other)) if other == index(peer) => return true,
-            Some(Party::Node(other)) => {
-                self.found.strays += 1;
-                self.stray(other, self.hello_to(node, peer), RefusalCode::Misfit);
+        match self.address_of(node, peer).and_then(|address| self.endpoint_at(node, &address)) {
+            Some(Endpoint::Node(other)) if other == index(peer) => return true,
+            Some(Endpoint::Node(other)) => {
+                self.rare_events.strays += 1;
+                self.check_hello_is_rejected(other, self.hello_to(node, peer), RefusalCode::Misfit);
             }
-            Some(Party::Stranger) => self.greet_stranger(node, peer),
+            Some(Endpoint::Stranger) => self.handshake_with_stranger(node, peer),
             None => {}
         }
         false
@@ -136,37 +136,37 @@ impl Cluster {
         }
     }
 
-    fn try_later(&mut self, pair: [CoreAddr; 2]) {
+    fn retry_connection_later(&mut self, pair: [CoreAddr; 2]) {
         let now = self.now();
         self.network.connect_later(now, pair);
         self.pump_network();
     }
 
     /// Whether `judge` rejects `judged` because it knows that node with a different directory.
-    fn refuses(&self, judge: NodeId, judged: NodeId) -> bool {
+    fn rejects(&self, judge: NodeId, judged: NodeId) -> bool {
         let verdict = self.judge(index(judge), index(judged));
         verdict.is_err_and(|(code, _)| code == RefusalCode::OtherStore)
     }
 
     /// Whether any other node knows this one with a different directory.
-    pub(crate) fn is_refused(&self, node: NodeId) -> bool {
-        self.nodes.iter().any(|other| other.id != node && self.refuses(other.id, node))
+    pub(crate) fn is_rejected(&self, node: NodeId) -> bool {
+        self.nodes.iter().any(|other| other.id != node && self.rejects(other.id, node))
     }
 
     /// Whether all running nodes are connected, except those that reject each other.
     pub(crate) fn is_connected(&self) -> bool {
-        self.network.is_whole(|one, other| self.refuses(one, other) || self.refuses(other, one))
+        self.network.is_fully_connected(|one, other| self.rejects(one, other) || self.rejects(other, one))
     }
 
     /// Runs the handshake between two cores that can reach each other, and returns whether it succeeds.
     ///
     /// If one node has lost its directory, they keep retrying. A node that turns out to run on an older copy stays
     /// down.
-    pub(crate) fn agree(&mut self, pair: [CoreAddr; 2]) -> bool {
+    pub(crate) fn handshake(&mut self, pair: [CoreAddr; 2]) -> bool {
         let ends = pair.map(|end| index(end.node));
         // The node with the lower id dials.
         if !self.dial(ends[0], pair[1].node) {
-            self.try_later(pair);
+            self.retry_connection_later(pair);
             return false;
         }
 
@@ -177,13 +177,19 @@ impl Cluster {
             }
             let copy = if code == RefusalCode::OlderCopy { judged } else { judge };
             if matches!(code, RefusalCode::OtherStore | RefusalCode::UnknownNode) {
-                self.try_later(pair);
+                self.retry_connection_later(pair);
             } else if code == RefusalCode::WrongCluster {
-                self.break_promise(Violation::new("identity", format!("there is one cluster only: {why}")));
+                self.record_violation(Violation::new(
+                    "identity",
+                    format!("a node of the same cluster is rejected: {why}"),
+                ));
             } else if self.nodes[copy].papers.is_copy {
-                self.condemn(copy, why);
+                self.retire_node(copy, why);
             } else {
-                self.break_promise(Violation::new("older copy", format!("it is none: {why}")));
+                self.record_violation(Violation::new(
+                    "older copy",
+                    format!("a current directory is rejected as an older copy: {why}"),
+                ));
             }
             return false;
         }
@@ -191,7 +197,7 @@ impl Cluster {
         let hellos = [self.hello(ends[0], ends[1]), self.hello(ends[1], ends[0])];
         for (end, hello) in [(ends[0], hellos[1]), (ends[1], hellos[0])] {
             self.nodes[end].papers.incarnations.record(&hello);
-            self.nodes[end].papers.met.insert(hello.node, hello);
+            self.nodes[end].papers.last_hellos.insert(hello.node, hello);
             self.nodes[end].save_peers();
         }
         for (end, peer) in [(ends[0], pair[1]), (ends[1], pair[0])] {
@@ -199,10 +205,9 @@ impl Cluster {
             cluster_state.on_hello(peer.node, self.release_of(index(peer.node)));
             // Simulated nodes also connect while they boot, when their node infos have no boot epoch yet.
             let peer = &self.nodes[index(peer.node)];
-            peer.boot_epoch
-                .get(&peer.incarnation)
-                .into_iter()
-                .for_each(|&epoch| cluster_state.on_start_of(peer.id, epoch));
+            if let Some(&epoch) = peer.boot_epoch.get(&peer.incarnation) {
+                cluster_state.on_start_of(peer.id, epoch);
+            }
         }
         true
     }

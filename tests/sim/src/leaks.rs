@@ -10,7 +10,7 @@
 //! The WAL streams of other core counts may also remain while the boot record names them. That ends soon after a
 //! start, unless the peers reject the node before it has decided its bootstrap stage.
 //!
-//! Everything else must disappear within [`PATIENCE_NS`], by which time any work in progress has ended. A file may
+//! Everything else must disappear within [`TIMEOUT_NS`], by which time any work in progress has ended. A file may
 //! be left behind only after disk errors, and only until the next start, so such a node is restarted once more.
 //!
 //! A leader also keeps the snapshot of an interrupted transfer, so that the follower can resume. If some member never
@@ -30,35 +30,36 @@ use floe_raft::Nanos;
 use std::collections::BTreeSet;
 
 /// How long orphaned files may exist.
-const PATIENCE_NS: Nanos = 10 * SEC;
+const TIMEOUT_NS: Nanos = 10 * SEC;
 /// How long a leader keeps the snapshot of an interrupted transfer.
 const RESUMABLE_NS: Nanos = 600 * SEC;
 /// The time between two checks.
-const LOOK_EVERY_NS: Nanos = 50 * MS;
+const POLL_INTERVAL_NS: Nanos = 50 * MS;
 
 impl Cluster {
     /// Checks that no orphaned file is left on any node's disk.
     ///
     /// # Errors
     /// Returns a violation that lists the orphaned files.
-    pub(crate) fn demand_no_leaks(&mut self) -> Result<(), Violation> {
+    pub(crate) fn require_no_leaks(&mut self) -> Result<(), Violation> {
         if self.wait_for_no_leaks()?.is_empty() {
             return Ok(());
         }
         for node in 0..self.nodes.len() {
-            let has_refused = |process: &Process| self.nodes[node].disk.errors > process.disk_errors_before;
-            if self.nodes[node].process.as_ref().is_some_and(has_refused) {
+            let saw_disk_errors =
+                |process: &Process| self.nodes[node].disk.errors > process.disk_errors_before;
+            if self.nodes[node].process.as_ref().is_some_and(saw_disk_errors) {
                 self.end_node(node, Crash::Process);
                 self.start_node(node);
             }
         }
         self.wait_until_started()?;
-        let mut left = self.wait_for_no_leaks()?;
-        if !left.is_empty() && (self.has_absent_member() || self.plan.machine == Machine::Store) {
+        let mut orphans = self.wait_for_no_leaks()?;
+        if !orphans.is_empty() && (self.has_absent_member() || self.plan.machine == Machine::RealStore) {
             self.run_for(if self.has_absent_member() { RESUMABLE_NS } else { HELD_NS_MAX })?;
-            left = self.wait_for_no_leaks()?;
+            orphans = self.wait_for_no_leaks()?;
         }
-        if left.is_empty() { Ok(()) } else { Err(Violation::new("leak", left.join("\n"))) }
+        if orphans.is_empty() { Ok(()) } else { Err(Violation::new("leak", orphans.join("\n"))) }
     }
 
     /// Whether some node or replica is permanently lost.
@@ -67,45 +68,48 @@ impl Cluster {
             || self
                 .shards
                 .iter()
-                .filter_map(|it| self.newest_descriptor(it.shard))
-                .any(|it| self.counts_on_lost(it))
+                .filter_map(|descriptor| self.newest_descriptor(descriptor.shard))
+                .any(|descriptor| self.has_lost_member(descriptor))
     }
 
     /// Waits for the orphaned files to disappear, and returns those that remain.
     fn wait_for_no_leaks(&mut self) -> Result<Vec<String>, Violation> {
-        let end = self.now() + PATIENCE_NS;
+        let end = self.now() + TIMEOUT_NS;
         loop {
             self.drop_checkpoints();
-            let left: Vec<String> = self.nodes.iter().flat_map(left_on).collect();
-            if left.is_empty() || self.now() >= end {
-                return Ok(left);
+            let orphans: Vec<String> = self.nodes.iter().flat_map(orphaned_files_on).collect();
+            if orphans.is_empty() || self.now() >= end {
+                return Ok(orphans);
             }
-            self.run_for(LOOK_EVERY_NS)?;
+            self.run_for(POLL_INTERVAL_NS)?;
         }
     }
 }
 
 /// Returns the files on a running node that nothing refers to.
-fn left_on(node: &Node) -> Vec<String> {
-    let Some(process) = node.process.as_ref().filter(|_| node.is_started()) else { return Vec::new() };
-    let mut named: BTreeSet<String> = ["node.floe", "node.floe.new"].map(str::to_owned).into();
+fn orphaned_files_on(node: &Node) -> Vec<String> {
+    if !node.is_started() {
+        return Vec::new();
+    }
+    let Some(process) = &node.process else { return Vec::new() };
+    let mut referenced: BTreeSet<String> = ["node.floe", "node.floe.new"].map(str::to_owned).into();
     let mut trees = BTreeSet::new();
     for core in &process.cores {
-        named.extend(core.worker.log_files().iter().map(|path| path.to_string()));
+        referenced.extend(core.worker.log_files().iter().map(|path| path.to_string()));
         for status in core.worker.statuses().into_iter().flatten() {
             let snapshot = snapshot_path(status.shard, status.replica, status.generation).to_string();
             trees.extend(node.disk.snapshot(&snapshot).and_then(|snapshot| tree_of(&snapshot)));
-            named.insert(snapshot);
+            referenced.insert(snapshot);
         }
     }
     let old = old_streams(node);
     let is_old = |path: &String| old.iter().any(|dir| path.starts_with(dir));
     let files = node.disk.listing().into_iter().map(|(path, _)| path);
-    let files = files.filter(|path| !named.contains(path) && !is_old(path));
+    let files = files.filter(|path| !referenced.contains(path) && !is_old(path));
     let existing = node.disk.machine_files.trees().into_iter().chain(node.disk.store_files.trees());
-    let unnamed = existing.filter(|tree| !trees.contains(tree));
-    let left = files.chain(unnamed.map(|tree| format!("tree {tree}")));
-    left.map(|file| format!("{}: {file}", node.id)).collect()
+    let unreferenced = existing.filter(|tree| !trees.contains(tree));
+    let orphans = files.chain(unreferenced.map(|tree| format!("tree {tree}")));
+    orphans.map(|file| format!("{}: {file}", node.id)).collect()
 }
 
 /// Returns the directories of the old WAL streams that a node still needs because its bootstrap stage is undecided.

@@ -44,10 +44,10 @@
 //!   receive events that were meant for its predecessor.
 //! - *True time* is the time of the event queue. Nodes see only their own drifting clocks.
 //! - To *heal* the cluster is to end all faults.
-//! - A `demand_*` method runs the cluster until some condition holds, and returns a `Violation` if that takes too
+//! - A `require_*` method runs the cluster until some condition holds, and returns a `Violation` if that takes too
 //!   long.
 //! - The *operator* is the simulated administrator, who asks for moves, splits, membership changes and recoveries.
-//! - A *condemned* node is permanently gone, for example because its disk is corrupt or because it was drained.
+//! - A *retired* node is permanently gone, for example because its disk is corrupt or because it was drained.
 //! - A *planted* bug is a deliberate one, behind the Cargo feature `planted`, that tests the checkers themselves.
 
 mod addresses;

@@ -21,12 +21,12 @@ pub struct Load {
     pub stale_percent: u64,
     /// The percentage of writes with several effects. If they are conditional, they may also have several
     /// conditions.
-    pub several_percent: u64,
+    pub batch_percent: u64,
     /// Whether all writes are additions to counters (`counter.rs`).
-    pub counts: bool,
+    pub uses_counters: bool,
     /// Whether additional clients run transactions. The plain clients then leave scans, range deletes and
     /// exactly-once writes to them.
-    pub transacts: bool,
+    pub has_transactions: bool,
 }
 
 impl Load {
@@ -39,9 +39,9 @@ impl Load {
             think_ns: *random.pick(&[MS, 10 * MS, 50 * MS]),
             value_bytes_max: *random.pick(&[16, 200, 2_000, 20_000]),
             stale_percent: 0,
-            several_percent: *random.pick(&[0, 20, 50]),
-            counts: random.percent(8),
-            transacts: false,
+            batch_percent: *random.pick(&[0, 20, 50]),
+            uses_counters: random.percent(8),
+            has_transactions: false,
         }
     }
 
@@ -54,9 +54,9 @@ impl Load {
             think_ns: MS,
             value_bytes_max: 200,
             stale_percent: 0,
-            several_percent: 0,
-            counts: false,
-            transacts: false,
+            batch_percent: 0,
+            uses_counters: false,
+            has_transactions: false,
         }
     }
 }

@@ -15,11 +15,11 @@ use floe_raft::Nanos;
 use floe_shard::{Descriptor, MemberChange, NodeId, ReplicaRole, Seat, ShardId};
 
 /// Whether a replica with this role is a voter, or is becoming one.
-fn votes(role: ReplicaRole) -> bool {
+fn is_voting(role: ReplicaRole) -> bool {
     matches!(role, ReplicaRole::Voter | ReplicaRole::Incoming)
 }
 
-fn to(node: NodeId, to: Seat) -> MemberChange {
+fn member_change(node: NodeId, to: Seat) -> MemberChange {
     MemberChange { node, to }
 }
 
@@ -27,8 +27,8 @@ impl Cluster {
     /// Returns the newest descriptor of a shard that a running replica has applied, or else the one in `shards`.
     pub fn descriptor(&self, shard: ShardId) -> Descriptor {
         let newest = self.newest_descriptor(shard);
-        let founded = || self.shards.iter().find(|descriptor| descriptor.shard == shard);
-        newest.or_else(founded).expect("only shards of the cluster are asked for").clone()
+        let initial_shards = || self.shards.iter().find(|descriptor| descriptor.shard == shard);
+        newest.or_else(initial_shards).expect("the shard exists").clone()
     }
 
     pub(crate) fn newest_descriptor(&self, shard: ShardId) -> Option<&Descriptor> {
@@ -37,7 +37,7 @@ impl Cluster {
     }
 
     /// Sends a membership change to a node, as a client would. Returns the client id of the request.
-    pub fn ask_for_members(
+    pub fn request_membership_change(
         &mut self,
         node: usize,
         shard: ShardId,
@@ -55,66 +55,71 @@ impl Cluster {
     }
 
     /// Whether this run may corrupt disks, and so permanently lose acknowledged data on some nodes.
-    pub(crate) fn may_damage(&self) -> bool {
-        self.plan.faults.iter().any(|(kind, _)| kind.damages()) || !self.damaged.is_empty()
+    pub(crate) fn may_corrupt_disks(&self) -> bool {
+        self.plan.faults.iter().any(|(kind, _)| kind.destroys_data()) || !self.damaged.is_empty()
     }
 
     /// Adds a learner to about half of the shards that have a spare node, so that even the first faults hit
     /// learners.
-    pub(crate) fn seat_learners(&mut self) {
+    pub(crate) fn add_initial_learners(&mut self) {
         for shard in self.shards.iter().map(|descriptor| descriptor.shard).collect::<Vec<_>>() {
             let descriptor = self.descriptor(shard);
             let is_free = |node: &NodeId| {
                 descriptor.replica_on(*node).is_none()
-                    && self.may_be(&descriptor, &[to(*node, Seat::Learner)])
+                    && self.is_change_safe(&descriptor, &[member_change(*node, Seat::Learner)])
             };
             let spare: Vec<_> = self.nodes.iter().map(|node| node.id).filter(is_free).collect();
             if !spare.is_empty() && self.random.percent(50) {
                 let node = *self.random.pick(&spare);
-                let asked = self.random.index(self.nodes.len());
-                self.ask_for_members(asked, shard, vec![to(node, Seat::Learner)], false);
+                let recipient = self.random.index(self.nodes.len());
+                self.request_membership_change(
+                    recipient,
+                    shard,
+                    vec![member_change(node, Seat::Learner)],
+                    false,
+                );
             }
         }
     }
 
     /// Changes a node's membership in some shard, possibly together with other faults.
-    pub(crate) fn change_seat(&mut self, node: usize, lasts: Nanos) {
+    pub(crate) fn change_membership(&mut self, node: usize, duration_ns: Nanos) {
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         let leader = self.leader(shard);
-        let trouble = self.random.below(10);
-        let mut has_asked = false;
-        let asked = match leader {
+        let disturbance = self.random.below(10);
+        let mut has_requested = false;
+        let recipient = match leader {
             // An isolated leader still accepts requests. The resulting entries are later truncated from its log.
-            Some(leader) if trouble < 3 => {
-                let hears = self.random.percent(50);
-                self.isolate(leader, hears, false, lasts);
+            Some(leader) if disturbance < 3 => {
+                let can_receive = self.random.percent(50);
+                self.restrict_traffic(leader, can_receive, false, duration_ns);
                 leader
             }
-            Some(leader) if trouble < 6 => leader,
+            Some(leader) if disturbance < 6 => leader,
             _ => self.random.index(self.nodes.len()),
         };
         // Sometimes send several changes at once. The leader must not start the next until the previous one is
         // committed.
         for _ in 0..*self.random.pick(&[1, 1, 2, 3]) {
-            let of = if self.random.percent(70) { node } else { self.random.index(self.nodes.len()) };
-            let id = self.nodes[of].id;
+            let subject = if self.random.percent(70) { node } else { self.random.index(self.nodes.len()) };
+            let id = self.nodes[subject].id;
             if let Some(changes) = self.draw_changes(shard, id) {
-                if !std::mem::replace(&mut has_asked, true) {
-                    self.count_fault(FaultKind::Members, node);
+                if !std::mem::replace(&mut has_requested, true) {
+                    self.count_fault(FaultKind::MembershipChange, node);
                 }
-                let force = !self.may_damage() && self.random.percent(15);
-                self.ask_for_members(asked, shard, changes, force);
+                let force = !self.may_corrupt_disks() && self.random.percent(15);
+                self.request_membership_change(recipient, shard, changes, force);
             }
         }
-        match (leader, trouble) {
+        match (leader, disturbance) {
             (Some(leader), 3) => {
                 let after = self.random.skewed(5 * MS);
-                self.queue.after(after, Event::NewLeader(leader));
+                self.queue.after(after, Event::FailNewLeader(leader));
             }
-            (Some(leader), 4) => self.hand_over(leader, shard),
+            (Some(leader), 4) => self.transfer_leadership(leader, shard),
             (Some(leader), 5) => {
                 let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
-                self.crash_node(leader, crash, lasts);
+                self.crash_node(leader, crash, duration_ns);
             }
             _ => {}
         }
@@ -128,43 +133,52 @@ impl Cluster {
             let places = descriptor.replicas.iter().filter(|place| place.node != node && wanted(place.role));
             places.map(|place| place.node).collect()
         };
-        let voters = others(votes);
+        let voters = others(is_voting);
         let learners = others(|role| role == ReplicaRole::Learner);
-        let down = *self.random.pick(&[Seat::Learner, Seat::Vacant]);
+        let demoted_seat = *self.random.pick(&[Seat::Learner, Seat::Vacant]);
         let role = descriptor.replica_on(node).map(|place| place.role);
         let drawn = self.random.below(10);
         let changes = match role {
-            None => vec![to(node, Seat::Learner)],
+            None => vec![member_change(node, Seat::Learner)],
             Some(ReplicaRole::Learner) => match drawn {
-                0 => vec![to(node, Seat::Vacant)],
+                0 => vec![member_change(node, Seat::Vacant)],
                 1..5 if !voters.is_empty() => {
-                    vec![to(node, Seat::Voter), to(*self.random.pick(&voters), down)]
+                    vec![
+                        member_change(node, Seat::Voter),
+                        member_change(*self.random.pick(&voters), demoted_seat),
+                    ]
                 }
-                _ => vec![to(node, Seat::Voter)],
+                _ => vec![member_change(node, Seat::Voter)],
             },
             Some(_) => match drawn {
                 0..4 if !learners.is_empty() => {
-                    vec![to(node, down), to(*self.random.pick(&learners), Seat::Voter)]
+                    vec![
+                        member_change(node, demoted_seat),
+                        member_change(*self.random.pick(&learners), Seat::Voter),
+                    ]
                 }
-                4..7 if voters.len() > 1 => vec![to(node, down), to(*self.random.pick(&voters), down)],
-                _ => vec![to(node, down)],
+                4..7 if voters.len() > 1 => vec![
+                    member_change(node, demoted_seat),
+                    member_change(*self.random.pick(&voters), demoted_seat),
+                ],
+                _ => vec![member_change(node, demoted_seat)],
             },
         };
-        self.may_be(&descriptor, &changes).then_some(changes)
+        self.is_change_safe(&descriptor, &changes).then_some(changes)
     }
 
     /// Whether the final checks can still pass after these changes.
-    pub(crate) fn may_be(&self, descriptor: &Descriptor, changes: &[MemberChange]) -> bool {
+    pub(crate) fn is_change_safe(&self, descriptor: &Descriptor, changes: &[MemberChange]) -> bool {
         let seat = |node: NodeId| changes.iter().find(|change| change.node == node).map(|change| change.to);
         let place = |node: NodeId| descriptor.replica_on(node).map(|place| place.role);
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let will_vote = |node: &NodeId| {
-            seat(*node).map_or_else(|| place(*node).is_some_and(votes), |seat| seat == Seat::Voter)
+            seat(*node).map_or_else(|| place(*node).is_some_and(is_voting), |seat| seat == Seat::Voter)
         };
-        let damages = if self.may_damage() { (self.plan.replication - 1) / 2 } else { 0 };
+        let tolerated_losses = if self.may_corrupt_disks() { (self.plan.replication - 1) / 2 } else { 0 };
         let voters = ids.iter().filter(|node| will_vote(node)).count();
         let reaches_all =
-            changes.iter().all(|change| change.to == Seat::Vacant || !self.is_refused(change.node));
-        voters > 2 * damages && reaches_all && self.may_change(descriptor)
+            changes.iter().all(|change| change.to == Seat::Vacant || !self.is_rejected(change.node));
+        voters > 2 * tolerated_losses && reaches_all && self.may_change_members(descriptor)
     }
 }

@@ -11,7 +11,7 @@
 //! Two cores connect if they can share a shard. One must first find the other's address (`addresses.rs`), and the
 //! handshake must succeed (`hellos.rs`).
 //!
-//! `Network` has no access to the event queue. It collects its output in `later` and `deliveries`, which
+//! `Network` has no access to the event queue. It collects its output in `scheduled` and `deliveries`, which
 //! `Cluster::pump_network` drains.
 
 use crate::clock::{MS, US};
@@ -56,7 +56,7 @@ impl Default for NetworkProfile {
 }
 
 /// The most bytes that an urgent frame waits for: one piece of a large frame, plus what the kernel has buffered.
-const NOT_OVERTAKEN_BYTES: u64 = (codec::PIECE_BYTES + (128 << 10)) as u64;
+const URGENT_WAIT_BYTES_MAX: u64 = (codec::PIECE_BYTES + (128 << 10)) as u64;
 
 /// Two cores of different nodes, the smaller address first.
 type Pair = [CoreAddr; 2];
@@ -141,22 +141,22 @@ pub struct Network {
     /// How many faults block each direction, as `(from, to)`.
     blocked: BTreeMap<(NodeId, NodeId), u32>,
     /// Extra latency for frames that are not urgent, by direction, as `(from, to)`.
-    pub slow_lines: BTreeMap<(NodeId, NodeId), Nanos>,
+    pub slow_links: BTreeMap<(NodeId, NodeId), Nanos>,
     /// Extra latency for all frames between two nodes. The lower node id comes first.
     pub distances: BTreeMap<[NodeId; 2], Nanos>,
     /// How often `open_all` has been called.
-    pub openings: u64,
+    pub open_all_count: u64,
     /// Events for the cluster's queue, each with its time.
-    pub later: Vec<(Nanos, NetEvent)>,
+    pub scheduled: Vec<(Nanos, NetEvent)>,
     /// Inputs to deliver to cores now, in order.
     pub deliveries: Vec<Delivery>,
     /// What cores have sent since this was last reset.
-    pub sent: Sent,
+    pub sent: SentStats,
 }
 
 /// Statistics of sent frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sent {
+pub struct SentStats {
     /// The number of frames.
     pub frames: u64,
     /// The largest one's length, in bytes.
@@ -172,17 +172,20 @@ impl Network {
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             blocked: BTreeMap::new(),
-            slow_lines: BTreeMap::new(),
+            slow_links: BTreeMap::new(),
             distances: BTreeMap::new(),
-            openings: 0,
-            later: Vec::new(),
+            open_all_count: 0,
+            scheduled: Vec::new(),
             deliveries: Vec::new(),
-            sent: Sent::default(),
+            sent: SentStats::default(),
         }
     }
 
     pub(crate) fn draw_distances(&mut self, nodes: &[NodeId], ns_max: Nanos) {
-        for (at, &one) in nodes.iter().enumerate().filter(|_| ns_max > 0) {
+        if ns_max == 0 {
+            return;
+        }
+        for (at, &one) in nodes.iter().enumerate() {
             self.distances
                 .extend(nodes[at + 1..].iter().map(|&other| ([one, other], self.random.below(ns_max))));
         }
@@ -191,11 +194,11 @@ impl Network {
     /// Registers a node's new process, and schedules its connections to the other nodes.
     pub fn node_up(&mut self, now: Nanos, node: NodeId, cores: u16) {
         // The new process resets any connection that a peer still has to the old one.
-        self.notice_all(now, node, 20 * MS);
+        self.notify_peers(now, node, 20 * MS);
         self.nodes.insert(node, cores);
         for (&other, &other_cores) in self.nodes.iter().filter(|(other, _)| **other != node) {
             for pair in pairs((node, cores), (other, other_cores)) {
-                self.later.push((now + self.random.between(MS, 20 * MS), NetEvent::Connect(pair)));
+                self.scheduled.push((now + self.random.between(MS, 20 * MS), NetEvent::Connect(pair)));
             }
         }
     }
@@ -204,12 +207,12 @@ impl Network {
     pub fn node_down(&mut self, now: Nanos, node: NodeId, notice_ns: Nanos) {
         self.nodes.remove(&node);
         for (pair, link) in self.links.iter_mut().filter(|(pair, _)| side_of(pair, node).is_some()) {
-            let gone = side_of(pair, node).expect("filtered by it");
+            let gone = side_of(pair, node).expect("the node is in the pair");
             link.connected = false;
             link.known[gone] = None;
             link.held = Default::default();
         }
-        self.notice_all(now, node, notice_ns);
+        self.notify_peers(now, node, notice_ns);
     }
 
     /// Blocks or unblocks a direction. Blocks are counted, so it opens only when every fault has unblocked it.
@@ -217,23 +220,23 @@ impl Network {
         let count = self.blocked.entry((from, to)).or_default();
         *count = if blocks { *count + 1 } else { count.saturating_sub(1) };
         let open = *count == 0;
-        let concerned = |pair: &Pair| {
+        let affected = |pair: &Pair| {
             pair[0].node.min(pair[1].node) == from.min(to)
                 && side_of(pair, from).is_some()
                 && side_of(pair, to).is_some()
         };
-        let concerned: Vec<Pair> = self.links.keys().filter(|pair| concerned(pair)).copied().collect();
-        for pair in concerned {
-            let side = side_of(&pair, to).expect("filtered by it");
-            let link = self.links.get_mut(&pair).expect("its key was just found");
+        let affected: Vec<Pair> = self.links.keys().filter(|pair| affected(pair)).copied().collect();
+        for pair in affected {
+            let side = side_of(&pair, to).expect("the node is in the pair");
+            let link = self.links.get_mut(&pair).expect("the link exists");
             let generation = link.generation;
             if open {
                 for (body, is_urgent) in std::mem::take(&mut link.held[side]) {
                     self.schedule(now, pair, side, body, is_urgent);
                 }
             } else if link.connected {
-                let patience = self.random.between(200 * MS, 3_000 * MS);
-                self.later.push((now + patience, NetEvent::KeepAlive(pair, generation)));
+                let timeout_ns = self.random.between(200 * MS, 3_000 * MS);
+                self.scheduled.push((now + timeout_ns, NetEvent::KeepAlive(pair, generation)));
             }
         }
     }
@@ -245,7 +248,7 @@ impl Network {
 
     /// Makes the current connections from one node to another silently drop everything in that direction, until
     /// they are replaced.
-    pub fn stick(&mut self, from: NodeId, to: NodeId) {
+    pub fn blackhole(&mut self, from: NodeId, to: NodeId) {
         for (pair, link) in &mut self.links {
             if let (Some(_), Some(side)) = (side_of(pair, from), side_of(pair, to)) {
                 link.stuck[side] = true;
@@ -255,7 +258,7 @@ impl Network {
 
     /// Opens every direction.
     pub fn open_all(&mut self, now: Nanos) {
-        self.openings += 1;
+        self.open_all_count += 1;
         for (from, to) in self.blocked.keys().copied().collect::<Vec<_>>() {
             self.blocked.insert((from, to), 1);
             self.block(now, from, to, false);
@@ -264,10 +267,10 @@ impl Network {
 
     /// Cuts the connections of a node, or of one pair of nodes.
     pub fn cut(&mut self, now: Nanos, node: NodeId, other: Option<NodeId>) {
-        let concerned = |pair: &Pair| {
+        let affected = |pair: &Pair| {
             side_of(pair, node).is_some() && other.is_none_or(|other| side_of(pair, other).is_some())
         };
-        for pair in self.links.keys().filter(|pair| concerned(pair)).copied().collect::<Vec<_>>() {
+        for pair in self.links.keys().filter(|pair| affected(pair)).copied().collect::<Vec<_>>() {
             self.cut_pair(now, pair);
         }
     }
@@ -293,8 +296,8 @@ impl Network {
             return self.cut_pair(now, pair);
         }
 
-        let body = self.chaos(now, pair, side, body);
-        let link = self.links.get_mut(&pair).expect("it was there above");
+        let body = self.apply_chaos(now, pair, side, body);
+        let link = self.links.get_mut(&pair).expect("the link exists");
         if self.blocked.get(&(from.node, to.node)).is_some_and(|count| *count > 0) {
             link.held[side].push((body, is_urgent));
         } else {
@@ -332,7 +335,7 @@ impl Network {
 
     /// Whether both sides of every pair that should be connected know their connection to be up. Nodes for which
     /// `apart` returns true are exempt.
-    pub fn is_whole(&self, apart: impl Fn(NodeId, NodeId) -> bool) -> bool {
+    pub fn is_fully_connected(&self, apart: impl Fn(NodeId, NodeId) -> bool) -> bool {
         let nodes: Vec<(NodeId, u16)> = self.nodes.iter().map(|(node, cores)| (*node, *cores)).collect();
         let is_up = |pair: &Pair| {
             self.links.get(pair).is_some_and(|link| {
@@ -345,18 +348,18 @@ impl Network {
     }
 
     fn is_blocked(&self, [one, other]: &Pair) -> bool {
-        !self.reach(one.node, other.node)
+        !self.can_reach(one.node, other.node)
     }
 
     /// Whether both directions between two nodes are open.
-    pub fn reach(&self, one: NodeId, other: NodeId) -> bool {
+    pub fn can_reach(&self, one: NodeId, other: NodeId) -> bool {
         let blocked =
             |from: NodeId, to: NodeId| self.blocked.get(&(from, to)).is_some_and(|count| *count > 0);
         !blocked(one, other) && !blocked(other, one)
     }
 
     /// Whether a pair should be connected, is not yet, and is not partitioned.
-    pub fn meet(&self, pair: &Pair) -> bool {
+    pub fn can_connect(&self, pair: &Pair) -> bool {
         self.is_wanted(pair) && !self.is_blocked(pair)
     }
 
@@ -370,7 +373,7 @@ impl Network {
     /// Schedules another attempt to connect a pair.
     pub fn connect_later(&mut self, now: Nanos, pair: Pair) {
         let again = now + self.random.between(20 * MS, 100 * MS);
-        self.later.push((again, NetEvent::Connect(pair)));
+        self.scheduled.push((again, NetEvent::Connect(pair)));
     }
 
     fn connect(&mut self, now: Nanos, pair: Pair) {
@@ -388,14 +391,17 @@ impl Network {
         link.arrived_at = up_at.map(|at| [at; 2]);
         link.busy_until = up_at;
         for (side, at) in up_at.into_iter().enumerate() {
-            self.later.push((at, NetEvent::Up(pair, link.generation, side)));
+            self.scheduled.push((at, NetEvent::Up(pair, link.generation, side)));
         }
     }
 
     fn on_up(&mut self, pair: Pair, generation: u64, side: usize) {
         let link = self.links.get_mut(&pair).expect("links are never removed");
         let cores = self.nodes.get(&pair[1 - side].node);
-        let Some(&cores) = cores.filter(|_| link.connected && link.generation == generation) else { return };
+        let Some(&cores) = cores else { return };
+        if !link.connected || link.generation != generation {
+            return;
+        }
         let to = pair[side];
         let peer = pair[1 - side];
         // A side that has not yet noticed the end of the previous connection learns of that first.
@@ -414,19 +420,22 @@ impl Network {
             let within = if quick { 2 * MS } else { 500 * MS };
             if let Some(generation) = known {
                 let at = now + self.random.between(0, within);
-                self.later.push((at, NetEvent::Down(pair, generation, side)));
+                self.scheduled.push((at, NetEvent::Down(pair, generation, side)));
             }
         }
-        self.later.push((now + self.random.between(MS, 100 * MS), NetEvent::Connect(pair)));
+        self.scheduled.push((now + self.random.between(MS, 100 * MS), NetEvent::Connect(pair)));
     }
 
     /// Notifies, within the given time, every peer that still believes in a dead connection to `node`.
-    fn notice_all(&mut self, now: Nanos, node: NodeId, within: Nanos) {
+    fn notify_peers(&mut self, now: Nanos, node: NodeId, within: Nanos) {
         for (pair, link) in &self.links {
-            let Some(gone) = side_of(pair, node).filter(|_| !link.connected) else { continue };
+            if link.connected {
+                continue;
+            }
+            let Some(gone) = side_of(pair, node) else { continue };
             if let Some(generation) = link.known[1 - gone] {
                 let at = now + self.random.between(0, within);
-                self.later.push((at, NetEvent::Down(*pair, generation, 1 - gone)));
+                self.scheduled.push((at, NetEvent::Down(*pair, generation, 1 - gone)));
             }
         }
     }
@@ -434,7 +443,7 @@ impl Network {
     /// Schedules the arrival of a frame at one side of a pair.
     fn schedule(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame, is_urgent: bool) {
         let NetworkProfile { latency_ns: usual, delay_ns, byte_ns, .. } = self.profile;
-        let slow_ns = self.slow_lines.get(&(pair[1 - side].node, pair[side].node)).unwrap_or(&0);
+        let slow_ns = self.slow_links.get(&(pair[1 - side].node, pair[side].node)).unwrap_or(&0);
         let delay_ns = delay_ns + if is_urgent { 0 } else { self.profile.ordinary_delay_ns + slow_ns };
         let latency = self.distances.get(&pair.map(|end| end.node)).unwrap_or(&0)
             + delay_ns
@@ -444,16 +453,16 @@ impl Network {
         let link = self.links.get_mut(&pair).expect("frames travel on links");
         // Model the bandwidth: a frame waits for those ahead of it, but an urgent one skips most of that queue.
         let queued = link.busy_until[side].saturating_sub(now);
-        let ahead = if is_urgent { queued.min(NOT_OVERTAKEN_BYTES * byte_ns) } else { queued };
-        let takes = body.1.len() as u64 * byte_ns;
-        link.busy_until[side] = now + queued + takes;
+        let ahead = if is_urgent { queued.min(URGENT_WAIT_BYTES_MAX * byte_ns) } else { queued };
+        let transmit_ns = body.1.len() as u64 * byte_ns;
+        link.busy_until[side] = now + queued + transmit_ns;
         let arrived_at = &mut link.arrived_at[side][usize::from(is_urgent)];
-        *arrived_at = (now + ahead + takes + latency).max(*arrived_at);
-        self.later.push((*arrived_at, NetEvent::Arrive(pair, link.generation, side, body)));
+        *arrived_at = (now + ahead + transmit_ns + latency).max(*arrived_at);
+        self.scheduled.push((*arrived_at, NetEvent::Arrive(pair, link.generation, side, body)));
     }
 
     /// Randomly drops or duplicates the Raft or support messages in a frame. Returns the frame to deliver.
-    fn chaos(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame) -> Frame {
+    fn apply_chaos(&mut self, now: Nanos, pair: Pair, side: usize, body: Frame) -> Frame {
         if self.profile.chaos_ppm == 0 {
             return body;
         }
@@ -464,22 +473,22 @@ impl Network {
         }
 
         // Split the frame into the part that may be duplicated, and the part that survives a loss.
-        let (again, rest) = match body.0 {
+        let (duplicate, rest) = match body.0 {
             FrameKind::Control => return body,
             FrameKind::Support => (Some(body.clone()), PeerBatch::default()),
             _ => {
-                let whole = codec::decode(body.1.clone()).expect("own frames decode");
+                let whole = codec::decode(body.1.clone()).expect("a core sends valid frames");
                 let is_raft = |message: &PeerMessage| matches!(message, PeerMessage::Raft { .. });
                 let (raft, rest): (Vec<_>, Vec<_>) = whole.messages.into_iter().partition(is_raft);
                 let raft = PeerBatch { beat: whole.beat, beat_reply: whole.beat_reply, messages: raft };
-                let again = (!raft.is_empty()).then(|| receive_any(&codec::encode(&raft)));
-                (again, PeerBatch { messages: rest, ..PeerBatch::default() })
+                let duplicate = (!raft.is_empty()).then(|| receive_any(&codec::encode(&raft)));
+                (duplicate, PeerBatch { messages: rest, ..PeerBatch::default() })
             }
         };
 
-        if let Some(again) = again.filter(|_| repeat) {
+        if repeat && let Some(duplicate) = duplicate {
             let at = now + self.random.between(0, 100 * MS);
-            self.later.push((at, NetEvent::Arrive(pair, self.links[&pair].generation, side, again)));
+            self.scheduled.push((at, NetEvent::Arrive(pair, self.links[&pair].generation, side, duplicate)));
         }
         if lose { receive_any(&codec::encode(&rest)) } else { body }
     }
@@ -501,7 +510,7 @@ pub fn receive_any(frame: &OutFrame) -> Frame {
         filled += head.len();
         body.extend_from_slice(rest);
     }
-    let head = codec::parse_header(&header).expect("a core sends right headers");
+    let head = codec::parse_header(&header).expect("a core sends valid headers");
     codec::check_body(&head, &body).expect("a core sends whole bodies");
     (head.kind(), Bytes::from_owner(body))
 }

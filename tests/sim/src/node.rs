@@ -1,16 +1,16 @@
 //! A simulated node. `Node` holds what survives a restart, such as the disk. `Process` holds what does not: the
 //! cores and everything else in memory. `lifecycle.rs` starts and ends processes.
 
-use crate::addresses::first_address;
+use crate::addresses::initial_address;
 use crate::client::ClientId;
 use crate::clock::{NodeClock, SEC};
 use crate::counter;
-use crate::directory::{self, Opened, RunningDirectory, StartError};
+use crate::directory::{self, OpenedDirectory, RunningDirectory, StartError};
 use crate::disk::{Disk, DiskCopy};
 use crate::elastic::REPORT_EVERY_NS;
-use crate::hellos::Papers;
-use crate::machine::{Machine, Shelf};
-use crate::plan::{Meta, Plan};
+use crate::hellos::IdentityFiles;
+use crate::machine::{Machine, ModelStore};
+use crate::plan::{MetaShardMode, RunPlan};
 use crate::store::{RunningStore, StoreWorld};
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
@@ -90,21 +90,21 @@ pub struct Process {
     pub stopped: usize,
     /// Whether the process has failed or is shutting down.
     pub is_ending: bool,
-    /// Whether a `BreakLeader` fault has broken one of its replicas.
-    pub has_broken: bool,
+    /// Whether a `FailLeaderReplica` fault has broken one of its replicas.
+    pub has_failed_replica: bool,
     /// The disk's error count when the process started. A higher count now explains a failure.
     pub disk_errors_before: u64,
 }
 
 /// Limits the number of writes per second on a disk.
 #[derive(Default)]
-pub struct Writes {
+pub struct WriteLimiter {
     /// The number of writes so far.
     pub count: u64,
     free_at: Nanos,
 }
 
-impl Writes {
+impl WriteLimiter {
     /// Returns how long a call has to wait if writes start at most once per `every_ns`.
     pub(crate) fn wait_ns(&mut self, now: Nanos, call: &DiskCall, every_ns: Nanos) -> Nanos {
         let DiskCall::Write { .. } = call else { return 0 };
@@ -125,7 +125,7 @@ pub struct Node {
     /// Its disk.
     pub disk: Disk,
     /// The queue of writes in front of the disk.
-    pub writes: Writes,
+    pub writes: WriteLimiter,
     /// The free space that its cores are told about.
     pub disk_space: Arc<DiskSpace>,
     /// Its clock. Each process gets a new one.
@@ -143,9 +143,9 @@ pub struct Node {
     /// The boot epoch of each incarnation that has started.
     pub boot_epoch: BTreeMap<u64, u64>,
     /// The identity and the peer records that are stored in its directory.
-    pub papers: Papers,
+    pub papers: IdentityFiles,
     /// An older copy of its directory.
-    pub copy: Option<(DiskCopy, Papers)>,
+    pub copy: Option<(DiskCopy, IdentityFiles)>,
     random: Random,
 }
 
@@ -154,10 +154,10 @@ impl Node {
     pub fn new(id: NodeId, cores: u16, disk: Disk, random: Random) -> Self {
         Self {
             id,
-            address: first_address(id),
+            address: initial_address(id),
             cores_next: cores,
             disk,
-            writes: Writes::default(),
+            writes: WriteLimiter::default(),
             disk_space: Arc::default(),
             clock: NodeClock::new(0, SEC, 0),
             incarnation: 0,
@@ -166,7 +166,7 @@ impl Node {
             is_condemned: false,
             installs_seen: 0,
             boot_epoch: BTreeMap::new(),
-            papers: Papers::default(),
+            papers: IdentityFiles::default(),
             copy: None,
             random,
         }
@@ -174,7 +174,7 @@ impl Node {
 
     /// Returns the process, if this incarnation is still running.
     pub fn process_of(&mut self, incarnation: u64) -> Option<&mut Process> {
-        self.process.as_mut().filter(|_| self.incarnation == incarnation)
+        if self.incarnation == incarnation { self.process.as_mut() } else { None }
     }
 
     /// Returns the cluster state of the running process.
@@ -182,11 +182,11 @@ impl Node {
         self.process.as_ref()?.cluster_state.as_ref()
     }
 
-    fn cluster_state_setup(&self, plan: &Plan, founding: &Founding) -> Option<ClusterStateSetup> {
+    fn cluster_state_setup(&self, plan: &RunPlan, founding: &Founding) -> Option<ClusterStateSetup> {
         let mut policy = match plan.meta {
-            Meta::Absent => return None,
-            Meta::Idle => Policy::new(Balance::Off, founding.replication),
-            Meta::Elastic => Policy::new(Balance::Full, plan.voters as u32),
+            MetaShardMode::Absent => return None,
+            MetaShardMode::Idle => Policy::new(Balance::Off, founding.replication),
+            MetaShardMode::Elastic => Policy::new(Balance::Full, plan.voters as u32),
         };
         policy.dead_after = std::time::Duration::from_secs(1);
         match plan.seed % 5 {
@@ -202,7 +202,7 @@ impl Node {
         }
         let zones = plan.seed % 4;
         let labels = self.id.0.checked_rem(zones).map(|zone| format!("zone={zone}")).into_iter().collect();
-        let listed = founding.members.iter().filter(|_| plan.lists(self.id));
+        let listed = if plan.is_listed_founder(self.id) { &founding.members[..] } else { &[] };
         Some(ClusterStateSetup {
             cluster: 0xF10E,
             founding: founding.clone(),
@@ -212,7 +212,7 @@ impl Node {
                 labels,
                 ..NodeInfo::default()
             },
-            listed: listed.map(|&node| (node, first_address(node))).collect(),
+            listed: listed.iter().map(|&node| (node, initial_address(node))).collect(),
             machine: plan.machine_kind(),
             can_split: true,
             can_merge: true,
@@ -226,7 +226,7 @@ impl Node {
 
     /// Restores the cluster state of a node whose directory is only modeled.
     fn restore_cluster_state(&self, setup: ClusterStateSetup) -> Arc<ClusterState> {
-        let state = ClusterState::new(setup, self.papers.copy.as_deref().cloned());
+        let state = ClusterState::new(setup, self.papers.registry.as_deref().cloned());
         if let Some(plan) = self.papers.recovery.clone() {
             state.on_plan_saved(plan, 0);
         }
@@ -278,7 +278,7 @@ impl Process {
     pub(crate) fn start(
         node: &mut Node,
         now: Nanos,
-        plan: &Plan,
+        plan: &RunPlan,
         shards: &Arc<Vec<Descriptor>>,
         stores: &StoreWorld,
         has_faults: bool,
@@ -299,7 +299,7 @@ impl Process {
             Some(machines) => (machines, None, None, setup.map(|setup| node.restore_cluster_state(setup))),
             None => {
                 let restore = |copy| setup.map(|setup| ClusterState::new(setup, copy));
-                let Opened { directory, store, cluster_state } =
+                let OpenedDirectory { directory, store, cluster_state } =
                     directory::open(node, plan, stores, &cells, has_faults, restore)?;
                 (store.machines.clone(), Some(store), Some(directory), cluster_state)
             }
@@ -346,28 +346,29 @@ impl Process {
             started: 0,
             stopped: 0,
             is_ending: false,
-            has_broken: false,
+            has_failed_replica: false,
             disk_errors_before: node.disk.errors,
         })
     }
 }
 
 /// Returns the plan's state machine, unless that is the real store.
-fn model_of(node: &Node, plan: &Plan) -> Option<MachineFactory> {
+fn model_of(node: &Node, plan: &RunPlan) -> Option<MachineFactory> {
     match plan.machine {
-        _ if plan.load.counts => Some(counter::factory()),
+        _ if plan.load.uses_counters => Some(counter::factory()),
         Machine::Memory => Some(Arc::new(|_| Box::new(MemoryStore::new()))),
-        Machine::Shelf => Some(Shelf::factory(&node.disk.machine_files, plan.write_buffer_bytes())),
-        Machine::Store => None,
+        Machine::ModelStore => Some(ModelStore::factory(&node.disk.machine_files, plan.write_buffer_bytes())),
+        Machine::RealStore => None,
     }
 }
 
 /// A process may start with a shorter election timeout than its predecessor, and so make shorter promises.
-fn draw_shard_config(node: &mut Node, plan: &Plan) -> ShardConfig {
+fn draw_shard_config(node: &mut Node, plan: &RunPlan) -> ShardConfig {
     let mut shard = plan.shard.clone();
-    let least = 2 * shard.raft.heartbeat_interval_ns + 1;
-    let tuned = &mut shard.raft.election_timeout_min_ns;
-    let other = if plan.retunes { (*tuned * 2 / 3).max(least) } else { *tuned };
-    *tuned = *node.random.pick(&[*tuned, other]);
+    let timeout_min_ns = 2 * shard.raft.heartbeat_interval_ns + 1;
+    let timeout_ns = &mut shard.raft.election_timeout_min_ns;
+    let shorter_ns =
+        if plan.varies_election_timeout { (*timeout_ns * 2 / 3).max(timeout_min_ns) } else { *timeout_ns };
+    *timeout_ns = *node.random.pick(&[*timeout_ns, shorter_ns]);
     shard
 }

@@ -1,7 +1,7 @@
 //! Runs the product's offline checks, `floe wal` and `floe salvage`, on the directory of a node that is about to start.
 //!
 //! They must report a loss only if a fault has caused one. A salvage that drops rows runs on a copy of the store, which
-//! must be sound afterwards.
+//! must be intact afterwards.
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
@@ -17,41 +17,43 @@ use floe_wal::disk::{DiskCall, DiskError};
 use floe_wal::{Survey, survey_streams};
 use std::collections::BTreeMap;
 
-/// The percentage of starts that are preceded by the checks, unless the disk is known to be damaged.
+/// The percentage of starts that are preceded by the checks, unless the disk is known to be corrupt.
 const INSPECTED_PERCENT: u64 = 20;
 
 impl Cluster {
     pub(crate) fn inspect_offline(&mut self, node: usize) {
         let disk = &mut self.nodes[node].disk;
-        let is_damaged = disk.is_damaged() || disk.has_lost_files;
-        if self.plan.machine != Machine::Store || !is_damaged && !self.random.percent(INSPECTED_PERCENT) {
+        let is_corrupted = disk.is_corrupted() || disk.has_lost_files;
+        if self.plan.machine != Machine::RealStore || !is_corrupted && !self.random.percent(INSPECTED_PERCENT)
+        {
             return;
         }
-        let inspected = inspect(disk, is_damaged, self.random.fork());
+        let inspected = inspect(disk, is_corrupted, self.random.fork());
         self.stores.forget_pools();
         if let Err(detail) = inspected {
-            self.break_promise(Violation::new("offline check", format!("node {}: {detail}", node + 1)));
+            self.record_violation(Violation::new("offline check", format!("node {}: {detail}", node + 1)));
         }
     }
 }
 
-fn inspect(disk: &mut Disk, is_damaged: bool, random: Random) -> Result<(), String> {
+fn inspect(disk: &mut Disk, is_corrupted: bool, random: Random) -> Result<(), String> {
     let surveys = survey_wal(disk).map_err(|error| error.message)?;
-    if let Some(survey) = surveys.iter().find(|survey| !survey.is_sound() && !is_damaged) {
-        return Err(format!("a sound WAL has the findings {:?}", survey.findings));
+    if let Some(survey) = surveys.iter().find(|survey| !survey.is_sound() && !is_corrupted) {
+        return Err(format!("an intact WAL has the findings {:?}", survey.findings));
     }
     let copy = DataPath::root_on(disk.store_files.copy().mount(random), "copy".as_ref());
-    let mut replicas =
-        Vec::from_iter(surveys.iter().flat_map(|it| it.shards.values().map(move |state| (it, state))));
+    let mut replicas = Vec::from_iter(
+        surveys.iter().flat_map(|survey| survey.shards.values().map(move |state| (survey, state))),
+    );
     // After the number of cores has changed, several streams have the same shard.
     replicas.sort_by_key(|(_, state)| (state.replica, state.home_epoch));
     let newest = BTreeMap::from_iter(replicas.into_iter().map(|replica| (replica.1.shard, replica)));
     for (shard, (survey, state)) in newest {
         let in_file = || disk.content(&snapshot_path(shard, state.replica, state.generation));
         if let Some(Ok((_, body))) =
-            survey.snapshots.get(&shard).cloned().or_else(in_file).map(|it| open_dump(&it))
+            survey.snapshots.get(&shard).cloned().or_else(in_file).map(|snapshot| open_dump(&snapshot))
         {
-            salvage(&copy, &body, is_damaged)?;
+            salvage(&copy, &body, is_corrupted)?;
         }
     }
     Ok(())
@@ -61,7 +63,7 @@ fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
     let Some(record) = disk.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok()) else {
         return Ok(Vec::new());
     };
-    disk.lend(|_, executor| {
+    disk.with_data_directory(|_, executor| {
         let mut read_only = |call: &DiskCall| {
             executor.carry_out(match call {
                 DiskCall::List { dir } => DiskCall::List { dir: dir.clone() },
@@ -75,16 +77,16 @@ fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
     })
 }
 
-fn salvage(dir: &DataPath, snapshot: &Bytes, is_damaged: bool) -> Result<(), String> {
+fn salvage(dir: &DataPath, snapshot: &Bytes, is_corrupted: bool) -> Result<(), String> {
     let found = match floe_store::salvage(dir, snapshot, true) {
         // A tree without a table list cannot be salvaged.
-        Err(_) if is_damaged => return Ok(()),
+        Err(_) if is_corrupted => return Ok(()),
         found => found?,
     };
     if found.errors.is_empty() {
         return Ok(());
-    } else if !is_damaged {
-        return Err(format!("a sound tree has the errors {:?}", found.errors));
+    } else if !is_corrupted {
+        return Err(format!("an intact tree has the errors {:?}", found.errors));
     }
     match floe_store::salvage(dir, snapshot, false) {
         Ok(left) if left.errors.is_empty() => Ok(()),

@@ -12,32 +12,32 @@ use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
 use crate::disk::Crash;
 use crate::node::Node;
-use crate::plan::Meta;
+use crate::plan::MetaShardMode;
 use floe_raft::Nanos;
 
 /// The next step for a node that has a copy of its directory.
 #[derive(Clone, Copy, Debug)]
-pub enum Step {
+pub enum OlderCopyStep {
     /// A peer is isolated while the copy ages.
     Age,
     /// The copy replaces the directory.
-    PutBack,
+    Restore,
 }
 
 impl Cluster {
     /// Copies a node's directory while the node is down for a moment, and puts the copy back some time later.
-    pub(crate) fn copy_directory(&mut self, node: usize, lasts: Nanos) {
+    pub(crate) fn copy_directory(&mut self, node: usize, duration_ns: Nanos) {
         if self.nodes[node].copy.is_some() || self.nodes[node].is_condemned {
             return;
         }
         self.crash_node(node, Crash::Process, MS);
         let Node { disk, papers, .. } = &self.nodes[node];
         self.nodes[node].copy = Some((disk.copy(), papers.clone()));
-        self.queue.after(lasts.max(100 * MS), Event::OlderCopy(node, Step::Age));
+        self.queue.after(duration_ns.max(100 * MS), Event::OlderCopy(node, OlderCopyStep::Age));
     }
 
-    pub(crate) fn age_copy(&mut self, node: usize, step: Step) {
-        if !self.faults_on || self.nodes[node].is_condemned {
+    pub(crate) fn advance_older_copy(&mut self, node: usize, step: OlderCopyStep) {
+        if !self.faults_enabled || self.nodes[node].is_condemned {
             self.nodes[node].copy = None;
             return;
         }
@@ -46,21 +46,23 @@ impl Cluster {
             return self.queue.after(timeout, Event::OlderCopy(node, step));
         }
         match step {
-            Step::Age => {
+            OlderCopyStep::Age => {
                 let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
                 let other = *self.random.pick(&others);
-                self.isolate(other, false, false, 2 * timeout);
-                self.queue.after(2 * timeout, Event::OlderCopy(node, Step::PutBack));
+                self.isolate(other, 2 * timeout);
+                self.queue.after(2 * timeout, Event::OlderCopy(node, OlderCopyStep::Restore));
             }
-            Step::PutBack => self.put_back(node, 4 * timeout),
+            OlderCopyStep::Restore => self.put_back(node, 4 * timeout),
         }
     }
 
-    fn put_back(&mut self, node: usize, lasts: Nanos) {
+    fn put_back(&mut self, node: usize, duration_ns: Nanos) {
         // The node will be lost, so proceed only if every shard can afford that.
         let may_be_another = match self.plan.meta {
-            Meta::Elastic => self.may_lose_a_node() && self.is_on_every_record(node),
-            Meta::Absent | Meta::Idle => self.damaged.len() < self.plan.replication.saturating_sub(1) / 2,
+            MetaShardMode::Elastic => self.may_lose_a_node() && self.is_start_known_to_all_registries(node),
+            MetaShardMode::Absent | MetaShardMode::Idle => {
+                self.damaged.len() < self.plan.replication.saturating_sub(1) / 2
+            }
         };
         let Some((disk, papers)) = self.nodes[node].copy.take() else { return };
         if !may_be_another && !self.damaged.contains(&node) {
@@ -72,12 +74,12 @@ impl Cluster {
         let now = self.now();
         self.trace.note(now, &[26, node as u64], || format!("node {} gets an older copy back", node + 1));
         self.nodes[node].disk.put_back(disk);
-        self.nodes[node].papers = papers.into_copy();
+        self.nodes[node].papers = papers.into_restored_copy();
         self.nodes[node].boot_epoch.clear();
 
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         if let Some(leader) = self.leader(shard) {
-            self.isolate(leader, false, false, lasts);
+            self.isolate(leader, duration_ns);
         }
         let incarnation = self.nodes[node].incarnation;
         self.queue.after(MS, Event::Restart(node, incarnation));
@@ -86,8 +88,8 @@ impl Cluster {
     /// Whether every other node has recorded a start of this node that the copy does not know.
     fn is_known_to_all(&self, node: usize) -> bool {
         let Some((_, copy)) = &self.nodes[node].copy else { return false };
-        let is_concerned = |other: &usize| *other != node && !self.nodes[*other].is_condemned;
-        let mut known = (0..self.nodes.len()).filter(is_concerned).map(|other| self.hello(other, node).known);
+        let is_live_peer = |other: &usize| *other != node && !self.nodes[*other].is_condemned;
+        let mut known = (0..self.nodes.len()).filter(is_live_peer).map(|other| self.hello(other, node).known);
         known.all(|start| start != 0 && !copy.incarnations.knows(start))
     }
 }

@@ -1,10 +1,10 @@
-//! `Plan` is the configuration of one run, drawn from its seed before the run begins.
+//! `RunPlan` is the configuration of one run, drawn from its seed before the run begins.
 //!
 //! This is swarm testing (Groce et al. 2012): each seed draws its own cluster, load and fault mix, and omits some
 //! kinds of faults entirely. A mix of everything at once would hide bugs that a few kinds together expose.
 //!
-//! `Plan::draw` builds the basic plan of a seed, and methods such as `make_elastic` apply the command line's modes
-//! on top of it. Scenario tests start from `Plan::quiet`.
+//! `RunPlan::draw` builds the basic plan of a seed, and methods such as `make_elastic` apply the command line's modes
+//! on top of it. Scenario tests start from `RunPlan::quiet`.
 
 use crate::checker::durability::REPLY;
 use crate::clock::{MS, SEC, US};
@@ -19,7 +19,7 @@ use floe_wal::WalSettings;
 use std::collections::BTreeSet;
 
 use crate::machine::Machine;
-use crate::support::Older;
+use crate::support::OlderNodes;
 use crate::theme::Theme;
 
 pub use crate::load::Load;
@@ -39,17 +39,17 @@ pub enum FaultKind {
     /// The nodes are partitioned into two groups.
     Partition,
     /// One direction between two nodes is blocked.
-    OneWay,
+    OneWayPartition,
     /// A node's connections break.
     CutConnections,
     /// The latency of the whole network rises.
-    Delay,
+    NetworkDelay,
     /// Messages between replicas are lost, duplicated and reordered.
-    Chaos,
+    MessageChaos,
     /// A node's process is paused for a while.
     Pause,
     /// A node's clock changes its rate.
-    Drift,
+    ClockDrift,
     /// A node receives more requests at once than it can admit.
     Overload,
     /// A node's disk is slow.
@@ -59,7 +59,7 @@ pub enum FaultKind {
     /// Writes to a node's disk fail.
     WriteErrors,
     /// A single disk call of a node fails: the n-th one of a given kind.
-    FailedCall,
+    FailedDiskCall,
     /// A node's disk is full.
     FullDisk,
     /// Bits flip in data that is stored on a node's disk.
@@ -67,41 +67,41 @@ pub enum FaultKind {
     /// A write that a node's disk has acknowledged is lost.
     LostWrite,
     /// A write that a node's disk has acknowledged lands at the wrong place.
-    Misdirected,
+    MisdirectedWrite,
     /// A node is shut down cleanly and started again.
     Shutdown,
     /// A node crashes or shuts down, and restarts with a random number of cores.
-    OtherCores,
+    ChangeCoreCount,
     /// A shard's leadership is transferred.
-    Transfer,
+    LeadershipTransfer,
     /// A node's membership in a shard changes: it joins, is promoted, demoted, removed, or swapped for another.
-    Members,
+    MembershipChange,
     /// Leaders are isolated or killed soon after their election, as in Figure 8 of the Raft paper.
-    NewLeader,
+    FailNewLeader,
     /// A leader is partitioned from one follower, and then from the others, which restart at once. A restarted
     /// follower might have forgotten the promise on which the leader's lease rests.
-    Usurp,
+    RestartLeaseFollowers,
     /// Nodes are isolated until they fall behind, and crash just after they have installed a snapshot.
-    NewState,
+    CrashAfterSnapshotInstall,
     /// Two leaders each propose a membership change that the other does not know about.
-    Rivals,
+    ConcurrentMembershipChanges,
     /// A voter is isolated while another voter's replica is removed and that node gets a new one. The first voter
     /// can then reach only the new replica.
-    Replaced,
+    ReplaceReplica,
     /// A deposed leader's log is overwritten by its successor while its slow disk is still writing the old entries.
     /// It then loses power.
-    Outrun,
+    OverwriteUnsyncedLog,
     /// A node crashes again during or just after its start, and has a different number of cores each time.
-    Unsettled,
+    CrashDuringStartup,
     /// Data directories are lost. Either one node restarts with an empty directory, or all nodes without replicas
     /// do.
-    Wipe,
+    WipeDirectory,
     /// A node's directory is replaced by an older copy.
     OlderCopy,
     /// A node's address temporarily leads to another node, or to a node of another cluster.
-    Detour,
+    StaleAddress,
     /// Nodes restart at each other's addresses, at those of dead nodes, or at new ones.
-    NewAddress,
+    ChangeAddress,
     /// A new node joins.
     Join,
     /// A node is drained, or its drain is cancelled.
@@ -109,24 +109,24 @@ pub enum FaultKind {
     /// The operator moves a replica.
     Move,
     /// A node is down for long enough to be declared dead, and then returns.
-    Absence,
+    LongOutage,
     /// A node or its directory is lost permanently.
-    Loss,
+    PermanentLoss,
     /// The meta shard's leader is partitioned away.
-    PlacementDriverCutOff,
+    IsolatePlacementDriver,
     /// On some connections only urgent frames arrive on time, so heartbeats, releases and votes overtake the rest.
-    SlowLine,
+    SlowLink,
     /// One replica gets no turn for a while, although its core keeps running.
-    PutOff,
+    StarveReplica,
     /// A leader's replica fails, although its core keeps running. Its node is restarted later.
-    BreakLeader,
+    FailLeaderReplica,
     /// While a node is down, a file or a subdirectory is deleted or emptied. Only runs with the real store have this.
     LostFiles,
 }
 
 /// The role of the meta shard in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meta {
+pub enum MetaShardMode {
     /// There is no meta shard.
     Absent,
     /// The meta shard exists, but the placement driver moves only the meta shard's own replicas.
@@ -143,77 +143,93 @@ impl FaultKind {
         Self::PowerCutAll,
         Self::IsolateLeader,
         Self::Partition,
-        Self::OneWay,
+        Self::OneWayPartition,
         Self::CutConnections,
-        Self::Delay,
-        Self::Chaos,
+        Self::NetworkDelay,
+        Self::MessageChaos,
         Self::Pause,
-        Self::Drift,
+        Self::ClockDrift,
         Self::Overload,
         Self::SlowDisk,
         Self::StuckDisk,
         Self::WriteErrors,
-        Self::FailedCall,
+        Self::FailedDiskCall,
         Self::FullDisk,
         Self::BitRot,
         Self::LostWrite,
-        Self::Misdirected,
+        Self::MisdirectedWrite,
         Self::Shutdown,
-        Self::OtherCores,
-        Self::Transfer,
-        Self::Members,
-        Self::NewLeader,
-        Self::Usurp,
-        Self::NewState,
-        Self::Rivals,
-        Self::Replaced,
-        Self::Outrun,
-        Self::Unsettled,
-        Self::Wipe,
+        Self::ChangeCoreCount,
+        Self::LeadershipTransfer,
+        Self::MembershipChange,
+        Self::FailNewLeader,
+        Self::RestartLeaseFollowers,
+        Self::CrashAfterSnapshotInstall,
+        Self::ConcurrentMembershipChanges,
+        Self::ReplaceReplica,
+        Self::OverwriteUnsyncedLog,
+        Self::CrashDuringStartup,
+        Self::WipeDirectory,
         Self::OlderCopy,
-        Self::Detour,
-        Self::SlowLine,
-        Self::PutOff,
-        Self::BreakLeader,
+        Self::StaleAddress,
+        Self::SlowLink,
+        Self::StarveReplica,
+        Self::FailLeaderReplica,
     ];
     /// The kinds that only a changing cluster has.
     pub const ELASTIC: [Self; 7] = [
         Self::Join,
         Self::Drain,
         Self::Move,
-        Self::Absence,
-        Self::Loss,
-        Self::PlacementDriverCutOff,
-        Self::NewAddress,
+        Self::LongOutage,
+        Self::PermanentLoss,
+        Self::IsolatePlacementDriver,
+        Self::ChangeAddress,
     ];
 
     /// Whether this fault has a precondition that may not hold. Such a fault is counted only when it does strike.
-    pub(crate) fn may_do_nothing(self) -> bool {
-        let is_plot = matches!(self, Self::Rivals | Self::Replaced | Self::Outrun | Self::Unsettled);
-        is_plot
+    pub(crate) fn has_precondition(self) -> bool {
+        let is_multi_stage = matches!(
+            self,
+            Self::ConcurrentMembershipChanges
+                | Self::ReplaceReplica
+                | Self::OverwriteUnsyncedLog
+                | Self::CrashDuringStartup
+        );
+        is_multi_stage
             || Self::ELASTIC.contains(&self)
-            || matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::LostFiles)
-            || matches!(self, Self::Members | Self::Wipe)
+            || matches!(self, Self::BitRot | Self::LostWrite | Self::MisdirectedWrite | Self::LostFiles)
+            || matches!(self, Self::MembershipChange | Self::WipeDirectory)
     }
 
     /// Whether every batch of seeds with changing clusters or splits can be expected to draw this fault.
-    pub fn strikes_amid_changes(self) -> bool {
-        Self::ELASTIC.contains(&self) || !self.may_do_nothing() && !self.damages()
+    pub fn occurs_in_changing_clusters(self) -> bool {
+        Self::ELASTIC.contains(&self) || !self.has_precondition() && !self.destroys_data()
     }
 
     /// Whether this fault can destroy acknowledged data, and so take its node out permanently.
-    pub(crate) fn damages(self) -> bool {
-        matches!(self, Self::BitRot | Self::LostWrite | Self::Misdirected | Self::OlderCopy | Self::LostFiles)
+    pub(crate) fn destroys_data(self) -> bool {
+        matches!(
+            self,
+            Self::BitRot | Self::LostWrite | Self::MisdirectedWrite | Self::OlderCopy | Self::LostFiles
+        )
     }
 
-    pub(crate) fn takes_two_nodes(self) -> bool {
-        matches!(self, Self::OneWay | Self::Partition | Self::Usurp | Self::Detour | Self::SlowLine)
+    pub(crate) fn needs_two_nodes(self) -> bool {
+        matches!(
+            self,
+            Self::OneWayPartition
+                | Self::Partition
+                | Self::RestartLeaseFollowers
+                | Self::StaleAddress
+                | Self::SlowLink
+        )
     }
 }
 
 /// The configuration of one run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct RunPlan {
     /// The seed from which everything was drawn.
     pub seed: u64,
     /// The number of cores of each initial node.
@@ -233,9 +249,9 @@ pub struct Plan {
     /// Whether some faults wait until a replica becomes a candidate.
     pub aims_at_candidates: bool,
     /// Whether striking a new leader also ends all partitions, so that a previously isolated leader can take over.
-    pub alternates: bool,
+    pub alternates_leaders: bool,
     /// Whether clean shutdowns may leave outcomes unknown. If not, nodes are stopped one at a time.
-    pub stops_are_felt: bool,
+    pub allows_unknown_outcomes: bool,
     /// The typical time between two faults.
     pub fault_every_ns: Nanos,
     /// The typical duration of a fault.
@@ -251,30 +267,30 @@ pub struct Plan {
     /// The maximum drift of a clock.
     pub drift_ppm_max: u64,
     /// Whether some processes start with a lower election timeout, and therefore make shorter promises.
-    pub retunes: bool,
+    pub varies_election_timeout: bool,
     /// Whether settings change while nodes run.
-    pub tunes_live: bool,
+    pub changes_settings_live: bool,
     /// Whether cores use the fast path and their other [`Shortcuts`].
-    pub takes_shortcuts: bool,
+    pub uses_shortcuts: bool,
     /// Which nodes behave like an older release, and give no support (store liveness).
-    pub older: Older,
+    pub older: OlderNodes,
     /// The role of the meta shard.
-    pub meta: Meta,
+    pub meta: MetaShardMode,
     /// Whether shards split, and most writes are exactly-once.
     pub splits: bool,
     /// Whether shards also merge, and the run ends with the loss of a majority.
     pub merges: bool,
-    /// Whether all features run together: see [`Plan::combine`].
-    pub combines: bool,
+    /// Whether all features run together: see [`RunPlan::combine_all_features`].
+    pub is_combined: bool,
     /// The limits of the shards' session tables, which hold the results of exactly-once writes.
     pub sessions: SessionLimits,
     /// Until this time, nodes report a release without session expiry, so session tables follow the older rules.
     pub upgraded_at: Nanos,
     /// Whether drift is adversarial: a leader's clock becomes as slow as allowed, and all others as fast. This
-    /// applies to every `Drift` fault, and to half of the faults that isolate a leader.
-    pub drifts_apart: bool,
+    /// applies to every `ClockDrift` fault, and to half of the faults that isolate a leader.
+    pub has_adversarial_drift: bool,
     /// Whether each fault also marks a replica as corrupt, which must then be repaired.
-    pub spoils_states: bool,
+    pub corrupts_replicas: bool,
     /// The shards' state machines.
     pub machine: Machine,
     /// The number of requests that a core admits at once.
@@ -289,12 +305,12 @@ pub struct Plan {
     pub prints: bool,
 }
 
-impl Plan {
+impl RunPlan {
     /// Returns the release that nodes report at this time.
     pub(crate) fn release_at(&self, now: Nanos) -> floe_core::placement::ClusterVersion {
         match self.older {
             _ if now < self.upgraded_at => floe_core::placement::ClusterVersion::V0_2,
-            Older::None => floe_core::placement::ClusterVersion::NEWEST,
+            OlderNodes::None => floe_core::placement::ClusterVersion::NEWEST,
             _ => floe_core::placement::ClusterVersion::V0_3,
         }
     }
@@ -302,7 +318,7 @@ impl Plan {
     /// Draws the plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let mut plan = Self { older: Older::of_seed(seed), ..Self::quiet(seed, 3) };
+        let mut plan = Self { older: OlderNodes::of_seed(seed), ..Self::quiet(seed, 3) };
         let nodes = *random.pick(&[3, 3, 3, 3, 5]);
         plan.cores = vec![random.between(1, 3) as u16; nodes];
         if random.percent(20) {
@@ -316,7 +332,7 @@ impl Plan {
 
         let theme = Theme::draw(&mut random);
         let kinds = theme.kinds(&mut random);
-        if kinds.contains(&FaultKind::Members) {
+        if kinds.contains(&FaultKind::MembershipChange) {
             plan.replication = 3;
             if random.percent(80) {
                 plan.cores.resize(*random.pick(&[4, 5]), plan.cores[0]);
@@ -327,12 +343,14 @@ impl Plan {
         plan.aims_at_candidates = random.percent(40);
         plan.fault_every_ns = *random.pick(&[50 * MS, 200 * MS, 600 * MS]);
         plan.fault_for_ns = *random.pick(&[20 * MS, 200 * MS, SEC]);
-        (plan.shard.raft.election_timeout_min_ns, plan.shard.raft.election_timeout_max_ns) = *random.pick(&[
+        let (timeout_min_ns, timeout_max_ns) = *random.pick(&[
             (150 * MS, 300 * MS),
             (150 * MS, 300 * MS),
             (70 * MS, 300 * MS),
             (270 * MS, 300 * MS),
         ]);
+        plan.shard.raft.election_timeout_min_ns = timeout_min_ns;
+        plan.shard.raft.election_timeout_max_ns = timeout_max_ns;
 
         plan.network.latency_ns = *random.pick(&[50 * US, 200 * US, 2 * MS]);
         plan.network.loss_ppm = *random.pick(&[0, 0, 100, 2_000]);
@@ -359,8 +377,8 @@ impl Plan {
         // Groups go quiet and are woken constantly, occasionally, or hardly ever.
         plan.shard.quiet_after_ns = *random.pick(&[0, 50 * MS, 300 * MS, SEC]);
 
-        theme.sharpen(&mut random, &mut plan);
-        plan.vary_in_turn();
+        theme.adjust_settings(&mut random, &mut plan);
+        plan.set_rotating_options();
         plan
     }
 
@@ -379,11 +397,11 @@ impl Plan {
             transactions: false,
             ..all
         };
-        if self.takes_shortcuts { all } else { none }
+        if self.uses_shortcuts { all } else { none }
     }
 
     /// Sets the options that rotate with the seed's number, rather than being drawn at random.
-    fn vary_in_turn(&mut self) {
+    fn set_rotating_options(&mut self) {
         let seed = self.seed;
         // The budget for a core's Raft logs ranges from one that two shards can fill to one that is never reached.
         // Even the smallest holds several commands.
@@ -392,16 +410,16 @@ impl Plan {
         // A turn applies anything from a single command to all of them.
         self.shard.turn_apply_bytes_max = [1, 4 << 10, 1 << 20][(seed / 3 % 3) as usize];
         // Mismatched election timeouts depose leaders, which leaves outcomes unknown.
-        self.tunes_live = seed % 7 >= 5 && self.stops_are_felt;
+        self.changes_settings_live = seed % 7 >= 5 && self.allows_unknown_outcomes;
         // The modulus is coprime to those of the other options.
-        self.takes_shortcuts = seed % 17 < 13;
+        self.uses_shortcuts = seed % 17 < 13;
         self.machine = Machine::of_seed(seed);
-        self.machine.suit(self);
+        self.machine.adjust_plan(self);
         match seed % 11 {
             10 => self.make_elastic(),
-            9 => self.meta = Meta::Idle,
-            8 => self.strain_support(),
-            7 if seed % 2 == 1 => self.widen(),
+            9 => self.meta = MetaShardMode::Idle,
+            8 => self.stress_support(),
+            7 if seed % 2 == 1 => self.enlarge_cluster(),
             _ => {}
         }
     }
@@ -411,9 +429,9 @@ impl Plan {
     /// plans with which they found their bugs.
     pub fn configure(&mut self, is_shipped: Option<bool>, has_real_store: Option<bool>) {
         // The remaining seeds cover the general paths, which a real cluster takes only when a shortcut does not apply.
-        self.takes_shortcuts = is_shipped.unwrap_or(self.seed % 17 != 16);
-        if self.takes_shortcuts && self.meta == Meta::Absent {
-            self.meta = Meta::Idle;
+        self.uses_shortcuts = is_shipped.unwrap_or(self.seed % 17 != 16);
+        if self.uses_shortcuts && self.meta == MetaShardMode::Absent {
+            self.meta = MetaShardMode::Idle;
         }
         if has_real_store.unwrap_or(!self.seed.is_multiple_of(4)) {
             self.use_real_store();
@@ -423,22 +441,25 @@ impl Plan {
     /// Runs the real durable store, unless the plan needs another state machine.
     fn use_real_store(&mut self) {
         if self.machine == Machine::Memory {
-            self.machine = Machine::Shelf;
-            Machine::Shelf.suit(self);
+            self.machine = Machine::ModelStore;
+            Machine::ModelStore.adjust_plan(self);
         }
-        if self.machine != Machine::Shelf || self.load.counts {
+        if self.machine != Machine::ModelStore || self.load.uses_counters {
             return;
         }
-        self.machine = Machine::Store;
-        if !self.stops_are_felt || self.faults.is_empty() {
+        self.machine = Machine::RealStore;
+        if !self.allows_unknown_outcomes || self.faults.is_empty() {
             return;
         }
         // What the store has failed to sync shows only after a power failure.
         let mut random = Random::new(self.seed ^ 0x5708E);
-        let extra = [FaultKind::PowerCut, FaultKind::WriteErrors].into_iter().filter(|_| random.percent(50));
-        self.faults.extend(extra.map(|kind| (kind, 2)));
-        let has_wipes = self.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe);
-        let can_lose_a_node = self.replication >= 3 && self.meta != Meta::Elastic && !has_wipes;
+        for kind in [FaultKind::PowerCut, FaultKind::WriteErrors] {
+            if random.percent(50) {
+                self.faults.push((kind, 2));
+            }
+        }
+        let has_wipes = self.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory);
+        let can_lose_a_node = self.replication >= 3 && self.meta != MetaShardMode::Elastic && !has_wipes;
         if can_lose_a_node && random.percent(25) {
             self.faults.push((FaultKind::LostFiles, 1));
         }
@@ -451,48 +472,62 @@ impl Plan {
 
     /// Gives the cluster more nodes than most shards need, or many cores, with unequal core counts and a separate
     /// latency for each pair of nodes.
-    fn widen(&mut self) {
+    fn enlarge_cluster(&mut self) {
         let mut random = Random::new(self.seed ^ 0x71DE);
         let (nodes, cores) = *random.pick(&[(3, [4, 8, 16]), (7, [1, 2, 4]), (9, [1, 1, 2])]);
         self.cores = (0..self.cores.len().max(nodes)).map(|_| *random.pick(&cores)).collect();
         self.distance_ns_max = *random.pick(&[MS, 4 * MS]);
-        self.meta = Meta::Idle;
+        self.meta = MetaShardMode::Idle;
     }
 
     /// Concentrates on the faults that stress support between cores.
     ///
     /// In a changing cluster, they are added to the drawn faults. Otherwise they replace them, and every third seed
     /// gets five voters, so that a leader can stay in contact with a minority of its followers.
-    pub fn strain_support(&mut self) {
+    pub fn stress_support(&mut self) {
         use FaultKind as F;
         let mut random = Random::new(self.seed ^ 0x5099);
-        if self.meta != Meta::Elastic {
-            let others = [F::IsolateLeader, F::Usurp, F::OneWay, F::Transfer, F::OtherCores, F::Members];
-            self.faults = others.into_iter().filter(|_| random.percent(40)).map(|kind| (kind, 2)).collect();
+        if self.meta != MetaShardMode::Elastic {
+            let others = [
+                F::IsolateLeader,
+                F::RestartLeaseFollowers,
+                F::OneWayPartition,
+                F::LeadershipTransfer,
+                F::ChangeCoreCount,
+                F::MembershipChange,
+            ];
+            self.faults.clear();
+            for kind in others {
+                if random.percent(40) {
+                    self.faults.push((kind, 2));
+                }
+            }
             if self.seed.is_multiple_of(3) {
                 self.cores.resize(5, self.cores[0]);
                 self.replication = 5;
             }
         }
-        self.faults.extend([F::SlowLine, F::PutOff, F::BreakLeader].map(|kind| (kind, random.between(1, 6))));
-        (self.fault_every_ns, self.fault_for_ns) =
-            (2 * self.election_timeout_ns(), self.election_timeout_ns());
-        self.stops_are_felt = true;
-        self.alternates = false;
+        self.faults.extend(
+            [F::SlowLink, F::StarveReplica, F::FailLeaderReplica].map(|kind| (kind, random.between(1, 6))),
+        );
+        self.fault_every_ns = 2 * self.election_timeout_ns();
+        self.fault_for_ns = self.election_timeout_ns();
+        self.allows_unknown_outcomes = true;
+        self.alternates_leaders = false;
     }
 
     /// Makes nodes join and leave, and replicas move. These faults replace manual membership changes and the other
     /// faults that cause permanent damage.
     pub fn make_elastic(&mut self) {
-        if std::mem::replace(&mut self.meta, Meta::Elastic) == Meta::Elastic {
+        if std::mem::replace(&mut self.meta, MetaShardMode::Elastic) == MetaShardMode::Elastic {
             return;
         }
         let mut random = Random::new(self.seed ^ 0xE1A5);
         self.cores.resize(*random.pick(&[1, 3, 3, 4]), self.cores[0]);
         self.replication = self.cores.len().min(self.voters);
-        self.faults.retain(|(kind, _)| !kind.may_do_nothing() && !kind.damages());
+        self.faults.retain(|(kind, _)| !kind.has_precondition() && !kind.destroys_data());
         self.faults.push((*random.pick(&[FaultKind::Kill, FaultKind::PowerCut]), 2));
-        self.faults.push((FaultKind::Detour, 1));
+        self.faults.push((FaultKind::StaleAddress, 1));
         self.faults.extend(
             FaultKind::ELASTIC
                 .into_iter()
@@ -505,30 +540,34 @@ impl Plan {
         let raft = &mut self.shard.raft;
         raft.election_timeout_min_ns = raft.election_timeout_min_ns.min(270 * MS);
         raft.election_timeout_max_ns = 300 * MS;
-        self.stops_are_felt = true;
+        self.allows_unknown_outcomes = true;
         self.load.think_ns = self.load.think_ns.max(20 * MS);
     }
 
     /// Makes shards split. Three seeds in four get a changing cluster, and the others get manual membership
     /// changes.
-    pub fn make_splitting(&mut self) {
+    pub fn add_splits(&mut self) {
         if !self.seed.is_multiple_of(4) {
             self.make_elastic();
-        } else if self.meta != Meta::Elastic {
-            self.faults.retain(|(kind, _)| !kind.damages());
-            self.faults.extend([(FaultKind::Members, 6), (FaultKind::PowerCut, 2), (FaultKind::Wipe, 4)]);
-            self.meta = Meta::Idle;
-            self.stops_are_felt = true;
+        } else if self.meta != MetaShardMode::Elastic {
+            self.faults.retain(|(kind, _)| !kind.destroys_data());
+            self.faults.extend([
+                (FaultKind::MembershipChange, 6),
+                (FaultKind::PowerCut, 2),
+                (FaultKind::WipeDirectory, 4),
+            ]);
+            self.meta = MetaShardMode::Idle;
+            self.allows_unknown_outcomes = true;
         }
         self.fault_every_ns = self.fault_every_ns.clamp(200 * MS, 300 * MS);
         self.splits = true;
         self.shards = self.shards.min(3);
-        self.load.counts |= self.seed % 6 == 2;
+        self.load.uses_counters |= self.seed % 6 == 2;
         let mut random = Random::new(self.seed ^ 0x5E55);
         // Sessions either expire before a late retry arrives, or outlast it. A session table holds a few results, a
         // few dozen, or all of them.
         self.sessions.expire_after_ns = *random.pick(&[50 * MS, 200 * MS, 2 * SEC]);
-        let result_bytes = if self.load.counts { REPLY.len() } else { 256 };
+        let result_bytes = if self.load.uses_counters { REPLY.len() } else { 256 };
         self.sessions.shard_bytes_max = result_bytes * *random.pick(&[8, 32, 1024]);
         self.sessions.core_bytes_max = result_bytes * 64;
         self.upgraded_at = *random.pick(&[0, 0, 2 * SEC, Nanos::MAX]);
@@ -556,30 +595,31 @@ impl Plan {
     /// Runs all features together, on a plan that has merges. Watches and expiry continue through several recoveries
     /// and through the version jumps of restores. Replicas are corrupted amid transactions, and a founder is
     /// upgraded late.
-    pub fn combine(&mut self) {
-        self.combines = true;
-        self.spoils_states = true;
+    pub fn combine_all_features(&mut self) {
+        self.is_combined = true;
+        self.corrupts_replicas = true;
         // Enough nodes for some to survive two losses, and for a range to lose all its replicas.
         self.cores.resize(5, self.cores[0]);
         self.replication = self.voters;
     }
 
     /// Adds transactions and snapshots across shards that split and move.
-    pub fn make_transacting(&mut self) {
-        self.make_splitting();
+    pub fn add_transactions(&mut self) {
+        self.add_splits();
         // The memory store does not report the commands that it applies to the checker.
-        self.load.transacts = true;
-        self.load.counts = false;
-        self.machine = Machine::Shelf;
+        self.load.has_transactions = true;
+        self.load.uses_counters = false;
+        self.machine = Machine::ModelStore;
         self.shards = self.shards.max(2);
         self.upgraded_at = 0;
-        self.older = Older::None;
+        self.older = OlderNodes::None;
         self.load.keys = self.load.keys.min(7);
         for cores in self.cores.iter_mut() {
             *cores = 2.min(*cores);
         }
         self.load.value_bytes_max = self.load.value_bytes_max.min(2_000);
-        (self.load.operations, self.load.clients) = (self.load.operations.min(300), self.load.clients.min(6));
+        self.load.operations = self.load.operations.min(300);
+        self.load.clients = self.load.clients.min(6);
         self.disk.latency_ns = self.disk.latency_ns.min(MS);
     }
 
@@ -598,8 +638,8 @@ impl Plan {
             faults: Vec::new(),
             faults_only: None,
             aims_at_candidates: false,
-            alternates: false,
-            stops_are_felt: true,
+            alternates_leaders: false,
+            allows_unknown_outcomes: true,
             fault_every_ns: 200 * MS,
             fault_for_ns: 200 * MS,
             network: NetworkProfile::default(),
@@ -608,18 +648,18 @@ impl Plan {
             disk: DiskProfile::default(),
             // The fastest and the slowest clock differ by exactly the drift that leases allow for.
             drift_ppm_max: 5_000,
-            retunes: true,
-            tunes_live: false,
-            takes_shortcuts: true,
-            older: Older::None,
-            meta: Meta::Absent,
+            varies_election_timeout: true,
+            changes_settings_live: false,
+            uses_shortcuts: true,
+            older: OlderNodes::None,
+            meta: MetaShardMode::Absent,
             splits: false,
             merges: false,
-            combines: false,
+            is_combined: false,
             sessions: SessionLimits::default(),
             upgraded_at: 0,
-            drifts_apart: false,
-            spoils_states: false,
+            has_adversarial_drift: false,
+            corrupts_replicas: false,
             machine: Machine::Memory,
             requests_max: 1_000,
             shard,
@@ -650,19 +690,19 @@ impl Plan {
     }
 
     /// Whether a node is one of several founders. These are listed in `members`, so their addresses are fixed.
-    pub(crate) fn lists(&self, node: NodeId) -> bool {
+    pub(crate) fn is_listed_founder(&self, node: NodeId) -> bool {
         self.cores.len() > 1 && node.0 <= self.cores.len() as u64
     }
 
     /// Whether consumers watch ranges, and rows expire.
-    pub(crate) fn watches(&self) -> bool {
-        self.load.transacts && (self.combines || self.seed % 3 == 1)
+    pub(crate) fn has_watches(&self) -> bool {
+        self.load.has_transactions && (self.is_combined || self.seed % 3 == 1)
     }
 
     /// Returns the kind of state machine that nodes report. Runs with expiry claim the durable store, because only
     /// a built-in store's rows expire.
     pub(crate) fn machine_kind(&self) -> String {
-        if self.watches() || self.machine == Machine::Store {
+        if self.has_watches() || self.machine == Machine::RealStore {
             floe_shard::kinds::LSM_KIND.into()
         } else {
             String::new()
@@ -682,7 +722,7 @@ impl Plan {
     }
 
     /// Whether the run must reach the minimum number of faults. That is not required if some faults are suppressed.
-    pub fn demands_faults(&self) -> bool {
+    pub fn requires_minimum_faults(&self) -> bool {
         !self.faults.is_empty() && self.faults_only.is_none()
     }
 

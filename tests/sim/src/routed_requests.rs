@@ -8,7 +8,7 @@
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event};
-use crate::transactions::TRANSACTIONS;
+use crate::transactions::TRANSACTION_CLIENTS;
 use floe_core::op::{Op, Reply};
 use floe_core::routing::once::Handle;
 use floe_core::routing::routed_request::RoutedRequest;
@@ -18,16 +18,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The number of client sessions that the clients share.
-const HANDLES: u32 = 3;
+const SESSIONS: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct RoutedRequests {
-    under_way: BTreeMap<ClientId, UnderWay>,
+    in_flight: BTreeMap<ClientId, InFlightRequest>,
     /// The client sessions, each with how far its clock is ahead.
-    handles: BTreeMap<u32, (Arc<Handle>, u64)>,
+    sessions: BTreeMap<u32, (Arc<Handle>, u64)>,
 }
 
-struct UnderWay {
+struct InFlightRequest {
     routed_request: RoutedRequest,
     node: usize,
     /// The routing table of the process that was asked last.
@@ -42,28 +42,28 @@ impl Cluster {
     /// Sends a call to a node, as a routed request if shards split.
     pub(crate) fn send_call(&mut self, client: ClientId, node: usize, mut call: Call) {
         // Other runs, other kinds of calls, and calls to a node that is down are sent once, without routing.
-        let process = self.nodes[node].process.as_ref().filter(|_| self.plan.splits);
-        let Some((cells, (routing_key, command))) =
-            process.and_then(|it| Some((it.cells.clone(), self.clients.routing_key_of(client)?)))
-        else {
+        let process = if self.plan.splits { self.nodes[node].process.as_ref() } else { None };
+        let Some(process) = process else { return self.send_copy(client, node, call) };
+        let Some((routing_key, command)) = self.clients.routing_key_of(client) else {
             return self.send_copy(client, node, call);
         };
+        let cells = process.cells.clone();
 
         let mut once = None;
         let mut wants_sum = false;
         if let Op::Write { command, .. } = &mut call.request
-            && !self.plan.load.transacts
+            && !self.plan.load.has_transactions
             && self.random.percent(70)
         {
             // Replies to counter additions are long, so they quickly fill their shard's session table.
             let (head, payload) = CommandHead::split(command).expect("clients send commands");
-            wants_sum = self.plan.load.counts;
+            wants_sum = self.plan.load.uses_counters;
             *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
             let fresh = (
                 Handle::new(self.random.next_u64().into()),
                 *self.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
             );
-            let handle = self.routed_requests.handles.entry(client % HANDLES).or_insert(fresh.clone());
+            let handle = self.routed_requests.sessions.entry(client % SESSIONS).or_insert(fresh.clone());
             if self.random.percent(30) {
                 *handle = fresh;
             }
@@ -75,60 +75,65 @@ impl Cluster {
             routed_request.count_once(write);
         }
         self.routed_requests
-            .under_way
-            .insert(client, UnderWay { routed_request, node, cells, command, wants_sum });
+            .in_flight
+            .insert(client, InFlightRequest { routed_request, node, cells, command, wants_sum });
         self.route(client);
     }
 
     /// Routes a request again, and sends its next copy.
     pub(crate) fn route(&mut self, client: ClientId) {
         let now = self.now();
-        let UnderWay { routed_request, node, cells, command, .. } =
-            self.routed_requests.under_way.get_mut(&client).expect("it was paused");
-        for process in self.nodes[*node].process.iter() {
+        let InFlightRequest { routed_request, node, cells, command, .. } =
+            self.routed_requests.in_flight.get_mut(&client).expect("the request is in flight");
+        if let Some(process) = &self.nodes[*node].process {
             *cells = process.cells.clone();
         }
         if let Err(answer) = routed_request.reroute(&cells.routing_table) {
-            self.routed_requests.under_way.remove(&client);
-            return self.client_answer(client, Some(answer));
+            self.routed_requests.in_flight.remove(&client);
+            return self.complete_client_call(client, Some(answer));
         }
         let (request, deadline) = routed_request.copy(|| now);
         let node = *node;
         // A copy may carry another range epoch or a session stamp. The checker identifies commands by their bytes,
         // so it must be told about each copy.
         if let Op::Write { command: copy, .. } = &request {
-            self.clients.durability.copied(*command, copy);
+            self.clients.durability.on_copy_sent(*command, copy);
         }
         self.send_copy(client, node, Call { request, timeout_ns: deadline.saturating_sub(now) });
     }
 
     /// Handles the response to one copy of a request. `None` means that the node has died.
-    pub(crate) fn on_copy_answered(&mut self, client: ClientId, answer: Option<Reply>) {
-        if TRANSACTIONS.contains(&client) {
-            return self.on_transaction_answer(client, answer);
+    pub(crate) fn on_copy_response(&mut self, client: ClientId, answer: Option<Reply>) {
+        if TRANSACTION_CLIENTS.contains(&client) {
+            return self.on_transaction_response(client, answer);
         }
-        let Some(mut under_way) = self.routed_requests.under_way.remove(&client) else {
-            return self.client_answer(client, answer);
+        let Some(mut in_flight) = self.routed_requests.in_flight.remove(&client) else {
+            return self.complete_client_call(client, answer);
         };
         // A remote client can lose its connection even after the request has been executed.
-        let answer = answer.filter(|_| !(self.faults_on && self.random.percent(3)));
-        let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
+        let is_disconnected = answer.is_some() && self.faults_enabled && self.random.percent(3);
+        let answer = match answer {
+            Some(answer) if !is_disconnected => answer,
+            _ => Reply::Unknown(UnknownReason::Disconnected),
+        };
         let is_in_doubt = matches!(answer, Reply::Unknown(_));
-        match under_way.routed_request.on_answer(self.now(), answer, &under_way.cells.routing_table) {
+        match in_flight.routed_request.on_answer(self.now(), answer, &in_flight.cells.routing_table) {
             Ok(pause) => {
                 let late = if is_in_doubt { *self.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };
-                if is_in_doubt || self.nodes[under_way.node].process.is_none() {
-                    under_way.node = self.random.index(self.nodes.len());
+                if is_in_doubt || self.nodes[in_flight.node].process.is_none() {
+                    in_flight.node = self.random.index(self.nodes.len());
                 }
-                self.found.second_copies += u64::from(is_in_doubt);
-                self.routed_requests.under_way.insert(client, under_way);
+                self.rare_events.second_copies += u64::from(is_in_doubt);
+                self.routed_requests.in_flight.insert(client, in_flight);
                 self.queue.after(pause + late, Event::RoutedRequest(client));
             }
-            Err(answer) if under_way.wants_sum => match self.clients.take_sum(client, answer, &self.safety) {
-                Ok(answer) => self.client_answer(client, Some(answer)),
-                Err(violation) => self.break_promise(violation),
-            },
-            Err(answer) => self.client_answer(client, Some(answer)),
+            Err(answer) if in_flight.wants_sum => {
+                match self.clients.check_sum_reply(client, answer, &self.safety) {
+                    Ok(answer) => self.complete_client_call(client, Some(answer)),
+                    Err(violation) => self.record_violation(violation),
+                }
+            }
+            Err(answer) => self.complete_client_call(client, Some(answer)),
         }
     }
 }

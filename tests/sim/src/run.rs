@@ -14,18 +14,18 @@ use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
 use crate::client::{ClientId, Counts};
 use crate::clock::{MS, SEC};
-use crate::cluster::{Cluster, Found, PROBES, Traffic, index};
+use crate::cluster::{Cluster, FIRST_PROBE_CLIENT, RareEvents, Traffic, index};
 use crate::coverage::Coverage;
 use crate::node::Process;
-use crate::plan::{Meta, Plan};
+use crate::plan::{MetaShardMode, RunPlan};
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
 use floe_raft::{Bug, Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first client id of the probes that write. `READS` is that of the probes that read.
-const WRITES: ClientId = PROBES;
-const READS: ClientId = PROBES + 100_000;
+/// The first client id of the probes that write. `FIRST_READ_PROBE` is that of the probes that read.
+const FIRST_WRITE_PROBE: ClientId = FIRST_PROBE_CLIENT;
+const FIRST_READ_PROBE: ClientId = FIRST_PROBE_CLIENT + 100_000;
 /// The minimum number of faults in a run that has any. The load continues until that many have struck.
 pub const FAULTS_MIN: u64 = 20;
 /// The time limit for the load phase. A run that exceeds it fails.
@@ -55,7 +55,7 @@ pub struct Report {
     /// The number of elections that were won.
     pub elections: u64,
     /// Counts of rare events.
-    pub found: Found,
+    pub found: RareEvents,
     /// Counts of client operations by outcome.
     pub operations: Counts,
     /// The faults that struck, by kind and by the Raft roles that they hit.
@@ -69,7 +69,7 @@ pub struct Report {
 }
 
 /// Runs a plan from start to end.
-pub fn run(plan: Plan) -> Report {
+pub fn run(plan: RunPlan) -> Report {
     plant(plan.bug);
     let mut cluster = Cluster::new(plan);
     let mut recovery_ns = 0;
@@ -98,7 +98,7 @@ fn report(cluster: &Cluster, recovery_ns: Nanos, violation: Option<Violation>) -
         steps: cluster.steps,
         entries_checked: cluster.safety.checked,
         elections: cluster.safety.elections,
-        found: cluster.found(),
+        found: cluster.rare_events(),
         operations: cluster.clients.counts,
         faults: cluster.faults.clone(),
         faults_drawn: cluster.faults_drawn,
@@ -111,31 +111,33 @@ fn drive(cluster: &mut Cluster, recovery_ns: &mut Nanos) -> Result<(), Violation
     cluster.start_clients();
     cluster.start_faults();
     let operations = cluster.plan.load.operations;
-    let faults = if cluster.plan.demands_faults() { FAULTS_MIN } else { 0 };
+    let faults = if cluster.plan.requires_minimum_faults() { FAULTS_MIN } else { 0 };
     let is_done = cluster.run_until(LOAD_NS_MAX, |cluster| {
         cluster.clients.counts.begun >= operations && cluster.faults_total >= faults
     })?;
     if !is_done {
         let begun = cluster.clients.counts.begun;
-        let met = cluster.faults_total;
-        let detail = format!("{begun} operations of {operations} and {met} faults of {faults} in time");
+        let struck = cluster.faults_total;
+        let detail = format!(
+            "only {begun} of {operations} operations and {struck} of {faults} faults happened in time"
+        );
         return Err(Violation::new("load", detail));
     }
 
     // Stop the load and the faults. From here on, the cluster must make progress.
     cluster.traffic = Traffic::None;
     cluster.heal();
-    cluster.demand_rest()?;
+    cluster.require_settled()?;
     cluster.wait_until_started()?;
-    cluster.demand_ends_of_transactions()?;
-    *recovery_ns = cluster.demand_fresh_writes()?;
+    cluster.require_transactions_finished()?;
+    *recovery_ns = cluster.require_new_writes()?;
 
     // Check that idle groups keep their leases and notice failures without the help of any client.
-    cluster.demand_idle_leases()?;
-    cluster.demand_quiet()?;
-    cluster.run_some_trial()?;
-    cluster.demand_leaders_beside_restarts()?;
-    cluster.demand_rest()?;
+    cluster.require_idle_leases()?;
+    cluster.require_quiet()?;
+    cluster.run_random_trial()?;
+    cluster.require_leaders_despite_restarts()?;
+    cluster.require_settled()?;
     cluster.finish()?;
     if cluster.plan.merges { cluster.lose_and_recover() } else { Ok(()) }
 }
@@ -151,7 +153,7 @@ pub(crate) fn plant(bug: Option<Bug>) {
 }
 
 impl Cluster {
-    /// Waits until every node that is not condemned is running, and every connection is up.
+    /// Waits until every node that is not retired is running, and every connection is up.
     ///
     /// # Errors
     /// Returns a liveness violation if that takes longer than a minute.
@@ -171,7 +173,7 @@ impl Cluster {
                 node.disk.in_flight().len()
             )
         });
-        let detail = format!("not all nodes run: {:?}", states.collect::<Vec<_>>());
+        let detail = format!("not all nodes are running: {:?}", states.collect::<Vec<_>>());
         Err(Violation::new("liveness", detail))
     }
 
@@ -180,7 +182,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a violation that describes the shards without a leader or without a successful write.
-    pub fn demand_fresh_writes(&mut self) -> Result<Nanos, Violation> {
+    pub fn require_new_writes(&mut self) -> Result<Nanos, Violation> {
         let begun_at = self.now();
         self.probes.clear();
         let keys = self
@@ -189,19 +191,21 @@ impl Cluster {
             .filter_map(|shard| Some((shard.shard, self.clients.keys_of_shard(shard).last()?)));
         let keys: BTreeMap<ShardId, u32> = keys.collect();
         let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
-        self.demand_leaders(within)?;
+        self.require_leaders(within)?;
         let left = within - (self.now() - begun_at).min(within);
-        let all = self.run_until(left, |cluster| {
-            let mut all = true;
+        let have_all_succeeded = self.run_until(left, |cluster| {
+            let mut have_all_succeeded = true;
             for &key in keys.values() {
-                all &= cluster.probe(WRITES + key, |clients, now, client| clients.put(now, client, key));
+                have_all_succeeded &= cluster
+                    .probe(FIRST_WRITE_PROBE + key, |clients, now, client| clients.put(now, client, key));
             }
-            all
+            have_all_succeeded
         })?;
-        if all {
+        if have_all_succeeded {
             return Ok(self.now() - begun_at);
         }
-        let missing = keys.iter().filter(|(_, key)| self.probes.get(&(WRITES + **key)) != Some(&true));
+        let missing =
+            keys.iter().filter(|(_, key)| self.probes.get(&(FIRST_WRITE_PROBE + **key)) != Some(&true));
         let missing: Vec<String> = missing.map(|(shard, _)| self.describe(*shard)).collect();
         let detail = format!("no write within {} ms after healing:\n{}", within / MS, missing.join("\n"));
         Err(Violation::new("liveness", detail))
@@ -222,7 +226,7 @@ impl Cluster {
         }
         let serves = |node: &usize| {
             let node = &self.nodes[*node];
-            node.is_started() && !self.is_refused(node.id)
+            node.is_started() && !self.is_rejected(node.id)
         };
         let up: Vec<usize> = (0..self.nodes.len()).filter(serves).collect();
         if !up.is_empty() {
@@ -249,8 +253,9 @@ impl Cluster {
             return Err(Violation::new("one answer", detail));
         }
 
-        if !self.plan.stops_are_felt && self.clients.counts.unknown_in_time > 0 {
-            let detail = format!("outcomes are unknown though a quorum lived on: {:?}", self.clients.counts);
+        if !self.plan.allows_unknown_outcomes && self.clients.counts.unknown_in_time > 0 {
+            let detail =
+                format!("outcomes are unknown although a quorum was always up: {:?}", self.clients.counts);
             return Err(Violation::new("planned stop", detail));
         }
 
@@ -259,51 +264,56 @@ impl Cluster {
         self.run_until(IDLE_NS_MAX, |cluster| cluster.now() >= cluster.clients.open_until)?;
         self.run_for(BACKLOG_BYTES * self.plan.network.byte_ns)?;
 
-        self.read_everything()?;
-        self.demand_equal_replicas()?;
+        self.read_all_keys()?;
+        self.require_equal_replicas()?;
         self.compare_with_replay()?;
         match check_keys(&self.clients.history, BUDGET) {
-            Verdict::Linearizable => self.demand_no_leaks(),
+            Verdict::Linearizable => self.require_no_leaks(),
             Verdict::NotLinearizable { evidence } => Err(Violation::new("linearizability", evidence)),
             Verdict::Unknown => Err(Violation::new("linearizability unknown", "out of budget")),
         }
     }
 
-    fn read_everything(&mut self) -> Result<(), Violation> {
+    fn read_all_keys(&mut self) -> Result<(), Violation> {
         self.probes.clear();
-        let all = self.run_until(IDLE_NS_MAX, |cluster| {
-            let mut all = true;
+        let have_all_succeeded = self.run_until(IDLE_NS_MAX, |cluster| {
+            let mut have_all_succeeded = true;
             for key in 0..cluster.clients.keys() {
-                all &= cluster.probe(READS + key, |clients, now, client| clients.get(now, client, key));
+                have_all_succeeded &= cluster
+                    .probe(FIRST_READ_PROBE + key, |clients, now, client| clients.get(now, client, key));
             }
-            all
+            have_all_succeeded
         })?;
-        if all { Ok(()) } else { Err(Violation::new("liveness", "not every key can be read after healing")) }
+        if have_all_succeeded {
+            Ok(())
+        } else {
+            Err(Violation::new("liveness", "not every key can be read after healing"))
+        }
     }
 
-    fn demand_equal_replicas(&mut self) -> Result<(), Violation> {
-        let equal = |cluster: &Self, shard: ShardId| {
+    fn require_equal_replicas(&mut self) -> Result<(), Violation> {
+        let has_converged = |cluster: &Self, shard: ShardId| {
             let states = cluster.states(shard);
             let members = cluster.descriptor(shard).replicas;
-            let lives = |place: &&ReplicaPlace| {
+            let is_live = |place: &&ReplicaPlace| {
                 !cluster.nodes[index(place.node)].is_condemned && !cluster.is_lost(shard, place.replica)
             };
-            let nodes: Vec<_> = members.iter().filter(lives).map(|place| place.node).collect();
+            let nodes: Vec<_> = members.iter().filter(is_live).map(|place| place.node).collect();
             let all_live = nodes.iter().all(|node| states.iter().any(|(at, _)| at == node));
             all_live && states.len() == nodes.len() && states.iter().all(|(_, state)| *state == states[0].1)
         };
         let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
-        let mut left = shards.clone();
+        let mut unconverged = shards.clone();
         // This closure runs after every event. To keep it cheap, compare all shards only once each of them has been
         // seen to converge.
         let are_equal = |cluster: &mut Self| {
-            while left.pop_if(|shard| equal(cluster, *shard)).is_some() {}
-            left.is_empty() && shards.iter().all(|shard| equal(cluster, *shard))
+            while unconverged.pop_if(|shard| has_converged(cluster, *shard)).is_some() {}
+            unconverged.is_empty() && shards.iter().all(|shard| has_converged(cluster, *shard))
         };
         if self.run_until(IDLE_NS_MAX, are_equal)? {
             return Ok(());
         }
-        let unequal = shards.iter().filter(|shard| !equal(self, **shard));
+        let unequal = shards.iter().filter(|shard| !has_converged(self, **shard));
         let replicas: Vec<String> = unequal.map(|shard| self.describe(*shard)).collect();
         Err(Violation::new("convergence", format!("replicas differ:\n{}", replicas.join("\n"))))
     }
@@ -311,14 +321,14 @@ impl Cluster {
     /// Replays the committed history, and compares all earlier responses and the final reads with it.
     fn compare_with_replay(&self) -> Result<(), Violation> {
         let mut changes = Changes::new();
-        for shard in self.founded.iter() {
+        for shard in self.initial_shards.iter() {
             let of_shard = self.clients.durability.replay(shard.shard, &self.safety)?;
-            self.clients.snapshots.judge(shard.shard, &of_shard)?;
+            self.clients.snapshots.check(shard.shard, &of_shard)?;
             changes.extend(of_shard);
         }
-        self.clients.totals.judge(&changes)?;
+        self.clients.totals.check(&changes)?;
         for key in 0..self.clients.keys() {
-            let found = self.clients.last_seen(READS + key, key).flatten();
+            let found = self.clients.last_seen(FIRST_READ_PROBE + key, key).flatten();
             let expected = value_at(&changes, key, Index::MAX);
             if found != expected {
                 let detail = format!("key {key} reads {found:?} at the end, its history says {expected:?}");
@@ -343,18 +353,18 @@ impl Cluster {
     /// shard: only the placement driver could tell it.
     pub(crate) fn states(&self, shard: ShardId) -> Vec<(NodeId, (Mark, u64))> {
         let descriptor = self.descriptor(shard);
-        let can_be_told = |multi: &MultiRaft| {
+        let can_be_notified = |multi: &MultiRaft| {
             let is_member = |place: &ReplicaPlace| descriptor.replica_on(place.node).is_some();
-            self.plan.meta != Meta::Absent
-                || multi.status(shard).is_none_or(|it| it.members.iter().any(is_member))
+            self.plan.meta != MetaShardMode::Absent
+                || multi.status(shard).is_none_or(|status| status.members.iter().any(is_member))
         };
-        let counts = |multi: &MultiRaft| {
+        let is_included = |multi: &MultiRaft| {
             multi.raft(shard).is_some_and(|raft| {
                 !descriptor.has_removed(raft.id())
-                    || raft.membership().is_voter(raft.id()) && can_be_told(multi)
+                    || raft.membership().is_voter(raft.id()) && can_be_notified(multi)
             })
         };
-        let states = self.multis().filter(|(_, multi)| counts(multi));
+        let states = self.multis().filter(|(_, multi)| is_included(multi));
         states.filter_map(|(node, multi)| Some((node.id, multi.state_hash(shard)?))).collect()
     }
 
@@ -367,15 +377,16 @@ impl Cluster {
     }
 
     /// Returns the counts of rare events so far.
-    pub fn found(&self) -> Found {
+    pub fn rare_events(&self) -> RareEvents {
         let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        Found {
-            installs: self.found.installs + running.clone().map(Process::installs).sum::<u64>(),
-            compacted_bytes: self.found.compacted_bytes + running.map(Process::compacted_bytes).sum::<u64>(),
+        RareEvents {
+            installs: self.rare_events.installs + running.clone().map(Process::installs).sum::<u64>(),
+            compacted_bytes: self.rare_events.compacted_bytes
+                + running.map(Process::compacted_bytes).sum::<u64>(),
             checkpoints: self.nodes.iter().map(|node| node.disk.machine_files.checkpoints_restored()).sum(),
             expiries: self.clients.durability.expiries.get(),
             refused_at_bound: self.clients.durability.refused_at_bound.get(),
-            ..self.found
+            ..self.rare_events
         }
     }
 

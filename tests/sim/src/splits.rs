@@ -12,7 +12,7 @@
 
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
-use crate::cluster::{BURSTS, Cluster, Event, PROBES, index};
+use crate::cluster::{Cluster, Event, FIRST_BURST_CLIENT, FIRST_PROBE_CLIENT, index};
 use crate::disk::Crash;
 use crate::elastic::OPERATOR;
 use crate::node::Node;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// The operator stops asking for splits after this many.
 const SPLITS_MAX: u64 = 8;
 /// The number of calls in the burst that arrives when a split has entered a log.
-const CROWD: u32 = 16;
+const BURST_CALLS: u32 = 16;
 
 /// The simulator's state for splits.
 #[derive(Default)]
@@ -38,28 +38,28 @@ pub(crate) struct Splits {
     unfinished: Vec<(Index, Split)>,
     /// The snapshot files that have already been checked, by node and incarnation.
     snapshots_seen: BTreeSet<(usize, u64, String)>,
-    crowd: u32,
+    burst_calls: u32,
     /// Each parent's children.
-    births: BTreeMap<ShardId, Vec<Birth>>,
+    committed: BTreeMap<ShardId, Vec<CommittedSplit>>,
     /// The snapshot of each node's replica of a parent, as of the last observation.
-    bases: BTreeMap<(usize, ShardId), Base>,
+    parent_snapshots: BTreeMap<(usize, ShardId), ParentSnapshot>,
     /// The time until which a node's disk delays saving the snapshots of a child.
-    slow: BTreeMap<(usize, ShardId), Nanos>,
+    slow_saves: BTreeMap<(usize, ShardId), Nanos>,
 }
 
 /// A committed split.
-struct Birth {
+struct CommittedSplit {
     child: ShardId,
     index: Index,
     /// The replicas that create a split child when they apply it.
     members: Vec<ReplicaId>,
 }
 
-struct Base {
+struct ParentSnapshot {
     index: Index,
     /// The incarnation, the replica, and the number of leaders' snapshots that its core has installed. While these
     /// are unchanged, a newer snapshot must have been taken by the replica itself.
-    maker: (u64, ReplicaId, u64),
+    origin: (u64, ReplicaId, u64),
 }
 
 impl Splits {
@@ -67,49 +67,51 @@ impl Splits {
     pub(crate) fn delay_ns(&self, now: Nanos, node: usize, call: &DiskCall) -> Nanos {
         let (DiskCall::Save { path, .. } | DiskCall::Serialize { path, .. }) = call else { return 0 };
         let shard = path.strip_prefix("dump/").and_then(snapshot_shard);
-        shard.and_then(|shard| self.slow.get(&(node, shard))).map_or(0, |until| until.saturating_sub(now))
+        shard
+            .and_then(|shard| self.slow_saves.get(&(node, shard)))
+            .map_or(0, |until| until.saturating_sub(now))
     }
 }
 
 impl Cluster {
-    /// Asks for some splits, and schedules the next round. Clients learn of earlier splits only here, so their
+    /// Asks for some splits, and schedules the next batch. Clients learn of earlier splits only here, so their
     /// routes lag.
-    pub(crate) fn ask_for_splits(&mut self) {
+    pub(crate) fn request_splits(&mut self) {
         self.clients.remap(&self.shards);
         if self.plan.merges {
-            self.ask_for_merges();
+            self.request_merges();
         }
-        self.maybe_ask_to_finish_upgrade();
-        if self.faults_on && self.found.splits < SPLITS_MAX {
+        self.maybe_request_finish_upgrade();
+        if self.faults_enabled && self.rare_events.splits < SPLITS_MAX {
             let keys = (0..*self.random.pick(&[1, 1, 3]))
                 .map(|_| self.random.below(self.clients.keys().into()) as u32);
             let keys = Vec::from_iter(keys);
             self.split_at(&keys);
         }
         let after = self.random.between(100 * MS, 2 * SEC);
-        self.queue.after(after, Event::AskForSplits);
+        self.queue.after(after, Event::RequestSplits);
     }
 
     /// Asks once for splits just before these keys, and ignores the outcome.
     pub fn split_at(&mut self, keys: &[u32]) {
         let keys = keys.iter().map(|&key| self.clients.boundary_at(key).to_vec()).collect();
-        self.ask_placement_driver(OPERATOR, MetaRequest::Split(keys));
+        self.send_to_placement_driver(OPERATOR, MetaRequest::Split(keys));
     }
 
     pub(crate) fn split_again(&mut self, key: Vec<u8>) {
-        if self.faults_on {
-            self.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
+        if self.faults_enabled {
+            self.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key]));
         }
     }
 
     /// Sends one call of the burst around a split or a freeze.
-    pub(crate) fn crowd_in(&mut self, node: usize, key: u32) {
-        self.splits.crowd += 1;
+    pub(crate) fn send_burst_call(&mut self, node: usize, key: u32) {
+        self.splits.burst_calls += 1;
         let now = self.now();
-        let client = BURSTS.midpoint(PROBES) + self.splits.crowd;
+        let client = FIRST_BURST_CLIENT.midpoint(FIRST_PROBE_CLIENT) + self.splits.burst_calls;
         if self.random.percent(50) {
             let call = self.clients.get(now, client, key);
-            self.ask_core(client, node, call);
+            self.send_to_core(client, node, call);
         } else {
             let call = self.clients.begin_in_burst(now, client);
             self.send_call(client, node, call);
@@ -117,27 +119,27 @@ impl Cluster {
     }
 
     /// Tracks and checks the splits in all logs, after a step of a node.
-    pub(crate) fn follow_splits(&mut self, node: usize) -> Result<(), Violation> {
-        self.follow_cancels();
+    pub(crate) fn observe_splits(&mut self, node: usize) -> Result<(), Violation> {
+        self.observe_cancelled_splits();
         for (index, split, is_committed) in self.safety.open_splits() {
             let Some(at) = self.shards.iter().position(|known| known.shard == split.shard) else { continue };
             let Some([parent, child]) = split.halves(&self.shards[at]) else { continue };
             let keys = self.clients.keys_of_shard(&child);
-            if self.splits.proposed.insert(child.shard) && self.faults_on && !keys.is_empty() {
-                for _ in 0..CROWD {
+            if self.splits.proposed.insert(child.shard) && self.faults_enabled && !keys.is_empty() {
+                for _ in 0..BURST_CALLS {
                     let after = self.random.skewed(self.plan.disk.latency_ns);
-                    self.queue.after(after, Event::Crowd(node, keys.start));
+                    self.queue.after(after, Event::BurstCall(node, keys.start));
                 }
             }
             if is_committed {
                 let replicas = self.descriptor(split.shard).replicas;
                 let members = replicas.iter().map(|place| place.replica).collect();
-                self.splits.births.entry(split.shard).or_default().push(Birth {
+                self.splits.committed.entry(split.shard).or_default().push(CommittedSplit {
                     child: split.child,
                     index,
                     members,
                 });
-                self.maybe_overtake(node, &parent, split.child);
+                self.maybe_finish_splits_out_of_order(node, &parent, split.child);
                 let shards = Arc::make_mut(&mut self.shards);
                 shards[at] = parent;
                 shards.push(Descriptor { replicas, ..child });
@@ -148,35 +150,38 @@ impl Cluster {
             .unfinished
             .retain(|(index, split)| self.safety.committed(split.child, index + 1).is_none());
         self.check_snapshots(node)?;
-        self.check_bases(node)
+        self.check_parent_snapshots(node)
     }
 
     /// Sometimes delays a child's first snapshot on one follower, and splits the parent again meanwhile. That node
     /// then has two unfinished splits, and finishes the second one first.
-    fn maybe_overtake(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
+    fn maybe_finish_splits_out_of_order(&mut self, leader: usize, parent: &Descriptor, child: ShardId) {
         let keys = self.clients.keys_of_shard(parent);
         let members = self.descriptor(parent.shard).replicas;
-        let slow = index(self.random.pick(&members).node);
-        if self.faults_on
-            && self.found.splits < SPLITS_MAX
-            && slow != leader
+        let slow_node = index(self.random.pick(&members).node);
+        if self.faults_enabled
+            && self.rare_events.splits < SPLITS_MAX
+            && slow_node != leader
             && keys.len() > 1
             && self.random.percent(50)
         {
             let until = self.now() + self.random.between(SEC, 3 * SEC);
-            self.splits.slow.insert((slow, child), until);
+            self.splits.slow_saves.insert((slow_node, child), until);
             let key = self.random.between((keys.start + 1).into(), (keys.end - 1).into());
             self.split_at(&[key as u32]);
         }
     }
 
     /// Tracks the splits that were cancelled in time. A cancellation raises the shard's range epoch.
-    fn follow_cancels(&mut self) {
-        for at in (0..self.shards.len()).filter(|_| self.plan.splits) {
+    fn observe_cancelled_splits(&mut self) {
+        if !self.plan.splits {
+            return;
+        }
+        for at in 0..self.shards.len() {
             let next = self.shards[at].epoch.range + 1;
             if self.safety.has_range_epoch(self.shards[at].shard, next) {
                 Arc::make_mut(&mut self.shards)[at].epoch.range = next;
-                self.found.cancelled_splits += 1;
+                self.rare_events.cancelled_splits += 1;
             }
         }
     }
@@ -184,26 +189,29 @@ impl Cluster {
     fn on_split(&mut self, index: Index, split: Split) {
         self.trace
             .note(self.queue.now(), &[28, split.child.0], || format!("committed at {index}: {split:?}"));
-        self.safety.bear(index, &split);
+        self.safety.on_split_committed(index, &split);
         self.wipes.on_split(&self.descriptor(split.child), &split);
         self.elastic.moves.on_split(&split);
         self.splits.unfinished.push((index, split));
-        self.found.splits += 1;
-        if self.faults_on && self.random.percent(50) {
+        self.rare_events.splits += 1;
+        if self.faults_enabled && self.random.percent(50) {
             let after = self.random.skewed(2 * self.plan.disk.latency_ns);
-            self.queue.after(after, Event::AmidSplit);
+            self.queue.after(after, Event::CrashDuringSplit);
         }
     }
 
     /// Restarts the nodes that are down, which may then need a snapshot, and crashes some of the others.
-    pub(crate) fn strike_amid_split(&mut self) {
-        for node in (0..self.nodes.len()).filter(|_| self.faults_on).collect::<Vec<_>>() {
+    pub(crate) fn crash_during_split(&mut self) {
+        if !self.faults_enabled {
+            return;
+        }
+        for node in 0..self.nodes.len() {
             if self.nodes[node].process.is_none() {
                 self.queue.after(0, Event::Restart(node, self.nodes[node].incarnation));
             } else if self.random.percent(40) {
                 let crash = *self.random.pick(&[Crash::Process, Crash::Power]);
-                let lasts = self.random.between(MS, SEC);
-                self.crash_node(node, crash, lasts);
+                let duration_ns = self.random.between(MS, SEC);
+                self.crash_node(node, crash, duration_ns);
                 self.nodes[node].cores_next = self.random.between(1, 3) as u16;
             }
         }
@@ -236,25 +244,29 @@ impl Cluster {
 
     /// Checks that no parent on a node has adopted a snapshot of its own past a split while its local child has
     /// applied nothing. Only parents that have just had a turn are examined.
-    fn check_bases(&mut self, node: usize) -> Result<(), Violation> {
+    fn check_parent_snapshots(&mut self, node: usize) -> Result<(), Violation> {
         let Node { id, incarnation, process: Some(process), .. } = &self.nodes[node] else { return Ok(()) };
         let workers = || process.cores.iter().map(|core| &core.worker);
         let multis = || workers().filter_map(|worker| worker.multi());
-        let look = |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
+        let status_and_installs =
+            |multi: &MultiRaft, shard| Some((multi.status(shard)?, multi.stats().installs));
         for parent in workers().flat_map(|worker| worker.turned()) {
-            let Some(births) = self.splits.births.get(parent) else { continue };
+            let Some(committed) = self.splits.committed.get(parent) else { continue };
             let Some((ShardStatus { replica, flushed, .. }, installs)) =
-                multis().find_map(|multi| look(multi, *parent))
+                multis().find_map(|multi| status_and_installs(multi, *parent))
             else {
                 continue;
             };
-            let maker = (*incarnation, replica, installs);
-            let before = self.splits.bases.insert((node, *parent), Base { index: flushed.index, maker });
-            let Some(before) = before.filter(|before| before.maker == maker) else { continue };
-            let is_passed = |birth: &&Birth| {
-                (before.index + 1..=flushed.index).contains(&birth.index) && birth.members.contains(&replica)
+            let origin = (*incarnation, replica, installs);
+            let before = self
+                .splits
+                .parent_snapshots
+                .insert((node, *parent), ParentSnapshot { index: flushed.index, origin });
+            let Some(before) = before.filter(|before| before.origin == origin) else { continue };
+            let is_passed = |split: &&CommittedSplit| {
+                (before.index + 1..=flushed.index).contains(&split.index) && split.members.contains(&replica)
             };
-            for Birth { child, index, .. } in births.iter().filter(is_passed) {
+            for CommittedSplit { child, index, .. } in committed.iter().filter(is_passed) {
                 let status = multis().find_map(|multi| multi.status(*child));
                 if status.is_some_and(|status| status.replica == replica && status.applied.index <= *index) {
                     let detail = format!(
@@ -272,18 +284,18 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a violation that describes what is still unfinished after a minute.
-    pub fn demand_end_of_splits(&mut self) -> Result<(), Violation> {
+    pub fn require_splits_finished(&mut self) -> Result<(), Violation> {
         let end = self.now() + 60 * SEC;
-        let mut calm = 0;
+        let mut settled_checks = 0;
         // The operator's last request may be in flight for a second, so require 1.5 s of calm.
-        while self.plan.splits && calm < 15 {
+        while self.plan.splits && settled_checks < 15 {
             if self.now() > end - 30 * SEC {
                 self.restore_lost_majorities();
             }
             self.run_for(100 * MS)?;
-            calm = match self.splits_left().or_else(|| self.merges_left()) {
-                None => calm + 1,
-                Some(what) if self.now() >= end => return Err(Violation::new("liveness", what)),
+            settled_checks = match self.find_unfinished_split().or_else(|| self.find_unfinished_merge()) {
+                None => settled_checks + 1,
+                Some(problem) if self.now() >= end => return Err(Violation::new("liveness", problem)),
                 Some(_) => 0,
             };
         }
@@ -291,7 +303,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn splits_left(&mut self) -> Option<String> {
+    fn find_unfinished_split(&mut self) -> Option<String> {
         let Some(registry) = self.elastic.registry.clone() else {
             return Some("there is no registry".into());
         };
@@ -302,14 +314,14 @@ impl Cluster {
             policy.merge_after_seconds = 0;
         }
         if policy != registry.policy {
-            self.ask_for(Change::Policy(policy));
+            self.request_change(Change::Policy(policy));
             return Some("the policy can't be changed".into());
         }
         if let Some(split) =
             registry.splits().next().or(self.splits.unfinished.first().map(|(_, split)| split.clone()))
         {
             return Some(format!(
-                "{split:?} doesn't end:\n{}\n{}",
+                "{split:?} has not finished:\n{}\n{}",
                 self.describe(split.shard),
                 self.describe(split.child)
             ));
@@ -321,8 +333,9 @@ impl Cluster {
             .filter_map(|node| Some((node.id, node.process.as_ref()?.cells.routing_table.map())));
         // Do not compare range epochs, because only callers learn the epoch that a cancellation has raised.
         let knows = |map: &ShardMap, shard: &Descriptor| {
-            map.locate(&shard.range.start)
-                .is_some_and(|it| (it.shard, &it.range) == (shard.shard, &shard.range) && it.epoch.range > 0)
+            map.locate(&shard.range.start).is_some_and(|known| {
+                (known.shard, &known.range) == (shard.shard, &shard.range) && known.epoch.range > 0
+            })
         };
         let lacking = maps.find(|(_, map)| !self.shards.iter().all(|shard| knows(map, shard)));
         lacking.map(|(node, map)| format!("{node} lacks ranges: {map:?}"))

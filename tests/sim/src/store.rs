@@ -29,9 +29,9 @@ use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
 use crate::disk::Disk;
 use crate::environment::Environment;
-use crate::machine::{Files, Machine};
+use crate::machine::{Machine, MachineFiles};
 use crate::node::{Node, Process};
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use checked::{CheckedStore, Models};
 use floe_checker::random::Random;
 use floe_core::worker::MachineFactory;
@@ -54,9 +54,9 @@ pub struct StoreWorld {
 }
 
 impl StoreWorld {
-    pub(crate) fn new(plan: &Plan) -> Self {
+    pub(crate) fn new(plan: &RunPlan) -> Self {
         Self {
-            environment: Environment::install(plan.seed, plan.machine == Machine::Store),
+            environment: Environment::install(plan.seed, plan.machine == Machine::RealStore),
             models: Models::default(),
         }
     }
@@ -90,8 +90,8 @@ impl RunningStore {
     pub(crate) fn open(
         dir: &DataPath,
         world: &StoreWorld,
-        plan: &Plan,
-        reports: &Files,
+        plan: &RunPlan,
+        reports: &MachineFiles,
         mut random: Random,
     ) -> io::Result<Self> {
         let (settings, compaction) = draw_settings(plan, &mut random);
@@ -118,7 +118,9 @@ impl RunningStore {
     fn run_next(&mut self) -> bool {
         let mut queues = Vec::from_iter(self.pools.iter().map(Some).chain([None]));
         self.random.shuffle(&mut queues);
-        queues.into_iter().any(|pool| pool.map_or_else(|| self.background.compact_next(), |it| it.run_next()))
+        queues
+            .into_iter()
+            .any(|pool| pool.map_or_else(|| self.background.compact_next(), |pool| pool.run_next()))
     }
 
     /// Lets the background threads get partway through their work before the process dies.
@@ -135,7 +137,7 @@ impl RunningStore {
     }
 }
 
-fn draw_settings(plan: &Plan, random: &mut Random) -> (LsmSettings, Compaction) {
+fn draw_settings(plan: &RunPlan, random: &mut Random) -> (LsmSettings, Compaction) {
     // With more than 32 items, a cache splits itself by the number of CPUs, and a seed would replay only on a similar
     // machine.
     let settings = LsmSettings {

@@ -16,12 +16,12 @@ use floe_shard::{CoreAddr, MultiRaft, ShardId};
 /// A cluster is quiet when no replica has taken a turn for this many heartbeat intervals.
 const QUIET_INTERVALS: Nanos = 10;
 /// How long leader balancing and session expiry may keep a cluster from becoming quiet.
-const STIRS_NS_MAX: Nanos = 30 * SEC;
+const ACTIVITY_NS_MAX: Nanos = 30 * SEC;
 
 /// Which nodes act as an older release without support. They run the current code, but their connections use an
 /// older protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Older {
+pub enum OlderNodes {
     /// No node is older.
     None,
     /// The first node is older.
@@ -32,7 +32,7 @@ pub enum Older {
     All,
 }
 
-impl Older {
+impl OlderNodes {
     pub(crate) fn of_seed(seed: u64) -> Self {
         match seed % 13 {
             1 | 8 => Self::All,
@@ -46,14 +46,14 @@ impl Older {
 impl Cluster {
     fn is_older(&self, node: usize) -> bool {
         match self.plan.older {
-            Older::None => false,
-            Older::First => node == 0,
-            Older::UntilRestart => self.nodes[node].incarnation <= 1,
-            Older::All => true,
+            OlderNodes::None => false,
+            OlderNodes::First => node == 0,
+            OlderNodes::UntilRestart => self.nodes[node].incarnation <= 1,
+            OlderNodes::All => true,
         }
     }
 
-    pub(crate) fn has_older(&self) -> bool {
+    pub(crate) fn has_older_nodes(&self) -> bool {
         (0..self.nodes.len()).any(|node| self.is_older(node))
     }
 
@@ -67,34 +67,38 @@ impl Cluster {
     /// the core's lease and the one that it has published count, and the lower term is returned.
     pub(crate) fn leased_term(&self, node: usize, multi: &MultiRaft, shard: ShardId) -> Option<Term> {
         let local = self.nodes[node].clock.local(self.queue.now());
-        let on_core = multi.readable(shard).and_then(|it| it.lease).filter(|lease| local < lease.until);
+        let on_core =
+            multi.readable(shard).and_then(|readable| readable.lease).filter(|lease| local < lease.until);
         let published = self.nodes[node].process.as_ref()?.cells.leased_term(shard, local);
         on_core.map(|lease| lease.term).into_iter().chain(published).min()
     }
 
     /// Checks that every voter on whose support the newest leader counts is actually bound by its promise.
-    pub(crate) fn confirmed_are_bound(
+    pub(crate) fn check_supporters_are_bound(
         &self,
         node: usize,
         multi: &MultiRaft,
         shard: ShardId,
     ) -> Result<(), Violation> {
         let is_newest = |raft: &&Raft| self.safety.leadership(shard, raft.term()).0 == raft.term();
-        let Some(raft) =
-            multi.raft(shard).filter(|_| multi.lease_supports(shard).is_some()).filter(is_newest)
-        else {
+        if multi.lease_supports(shard).is_none() {
             return Ok(());
-        };
+        }
+        let Some(raft) = multi.raft(shard).filter(is_newest) else { return Ok(()) };
         let local = self.nodes[node].clock.local(self.queue.now());
-        let counted =
-            raft.confirmed().filter(|(id, it)| raft.membership().is_voter(*id) && local < it.until());
+        let counted = raft
+            .confirmed()
+            .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
         for (id, _) in counted {
             // An older copy of a directory may have forgotten its promise, but its peers reject it.
-            let sound = self.multis().filter(|(of, _)| !self.damaged.contains(&index(of.id)));
-            let mut replicas = sound.filter_map(|(_, multi)| multi.raft(shard));
+            let intact = self.multis().filter(|(host, _)| !self.damaged.contains(&index(host.id)));
+            let mut replicas = intact.filter_map(|(_, multi)| multi.raft(shard));
             if replicas.any(|voter| voter.id() == id && !voter.is_bound()) {
-                let detail =
-                    format!("{} counts on {id} in term {} of {shard}, which is free", raft.id(), raft.term());
+                let detail = format!(
+                    "{} counts on {id} in term {} of {shard}, but no promise binds it",
+                    raft.id(),
+                    raft.term()
+                );
                 return Err(Violation::new("support", detail));
             }
         }
@@ -106,36 +110,37 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a violation that describes a shard without a lease.
-    pub fn demand_idle_leases(&mut self) -> Result<(), Violation> {
-        if self.has_older() {
+    pub fn require_idle_leases(&mut self) -> Result<(), Violation> {
+        if self.has_older_nodes() {
             return Ok(());
         }
         let within = 2 * LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
-        let mut left = Vec::from_iter(self.shards.iter().map(|shard| shard.shard));
+        let mut without_lease = Vec::from_iter(self.shards.iter().map(|shard| shard.shard));
         self.run_until(within, |cluster| {
-            left.retain(|&shard| cluster.lease_holder(shard).is_none());
-            left.is_empty()
+            without_lease.retain(|&shard| cluster.lease_holder(shard).is_none());
+            without_lease.is_empty()
         })?;
-        let Some(&shard) = left.first() else { return Ok(()) };
+        let Some(&shard) = without_lease.first() else { return Ok(()) };
         let detail = format!("{shard} got no lease in {} ms:\n{}", within / MS, self.describe(shard));
         Err(Violation::new("idle lease", detail))
     }
 
     /// The node that may read a shard under a lease.
     pub(crate) fn lease_holder(&self, shard: ShardId) -> Option<usize> {
-        let mut multis = self.multis().map(|(of, multi)| (index(of.id), multi));
+        let mut multis = self.multis().map(|(host, multi)| (index(host.id), multi));
         multis.find(|(node, multi)| self.leased_term(*node, multi, shard).is_some()).map(|(node, _)| node)
     }
 
     /// The shards that have no member on a damaged disk, in a lost directory, or on a node that is gone.
-    pub(crate) fn sound_shards(&self) -> Vec<ShardId> {
-        let is_sound = |shard: &ShardId| {
+    pub(crate) fn healthy_shards(&self) -> Vec<ShardId> {
+        let is_healthy = |shard: &ShardId| {
             let descriptor = self.descriptor(*shard);
             let mut nodes = descriptor.replicas.iter().map(|place| (place.node, index(place.node)));
             let is_gone = |node: usize| self.nodes[node].is_condemned || self.damaged.contains(&node);
-            !self.counts_on_lost(&descriptor) && !nodes.any(|(id, node)| is_gone(node) || self.is_refused(id))
+            !self.has_lost_member(&descriptor)
+                && !nodes.any(|(id, node)| is_gone(node) || self.is_rejected(id))
         };
-        self.shards.iter().map(|descriptor| descriptor.shard).filter(is_sound).collect()
+        self.shards.iter().map(|descriptor| descriptor.shard).filter(is_healthy).collect()
     }
 
     /// Checks that, without any client, every healthy shard gets a leader with a lease and caught-up followers, and
@@ -144,41 +149,50 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a violation that describes a shard that did not become quiet.
-    pub fn demand_quiet(&mut self) -> Result<(), Violation> {
-        if self.has_older() {
+    pub fn require_quiet(&mut self) -> Result<(), Violation> {
+        if self.has_older_nodes() {
             return Ok(());
         }
-        let shards = self.sound_shards();
+        let shards = self.healthy_shards();
         let quiet_ns = QUIET_INTERVALS * self.plan.shard.raft.heartbeat_interval_ns;
-        let within = STIRS_NS_MAX + LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let within = ACTIVITY_NS_MAX + LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
         // The time of the last sign of activity, and the shard that caused it.
-        let mut stirred = (self.now(), None);
+        let mut active_at = self.now();
+        let mut last_activity = None;
         let is_quiet = self.run_until(within, |cluster| {
-            let turned = cluster.turned_among(&shards);
-            let is_due = cluster.now() >= stirred.0 + quiet_ns;
-            let lagging = || shards.iter().copied().find(|&shard| is_due && !cluster.is_level(shard));
-            let culprit = turned.map(|it| (it, "takes turns")).or_else(|| Some((lagging()?, "isn't level")));
-            if culprit.is_some() {
-                stirred = (cluster.now(), culprit);
+            let is_due = cluster.now() >= active_at + quiet_ns;
+            let mut activity = cluster.find_active_shard(&shards).map(|shard| (shard, "takes turns"));
+            if activity.is_none() && is_due {
+                let lagging = shards.iter().copied().find(|&shard| !cluster.is_caught_up(shard));
+                activity = lagging.map(|shard| (shard, "has not caught up"));
             }
-            is_due && culprit.is_none()
+            if activity.is_some() {
+                active_at = cluster.now();
+                last_activity = activity;
+            }
+            is_due && activity.is_none()
         })?;
-        let Some((shard, what)) = stirred.1.filter(|_| !is_quiet) else { return Ok(()) };
+        if is_quiet {
+            return Ok(());
+        }
+        let Some((shard, what)) = last_activity else { return Ok(()) };
         let detail = format!("{shard} {what} after {} ms:\n{}", within / MS, self.describe(shard));
         Err(Violation::new("quiet", detail))
     }
 
     /// Returns one of these shards that had a member take a turn in its core's last step.
-    fn turned_among(&self, shards: &[ShardId]) -> Option<ShardId> {
+    fn find_active_shard(&self, shards: &[ShardId]) -> Option<ShardId> {
         self.nodes.iter().find_map(|node| {
             let cores = node.process.iter().flat_map(|process| &process.cores);
             let mut turned = cores.flat_map(|core| core.worker.turned()).copied();
-            turned.find(|&it| shards.contains(&it) && self.descriptor(it).replica_on(node.id).is_some())
+            turned.find(|&shard| {
+                shards.contains(&shard) && self.descriptor(shard).replica_on(node.id).is_some()
+            })
         })
     }
 
     /// Whether the leader has a lease, and all members are confirmed and have applied its whole log.
-    fn is_level(&self, shard: ShardId) -> bool {
+    fn is_caught_up(&self, shard: ShardId) -> bool {
         let Some(raft) = self.lease_holder(shard).and_then(|node| self.raft_on(node, shard)) else {
             return false;
         };

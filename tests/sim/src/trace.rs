@@ -25,7 +25,7 @@ impl Trace {
     }
 
     /// Records an input of a core.
-    pub(crate) fn input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
+    pub(crate) fn record_input(&mut self, now: Nanos, me: CoreAddr, input: &Input) {
         let words: [u64; 3] = match input {
             Input::Request { id, .. } => [10, id.0, 0],
             Input::PeerUp { peer, cores, .. } => [11, peer.node.0, u64::from(*cores)],
@@ -42,7 +42,7 @@ impl Trace {
             Input::Tune(tuning) => [19, tuning.shard.raft.election_timeout_min_ns, 0],
             Input::Shutdown => [16, 0, 0],
         };
-        self.core(now, me, &words, || match input {
+        self.record_on_core(now, me, &words, || match input {
             Input::Frame { from, body } => match floe_core::protocol::codec::decode(body.clone()) {
                 Ok(batch) => format!("<- {from} {batch:?}"),
                 Err(error) => format!("<- {from} {error}"),
@@ -59,7 +59,13 @@ impl Trace {
     }
 
     /// Records an event on a core. `words` are hashed, and `line` is called only if the trace is printed.
-    pub fn core(&mut self, now: Nanos, core: CoreAddr, words: &[u64], line: impl FnOnce() -> String) {
+    pub fn record_on_core(
+        &mut self,
+        now: Nanos,
+        core: CoreAddr,
+        words: &[u64],
+        line: impl FnOnce() -> String,
+    ) {
         self.hash.word(now);
         self.hash.word(core.node.0 << 16 | u64::from(core.core));
         for word in words.iter() {

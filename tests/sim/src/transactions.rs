@@ -33,14 +33,14 @@ mod staging;
 pub(crate) mod workload;
 
 pub(crate) use self::client_port::{Checkers, ClientPort, ClientState};
-use self::port::{Job, SimPort, World};
+use self::port::{Job, SimPort, TransactionWorld};
 use crate::checker::Violation;
 use crate::client::{Call, ClientId};
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, Traffic};
 use crate::machine::{Applied, Machine};
 use crate::node::Node;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use bytes::Bytes;
 use floe_core::merge;
 use floe_core::op::Reply;
@@ -57,13 +57,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The client ids under which the requests of transactions wait at cores.
-pub(crate) const TRANSACTIONS: Range<ClientId> = 1 << 24..1 << 31;
+pub(crate) const TRANSACTION_CLIENTS: Range<ClientId> = 1 << 24..1 << 31;
 const CLIENTS: u64 = 10;
 
 #[derive(Default)]
 pub(crate) struct Transactions {
     /// `None` if the run has no transactions.
-    world: Option<World>,
+    world: Option<TransactionWorld>,
     jobs: BTreeMap<ClientId, Job>,
     awaited: BTreeMap<ClientId, Arc<Slot>>,
     numbers: ClientId,
@@ -72,31 +72,33 @@ pub(crate) struct Transactions {
     /// The entry point in front of that coordinator, on nodes that learn the cluster version as real ones do.
     services: BTreeMap<usize, Arc<Service>>,
     /// The number of client operations in flight.
-    under_way: u64,
+    in_flight: u64,
 }
 
 impl Transactions {
-    pub(crate) fn new(plan: &Plan, mut foreign_keys: Vec<Bytes>) -> Self {
-        foreign_keys.extend(expiry::keys().filter(|_| plan.watches()));
+    pub(crate) fn new(plan: &RunPlan, mut foreign_keys: Vec<Bytes>) -> Self {
+        if plan.has_watches() {
+            foreign_keys.extend(expiry::keys());
+        }
         foreign_keys.sort();
-        let world = plan.load.transacts.then(|| World::new(plan, foreign_keys));
+        let world = plan.load.has_transactions.then(|| TransactionWorld::new(plan, foreign_keys));
         Self { world, ..Self::default() }
     }
 
     fn next_number(&mut self) -> ClientId {
         self.numbers += 1;
-        TRANSACTIONS.start + self.numbers
+        TRANSACTION_CLIENTS.start + self.numbers
     }
 }
 
 impl Cluster {
     /// Whether consumers watch ranges and rows expire. Only combined runs continue these during the disaster phase.
     fn runs_watches(&self) -> bool {
-        self.plan.watches() && (self.plan.combines || !self.disaster.has_begun)
+        self.plan.has_watches() && (self.plan.is_combined || !self.disaster.has_begun)
     }
 
     /// Runs code that may wake the transactions' futures, and then schedules the jobs that they have requested.
-    fn with_world(&mut self, run: impl FnOnce(&mut Self, &World)) {
+    fn with_world(&mut self, run: impl FnOnce(&mut Self, &TransactionWorld)) {
         let Some(world) = self.transactions.world.clone() else { return };
         world.set_time(self);
         run(self, &world);
@@ -106,18 +108,18 @@ impl Cluster {
             self.transactions.jobs.insert(number, job);
             self.queue.after(after, Event::Job(number));
         }
-        self.found.expired_rows = shared.expired_rows;
+        self.rare_events.expired_rows = shared.expired_rows;
         let mut checkers = world.checkers();
-        self.found.commits = checkers.committed.moment() as u64;
-        self.found.snapshots = checkers.snapshots;
-        self.found.events = checkers.events;
+        self.rare_events.commits = checkers.committed.moment() as u64;
+        self.rare_events.snapshots = checkers.snapshots;
+        self.rare_events.events = checkers.events;
         if let Some(violation) = checkers.committed.violation.take() {
-            self.break_promise(violation);
+            self.record_violation(violation);
         }
     }
 
     pub(crate) fn run_job(&mut self, number: ClientId) {
-        let job = self.transactions.jobs.remove(&number).expect("a job runs once");
+        let job = self.transactions.jobs.remove(&number).expect("the job has not run yet");
         self.with_world(|cluster, _| job(cluster));
     }
 
@@ -127,10 +129,10 @@ impl Cluster {
             let port = Arc::new(SimPort::of_coordinator(world, cluster, node));
             let is_mixed = world.checkers().is_mixed;
             // The service would reject many calls until an upgrade is finished, which the workloads do not expect.
-            let is_new = !is_mixed && !cluster.plan.combines && !cluster.has_older();
+            let is_new = !is_mixed && !cluster.plan.is_combined && !cluster.has_older_nodes();
             let has_service =
-                is_new && cluster.plan.machine == Machine::Store && cluster.plan.takes_shortcuts;
-            if let Some(state) = cluster.nodes[node].cluster_state().filter(|_| has_service) {
+                is_new && cluster.plan.machine == Machine::RealStore && cluster.plan.uses_shortcuts;
+            if has_service && let Some(state) = cluster.nodes[node].cluster_state() {
                 let service = Arc::new(Service::new(port.clone(), state.clone(), start, Arc::default()));
                 cluster
                     .transactions
@@ -145,7 +147,7 @@ impl Cluster {
             let upgraded = coordinator.clone();
             // In mixed runs, some nodes never learn of the newer cluster versions.
             let version = match node % 4 {
-                _ if !cluster.plan.takes_shortcuts => ClusterVersion::V0_4,
+                _ if !cluster.plan.uses_shortcuts => ClusterVersion::V0_4,
                 1 | 3 if is_mixed => ClusterVersion::V0_4,
                 2 if is_mixed => ClusterVersion::V0_5,
                 _ => ClusterVersion::NEWEST,
@@ -169,7 +171,8 @@ impl Cluster {
     /// missing node, so a node that would have to loses its service instead.
     fn service(&mut self, node: usize) -> Option<Arc<Service>> {
         let registry = self.nodes[node].cluster_state().and_then(|state| state.registry());
-        let is_enabled = registry.is_some_and(|it| it.cluster_version() == ClusterVersion::NEWEST);
+        let is_enabled =
+            registry.is_some_and(|registry| registry.cluster_version() == ClusterVersion::NEWEST);
         if !is_enabled
             && !self.nodes.iter().all(Node::is_started)
             && let Some(service) = self.transactions.services.remove(&node)
@@ -180,7 +183,7 @@ impl Cluster {
     }
 
     /// Reports the commands that a core's step has applied to the checkers, and runs the core's background tasks.
-    pub(crate) fn follow_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
+    pub(crate) fn observe_transactions(&mut self, node: usize, tasks: Vec<BackgroundTask>) {
         let applied = self.nodes[node].disk.machine_files.take_applied();
         self.with_world(|cluster, world| {
             for (version, state) in cluster.take_released(node) {
@@ -191,40 +194,40 @@ impl Cluster {
             for Applied { shard, version: index, puts, range, rows } in applied {
                 let is_first = !is_lost
                     && cluster.clients.durability.reached.get_or_insert_default().insert((shard, index));
-                if is_first && cluster.runs_watches() && !cluster.disaster.rewinds.is_held(shard) {
+                if is_first && cluster.runs_watches() && !cluster.disaster.rollbacks.is_rolling_back(shard) {
                     world.on_written(cluster.now(), index, &range, &*rows);
                 }
                 for (writer, key) in puts {
                     world.checkers().committed.on_applied(writer, key, index);
                 }
             }
-            if cluster.plan.watches() {
+            if cluster.plan.has_watches() {
                 cluster.observe_gap_causes(node, &mut world.checkers().gap_causes);
             }
             for task in tasks {
-                cluster.do_task(node, task, world);
+                cluster.run_task(node, task, world);
             }
         });
     }
 
-    fn do_task(&mut self, node: usize, task: BackgroundTask, world: &World) {
+    fn run_task(&mut self, node: usize, task: BackgroundTask, world: &TransactionWorld) {
         let Some(task) = self.nodes[node].run_checkpoint_task(task) else { return };
         let Some(coordinator) = self.coordinator(node) else { return };
         let port = self.transactions.coordinators[&node].2.clone();
         match task {
-            BackgroundTask::Recover(all) => {
-                self.found.overdue_parts +=
-                    all.iter().filter(|it| it.kind != RecoveryKind::Record).count() as u64;
+            BackgroundTask::Recover(recoveries) => {
+                self.rare_events.overdue_parts +=
+                    recoveries.iter().filter(|recovery| recovery.kind != RecoveryKind::Record).count() as u64;
                 // A task may be delayed for any length of time, so repeat some after splits and merges have had a
                 // chance.
-                if self.faults_on && self.random.percent(20) {
+                if self.faults_enabled && self.random.percent(20) {
                     let resolver = coordinator.resolver.clone();
-                    let late = all.clone();
+                    let late = recoveries.clone();
                     world.after(self.random.below(6 * SEC), move |_| resolver.recover(late));
                 }
                 match self.transactions.services.get(&node) {
-                    Some(service) => service.recover(all),
-                    None => coordinator.resolver.recover(all),
+                    Some(service) => service.recover(recoveries),
+                    None => coordinator.resolver.recover(recoveries),
                 }
             }
             BackgroundTask::Expiry(task) => spawn(task.run(port)),
@@ -232,22 +235,22 @@ impl Cluster {
             BackgroundTask::Absorb(frozen) => {
                 // Also send a late duplicate, as a leader would that was partitioned for a long time.
                 let late = frozen.clone();
-                let again = port.clone();
-                world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(again, late)));
+                let late_port = port.clone();
+                world.after(self.random.below(3 * SEC), move |_| spawn(merge::absorb(late_port, late)));
                 spawn(merge::absorb(port, frozen));
             }
             BackgroundTask::SaveCheckpoint(..)
             | BackgroundTask::RemoveCheckpoint(_)
             | BackgroundTask::SaveCheckpointUse => {
-                unreachable!("only nodes with the real store take part in backups")
+                unreachable!("only nodes with the real store participate in backups")
             }
         }
     }
 
     /// Waits for the operations that began before a loss of nodes, and tells the checker that their writes may be
     /// undone.
-    pub(crate) fn doubt_transactions(&mut self) -> Result<(), Violation> {
-        if !self.run_until(60 * SEC, |cluster| cluster.transactions.under_way == 0)? {
+    pub(crate) fn mark_transactions_in_doubt(&mut self) -> Result<(), Violation> {
+        if !self.run_until(60 * SEC, |cluster| cluster.transactions.in_flight == 0)? {
             return Err(Violation::new("one answer", "transactions outlast their deadlines after a loss"));
         }
         // A coordinator may keep working for this long after its client's connection has broken.
@@ -260,16 +263,17 @@ impl Cluster {
     }
 
     /// Sends a put to a node, and ignores its outcome.
-    pub(crate) fn put_unawaited(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
-        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited").expect("it is small");
+    pub(crate) fn put_without_waiting(&mut self, node: usize, shard: &Descriptor, key: &[u8]) {
+        let command = floe_shard::encode_put(shard.epoch.range, key, b"unawaited")
+            .expect("the command is within the size limits");
         let number = self.transactions.next_number();
         self.transactions.awaited.insert(number, Slot::new());
         let request = floe_core::op::Op::Write { shard: shard.shard, command };
-        self.ask_core(number, node, Call { request, timeout_ns: 100 * MS });
+        self.send_to_core(number, node, Call { request, timeout_ns: 100 * MS });
     }
 
     /// Keeps the transactions' range deletes away from these keys from now on.
-    pub(crate) fn spare_keys(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
+    pub(crate) fn exclude_from_range_deletes(&mut self, keys: impl Iterator<Item = super::disaster::Key>) {
         self.with_world(|_, world| {
             let foreign = &mut world.checkers().foreign_keys;
             foreign.extend(keys.map(|key| Bytes::copy_from_slice(&key)));
@@ -278,39 +282,51 @@ impl Cluster {
     }
 
     /// Sends a single attempt of a put for the disaster phase, and checks its version if it is acknowledged.
-    pub(crate) fn put_last_row(&mut self, key: super::disaster::Key) {
+    pub(crate) fn put_disaster_row(&mut self, key: super::disaster::Key) {
         let floor = self.highest_version(&key);
         let put = move |port: Arc<SimPort>| async move {
-            let Some((shard, epoch)) =
-                port.routing_table().map().locate(&key).map(|it| (it.shard, it.epoch.range))
+            let Some((shard, epoch)) = port
+                .routing_table()
+                .map()
+                .locate(&key)
+                .map(|descriptor| (descriptor.shard, descriptor.epoch.range))
             else {
                 return;
             };
-            let command = floe_shard::encode_put(epoch, &key, b"last").expect("it is small");
+            let command =
+                floe_shard::encode_put(epoch, &key, b"last").expect("the command is within the size limits");
             if let Reply::Written { version } =
                 port.send(floe_core::op::Op::Write { shard, command }, port.now() + SEC).await
             {
                 port.world.after(0, move |cluster| cluster.on_put_acknowledged(key, shard, version, floor));
             }
         };
-        self.operate(put, |_| {});
+        self.spawn_operation(put, |_| {});
     }
 
     /// Asks the shard that has this key once to raise its versions, as a restore does.
     pub(crate) fn raise_versions_at(&mut self, key: super::disaster::Key, floor: u64) {
         let raise = move |port: Arc<SimPort>| async move {
-            let Some(route) = port.routing_table().map().locate(&key).map(|it| it.route()) else { return };
+            let Some(route) = port.routing_table().map().locate(&key).map(|descriptor| descriptor.route())
+            else {
+                return;
+            };
             let request = floe_core::op::Op::Leader(route, LeaderRequest::RaiseVersions(floor).into());
             port.send(request, port.now() + SEC).await;
         };
-        self.operate(raise, |_| {});
+        self.spawn_operation(raise, |_| {});
     }
 
     /// Handles the response to a transaction's request. `None` means that the node has died.
-    pub(crate) fn on_transaction_answer(&mut self, number: ClientId, answer: Option<Reply>) {
+    pub(crate) fn on_transaction_response(&mut self, number: ClientId, answer: Option<Reply>) {
         let answer = answer.unwrap_or(Reply::Unknown(UnknownReason::Disconnected));
         self.with_world(|cluster, _| {
-            cluster.transactions.awaited.remove(&number).expect("it is answered once").answer(answer);
+            cluster
+                .transactions
+                .awaited
+                .remove(&number)
+                .expect("the request is waiting for a response")
+                .answer(answer);
         });
     }
 
@@ -320,11 +336,11 @@ impl Cluster {
                 world.after(client * MS, Self::next_operation);
             }
             if cluster.runs_watches() {
-                for it in 0..consumers::CONSUMERS {
-                    world.after(MS, move |cluster| cluster.consume(it));
+                for consumer in 0..consumers::CONSUMERS {
+                    world.after(MS, move |cluster| cluster.consume(consumer));
                 }
                 for key in expiry::keys() {
-                    world.after(cluster.random.below(SEC), |it| it.renew_row(key));
+                    world.after(cluster.random.below(SEC), |cluster| cluster.rewrite_expiring_row(key));
                 }
             }
         });
@@ -334,17 +350,20 @@ impl Cluster {
         if self.traffic == Traffic::Load {
             let longest = *self.random.pick(&[MS, 20 * MS, 100 * MS]);
             let pause = self.random.below(longest);
-            self.operate(|port| workload::any(port), move |world| world.after(pause, Self::next_operation));
+            self.spawn_operation(
+                |port| workload::any(port),
+                move |world| world.after(pause, Self::next_operation),
+            );
         }
     }
 
     /// Begins a client operation, if any node is serving. `then` runs afterwards in either case.
-    fn operate<F: Future<Output = ()> + Send + 'static>(
+    fn spawn_operation<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         operation: impl FnOnce(Arc<SimPort>) -> F,
-        then: impl FnOnce(&World) + Send + 'static,
+        then: impl FnOnce(&TransactionWorld) + Send + 'static,
     ) {
-        self.transactions.under_way += 1;
+        self.transactions.in_flight += 1;
         self.with_world(|cluster, world| {
             let operation = SimPort::of_client(world, cluster).map(Arc::new).map(operation);
             let world = world.clone();
@@ -352,7 +371,7 @@ impl Cluster {
                 if let Some(operation) = operation {
                     operation.await;
                 }
-                world.after(0, |cluster| cluster.transactions.under_way -= 1);
+                world.after(0, |cluster| cluster.transactions.in_flight -= 1);
                 then(&world);
             });
         });
@@ -360,60 +379,63 @@ impl Cluster {
 
     /// Checks transactions after healing. All lock tables must drain without help from any client. Conflicting
     /// transactions must then all finish, and their reads must see everything that has committed.
-    pub(crate) fn demand_ends_of_transactions(&mut self) -> Result<(), Violation> {
+    pub(crate) fn require_transactions_finished(&mut self) -> Result<(), Violation> {
         if self.transactions.world.is_none() {
             return Ok(());
         }
         if self.runs_watches() {
-            self.demand_expiry()?;
-            self.demand_no_locks()?;
-            self.demand_no_gaps()?;
+            self.require_expiry()?;
+            self.require_no_locks()?;
+            self.require_no_gaps()?;
             // Let the last watch polls end. That stops the recording of changes, which wakes quiet groups.
             self.run_for(floe_shard::changes::PARKED_NS_MAX + SEC)?;
         }
-        self.demand_no_locks()?;
+        self.require_no_locks()?;
         for client in 0..2 {
-            self.operate(|port| workload::opposed(port, client % 2 == 0), |_| {});
+            self.spawn_operation(|port| workload::opposed(port, client % 2 == 0), |_| {});
         }
-        self.demand_no_locks()?;
-        self.operate(|port| calls::crowd(port), |_| {});
-        self.demand_no_locks()?;
-        if self.plan.combines && !self.disaster.has_begun {
-            self.operate(|port| workload::renewed_snapshot(port), |_| {});
-            self.demand_no_locks()?;
+        self.require_no_locks()?;
+        self.spawn_operation(|port| calls::crowd(port), |_| {});
+        self.require_no_locks()?;
+        if self.plan.is_combined && !self.disaster.has_begun {
+            self.spawn_operation(|port| workload::renewed_snapshot(port), |_| {});
+            self.require_no_locks()?;
         }
-        self.operate(|port| races::in_quiet(port), |_| {});
-        self.demand_no_locks()?;
-        if self.plan.takes_shortcuts && !self.disaster.has_begun {
-            for plot in staging::Plot::SCRIPTED {
-                if plot == staging::Plot::LateForget && !self.plan.merges {
+        self.spawn_operation(|port| races::run_without_other_writers(port), |_| {});
+        self.require_no_locks()?;
+        if self.plan.uses_shortcuts && !self.disaster.has_begun {
+            for script in staging::CommitScript::SCRIPTED {
+                if script == staging::CommitScript::LateForget && !self.plan.merges {
                     continue;
                 }
-                self.operate(|port| plot.run(port), |_| {});
-                self.demand_no_locks()?;
+                self.spawn_operation(|port| script.run(port), |_| {});
+                self.require_no_locks()?;
             }
         }
-        if self.plan.machine == Machine::Store && self.plan.stops_are_felt && !self.disaster.has_begun {
-            self.demand_durable_backup()?;
+        if self.plan.machine == Machine::RealStore
+            && self.plan.allows_unknown_outcomes
+            && !self.disaster.has_begun
+        {
+            self.require_durable_backup()?;
         }
         Ok(())
     }
 
     /// Waits until no operation is in flight and no replica holds a lock.
-    pub(crate) fn demand_no_locks(&mut self) -> Result<(), Violation> {
+    pub(crate) fn require_no_locks(&mut self) -> Result<(), Violation> {
         // A removed replica may keep its lock table until it learns of its removal.
         let locked = |cluster: &Self| {
             Vec::from_iter(
                 cluster
                     .multis()
-                    .map(|(node, it)| (node.id, it.lock_stats()))
-                    .filter(|(_, it)| it.table_bytes + it.optimistic_bytes > 0),
+                    .map(|(node, multi)| (node.id, multi.lock_stats()))
+                    .filter(|(_, stats)| stats.table_bytes + stats.optimistic_bytes > 0),
             )
         };
         // An optimistic lock whose release was lost lasts for 30 s.
         for _ in 0..500 {
             self.run_for(SEC / 10)?;
-            if self.transactions.under_way == 0
+            if self.transactions.in_flight == 0
                 && self.transactions.jobs.is_empty()
                 && locked(self).is_empty()
             {
@@ -422,7 +444,7 @@ impl Cluster {
         }
         Err(Violation::new(
             "locks stay",
-            format!("{} operations are under way; {:?}", self.transactions.under_way, locked(self)),
+            format!("{} operations are in flight; {:?}", self.transactions.in_flight, locked(self)),
         ))
     }
 }

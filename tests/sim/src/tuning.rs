@@ -22,18 +22,18 @@ impl Cluster {
         for core in 0..tuning.shard.cores {
             self.input(node, self.nodes[node].incarnation, core, Input::Tune(tuning.clone()));
         }
-        self.found.tunings += 1;
+        self.rare_events.tunings += 1;
     }
 
     pub(crate) fn start_tuning(&mut self) {
-        if self.plan.tunes_live {
+        if self.plan.changes_settings_live {
             self.queue.after(0, Event::Tune(self.plan.seed ^ 0x70E5));
         }
     }
 
     /// Tunes some nodes, and draws when that happens next.
     pub(crate) fn tune_at_random(&mut self, seed: u64) {
-        if !self.faults_on {
+        if !self.faults_enabled {
             return;
         }
         let mut random = Random::new(seed);
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     pub(crate) fn end_tuning(&mut self) {
-        if self.plan.tunes_live {
+        if self.plan.changes_settings_live {
             for node in 0..self.nodes.len() {
                 self.tune(node, |_| {});
             }

@@ -9,7 +9,7 @@ use floe_shard::ShardId;
 
 use crate::checker::Violation;
 use crate::cluster::Cluster;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 
 /// The founder that is upgraded last.
 #[derive(Default)]
@@ -21,8 +21,8 @@ pub(crate) struct Upgrade {
 }
 
 impl Upgrade {
-    pub(crate) fn new(plan: &Plan) -> Self {
-        let has_laggard = plan.combines && plan.seed.is_multiple_of(2);
+    pub(crate) fn new(plan: &RunPlan) -> Self {
+        let has_laggard = plan.is_combined && plan.seed.is_multiple_of(2);
         Self { laggard: has_laggard.then(|| plan.cores.len() - 1), starts: 2 + plan.seed / 2 % 8 }
     }
 }
@@ -37,30 +37,30 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn maybe_ask_to_finish_upgrade(&mut self) {
-        if self.plan.combines && self.faults_on && self.random.percent(30) {
-            self.ask_for(Change::FinishUpgrade);
+    pub(crate) fn maybe_request_finish_upgrade(&mut self) {
+        if self.plan.is_combined && self.faults_enabled && self.random.percent(30) {
+            self.request_change(Change::FinishUpgrade);
         }
     }
 
     /// Follows the upgrade after a step of `node`, and checks that node's copy of the registry.
-    pub(crate) fn follow_upgrade(&mut self, node: usize) -> Result<(), Violation> {
+    pub(crate) fn observe_upgrade(&mut self, node: usize) -> Result<(), Violation> {
         let Some(laggard) = self.upgrade.laggard else { return Ok(()) };
         let id = self.nodes[laggard].id;
-        let leads_meta = self
-            .multis()
-            .any(|(of, multi)| of.id == id && multi.raft(ShardId::META).is_some_and(|it| it.is_leader()));
+        let leads_meta = self.multis().any(|(host, multi)| {
+            host.id == id && multi.raft(ShardId::META).is_some_and(|raft| raft.is_leader())
+        });
         if leads_meta || self.nodes[laggard].incarnation >= self.upgrade.starts {
             self.upgrade.laggard = None;
             return Ok(());
         }
-        let Some(registry) = self.nodes[node].cluster_state().and_then(|it| it.registry()) else {
+        let Some(registry) = self.nodes[node].cluster_state().and_then(|state| state.registry()) else {
             return Ok(());
         };
         let version = registry.cluster_version();
         let is_member = registry
             .node(id.0)
-            .is_some_and(|it| !matches!(it.standing, MemberState::Evicted | MemberState::Gone));
+            .is_some_and(|record| !matches!(record.standing, MemberState::Evicted | MemberState::Gone));
         if is_member && version > ClusterVersion::V0_4 {
             let detail = format!("the cluster version is {version}, but {id} runs release 0.4");
             return Err(Violation::new("cluster version", detail));

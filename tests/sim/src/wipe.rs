@@ -17,7 +17,7 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, index};
 use crate::disk::{Crash, Disk};
 use crate::elastic::REPORT_EVERY_NS;
-use crate::plan::{FaultKind, Meta};
+use crate::plan::{FaultKind, MetaShardMode};
 use floe_core::placement::{Change, MemberState};
 use floe_raft::{Nanos, ReplicaId};
 use floe_shard::{
@@ -26,27 +26,27 @@ use floe_shard::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time between two steps of the operator's procedure.
-const LOOK_EVERY_NS: Nanos = 50 * MS;
+const POLL_INTERVAL_NS: Nanos = 50 * MS;
 /// How long a wipe waits for a moment at which the cluster can tolerate it.
-const PATIENCE_NS: Nanos = 500 * MS;
+const TIMEOUT_NS: Nanos = 500 * MS;
 /// The same limit for runs with a meta shard, whose members change whenever a node is away.
-const PATIENCE_WITH_META_NS: Nanos = 3 * SEC;
+const TIMEOUT_WITH_META_NS: Nanos = 3 * SEC;
 /// How long a node is asked to create its lost replicas. A node waits two report intervals before it creates one.
-const ASKED_FOR_NS: Nanos = 4 * REPORT_EVERY_NS;
+const REQUEST_LOST_REPLICAS_FOR_NS: Nanos = 4 * REPORT_EVERY_NS;
 /// How long the operator may take after healing.
-const RETURN_NS_MAX: Nanos = 60 * SEC;
+const READMISSION_NS_MAX: Nanos = 60 * SEC;
 
 /// The stage of the operator's procedure for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum ReadmissionStage {
     /// The node is removed from all shards, and its peers forget its directory.
     Evict,
     /// The node is admitted in the registry, so that it may get replicas.
     Admit,
     /// Until this time, the node is asked to create the replicas that it has lost.
-    Asked(Nanos),
+    RequestLostReplicas(Nanos),
     /// The node gets new replicas.
-    Seat,
+    AddReplicas,
 }
 
 /// The lost directories, and the state of their nodes' readmission.
@@ -57,9 +57,9 @@ pub struct Wipes {
     /// The descriptors that were in force when each node last lost its directory.
     outdated: BTreeMap<usize, Vec<Descriptor>>,
     /// The nodes that the operator is readmitting.
-    returning: BTreeMap<usize, Stage>,
+    readmitting: BTreeMap<usize, ReadmissionStage>,
     /// The deadline of a wipe that is waiting for a safe moment.
-    wanted_until: Nanos,
+    pending_wipe_until: Nanos,
 }
 
 impl Wipes {
@@ -72,72 +72,75 @@ impl Wipes {
 }
 
 impl Cluster {
-    /// Wipes directories as soon as that is safe. See [`Self::lose_directories`].
-    pub(crate) fn want_wipe(&mut self, node: usize, lasts: Nanos) {
-        let patience = if self.plan.meta == Meta::Absent { PATIENCE_NS } else { PATIENCE_WITH_META_NS };
-        self.wipes.wanted_until = self.now() + patience;
-        self.lose_directories(node, lasts);
+    /// Wipes directories as soon as that is safe. See [`Self::try_wipe`].
+    pub(crate) fn wipe_when_safe(&mut self, node: usize, duration_ns: Nanos) {
+        let patience =
+            if self.plan.meta == MetaShardMode::Absent { TIMEOUT_NS } else { TIMEOUT_WITH_META_NS };
+        self.wipes.pending_wipe_until = self.now() + patience;
+        self.try_wipe(node, duration_ns);
     }
 
     /// Wipes one node's directory, or those of all nodes without replicas at once. If neither becomes safe in time,
     /// only kills the node's process.
-    pub(crate) fn lose_directories(&mut self, node: usize, lasts: Nanos) {
+    pub(crate) fn try_wipe(&mut self, node: usize, duration_ns: Nanos) {
         // Bootstrapping needs every node, so nothing is wiped before the first election.
-        let has_meta = self.plan.meta != Meta::Absent;
-        let is_busy = has_meta && !self.wipes.returning.is_empty();
-        let may = self.safety.elections > 0 && !self.may_damage() && self.faults_on && !is_busy;
-        let is_spare = |node: &usize| may && !has_meta && self.is_spare(*node);
+        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let is_busy = has_meta && !self.wipes.readmitting.is_empty();
+        let may_wipe =
+            self.safety.elections > 0 && !self.may_corrupt_disks() && self.faults_enabled && !is_busy;
+        let is_spare = |node: &usize| may_wipe && !has_meta && self.is_spare(*node);
         let spare: Vec<usize> = (0..self.nodes.len()).filter(is_spare).collect();
         if !spare.is_empty() && self.random.percent(60) {
-            self.count_fault(FaultKind::Wipe, spare[0]);
+            self.count_fault(FaultKind::WipeDirectory, spare[0]);
             for node in spare {
                 self.forget_directory(node);
-                self.wipe(node, lasts);
+                self.wipe(node, duration_ns);
             }
-        } else if may && self.is_dispensable(node) {
-            self.count_fault(FaultKind::Wipe, node);
-            self.wipe(node, lasts);
+        } else if may_wipe && self.is_safe_to_wipe(node) {
+            self.count_fault(FaultKind::WipeDirectory, node);
+            self.wipe(node, duration_ns);
             if has_meta || self.random.percent(80) {
-                self.bring_back(node);
+                self.readmit(node);
             }
-        } else if may && self.now() < self.wipes.wanted_until {
-            return self.queue.after(5 * MS, Event::Wipe(node, lasts));
-        } else if self.faults_on {
-            self.strike_at(FaultKind::Kill, node);
+        } else if may_wipe && self.now() < self.wipes.pending_wipe_until {
+            return self.queue.after(5 * MS, Event::WipeDirectory(node, duration_ns));
+        } else if self.faults_enabled {
+            self.inject_fault_at(FaultKind::Kill, node);
         }
-        self.wipes.wanted_until = 0;
+        self.wipes.pending_wipe_until = 0;
     }
 
     /// Whether a shard's members may change. They may not while a wipe is pending, or while one of them is a lost
     /// replica.
-    pub(crate) fn may_change(&self, descriptor: &Descriptor) -> bool {
-        self.wipes.wanted_until <= self.now() && !self.counts_on_lost(descriptor)
+    pub(crate) fn may_change_members(&self, descriptor: &Descriptor) -> bool {
+        self.wipes.pending_wipe_until <= self.now() && !self.has_lost_member(descriptor)
     }
 
     /// Starts the operator's procedure to readmit a node that has lost its directory.
-    pub fn bring_back(&mut self, node: usize) {
-        self.wipes.returning.insert(node, Stage::Evict);
-        self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
+    pub fn readmit(&mut self, node: usize) {
+        self.wipes.readmitting.insert(node, ReadmissionStage::Evict);
+        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
     }
 
-    /// Ends a node's process, empties its directory, and starts it again after `down`.
-    pub fn wipe(&mut self, node: usize, down: Nanos) {
+    /// Ends a node's process, empties its directory, and starts it again after `downtime_ns`.
+    pub fn wipe(&mut self, node: usize, downtime_ns: Nanos) {
         let id = self.nodes[node].id;
         let outdated = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
         self.wipes.outdated.insert(node, outdated);
         for shard in self.shard_ids() {
-            let here = self.multis().filter(|(of, _)| of.id == id);
+            let here = self.multis().filter(|(host, _)| host.id == id);
             let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
-            let founded = self.shards.iter().find(|founded| founded.shard == shard);
-            let descriptor = self.newest_descriptor(shard).or(founded);
-            let placed = descriptor.and_then(|it| it.replica_on(id)).map(|place| place.replica);
+            let initial_shards = self.shards.iter().find(|initial_shards| initial_shards.shard == shard);
+            let descriptor = self.newest_descriptor(shard).or(initial_shards);
+            let placed =
+                descriptor.and_then(|descriptor| descriptor.replica_on(id)).map(|place| place.replica);
             self.wipes.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
         }
 
         self.end_node(node, Crash::Process);
-        if let Some(stage) = self.wipes.returning.get_mut(&node) {
+        if let Some(stage) = self.wipes.readmitting.get_mut(&node) {
             // The peers may have recorded this directory as well, so the procedure starts over.
-            *stage = Stage::Evict;
+            *stage = ReadmissionStage::Evict;
         }
         let now = self.now();
         self.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
@@ -150,9 +153,9 @@ impl Cluster {
         self.nodes[node].disk.errors = full.errors;
         self.nodes[node].boot_epoch.clear();
         self.recovery.forget(id);
-        self.nodes[node].papers.lose();
+        self.nodes[node].papers.wipe();
         let incarnation = self.nodes[node].incarnation;
-        self.queue.after(down, Event::Restart(node, incarnation));
+        self.queue.after(downtime_ns, Event::Restart(node, incarnation));
     }
 
     /// Whether this replica was lost with its node's directory.
@@ -161,100 +164,116 @@ impl Cluster {
     }
 
     /// Whether a shard still counts on a replica that is lost.
-    pub(crate) fn counts_on_lost(&self, descriptor: &Descriptor) -> bool {
+    pub(crate) fn has_lost_member(&self, descriptor: &Descriptor) -> bool {
         descriptor.replicas.iter().any(|place| self.is_lost(descriptor.shard, place.replica))
     }
 
-    /// Takes the next step in readmitting a node, which corresponds to one round of `floe evict` or `floe admit`.
-    pub(crate) fn go_on_bringing_back(&mut self, node: usize) {
-        let Some(&stage) = self.wipes.returning.get(&node) else { return };
+    /// Takes the next step in readmitting a node, which corresponds to one pass of `floe evict` or `floe admit`.
+    pub(crate) fn advance_readmission(&mut self, node: usize) {
+        let Some(&stage) = self.wipes.readmitting.get(&node) else { return };
         let id = self.nodes[node].id.0;
-        let has_meta = self.plan.meta != Meta::Absent;
-        let standing =
-            self.elastic.registry.as_ref().and_then(|it| it.node(id)).map(|record| record.standing);
+        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let standing = self
+            .elastic
+            .registry
+            .as_ref()
+            .and_then(|registry| registry.node(id))
+            .map(|record| record.standing);
         let next = match stage {
-            _ if !self.faults_on && (!has_meta || stage == Stage::Seat) => None,
-            Stage::Evict if self.ask_for_seats(node, false) => Some(stage),
-            Stage::Evict if has_meta && standing != Some(MemberState::Evicted) => {
-                self.ask_for(Change::Evict(id));
+            _ if !self.faults_enabled && (!has_meta || stage == ReadmissionStage::AddReplicas) => None,
+            ReadmissionStage::Evict if self.request_evict_or_add(node, false) => Some(stage),
+            ReadmissionStage::Evict if has_meta && standing != Some(MemberState::Evicted) => {
+                self.request_change(Change::Evict(id));
                 Some(stage)
             }
-            Stage::Evict if !self.forget_directory(node) => Some(stage),
-            Stage::Evict => Some(if has_meta { Stage::Admit } else { Stage::Seat }),
-            Stage::Admit if standing != Some(MemberState::Active) => {
-                self.ask_for(Change::Admit(id));
+            ReadmissionStage::Evict if !self.forget_directory(node) => Some(stage),
+            ReadmissionStage::Evict => {
+                Some(if has_meta { ReadmissionStage::Admit } else { ReadmissionStage::AddReplicas })
+            }
+            ReadmissionStage::Admit if standing != Some(MemberState::Active) => {
+                self.request_change(Change::Admit(id));
                 Some(stage)
             }
-            Stage::Admit => Some(Stage::Asked(self.now() + ASKED_FOR_NS)),
-            Stage::Asked(until) if self.now() < until => {
-                self.ask_for_lost_replicas(node);
+            ReadmissionStage::Admit => {
+                Some(ReadmissionStage::RequestLostReplicas(self.now() + REQUEST_LOST_REPLICAS_FOR_NS))
+            }
+            ReadmissionStage::RequestLostReplicas(until) if self.now() < until => {
+                self.request_lost_replicas(node);
                 Some(stage)
             }
-            Stage::Asked(_) => Some(Stage::Seat),
-            Stage::Seat => {
+            ReadmissionStage::RequestLostReplicas(_) => Some(ReadmissionStage::AddReplicas),
+            ReadmissionStage::AddReplicas => {
                 self.record_directory(node);
-                self.ask_for_seats(node, true).then_some(stage)
+                self.request_evict_or_add(node, true).then_some(stage)
             }
         };
         let Some(next) = next else {
-            self.wipes.returning.remove(&node);
+            self.wipes.readmitting.remove(&node);
             return;
         };
-        self.wipes.returning.insert(node, next);
-        self.queue.after(LOOK_EVERY_NS, Event::BringBack(node));
+        self.wipes.readmitting.insert(node, next);
+        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
     }
 
     /// Waits until the operator has readmitted all nodes, in runs in which that continues after healing.
-    pub(crate) fn demand_returns(&mut self) -> Result<(), Violation> {
-        if self.run_until(RETURN_NS_MAX, |cluster| cluster.wipes.returning.is_empty())? {
+    pub(crate) fn require_readmissions(&mut self) -> Result<(), Violation> {
+        if self.run_until(READMISSION_NS_MAX, |cluster| cluster.wipes.readmitting.is_empty())? {
             return Ok(());
         }
-        let detail = format!("nodes don't return: {:?}\n{:?}", self.wipes.returning, self.elastic.registry);
+        let detail =
+            format!("nodes are not readmitted: {:?}\n{:?}", self.wipes.readmitting, self.elastic.registry);
         Err(Violation::new("liveness", detail))
     }
 
     /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
     /// shard.
-    fn ask_for_lost_replicas(&mut self, node: usize) {
+    fn request_lost_replicas(&mut self, node: usize) {
         let id = self.nodes[node].id;
         let now = self.now();
-        for descriptor in self.wipes.outdated[&node].iter().filter(|it| it.replica_on(id).is_some()) {
+        for descriptor in
+            self.wipes.outdated[&node].iter().filter(|descriptor| descriptor.replica_on(id).is_some())
+        {
             let shard = descriptor.shard;
-            let asker = *self.random.pick(&descriptor.replicas);
+            let sender = *self.random.pick(&descriptor.replicas);
             let core = |node| {
                 let cores = self.nodes[index(node)].process.as_ref()?.cores.len() as u16;
                 Some(CoreAddr { node, core: shard.core(cores) })
             };
-            let Some((from, to)) = core(asker.node).zip(core(id)) else { continue };
+            let Some((from, to)) = core(sender.node).zip(core(id)) else { continue };
             let descriptor = Box::new(descriptor.clone());
             let messages =
-                vec![PeerMessage::Placement { shard, from: asker.replica, to: asker.replica, descriptor }];
+                vec![PeerMessage::Placement { shard, from: sender.replica, to: sender.replica, descriptor }];
             let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
             self.network.send(now, from, to, &frame, false);
         }
         self.pump_network();
     }
 
-    /// Asks for a node to be removed from every shard or, if `is_out`, to be added to those that lack a voter.
+    /// Asks for a node to be removed from every shard or, if `is_adding`, to be added to those that lack a voter.
     /// Returns whether there was anything to ask for.
-    fn ask_for_seats(&mut self, node: usize, is_out: bool) -> bool {
+    fn request_evict_or_add(&mut self, node: usize, is_adding: bool) -> bool {
         let id = self.nodes[node].id;
         let descriptors: Vec<_> = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
         let replication = self.plan.replication;
-        let mut left = false;
+        let mut has_requested = false;
         for descriptor in descriptors {
             let place = descriptor.replica_on(id);
             let to = match place.map(|place| place.role) {
-                Some(_) if !is_out => Seat::Vacant,
+                Some(_) if !is_adding => Seat::Vacant,
                 Some(ReplicaRole::Learner) => Seat::Voter,
-                None if is_out && descriptor.replicas.len() < replication => Seat::Learner,
+                None if is_adding && descriptor.replicas.len() < replication => Seat::Learner,
                 _ => continue,
             };
-            left = true;
-            let asked = self.leader(descriptor.shard).unwrap_or(node);
-            self.ask_for_members(asked, descriptor.shard, vec![MemberChange { node: id, to }], false);
+            has_requested = true;
+            let recipient = self.leader(descriptor.shard).unwrap_or(node);
+            self.request_membership_change(
+                recipient,
+                descriptor.shard,
+                vec![MemberChange { node: id, to }],
+                false,
+            );
         }
-        left
+        has_requested
     }
 
     /// Makes each other node forget this node's directory, unless one of its replicas still counts on it. Returns
@@ -262,25 +281,25 @@ impl Cluster {
     pub fn forget_directory(&mut self, node: usize) -> bool {
         let id = self.nodes[node].id;
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
-        let consents = |cluster: &Self, other: usize| {
+        let can_forget = |cluster: &Self, other: usize| {
             cluster.nodes[other].is_started()
-                && !cluster.counts_on(other, |descriptor| descriptor.replica_on(id).is_some())
+                && !cluster.has_descriptor_matching(other, |descriptor| descriptor.replica_on(id).is_some())
         };
-        let mut all = true;
+        let mut have_all_forgotten = true;
         for other in others {
-            if consents(self, other) {
+            if can_forget(self, other) {
                 self.nodes[other].papers.incarnations.forget(id);
                 self.nodes[other].save_peers();
             } else {
-                all = false;
+                have_all_forgotten = false;
             }
         }
-        all
+        have_all_forgotten
     }
 
     /// Whether any replica on a node has a descriptor that satisfies `wanted`.
-    fn counts_on(&self, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
-        let here = self.multis().filter(|(of, _)| index(of.id) == node);
+    fn has_descriptor_matching(&self, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
+        let here = self.multis().filter(|(host, _)| index(host.id) == node);
         let mut descriptors =
             here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
         descriptors.any(wanted)
@@ -290,28 +309,29 @@ impl Cluster {
     fn is_spare(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
         self.nodes.iter().all(|other| other.is_started())
-            && !self.counts_on(node, |_| true)
+            && !self.has_descriptor_matching(node, |_| true)
             && (0..self.nodes.len())
-                .all(|other| !self.counts_on(other, |shard| shard.replica_on(id).is_some()))
-            && !self.is_changing()
+                .all(|other| !self.has_descriptor_matching(other, |shard| shard.replica_on(id).is_some()))
+            && !self.is_membership_changing()
     }
 
     /// Whether every shard keeps a quorum without this node, regardless of what is elected or committed next.
-    fn is_dispensable(&self, node: usize) -> bool {
+    fn is_safe_to_wipe(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
-        let bears = |descriptor: &Descriptor| {
+        let keeps_quorum = |descriptor: &Descriptor| {
             let voters = descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count();
-            !self.counts_on_lost(descriptor) && (descriptor.replica_on(id).is_none() || voters > 2)
+            !self.has_lost_member(descriptor) && (descriptor.replica_on(id).is_none() || voters > 2)
         };
         self.nodes.iter().all(|other| other.is_started())
-            && !self.is_changing()
-            && self.shards.iter().all(|shard| bears(&self.descriptor(shard.shard)))
-            && (self.plan.meta == Meta::Absent
-                || self.is_meta_at_rest() && self.newest_descriptor(ShardId::META).is_some_and(bears))
+            && !self.is_membership_changing()
+            && self.shards.iter().all(|shard| keeps_quorum(&self.descriptor(shard.shard)))
+            && (self.plan.meta == MetaShardMode::Absent
+                || self.is_meta_shard_settled()
+                    && self.newest_descriptor(ShardId::META).is_some_and(keeps_quorum))
     }
 
     /// Whether the meta shard has all its replicas, and neither a move nor a split is ordered.
-    fn is_meta_at_rest(&self) -> bool {
+    fn is_meta_shard_settled(&self) -> bool {
         let (Some(registry), Some(meta)) = (&self.elastic.registry, self.newest_descriptor(ShardId::META))
         else {
             return false;
@@ -323,7 +343,7 @@ impl Cluster {
     }
 
     /// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
-    pub(super) fn is_changing(&self) -> bool {
+    pub(super) fn is_membership_changing(&self) -> bool {
         let epoch = |shard| self.descriptor(shard).epoch.membership;
         let is_behind = |shard: ShardId| {
             let epoch = epoch(shard);
@@ -337,6 +357,6 @@ impl Cluster {
                     || multi.has_waiting_change(shard)
             })
         };
-        self.operators_wait() || self.shards.iter().any(|shard| is_behind(shard.shard))
+        self.has_operator_requests_in_flight() || self.shards.iter().any(|shard| is_behind(shard.shard))
     }
 }

@@ -9,7 +9,7 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn the_summary_says_what_a_program_needs() {
+fn json_summary_has_counts_times_and_faults() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("summary.json");
     let (status, text) = sim(&["--seeds", "3..5", "--ops", "40", "--json", path.to_str().expect("UTF-8")]);
@@ -27,7 +27,7 @@ fn the_summary_says_what_a_program_needs() {
 }
 
 #[test]
-fn every_process_has_the_same_hash_for_a_seed() {
+fn seed_has_the_same_hash_in_every_process() {
     let hashes = || sim(&["--seeds", "7..9", "--ops", "40", "--hashes"]);
     let (status, text) = hashes();
     assert_eq!(status, Some(0), "{text}");
@@ -43,10 +43,10 @@ fn every_process_has_the_same_hash_for_a_seed() {
 }
 
 #[test]
-fn a_batch_with_splits_is_not_asked_for_faults_that_it_never_draws() {
+fn coverage_check_with_splits_ignores_faults_that_are_never_drawn() {
     let missed = |options: &[&str]| {
         let (_, text) = sim(&[&["--seeds", "1..2", "--ops", "40", "--coverage", "1000"], options].concat());
-        let missed = text.split_once("met less than").expect("one seed meets little").1;
+        let missed = text.split_once("hit fewer than").expect("one seed cannot reach the coverage").1;
         ["(Kill, ", "(BitRot, "].map(|kind| missed.contains(kind))
     };
     assert_eq!((missed(&[]), missed(&["--splits"])), ([true, true], [true, false]));
@@ -78,14 +78,14 @@ fn only_the_chosen_faults_strike() {
 }
 
 #[test]
-fn what_passes_is_not_minimised() {
+fn minimise_fails_on_a_passing_seed() {
     let (status, text) = sim(&["--minimise", "1", "--ops", "20"]);
     assert_eq!(status, Some(1));
     assert!(text.contains("seed 1 passes"), "{text}");
 }
 
 #[test]
-fn random_histories_are_judged_right() {
+fn check_random_gets_every_verdict_right() {
     let (status, text) = sim(&["check-random", "--histories", "10"]);
     assert_eq!(status, Some(0), "{text}");
     assert!(text.contains("judged right: 10, wrong: 0, unknown after 60 s: 0"), "{text}");

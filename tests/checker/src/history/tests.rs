@@ -15,12 +15,12 @@ fn edn(short: &str) -> String {
         let [process, kind, f, value] = line.trim().splitn(4, ' ').collect::<Vec<_>>()[..] else {
             panic!("{line}")
         };
-        match value.split_once(' ').filter(|_| matches!(f, "get" | "put" | "append")) {
-            Some((key, value)) => {
-                format!("{{:process {process}, :type :{kind}, :f :{f}, :key {key}, :value {value}}}")
-            }
-            None => format!("{{:process {process} :type :{kind} :f :{f} :value {value} :index 7}}"),
+        if matches!(f, "get" | "put" | "append")
+            && let Some((key, value)) = value.split_once(' ')
+        {
+            return format!("{{:process {process}, :type :{kind}, :f :{f}, :key {key}, :value {value}}}");
         }
+        format!("{{:process {process} :type :{kind} :f :{f} :value {value} :index 7}}")
     };
     short.trim().lines().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -57,47 +57,64 @@ fn is_linearizable(short: &str, model: Model) -> bool {
 
 /// Returns whether a register's history is linearizable. The history begins with a completed write of 1 and the
 /// invocation of a write of 2, and continues with the lines in `last`.
-fn register(last: &str) -> bool {
+fn register_is_linearizable(last: &str) -> bool {
     let first = "0 invoke write 1\n0 ok write 1\n1 invoke write 2\n";
     is_linearizable(&format!("{first}{last}"), Model::Register)
 }
 
 #[test]
-fn a_register_is_judged_in_both_syntaxes() {
-    assert!(register("2 invoke read nil\n2 ok read 1\n1 ok write 2\n2 invoke read nil\n2 ok read 2"));
-    assert!(!register("1 ok write 2\n2 invoke read nil\n2 ok read 1"), "stale");
-    assert!(!register("2 invoke read nil\n2 ok read 2\n2 invoke read nil\n2 ok read 1"), "back again");
-    assert!(!register("2 invoke read nil\n2 ok read nil"), "it was written");
-    assert!(register("1 ok write 2\n2 invoke cas [2 3]\n2 ok cas [2 3]\n0 invoke read nil\n0 ok read 3"));
-    assert!(!register("1 ok write 2\n2 invoke cas [1 3]\n2 ok cas [1 3]"), "not what was expected");
+fn register_history_gets_the_same_verdict_in_edn_and_json() {
+    assert!(register_is_linearizable(
+        "2 invoke read nil\n2 ok read 1\n1 ok write 2\n2 invoke read nil\n2 ok read 2"
+    ));
+    assert!(!register_is_linearizable("1 ok write 2\n2 invoke read nil\n2 ok read 1"), "a stale read");
+    assert!(
+        !register_is_linearizable("2 invoke read nil\n2 ok read 2\n2 invoke read nil\n2 ok read 1"),
+        "the older value returns"
+    );
+    assert!(!register_is_linearizable("2 invoke read nil\n2 ok read nil"), "a written register reads as nil");
+    assert!(register_is_linearizable(
+        "1 ok write 2\n2 invoke cas [2 3]\n2 ok cas [2 3]\n0 invoke read nil\n0 ok read 3"
+    ));
+    assert!(
+        !register_is_linearizable("1 ok write 2\n2 invoke cas [1 3]\n2 ok cas [1 3]"),
+        "the expected value was overwritten"
+    );
     let twice = "2 invoke cas [2 1]\n3 invoke cas [2 4]\n2 ok cas [2 1]\n3 ok cas [2 4]\n1 ok write 2";
-    assert!(!register(twice), "only one can win");
-    assert!(register(&format!("4 invoke write 2\n{twice}")), "unless it is written again");
+    assert!(!register_is_linearizable(twice), "only one can win");
+    assert!(register_is_linearizable(&format!("4 invoke write 2\n{twice}")), "unless it is written again");
 }
 
 #[test]
-fn values_may_be_written_again() {
+fn value_may_be_written_more_than_once() {
     let again = "1 ok write 2\n0 invoke write 1\n0 ok write 1\n2 invoke read nil\n2 ok read 1";
-    assert!(register(again));
-    assert!(!register(&format!("{again}\n2 invoke read nil\n2 ok read 2")));
+    assert!(register_is_linearizable(again));
+    assert!(!register_is_linearizable(&format!("{again}\n2 invoke read nil\n2 ok read 2")));
 }
 
 #[test]
-fn unknown_outcomes_may_happen_later_or_never_and_failed_ones_did_not() {
+fn unknown_write_may_apply_later_or_never_and_failed_write_never() {
     for unknown in ["1 info write 2\n", ""] {
         let read = |value: u32| format!("2 invoke read nil\n2 ok read {value}\n");
-        assert!(register(&format!("{unknown}{}", read(1))), "never");
-        assert!(register(&format!("{unknown}{}{}", read(1), read(2))), "later");
-        assert!(!register(&format!("{unknown}{}{}", read(2), read(1))), "not undone");
+        assert!(register_is_linearizable(&format!("{unknown}{}", read(1))), "never");
+        assert!(register_is_linearizable(&format!("{unknown}{}{}", read(1), read(2))), "later");
+        assert!(!register_is_linearizable(&format!("{unknown}{}{}", read(2), read(1))), "not undone");
     }
-    assert!(!register("1 fail write 2\n2 invoke read nil\n2 ok read 2"));
-    assert!(register("1 fail write 2\n2 invoke cas [7 8]\n2 fail cas [7 8]\n2 invoke read nil\n2 ok read 1"));
-    assert!(register("2 invoke read nil\n2 info read nil\n3 invoke read nil\n3 fail read nil"), "reads");
-    assert!(!register("1 ok write 2\n3 invoke read nil\n3 ok read 1\n2 invoke write 1\n2 info write 1"));
+    assert!(!register_is_linearizable("1 fail write 2\n2 invoke read nil\n2 ok read 2"));
+    assert!(register_is_linearizable(
+        "1 fail write 2\n2 invoke cas [7 8]\n2 fail cas [7 8]\n2 invoke read nil\n2 ok read 1"
+    ));
+    assert!(
+        register_is_linearizable("2 invoke read nil\n2 info read nil\n3 invoke read nil\n3 fail read nil"),
+        "reads"
+    );
+    assert!(!register_is_linearizable(
+        "1 ok write 2\n3 invoke read nil\n3 ok read 1\n2 invoke write 1\n2 info write 1"
+    ));
 }
 
 #[test]
-fn a_map_is_judged_key_by_key() {
+fn map_history_is_checked_per_key() {
     let map = |text: &str| {
         let first = "0 invoke append \"x\" \"a\"\n0 ok append \"x\" \"a\"\n1 invoke append \"x\" \"b\"\n";
         is_linearizable(&format!("{first}{text}"), Model::Map)
@@ -116,7 +133,7 @@ fn a_map_is_judged_key_by_key() {
 }
 
 #[test]
-fn the_smallest_key_and_its_shortest_failing_prefix_are_shown() {
+fn report_shows_the_smallest_failing_key_and_its_shortest_failing_prefix() {
     let key = |key: u32| {
         format!(
             "0 invoke put {key} \"a\"\n0 ok put {key} \"a\"\n0 invoke get {key} nil\n0 ok get {key} \"b\"\n"
@@ -137,7 +154,7 @@ fn the_smallest_key_and_its_shortest_failing_prefix_are_shown() {
 }
 
 #[test]
-fn what_is_not_explained_is_shown_among_many_unknown_operations() {
+fn report_keeps_the_unexplained_operation_when_truncated() {
     let unknown: String = (2..32).map(|n| format!("{n} invoke write {n}\n")).collect();
     let text = edn(&format!("1 invoke read nil\n{unknown}1 ok read 99"));
     let Judgement::NotLinearizable(why) = judge(&text, Model::Register) else { panic!("{text}") };
@@ -146,7 +163,7 @@ fn what_is_not_explained_is_shown_among_many_unknown_operations() {
 }
 
 #[test]
-fn what_is_recorded_by_jepsen_is_read() {
+fn history_in_jepsens_format_is_parsed() {
     let text = "\u{feff}; a run\n#jepsen.history.Op{:index 0, :time 12, :type :invoke, :process 0, :f :write, :value 3}\n\
         {:type :info, :process :nemesis, :f :start-partition, :value [:isolated {\"n1\" #{\"n2\"}}]}\n\
         {:type :ok, :process 0, :f :write, :value 3}\n\n\
@@ -160,7 +177,7 @@ fn what_is_recorded_by_jepsen_is_read() {
 }
 
 #[test]
-fn bad_input_is_named_with_its_line() {
+fn invalid_history_is_rejected_with_its_line() {
     let ok = "{:process 0 :type :invoke :f :write :value 1}\n";
     for (text, line, expected) in [
         ("", 1, "at least one operation"),
@@ -206,7 +223,7 @@ fn bad_input_is_named_with_its_line() {
 }
 
 #[test]
-fn what_takes_too_long_is_unknown() {
+fn verdict_is_unknown_when_time_runs_out() {
     // The history has two writes of the same value, then thirty overlapping conditional writes that change each of six
     // values into each of the others, and finally a read that no order explains.
     let calls = (0..30).map(|n| format!("{n} invoke cas [{} {}]\n", n % 6, (n + n / 6 + 1) % 6));
@@ -218,7 +235,7 @@ fn what_takes_too_long_is_unknown() {
     let started = Instant::now();
     let judged = history.judge(Duration::ZERO);
     let seconds = started.elapsed().as_secs();
-    assert!(seconds < 5, "it went on for {seconds} s");
+    assert!(seconds < 5, "the search ran for {seconds} s");
     let Judgement::Unknown(why) = judged else { panic!("{judged:?}") };
     assert!(why.contains("1 of 1") && why.contains("the register (37 operations)"), "{why}");
 }
@@ -328,7 +345,7 @@ impl Store {
 
 /// Inserts operations that are guaranteed to make the history non-linearizable. Either a unique value is read after it
 /// was overwritten, or two conditional writes replace the same value, or two appends are seen in the wrong order.
-fn spoil(text: &mut Vec<String>, seed: u64, model: Model) {
+fn corrupt(text: &mut Vec<String>, seed: u64, model: Model) {
     let mut random = Random::new(seed);
     let wrong = match (model, random.below(2)) {
         (Model::Register, 0) => {
@@ -358,19 +375,19 @@ fn spoil(text: &mut Vec<String>, seed: u64, model: Model) {
 }
 
 #[test]
-fn random_histories_pass_and_spoiled_ones_fail() {
+fn random_histories_pass_and_corrupted_ones_fail() {
     for model in [Model::Register, Model::Map] {
         for seed in 0..200 {
             let mut text = Store::run(seed, model);
-            let is_spoiled = seed % 2 == 1;
-            if is_spoiled {
-                spoil(&mut text, seed, model);
+            let is_corrupted = seed % 2 == 1;
+            if is_corrupted {
+                corrupt(&mut text, seed, model);
             }
             let short = text.join("\n");
             let judged = judge(&if seed % 4 < 2 { edn(&short) } else { json(&short) }, model);
-            match (&judged, is_spoiled) {
+            match (&judged, is_corrupted) {
                 (Judgement::Linearizable, false) | (Judgement::NotLinearizable(_), true) => {}
-                _ => panic!("{model:?}, seed {seed}, spoiled: {is_spoiled}: {judged:?}\n{short}"),
+                _ => panic!("{model:?}, seed {seed}, corrupted: {is_corrupted}: {judged:?}\n{short}"),
             }
         }
     }

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Ages {
+pub struct AgeChecker {
     /// The last applied index that each replica has dated, and that date on the replica's own clock.
     dated: BTreeMap<(NodeId, ShardId), (Index, Nanos)>,
 }
 
-impl Ages {
+impl AgeChecker {
     /// Records that a replica claims to have published everything up to `applied` by the time `published_by`.
     ///
     /// # Errors

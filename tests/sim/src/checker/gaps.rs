@@ -10,7 +10,7 @@
 //! | a merge, for the keys of the right-hand shard | the merge |
 //! | no consumer has polled for `watch.keep_for` | the last entry that was not recorded |
 //!
-//! Two causes excuse any gap: a recovery, and a `watch.buffer_bytes` so small that the run's writes exceed it.
+//! Two causes explain any gap: a recovery, and a `watch.buffer_bytes` so small that the run's writes exceed it.
 //! `transactions/keeping_up.rs` checks what the manual promises even with such a small budget.
 
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use floe_shard::{CoreAddr, KeyRange, MultiRaft, ShardId};
 use std::collections::BTreeMap;
 
 /// The last observation of a core.
-struct Seen {
+struct CoreObservation {
     incarnation: u64,
     installs: u64,
     ranges: BTreeMap<ShardId, KeyRange>,
@@ -42,7 +42,7 @@ pub struct GapCauses {
     losses: BTreeMap<(Bytes, Bytes), u64>,
     /// The range of each shard at every version at which one of its replicas was observed.
     past_ranges: BTreeMap<(ShardId, u64), KeyRange>,
-    cores: BTreeMap<CoreAddr, Seen>,
+    cores: BTreeMap<CoreAddr, CoreObservation>,
 }
 
 impl GapCauses {
@@ -64,9 +64,10 @@ impl GapCauses {
         let has_new_snapshots = before.as_ref().is_none_or(|seen| seen.installs != installs);
         let (mut ranges, mut snapshots) =
             before.map(|seen| (seen.ranges, seen.snapshots)).unwrap_or_default();
-        let shards = match has_new_snapshots {
-            true => multi.statuses().map(|status| status.shard).collect(),
-            false => turned.to_vec(),
+        let shards = if has_new_snapshots {
+            multi.statuses().map(|status| status.shard).collect()
+        } else {
+            turned.to_vec()
         };
         for shard in shards.into_iter().filter(|shard| *shard != ShardId::META) {
             let (Some(descriptor), Some(version)) = (multi.descriptor(shard), multi.version(shard)) else {
@@ -84,28 +85,28 @@ impl GapCauses {
                 }
             }
             if self.may_stop_recording && !multi.is_recording(shard) {
-                self.lose(range, version);
+                self.record_loss(range, version);
             }
             // The range has grown, so the shard has absorbed its right-hand neighbor.
             if let Some(former) = ranges.insert(shard, range.clone())
                 && !former.covers(range)
             {
-                self.lose(&KeyRange { start: former.end, end: range.end.clone() }, version);
+                self.record_loss(&KeyRange { start: former.end, end: range.end.clone() }, version);
             }
         }
-        self.cores.insert(core, Seen { incarnation, installs, ranges, snapshots });
+        self.cores.insert(core, CoreObservation { incarnation, installs, ranges, snapshots });
     }
 
     /// Records that a replica, which now has this range, started from a snapshot at this version.
     fn on_snapshot(&mut self, shard: ShardId, range: &KeyRange, version: u64) {
-        self.lose(range, version);
+        self.record_loss(range, version);
         // The same step may have applied a split after the snapshot. The child then lacks the same changes.
         if let Some((_, former)) = self.past_ranges.range((shard, 0)..=(shard, version)).next_back() {
-            self.lose(&former.clone(), version);
+            self.record_loss(&former.clone(), version);
         }
     }
 
-    fn lose(&mut self, range: &KeyRange, version: u64) {
+    fn record_loss(&mut self, range: &KeyRange, version: u64) {
         let highest = self.losses.entry((range.start.clone(), range.end.clone())).or_default();
         *highest = version.max(*highest);
     }
@@ -115,7 +116,7 @@ impl GapCauses {
         self.may_evict || self.explain_without_eviction(gap, version)
     }
 
-    /// Like `explain`, but for a consumer that has kept up, so that full buffers are no excuse.
+    /// Like `explain`, but for a consumer that has kept up, so that full buffers explain nothing.
     pub fn explain_without_eviction(&self, gap: &KeyRange, version: u64) -> bool {
         let gap = Span::Range(&gap.start, &gap.end);
         let is_cause = |((start, end), lost): (&(Bytes, Bytes), &u64)| {
@@ -131,7 +132,7 @@ mod tests {
 
     /// Combined seed 1798858843508 found this, with a repaired replica whose log already held the split.
     #[test]
-    fn a_snapshot_explains_a_gap_in_a_child_that_was_split_off_after_it() {
+    fn snapshot_explains_gap_in_child_split_off_after_it() {
         let range =
             |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
         let shard = ShardId(1);

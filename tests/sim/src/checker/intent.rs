@@ -13,7 +13,7 @@ use floe_raft::Index;
 use std::collections::BTreeMap;
 
 /// The unique number of a value, and the version at which it was written.
-pub type Stored = (u64, Index);
+pub type StoredValue = (u64, Index);
 
 /// A condition that a key is still as its client last saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +28,10 @@ pub struct Condition {
 
 impl Condition {
     /// Whether the condition holds for a key with this content.
-    pub fn holds(&self, stored: Option<Stored>) -> bool {
+    pub fn holds(&self, stored: Option<StoredValue>) -> bool {
         match self.version {
-            Some(version) => stored.is_some_and(|stored| stored.1 == version),
-            None => stored.map(|stored| stored.0) == self.value,
+            Some(version) => stored.is_some_and(|(_, stored_version)| stored_version == version),
+            None => stored.map(|(value, _)| value) == self.value,
         }
     }
 }
@@ -45,7 +45,7 @@ pub struct Intent {
     pub changes: BTreeMap<u32, Option<u64>>,
     /// Whether the command is sent to the shard that owns its keys, with the right range epoch. If not, it must
     /// have no effect.
-    pub is_at_home: bool,
+    pub is_routed_correctly: bool,
 }
 
 /// What a client learned about a write.
@@ -97,13 +97,13 @@ mod tests {
     use super::*;
     use floe_checker::linearizability::{BUDGET, Operation, Verdict, check_keys};
 
-    fn is(key: u32, value: Option<u64>) -> Condition {
+    fn condition(key: u32, value: Option<u64>) -> Condition {
         Condition { key, value, version: None }
     }
 
     fn intent(conditions: &[Condition], changes: &[(u32, Option<u64>)]) -> Intent {
         let changes = changes.iter().copied().collect();
-        Intent { conditions: conditions.to_vec(), changes, is_at_home: true }
+        Intent { conditions: conditions.to_vec(), changes, is_routed_correctly: true }
     }
 
     /// Whether these writes can have had these outcomes. Each has a start and an end time, where 0 means no
@@ -121,41 +121,53 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_names_a_value_or_a_version() {
+    fn condition_compares_either_value_or_version() {
         let version = |version| Condition { key: 1, value: Some(7), version: Some(version) };
-        assert!(is(1, None).holds(None) && !is(1, None).holds(Some((7, 3))));
-        assert!(is(1, Some(7)).holds(Some((7, 3))) && !is(1, Some(7)).holds(Some((8, 3))));
+        assert!(condition(1, None).holds(None) && !condition(1, None).holds(Some((7, 3))));
+        assert!(condition(1, Some(7)).holds(Some((7, 3))) && !condition(1, Some(7)).holds(Some((8, 3))));
         assert!(version(3).holds(Some((7, 3))) && !version(3).holds(Some((7, 4))) && !version(3).holds(None));
     }
 
     #[test]
-    fn a_batch_is_seen_in_every_key_that_it_touches() {
+    fn batch_becomes_an_operation_on_every_key_it_touches() {
         let first = (1, 2, intent(&[], &[(1, Some(10)), (2, Some(20)), (3, None)]), Outcome::Written(2));
         let then = |conditions: &[Condition], outcome| {
             is_linearizable(&[first.clone(), (3, 4, intent(conditions, &[(4, Some(40))]), outcome)])
         };
-        assert!(then(&[is(1, Some(10)), is(2, Some(20)), is(3, None)], Outcome::Written(3)));
-        assert!(!then(&[is(1, Some(10)), is(2, None)], Outcome::Written(3)), "its second effect is missing");
-        assert!(then(&[is(1, Some(10)), is(2, None)], Outcome::ConditionFailed(1)));
-        assert!(!then(&[is(1, Some(10)), is(2, None)], Outcome::ConditionFailed(0)), "that one holds");
-        assert!(!then(&[is(1, None), is(2, None)], Outcome::ConditionFailed(1)), "the first one fails, too");
+        assert!(then(
+            &[condition(1, Some(10)), condition(2, Some(20)), condition(3, None)],
+            Outcome::Written(3)
+        ));
+        assert!(
+            !then(&[condition(1, Some(10)), condition(2, None)], Outcome::Written(3)),
+            "key 2 was written"
+        );
+        assert!(then(&[condition(1, Some(10)), condition(2, None)], Outcome::ConditionFailed(1)));
+        assert!(
+            !then(&[condition(1, Some(10)), condition(2, None)], Outcome::ConditionFailed(0)),
+            "the first condition holds"
+        );
+        assert!(
+            !then(&[condition(1, None), condition(2, None)], Outcome::ConditionFailed(1)),
+            "the first one fails, too"
+        );
     }
 
     #[test]
-    fn a_key_with_a_condition_changes_only_from_there() {
-        let change = |from, to| intent(&[is(1, from), is(2, None)], &[(1, Some(to))]);
+    fn conditional_change_becomes_a_compare_and_swap() {
+        let change = |from, to| intent(&[condition(1, from), condition(2, None)], &[(1, Some(to))]);
         let first = (1, 2, change(None, 10), Outcome::Written(2));
         assert!(is_linearizable(&[first.clone(), (3, 4, change(Some(10), 11), Outcome::Written(3))]));
         assert!(!is_linearizable(&[first.clone(), (3, 4, change(None, 11), Outcome::Written(3))]));
-        let read = |value| (9, 10, intent(&[is(1, Some(value))], &[]), Outcome::Written(9));
+        let read = |value| (9, 10, intent(&[condition(1, Some(value))], &[]), Outcome::Written(9));
         let unknown = (3, 0, change(None, 11), Outcome::Unknown);
         assert!(is_linearizable(&[first.clone(), unknown.clone(), read(10)]));
         assert!(!is_linearizable(&[first, unknown, read(11)]), "its condition can't have held");
     }
 
     #[test]
-    fn an_unknown_or_refused_write_says_nothing_of_what_it_only_looked_at() {
-        let write = intent(&[is(1, Some(5))], &[(2, Some(20))]);
+    fn conditions_of_unknown_or_rejected_write_imply_no_reads() {
+        let write = intent(&[condition(1, Some(5))], &[(2, Some(20))]);
         assert_eq!(write.actions(Outcome::Refused), []);
         assert_eq!(write.actions(Outcome::Unknown), [(2, Action::Write(Some(20)))]);
     }

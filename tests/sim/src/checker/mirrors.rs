@@ -48,7 +48,7 @@ impl RowHistory {
     }
 
     /// Records the rows of a range that a recovery has rolled back, and that continues from `version`.
-    pub fn on_rewound(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) {
+    pub fn on_rolled_back(&mut self, now: Nanos, version: u64, range: &KeyRange, rows: &[Row]) {
         for row in rows {
             self.0.entry(row.key.clone()).or_default();
         }
@@ -57,8 +57,10 @@ impl RowHistory {
             if history.last_key_value().and_then(|(_, (last, _))| last.as_ref()) != row.as_ref() {
                 // A restored row is as old as its original write. One that was never applied before may have any
                 // age.
-                let written_at =
-                    row.as_ref().map_or(now, |row| history.get(&row.version).map_or(0, |it| it.1));
+                let written_at = match &row {
+                    Some(row) => history.get(&row.version).map_or(0, |(_, written_at)| *written_at),
+                    None => now,
+                };
                 history.insert(version, (row, written_at));
             }
         }
@@ -106,14 +108,19 @@ impl Mirror {
     ///
     /// # Errors
     /// Returns a violation of one of the properties in the module's header.
-    pub fn follow(&mut self, event: &Event, cursor: &Cursor, history: &RowHistory) -> Result<(), Violation> {
+    pub fn apply_and_check(
+        &mut self,
+        event: &Event,
+        cursor: &Cursor,
+        history: &RowHistory,
+    ) -> Result<(), Violation> {
         let named = self.apply(event);
         let former = std::mem::replace(&mut self.cursor, cursor.to_string());
-        let broken = |property, what: String| {
+        let violation = |property, what: String| {
             Err(Violation::new(property, format!("{what} after {event:?}, from {former} to {cursor}")))
         };
-        if let Some(stray) = named.iter().find(|range| !self.range.covers(range)) {
-            return broken("only watched keys", format!("{stray:?}"));
+        if let Some(unwatched) = named.iter().find(|range| !self.range.covers(range)) {
+            return violation("only watched keys", format!("{unwatched:?}"));
         }
 
         let before = versions_in(&former);
@@ -122,25 +129,25 @@ impl Mirror {
             let before = before(key);
             let after = after(key);
             // These are the changes of this key that the cursor has just moved past.
-            let mut passed =
-                changes.range(before.unwrap_or(0) + 1..).map(|it| *it.0).take_while(|it| Some(*it) <= after);
+            let later_versions = changes.range(before.unwrap_or(0) + 1..).map(|(version, _)| *version);
+            let mut passed = later_versions.take_while(|version| Some(*version) <= after);
             let is_in_order = match event {
                 _ if !named.iter().any(|range| range.contains(key)) => {
                     before <= after && passed.next().is_none()
                 }
                 Event::Changes { version, .. } => {
-                    before.is_some_and(|it| it < *version) && passed.all(|it| it == *version)
+                    before.is_some_and(|before| before < *version) && passed.all(|passed| passed == *version)
                 }
                 Event::Rows { .. } => before.is_none() && after.is_some(),
                 _ => after.is_none(),
             };
             if !is_in_order {
-                return broken("each change once", format!("{key:?} has {:x?}", changes.keys()));
+                return violation("each change once", format!("{key:?} has {:x?}", changes.keys()));
             }
             if let Some(row) = after.map(|version| history.row_at(key, version))
                 && row.as_ref() != self.rows.get(key)
             {
-                return broken("mirror", format!("{key:?} is {:?}, not {row:?},", self.rows.get(key)));
+                return violation("mirror", format!("{key:?} is {:?}, not {row:?},", self.rows.get(key)));
             }
         }
         Ok(())

@@ -26,9 +26,9 @@ pub struct CoreReplicas {
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Moves {
+pub struct MoveChecker {
     /// Replicas that were seen with a state.
-    fed: BTreeSet<(ShardId, ReplicaId)>,
+    with_state: BTreeSet<(ShardId, ReplicaId)>,
     /// Replicas that joined as learners.
     newcomers: BTreeSet<(ShardId, ReplicaId)>,
     /// The nodes on which the operator has asked for a guest of a shard.
@@ -40,8 +40,8 @@ pub struct Moves {
     /// The orders that some node has heard of, by shard and epoch.
     orders: BTreeMap<(ShardId, u64), Move>,
     /// The replica that each process of a node was last seen with.
-    living: BTreeMap<(NodeId, u64, ShardId), ReplicaId>,
-    /// For each core of a node, the arguments of the last call to [`Moves::is_news`].
+    live_replicas: BTreeMap<(NodeId, u64, ShardId), ReplicaId>,
+    /// For each core of a node, the arguments of the last call to [`MoveChecker::has_changed`].
     last_seen: BTreeMap<(NodeId, u16), CoreReplicas>,
     /// Replicas that a process has destroyed.
     destroyed: BTreeSet<(ShardId, ReplicaId)>,
@@ -49,9 +49,9 @@ pub struct Moves {
     descriptors: BTreeMap<(ShardId, u64), Descriptor>,
 }
 
-impl Moves {
+impl MoveChecker {
     /// Records a move order.
-    pub fn note(&mut self, order: Move) {
+    pub fn record_order(&mut self, order: Move) {
         // A removal may be withdrawn, and a node may hear of it only after the order that replaced it.
         let known = self.orders.entry((order.shard, order.epoch)).or_insert(order);
         if order.to.is_some() {
@@ -78,8 +78,8 @@ impl Moves {
     }
 
     /// Forgets a shard that was merged into its neighbor.
-    pub fn on_over(&mut self, shard: ShardId) {
-        self.descriptors.retain(|(of, _), _| *of != shard);
+    pub fn on_absorbed(&mut self, shard: ShardId) {
+        self.descriptors.retain(|(owner, _), _| *owner != shard);
     }
 
     /// The shard to which a move has added a learner since the last call.
@@ -88,9 +88,12 @@ impl Moves {
     }
 
     /// The replicas in each shard's newest descriptor.
-    fn places(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
-        let newest: BTreeMap<_, _> = self.descriptors.values().map(|it| (it.shard, it)).collect();
-        newest.into_values().flat_map(|it| it.replicas.iter().map(|place| (it.shard, *place)))
+    fn newest_replicas(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
+        let newest: BTreeMap<_, _> =
+            self.descriptors.values().map(|descriptor| (descriptor.shard, descriptor)).collect();
+        newest
+            .into_values()
+            .flat_map(|descriptor| descriptor.replicas.iter().map(|place| (descriptor.shard, *place)))
     }
 
     fn is_guest(&self, &(shard, place): &(ShardId, ReplicaPlace)) -> bool {
@@ -99,12 +102,14 @@ impl Moves {
 
     /// Returns the current guests.
     pub fn guests(&self) -> impl Iterator<Item = (ShardId, ReplicaPlace)> {
-        self.places().filter(|place| self.is_guest(place))
+        self.newest_replicas().filter(|place| self.is_guest(place))
     }
 
     /// Returns a shard whose newest descriptor has a replica on the node, not counting guests.
     pub fn shard_on(&self, node: NodeId) -> Option<ShardId> {
-        self.places().find(|it| it.1.node == node && !self.is_guest(it)).map(|(shard, _)| shard)
+        self.newest_replicas()
+            .find(|replica| replica.1.node == node && !self.is_guest(replica))
+            .map(|(shard, _)| shard)
     }
 
     /// Checks the orders of a registry that is newer than all earlier ones.
@@ -113,43 +118,51 @@ impl Moves {
     /// Returns a violation if a move has ended and left its learner behind, because nothing would ever promote or
     /// remove it.
     pub fn on_orders(&self, orders: &[Move]) -> Result<(), Violation> {
-        let is_left = |it @ &(shard, place): &(ShardId, ReplicaPlace)| {
+        let is_abandoned = |replica @ &(shard, place): &(ShardId, ReplicaPlace)| {
             place.role == ReplicaRole::Learner
-                && !self.is_guest(it)
+                && !self.is_guest(replica)
                 && !orders.iter().any(|order| (order.shard, order.to) == (shard, Some(place.node)))
         };
-        self.places().find(is_left).map_or(Ok(()), |(shard, place)| {
-            Err(Violation::new("no learner left", format!("no move looks after {place:?} of {shard}")))
+        self.newest_replicas().find(is_abandoned).map_or(Ok(()), |(shard, place)| {
+            Err(Violation::new(
+                "no learner left",
+                format!("no move will promote or remove {place:?} of {shard}"),
+            ))
         })
     }
 
-    /// Whether a core's replicas have changed since the last call. If not, [`Moves::on_seen`] would learn nothing.
-    pub fn is_news(&mut self, core: (NodeId, u16), seen: CoreReplicas) -> bool {
+    /// Whether a core's replicas have changed since the last call. If not, [`MoveChecker::observe_replica`] would learn
+    /// nothing.
+    pub fn has_changed(&mut self, core: (NodeId, u16), seen: CoreReplicas) -> bool {
         let last = self.last_seen.entry(core).or_default();
-        let is_news = *last != seen;
+        let has_changed = *last != seen;
         *last = seen;
-        is_news
+        has_changed
     }
 
     /// Records which replica of a shard a node has in this incarnation.
     ///
     /// # Errors
     /// Returns a violation if a destroyed replica has come back, because it could then vote again.
-    pub fn on_seen(
+    pub fn observe_replica(
         &mut self,
         at: (NodeId, u64, ShardId),
         replica: Option<ReplicaId>,
     ) -> Result<(), Violation> {
         let (node, _, shard) = at;
         match replica {
-            None => self.destroyed.extend(self.living.remove(&at).map(|replica| (shard, replica))),
+            None => {
+                if let Some(replica) = self.live_replicas.remove(&at) {
+                    self.destroyed.insert((shard, replica));
+                }
+            }
             Some(replica) if self.destroyed.contains(&(shard, replica)) => {
                 return Err(Violation::new(
                     "destroyed for good",
                     format!("{replica} of {shard} is back on {node}"),
                 ));
             }
-            Some(replica) => drop(self.living.insert(at, replica)),
+            Some(replica) => drop(self.live_replicas.insert(at, replica)),
         }
         Ok(())
     }
@@ -162,14 +175,17 @@ impl Moves {
         let shard = descriptor.shard;
         let epoch = descriptor.epoch.membership;
         if applied > 0 {
-            self.fed.insert((shard, raft.id()));
+            self.with_state.insert((shard, raft.id()));
         }
-        let is_unfed =
-            |id: &&ReplicaId| self.newcomers.contains(&(shard, **id)) && !self.fed.contains(&(shard, **id));
-        if let Some(voter) = raft.membership().voters.iter().filter(|_| raft.is_leader()).find(is_unfed) {
+        let lacks_state = |id: &&ReplicaId| {
+            self.newcomers.contains(&(shard, **id)) && !self.with_state.contains(&(shard, **id))
+        };
+        if raft.is_leader()
+            && let Some(voter) = raft.membership().voters.iter().find(lacks_state)
+        {
             return Err(Violation::new(
                 "fed before voting",
-                format!("{voter} of {shard} votes and holds nothing"),
+                format!("{voter} of {shard} is a voter, but has no state"),
             ));
         }
 
@@ -183,11 +199,11 @@ impl Moves {
             Some(known) => {
                 Err(Violation::new("one descriptor per epoch", format!("{known:?} and {descriptor:?}")))
             }
-            None => self.on_new(descriptor),
+            None => self.on_new_descriptor(descriptor),
         }
     }
 
-    fn on_new(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
+    fn on_new_descriptor(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
         let shard = descriptor.shard;
         let epoch = descriptor.epoch.membership;
         self.descriptors.insert((shard, epoch), descriptor.clone());

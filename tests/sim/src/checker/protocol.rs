@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The newest state that any replica of a shard has applied.
-struct Shard {
+struct ShardState {
     version: u64,
     descriptor: Descriptor,
     service: Service,
@@ -27,24 +27,24 @@ struct Shard {
 }
 
 /// What was ever seen of a transaction that has had a part.
-struct Transaction {
+struct TransactionRecord {
     primary: SmallBytes,
     /// The keys at which it has had a record.
     records: BTreeSet<SmallBytes>,
 }
 
 #[derive(Default)]
-pub(crate) struct Invariants {
-    shards: BTreeMap<ShardId, Shard>,
+pub(crate) struct ProtocolChecker {
+    shards: BTreeMap<ShardId, ShardState>,
     has_changed: bool,
     /// The shards whose leaders have optimistic locks or claims.
     with_leader_locks: BTreeSet<ShardId>,
-    transactions: BTreeMap<TransactionId, Transaction>,
+    transactions: BTreeMap<TransactionId, TransactionRecord>,
     /// Every watermark that a shard has had, with that shard's range at the time.
     watermarks: BTreeSet<(TransactionId, Span)>,
 }
 
-impl Invariants {
+impl ProtocolChecker {
     /// The descriptors of the shards that serve their keys.
     pub fn serving(&self) -> impl Iterator<Item = &Descriptor> {
         self.shards.values().filter(|shard| shard.service == Service::Serving).map(|shard| &shard.descriptor)
@@ -87,7 +87,7 @@ impl Invariants {
             let watermarks = Vec::from_iter(watermarks.map(|(id, _)| id));
             self.watermarks.extend(watermarks.iter().map(|id| (*id, descriptor.range.clone().into())));
             let descriptor = descriptor.clone();
-            self.shards.insert(shard, Shard { version, descriptor, service, holdings, watermarks });
+            self.shards.insert(shard, ShardState { version, descriptor, service, holdings, watermarks });
             self.has_changed = true;
         }
         true
@@ -98,21 +98,21 @@ impl Invariants {
             return Ok(());
         }
         self.record_transactions();
-        match self.broken_ownership().or_else(|| self.broken_records()).or_else(|| self.broken_watermarks()) {
+        match self.check_ownership().or_else(|| self.check_records()).or_else(|| self.check_watermarks()) {
             Some(property) => Err(Violation::new(property, self.to_string())),
             None => Ok(()),
         }
     }
 
-    /// Like [`Invariants::check`], but waits while the observed shards leave a gap. In a cluster, the child of a split
-    /// appears later than its parent shrinks, and has some of the records.
+    /// Like [`ProtocolChecker::check`], but waits while the observed shards leave a gap. In a cluster, the child of a
+    /// split appears later than its parent shrinks, and has some of the records.
     pub fn check_if_complete(&mut self) -> Result<(), Violation> {
         if !self.has_changed {
             return Ok(());
         }
-        let starts = BTreeSet::from_iter(self.serving().map(|it| &it.range.start[..]));
-        let is_complete =
-            starts.contains(&b""[..]) && self.serving().all(|it| starts.contains(&it.range.end[..]));
+        let starts = BTreeSet::from_iter(self.serving().map(|descriptor| &descriptor.range.start[..]));
+        let is_complete = starts.contains(&b""[..])
+            && self.serving().all(|descriptor| starts.contains(&descriptor.range.end[..]));
         if is_complete { self.check() } else { Ok(()) }
     }
 
@@ -121,24 +121,26 @@ impl Invariants {
             match (holding, self.transactions.get_mut(id)) {
                 (Holding::Record(key), Some(transaction)) => _ = transaction.records.insert(key.clone()),
                 (Holding::Part { primary, .. }, None) => {
-                    self.transactions
-                        .insert(*id, Transaction { primary: primary.clone(), records: BTreeSet::new() });
+                    self.transactions.insert(
+                        *id,
+                        TransactionRecord { primary: primary.clone(), records: BTreeSet::new() },
+                    );
                 }
                 _ => {}
             }
         }
     }
 
-    fn broken_ownership(&self) -> Option<&'static str> {
-        let spans = Vec::from_iter(self.serving().map(|it| Span::from(it.range.clone())));
+    fn check_ownership(&self) -> Option<&'static str> {
+        let spans = Vec::from_iter(self.serving().map(|descriptor| Span::from(descriptor.range.clone())));
         if spans.iter().enumerate().any(|(at, span)| spans[..at].iter().any(|other| other.overlaps(span))) {
             return Some("one shard per key");
         }
-        let is_stuck = |shard: &Shard| shard.service == Service::Frozen && !shard.holdings.is_empty();
+        let is_stuck = |shard: &ShardState| shard.service == Service::Frozen && !shard.holdings.is_empty();
         self.shards.values().any(is_stuck).then_some("frozen with locks")
     }
 
-    fn broken_watermarks(&self) -> Option<&'static str> {
+    fn check_watermarks(&self) -> Option<&'static str> {
         let is_lowered = |(barred, span): &(TransactionId, Span)| {
             let bars =
                 |own: &TransactionId| own.coordinator == barred.coordinator && own.serial >= barred.serial;
@@ -151,12 +153,12 @@ impl Invariants {
         self.watermarks.iter().any(is_lowered).then_some("watermark lowered")
     }
 
-    fn broken_records(&self) -> Option<&'static str> {
+    fn check_records(&self) -> Option<&'static str> {
         self.holdings().find_map(|(id, holding)| {
             let Holding::Part { witness, .. } = holding else { return None };
-            let Transaction { primary, records } = &self.transactions[id];
+            let TransactionRecord { primary, records } = &self.transactions[id];
             let is_gone =
-                |key: &SmallBytes| !self.holdings().any(|it| *it == (*id, Holding::Record(key.clone())));
+                |key: &SmallBytes| !self.holdings().any(|held| *held == (*id, Holding::Record(key.clone())));
             if records.contains(primary) && is_gone(primary) {
                 return Some("part outlives record");
             }
@@ -166,9 +168,9 @@ impl Invariants {
     }
 }
 
-impl fmt::Display for Invariants {
+impl fmt::Display for ProtocolChecker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (shard, Shard { descriptor, service, holdings, .. }) in &self.shards {
+        for (shard, ShardState { descriptor, service, holdings, .. }) in &self.shards {
             let leader_locks =
                 if self.with_leader_locks.contains(shard) { ", and its leader has locks" } else { "" };
             write!(

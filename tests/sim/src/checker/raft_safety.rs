@@ -25,7 +25,7 @@ use floe_shard::{Expiry, NodeId, ShardId};
 use std::collections::BTreeMap;
 
 /// A replica's state after a step.
-pub struct View<'a> {
+pub struct ReplicaView<'a> {
     /// The replica's id. A node may have several replicas of one shard, one after another.
     pub replica: ReplicaId,
     /// Its term.
@@ -52,7 +52,7 @@ pub struct View<'a> {
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// Its term.
     pub term: Term,
     /// Its kind.
@@ -65,19 +65,19 @@ pub struct Committed {
 
 /// An entry that was seen in some log.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct KnownEntry {
     kind: EntryKind,
     hash: u64,
     term_before: Term,
     /// Replicas that ever held it.
-    holders: Replicas,
+    holders: ReplicaSet,
 }
 
 /// A set of replicas of one shard, by their ids.
 #[derive(Clone, Copy, Debug, Default)]
-struct Replicas(u128);
+struct ReplicaSet(u128);
 
-impl Replicas {
+impl ReplicaSet {
     /// Returns the replica's bit, or 0 if its id is too large. Such a replica is assumed to be in every set.
     fn bit(id: ReplicaId) -> u128 {
         u32::try_from(id.get()).ok().and_then(|id| 1_u128.checked_shl(id)).unwrap_or(0)
@@ -100,15 +100,23 @@ pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(ReplicaId) -> b
     };
     wins(&membership.voters) && wins(&membership.voters_outgoing)
 }
+/// The leader of one term, as it was first seen.
+#[derive(Clone, Copy, Debug)]
+struct Election {
+    leader: ReplicaId,
+    /// The end of the leader's log.
+    log_end: Mark,
+    /// The highest index that had been committed in earlier terms.
+    committed_before: Index,
+}
 
 #[derive(Debug, Default)]
-struct Shard {
-    entries: BTreeMap<(Index, Term), Known>,
-    committed: BTreeMap<Index, Committed>,
+struct ShardHistory {
+    entries: BTreeMap<(Index, Term), KnownEntry>,
+    committed: BTreeMap<Index, CommittedEntry>,
     states: BTreeMap<Mark, u64>,
-    /// For each term: its leader, the end of that leader's log when it was first seen, and the highest index that
-    /// had been committed in earlier terms by then.
-    leaders: BTreeMap<Term, (ReplicaId, Mark, Index)>,
+    /// The leader of each term.
+    leaders: BTreeMap<Term, Election>,
     /// The memberships in log entries.
     memberships: BTreeMap<(Index, Term), Membership>,
     /// The session expiries in log entries.
@@ -118,7 +126,7 @@ struct Shard {
     lineage: lineage::Lineage,
 }
 
-impl Shard {
+impl ShardHistory {
     /// Returns the term of the entry at `index` in any log that holds the entry `end`, by following the entries
     /// backwards. Returns `None` if `index` is after `end`, or if an entry on the way is unknown.
     fn term_before(&self, end: Mark, index: Index) -> Option<Term> {
@@ -141,7 +149,7 @@ impl Shard {
 
 /// A replica's log and its monotonic values, as of the last observation.
 #[derive(Debug, Default)]
-struct Replica {
+struct ReplicaRecord {
     id: Option<ReplicaId>,
     /// The membership that was in force, and the index from which it applied.
     membership: (Index, Membership),
@@ -156,7 +164,7 @@ struct Replica {
     terms: Vec<Term>,
 }
 
-impl Replica {
+impl ReplicaRecord {
     fn last(&self) -> Index {
         self.base + self.terms.len() as u64
     }
@@ -169,9 +177,9 @@ impl Replica {
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct RaftSafety {
-    shards: BTreeMap<ShardId, Shard>,
-    replicas: BTreeMap<(NodeId, ShardId), Replica>,
+pub struct RaftSafetyChecker {
+    shards: BTreeMap<ShardId, ShardHistory>,
+    replicas: BTreeMap<(NodeId, ShardId), ReplicaRecord>,
     /// The number of entries that were examined, which shows that the checker is doing something.
     pub checked: u64,
     /// Elections won.
@@ -186,7 +194,7 @@ pub fn entry_hash(kind: EntryKind, data: &[u8]) -> u64 {
     hash.get()
 }
 
-impl RaftSafety {
+impl RaftSafetyChecker {
     /// The expiry that the shard's entry with this index and term holds, if it holds one.
     pub fn expiry(&self, shard: ShardId, index: Index, term: Term) -> Option<Expiry> {
         self.shards.get(&shard)?.expiries.get(&(index, term)).copied()
@@ -203,7 +211,7 @@ impl RaftSafety {
         raft: &Raft,
         (applied, hash): (Mark, Option<u64>),
     ) -> Result<(), Violation> {
-        let view = View {
+        let view = ReplicaView {
             replica: raft.id(),
             membership: (raft.membership_index(), raft.membership()),
             term: raft.term(),
@@ -223,33 +231,33 @@ impl RaftSafety {
     ///
     /// # Errors
     /// Returns the first property that is violated.
-    pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &View<'_>) -> Result<(), Violation> {
+    pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &ReplicaView<'_>) -> Result<(), Violation> {
         let replica = self.replicas.entry((node, shard)).or_default();
-        let fresh = replica.id != Some(view.replica);
-        if fresh {
+        let is_new_replica = replica.id != Some(view.replica);
+        if is_new_replica {
             // The node has restarted, or this replica has replaced an earlier one.
-            *replica = Replica { id: Some(view.replica), ..Replica::default() };
+            *replica = ReplicaRecord { id: Some(view.replica), ..ReplicaRecord::default() };
         }
 
         let history = self.shards.entry(shard).or_default();
         let checked = &mut self.checked;
         let elections = &mut self.elections;
-        let mut look = Look { node, shard, view, replica, history, checked, elections };
-        if !fresh {
-            look.nothing_goes_back()?;
+        let mut observation = Observation { node, shard, view, replica, history, checked, elections };
+        if !is_new_replica {
+            observation.check_monotonicity()?;
         }
-        look.log(fresh)?;
-        look.commit(fresh)?;
+        observation.check_log(is_new_replica)?;
+        observation.check_commit(is_new_replica)?;
         if !view.is_lost {
-            look.state()?;
+            observation.check_state()?;
         }
-        look.leader()?;
+        observation.check_leader()?;
         if !view.is_lost {
-            look.membership()?;
+            observation.check_membership()?;
         }
 
-        let replica = look.replica;
-        if replica.membership.0 != view.membership.0 || fresh {
+        let replica = observation.replica;
+        if replica.membership.0 != view.membership.0 || is_new_replica {
             replica.membership = (view.membership.0, view.membership.1.clone());
         }
         replica.term = view.term;
@@ -261,11 +269,11 @@ impl RaftSafety {
 
     /// Forgets a node's replicas when its process ends, because their volatile state may regress.
     pub fn forget(&mut self, node: NodeId) {
-        self.replicas.retain(|(of, _), _| *of != node);
+        self.replicas.retain(|(owner, _), _| *owner != node);
     }
 
     /// The committed entry at an index.
-    pub fn committed(&self, shard: ShardId, index: Index) -> Option<Committed> {
+    pub fn committed(&self, shard: ShardId, index: Index) -> Option<CommittedEntry> {
         self.shards.get(&shard)?.committed.get(&index).copied()
     }
 
@@ -275,7 +283,7 @@ impl RaftSafety {
         let leaders = self.shards.get(&shard).map(|shard| &shard.leaders);
         let latest = leaders.and_then(|leaders| leaders.last_key_value()).map_or(0, |(latest, _)| *latest);
         let committed =
-            leaders.and_then(|leaders| leaders.get(&term)).map_or(0, |(.., committed)| *committed);
+            leaders.and_then(|leaders| leaders.get(&term)).map_or(0, |election| election.committed_before);
         (latest, committed)
     }
 
@@ -285,33 +293,34 @@ impl RaftSafety {
     }
 
     /// The committed history of a shard.
-    pub fn history(&self, shard: ShardId) -> impl Iterator<Item = (Index, Committed)> {
-        self.shards.get(&shard).into_iter().flat_map(|shard| &shard.committed).map(|(i, c)| (*i, *c))
+    pub fn history(&self, shard: ShardId) -> impl Iterator<Item = (Index, CommittedEntry)> {
+        let committed = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.committed);
+        committed.map(|(index, entry)| (*index, *entry))
     }
 }
 
 /// One observation of one replica. Its methods are the individual checks.
-struct Look<'a> {
+struct Observation<'a> {
     node: NodeId,
     shard: ShardId,
-    view: &'a View<'a>,
-    replica: &'a mut Replica,
-    history: &'a mut Shard,
+    view: &'a ReplicaView<'a>,
+    replica: &'a mut ReplicaRecord,
+    history: &'a mut ShardHistory,
     checked: &'a mut u64,
     elections: &'a mut u64,
 }
 
-impl Look<'_> {
-    fn broken(&self, property: &'static str, detail: String) -> Violation {
+impl Observation<'_> {
+    fn violation(&self, property: &'static str, detail: String) -> Violation {
         Violation::new(property, format!("{} on {}: {detail}", self.shard, self.node))
     }
 
     /// Whether the replica was the leader at the last observation, and still is in the same term.
-    fn leads_on(&self) -> bool {
+    fn is_still_leader(&self) -> bool {
         self.replica.is_leader && self.view.is_leader && self.replica.term == self.view.term
     }
 
-    fn nothing_goes_back(&self) -> Result<(), Violation> {
+    fn check_monotonicity(&self) -> Result<(), Violation> {
         let view = self.view;
         let old = &*self.replica;
         let pairs = [
@@ -321,17 +330,17 @@ impl Look<'_> {
         ];
         for (what, old, new) in pairs {
             if new < old {
-                return Err(self.broken("monotony", format!("{what} went from {old} back to {new}")));
+                return Err(self.violation("monotony", format!("{what} went from {old} back to {new}")));
             }
         }
         Ok(())
     }
 
     /// Checks Log Matching and Leader Append-Only.
-    fn log(&mut self, fresh: bool) -> Result<(), Violation> {
+    fn check_log(&mut self, is_new_replica: bool) -> Result<(), Violation> {
         let view = self.view;
         let base = view.first - 1;
-        let unchanged = !fresh
+        let unchanged = !is_new_replica
             && self.replica.last() == view.last.index
             && self.replica.base == base
             && self.replica.term_at(view.last.index).is_none_or(|term| term == view.last.term);
@@ -344,17 +353,18 @@ impl Look<'_> {
         while common > base && self.replica.term_at(common) != (view.term_at)(common) {
             common -= 1;
         }
-        if self.leads_on() && common < self.replica.last() {
+        if self.is_still_leader() && common < self.replica.last() {
             let end = self.replica.last();
             let last = view.last;
-            return Err(self.broken(
-                "leader append-only",
-                format!("the leader of term {} had entries to {end}, now its log ends at {last} and agrees to {common}", view.term),
-            ));
+            let detail = format!(
+                "the leader of term {} had entries to {end}, now its log ends at {last} and agrees to {common}",
+                view.term
+            );
+            return Err(self.violation("leader append-only", detail));
         }
 
         self.replica.changes.retain(|index| *index <= common);
-        self.new_entries(common.max(base))?;
+        self.check_new_entries(common.max(base))?;
 
         // Update the remembered terms: drop the overwritten suffix, append the new entries, and drop the compacted
         // prefix.
@@ -379,7 +389,7 @@ impl Look<'_> {
 
     /// Records the entries after an index, and checks that each matches any entry seen before with the same term
     /// and index.
-    fn new_entries(&mut self, after: Index) -> Result<(), Violation> {
+    fn check_new_entries(&mut self, after: Index) -> Result<(), Violation> {
         let view = self.view;
         if after >= view.last.index {
             return Ok(());
@@ -391,16 +401,19 @@ impl Look<'_> {
             *self.checked += 1;
             let Mark { term, index } = entry.mark;
             if index != before.index + 1 || term < before.term {
-                return Err(self.broken("log matching", format!("entry {} follows {before}", entry.mark)));
+                return Err(self.violation("log matching", format!("entry {} follows {before}", entry.mark)));
             }
             let kind = entry.kind;
-            let holders = Replicas::default();
-            let new = Known { kind, hash: entry_hash(kind, &entry.data), term_before: before.term, holders };
+            let holders = ReplicaSet::default();
+            let new =
+                KnownEntry { kind, hash: entry_hash(kind, &entry.data), term_before: before.term, holders };
             let known = self.history.entries.entry((index, term)).or_insert(new);
             known.holders.insert(view.replica);
             let known = *known;
-            self.history.lineage.note(entry);
-            self.history.expiries.extend(Expiry::of(entry).map(|expiry| ((index, term), expiry)));
+            self.history.lineage.record(entry);
+            if let Some(expiry) = Expiry::of(entry) {
+                self.history.expiries.insert((index, term), expiry);
+            }
             if kind == EntryKind::Membership {
                 self.replica.changes.push(index);
                 if let Some((membership, _)) = Membership::decode(&entry.data) {
@@ -408,7 +421,7 @@ impl Look<'_> {
                 }
             }
             if known.hash != new.hash || known.term_before != new.term_before {
-                return Err(self.broken(
+                return Err(self.violation(
                     "log matching",
                     format!("entry {} is {new:x?} here and {known:x?} elsewhere or earlier", entry.mark),
                 ));
@@ -417,60 +430,64 @@ impl Look<'_> {
         }
         if before != view.last {
             let last = view.last;
-            return Err(self
-                .broken("log matching", format!("the log says it ends at {last}, but it ends at {before}")));
+            return Err(self.violation(
+                "log matching",
+                format!("the log says it ends at {last}, but it ends at {before}"),
+            ));
         }
         Ok(())
     }
 
     /// Checks State Machine Safety: all replicas agree on a single committed history.
-    fn commit(&mut self, fresh: bool) -> Result<(), Violation> {
+    fn check_commit(&mut self, is_new_replica: bool) -> Result<(), Violation> {
         let view = self.view;
         if view.commit > view.last.index {
-            return Err(self.broken(
+            return Err(self.violation(
                 "state machine safety",
                 format!("commit index {} is beyond the log's end {}", view.commit, view.last),
             ));
         }
-        let known = if fresh { 0 } else { self.replica.commit };
-        self.commit_has_a_quorum()?;
+        let known = if is_new_replica { 0 } else { self.replica.commit };
+        self.check_commit_quorum()?;
 
         let base = view.first - 1;
         // A leader that falls idle may drop entries in the turn in which it commits them.
-        let checked = if self.leads_on() { known } else { known.max(base) };
+        let checked = if self.is_still_leader() { known } else { known.max(base) };
 
         for index in checked + 1..=view.commit {
             let Some(term) = (view.term_at)(index).or_else(|| self.history.term_before(view.last, index))
             else {
-                return Err(self.broken("log matching", format!("no term at committed index {index}")));
+                return Err(self.violation("log matching", format!("no term at committed index {index}")));
             };
             let Some(entry) = self.history.entries.get(&(index, term)) else {
-                return Err(self.broken("log matching", format!("entry {index}@{term} was never in a log")));
+                return Err(
+                    self.violation("log matching", format!("entry {index}@{term} was never in a log"))
+                );
             };
-            let new = Committed { term, kind: entry.kind, hash: entry.hash, seen_in: view.term };
+            let new = CommittedEntry { term, kind: entry.kind, hash: entry.hash, seen_in: view.term };
             let known =
-                *self.history.committed.get(&index).unwrap_or(&Committed { seen_in: Term::MAX, ..new });
+                *self.history.committed.get(&index).unwrap_or(&CommittedEntry { seen_in: Term::MAX, ..new });
             if (known.term, known.hash) != (new.term, new.hash) {
-                return Err(self.broken(
+                return Err(self.violation(
                     "state machine safety",
                     format!("{index}@{term} is committed, but {index}@{} was before", known.term),
                 ));
             }
             if new.seen_in < known.seen_in {
                 self.history.committed.insert(index, new);
-                self.later_leaders_have(index, term)?;
+                self.check_later_leaders_have(index, term)?;
             }
         }
         // The entry just before the log must be committed too, because everything up to it was applied.
-        if base > known { self.base_is_committed(base) } else { Ok(()) }
+        if base > known { self.check_base_is_committed(base) } else { Ok(()) }
     }
 
     /// Checks that a majority holds what a leader has committed since the last observation. Any membership that was
     /// in force since then counts.
-    fn commit_has_a_quorum(&self) -> Result<(), Violation> {
+    fn check_commit_quorum(&self) -> Result<(), Violation> {
         let view = self.view;
         let old = &*self.replica;
-        if !self.leads_on() || view.commit <= old.commit {
+        if !self.is_still_leader() || view.commit <= old.commit {
             return Ok(());
         }
         let index = view.commit;
@@ -485,21 +502,21 @@ impl Look<'_> {
             return Ok(());
         }
         let detail = format!("{index}@{term} is committed, held by {holders:x?} of {:?}", view.membership.1);
-        Err(self.broken("commit without a quorum", detail))
+        Err(self.violation("commit without a quorum", detail))
     }
 
     /// Checks that the membership in force is the newest one in the log, or the one at the log's base if the log
     /// has none.
-    fn membership(&self) -> Result<(), Violation> {
-        let (since, is) = self.view.membership;
+    fn check_membership(&self) -> Result<(), Violation> {
+        let (since, in_force) = self.view.membership;
         let base = self.view.first - 1;
         let newest = self.replica.changes.last().copied();
         if newest.map_or(since > base, |newest| since != newest) {
             let detail =
                 format!("the membership of {since} is in force, the log after {base} has {newest:?}");
-            return Err(self.broken("membership in force", detail));
+            return Err(self.violation("membership in force", detail));
         }
-        if self.replica.membership.0 == since && self.replica.membership.1 == *is {
+        if self.replica.membership.0 == since && self.replica.membership.1 == *in_force {
             return Ok(());
         }
         let term = (self.view.term_at)(since).unwrap_or_default();
@@ -507,36 +524,36 @@ impl Look<'_> {
             Some(_) => self.history.memberships.get(&(since, term)),
             None => self.history.membership_at(base),
         };
-        if known.is_some_and(|known| known != is) {
-            let detail = format!("{is:?} is in force, {known:?} is in the log at {since}");
-            return Err(self.broken("membership in force", detail));
+        if known.is_some_and(|known| known != in_force) {
+            let detail = format!("{in_force:?} is in force, {known:?} is in the log at {since}");
+            return Err(self.violation("membership in force", detail));
         }
         Ok(())
     }
 
     /// Checks Leader Completeness for a commit that becomes known only after a later term has elected its leader.
-    fn later_leaders_have(&self, index: Index, term: Term) -> Result<(), Violation> {
-        for (&later, &(leader, end, _)) in self.history.leaders.range(self.view.term + 1..) {
+    fn check_later_leaders_have(&self, index: Index, term: Term) -> Result<(), Violation> {
+        for (&later, &Election { leader, log_end: end, .. }) in
+            self.history.leaders.range(self.view.term + 1..)
+        {
             if self.history.term_before(end, index) != Some(term) {
-                return Err(self.broken(
-                    "leader completeness",
-                    format!(
-                        "{index}@{term} is committed in term {}, but {leader} leads term {later} with a log to {end} without it",
-                        self.view.term
-                    ),
-                ));
+                let detail = format!(
+                    "{index}@{term} is committed in term {}, but {leader} leads term {later} with a log to {end} without it",
+                    self.view.term
+                );
+                return Err(self.violation("leader completeness", detail));
             }
         }
         Ok(())
     }
 
-    fn base_is_committed(&self, base: Index) -> Result<(), Violation> {
+    fn check_base_is_committed(&self, base: Index) -> Result<(), Violation> {
         let term = (self.view.term_at)(base);
         match self.history.committed.get(&base) {
             Some(known) if term == Some(known.term) => Ok(()),
             // Term 0 marks the bootstrap state or an empty replica. No leader has written an entry there.
             None if term == Some(0) => Ok(()),
-            known => Err(self.broken(
+            known => Err(self.violation(
                 "state machine safety",
                 format!("the log starts after {base} of term {term:?}, committed there is {known:?}"),
             )),
@@ -544,7 +561,7 @@ impl Look<'_> {
     }
 
     /// Checks that only committed entries are applied, and that all replicas have the same state at the same entry.
-    fn state(&mut self) -> Result<(), Violation> {
+    fn check_state(&mut self) -> Result<(), Violation> {
         let (mark, hash) = self.view.state;
         // Term 0 marks the empty bootstrap state, or a replica that holds nothing.
         if mark.index == self.replica.applied || mark.term == 0 {
@@ -554,14 +571,14 @@ impl Look<'_> {
         // written, so compare with the shard's history instead.
         let committed = self.history.committed.get(&mark.index).map(|committed| committed.term);
         if committed != Some(mark.term) {
-            return Err(self.broken(
+            return Err(self.violation(
                 "state machine safety",
                 format!("applied {mark}, but committed at that index is term {committed:?}"),
             ));
         }
         let known = *self.history.states.entry(mark).or_insert(hash);
         if known != hash {
-            return Err(self.broken(
+            return Err(self.violation(
                 "state machine safety",
                 format!("the state at {mark} is {hash:016x} here and {known:016x} elsewhere or earlier"),
             ));
@@ -570,15 +587,18 @@ impl Look<'_> {
     }
 
     /// Checks Election Safety and Leader Completeness.
-    fn leader(&mut self) -> Result<(), Violation> {
+    fn check_leader(&mut self) -> Result<(), Violation> {
         let view = self.view;
         if !view.is_leader {
             return Ok(());
         }
         let first_seen = !self.history.leaders.contains_key(&view.term);
-        let (leader, ..) = *self.history.leaders.entry(view.term).or_insert((view.replica, view.last, 0));
+        let election = Election { leader: view.replica, log_end: view.last, committed_before: 0 };
+        let leader = self.history.leaders.entry(view.term).or_insert(election).leader;
         if leader != view.replica {
-            return Err(self.broken("election safety", format!("{leader} leads term {} already", view.term)));
+            return Err(
+                self.violation("election safety", format!("{leader} leads term {} already", view.term))
+            );
         }
         if !first_seen {
             return Ok(());
@@ -586,15 +606,15 @@ impl Look<'_> {
 
         *self.elections += 1;
         // By Log Matching, it is enough to check the newest entry that was committed in an earlier term.
-        let earlier = |(_, committed): &(&Index, &Committed)| committed.seen_in < view.term;
+        let earlier = |(_, committed): &(&Index, &CommittedEntry)| committed.seen_in < view.term;
         let newest = self.history.committed.iter().rev().find(earlier);
         let Some((&index, &committed)) = newest else {
             return Ok(());
         };
-        self.history.leaders.insert(view.term, (view.replica, view.last, index));
-        let has = index < view.first || (view.term_at)(index) == Some(committed.term);
-        if !has {
-            return Err(self.broken(
+        self.history.leaders.insert(view.term, Election { committed_before: index, ..election });
+        let has_entry = index < view.first || (view.term_at)(index) == Some(committed.term);
+        if !has_entry {
+            return Err(self.violation(
                 "leader completeness",
                 format!(
                     "the leader of term {} lacks {index}@{}, which was committed before",

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Ranges {
+pub struct RangeChecker {
     newest: BTreeMap<ShardId, (u64, KeyRange)>,
     /// The shards by the start of their newest range. These ranges are disjoint, so a new range only has to be
     /// compared with its two neighbors.
     starts: BTreeMap<Bytes, ShardId>,
 }
 
-impl Ranges {
+impl RangeChecker {
     /// Records that a shard is frozen for a merge, and no longer owns any key.
     pub fn on_frozen(&mut self, shard: ShardId) {
         self.starts.retain(|_, owner| *owner != shard);
@@ -31,15 +31,15 @@ impl Ranges {
     /// same epoch.
     pub fn observe(&mut self, descriptor: &Descriptor) -> Result<(), Violation> {
         let shard = descriptor.shard;
-        let version = descriptor.epoch.range;
+        let range_epoch = descriptor.epoch.range;
         let range = &descriptor.range;
-        let broken = |detail: String| Err(Violation::new("one shard per key", detail));
+        let violation = |detail: String| Err(Violation::new("one shard per key", detail));
         match self.newest.get(&shard) {
-            Some((known, was)) if *known == version && was != range => {
-                return broken(format!("{shard}, version {version}: {was:?} and {range:?}"));
+            Some((known, known_range)) if *known == range_epoch && known_range != range => {
+                return violation(format!("{shard}, version {range_epoch}: {known_range:?} and {range:?}"));
             }
-            Some((known, _)) if *known >= version => return Ok(()),
-            Some((_, was)) => self.starts.remove(&was.start),
+            Some((known, _)) if *known >= range_epoch => return Ok(()),
+            Some((_, known_range)) => self.starts.remove(&known_range.start),
             None => None,
         };
         let before = self.starts.range::<Bytes, _>(..=&range.start).next_back();
@@ -47,11 +47,11 @@ impl Ranges {
         for other in before.into_iter().chain(after).map(|(_, other)| other) {
             let other_range = &self.newest[other].1;
             if overlap(other_range, range) {
-                return broken(format!("{shard} has {range:?}, {other} has {other_range:?}"));
+                return violation(format!("{shard} has {range:?}, {other} has {other_range:?}"));
             }
         }
         self.starts.insert(range.start.clone(), shard);
-        self.newest.insert(shard, (version, range.clone()));
+        self.newest.insert(shard, (range_epoch, range.clone()));
         Ok(())
     }
 }
@@ -69,33 +69,33 @@ mod tests {
     use floe_shard::{NodeId, pre_split};
 
     #[test]
-    fn ranges_that_share_a_key_are_found_and_neighbours_pass() {
+    fn overlapping_ranges_are_reported_and_adjacent_ones_pass() {
         let shards = pre_split(&[NodeId(1)], 3, 1);
-        let sound = || {
-            let mut ranges = Ranges::default();
+        let valid_checker = || {
+            let mut ranges = RangeChecker::default();
             for shard in shards.iter() {
-                ranges.observe(shard).expect("they were split");
+                ranges.observe(shard).expect("the initial ranges are disjoint");
             }
             ranges
         };
         let mut newer = shards[1].clone();
         newer.epoch.range += 1;
         newer.range.end = [&newer.range.end[..], b"a"].concat().into();
-        assert!(sound().observe(&newer).is_err(), "it reaches into the next one");
+        assert!(valid_checker().observe(&newer).is_err(), "the range overlaps the next one");
         newer.range.end = shards[1].range.start.iter().copied().chain([1]).collect::<Vec<_>>().into();
-        assert!(sound().observe(&newer).is_ok(), "it became smaller");
+        assert!(valid_checker().observe(&newer).is_ok(), "a range may shrink");
         let mut other = shards[1].clone();
         other.range.start = shards[0].range.start.clone();
-        assert!(sound().observe(&other).is_err(), "one version has one range");
-        let mut ranges = sound();
+        assert!(valid_checker().observe(&other).is_err(), "two ranges have the same epoch");
+        let mut ranges = valid_checker();
         newer.range.start = newer.range.end.clone();
         newer.range.end = shards[1].range.end.clone();
-        ranges.observe(&newer).expect("it gives up its first keys");
+        ranges.observe(&newer).expect("the shard gives up its first keys");
         other.shard = ShardId(77);
         other.range = KeyRange { start: shards[1].range.start.clone(), end: newer.range.start.clone() };
-        ranges.observe(&other).expect("another one takes them");
+        ranges.observe(&other).expect("another shard takes those keys");
         other.epoch.range += 1;
         other.range.start = Bytes::from_static(b"\0");
-        assert!(ranges.observe(&other).is_err(), "it takes keys of the one before, too");
+        assert!(ranges.observe(&other).is_err(), "the range overlaps the previous one");
     }
 }

@@ -12,7 +12,7 @@ use floe_shard::{FOUNDED_AT, NodeId, ShardId};
 use std::collections::BTreeMap;
 
 /// A replica after a step.
-pub struct View<'a> {
+pub struct DurableView<'a> {
     /// The replica's id.
     pub replica: ReplicaId,
     /// The incarnation of its node.
@@ -30,7 +30,7 @@ pub struct View<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Kept {
+struct DurableState {
     replica: ReplicaId,
     incarnation: u64,
     ballot: (Term, Option<ReplicaId>),
@@ -39,29 +39,29 @@ struct Kept {
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Recovery {
-    replicas: BTreeMap<(NodeId, ShardId), Kept>,
+pub struct CrashRecoveryChecker {
+    replicas: BTreeMap<(NodeId, ShardId), DurableState>,
     /// The last replica of a shard that a node has destroyed.
     destroyed: BTreeMap<(NodeId, ShardId), ReplicaId>,
 }
 
-impl Recovery {
+impl CrashRecoveryChecker {
     /// Checks a replica after a step.
     ///
     /// # Errors
     /// Returns a violation if it lacks something that an earlier process had made durable, or if an earlier process
     /// had destroyed it.
-    pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &View<'_>) -> Result<(), Violation> {
+    pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &DurableView<'_>) -> Result<(), Violation> {
         if self.destroyed.get(&(node, shard)).is_some_and(|last| *last >= view.replica) {
             let detail = format!("{} of {shard} was destroyed on {node}, and is back", view.replica);
             return Err(Violation::new("destroyed for good", detail));
         }
         let old = self.replicas.get(&(node, shard)).filter(|old| old.replica == view.replica);
         if let Some(old) = old.filter(|old| old.incarnation != view.incarnation) {
-            compare(node, shard, old, view)?;
+            check_nothing_is_lost(node, shard, old, view)?;
         }
         let term = (view.term_at)(view.durable).unwrap_or_default();
-        let new = Kept {
+        let new = DurableState {
             replica: view.replica,
             incarnation: view.incarnation,
             ballot: view.durable_ballot,
@@ -72,9 +72,16 @@ impl Recovery {
     }
 
     /// Records which replicas a node's process has destroyed, when that process ends.
-    pub fn end(&mut self, node: NodeId, incarnation: u64, has_destroyed: impl Fn(ShardId) -> bool) {
-        let seen =
-            self.replicas.iter().filter(|((of, _), kept)| *of == node && kept.incarnation == incarnation);
+    pub fn on_process_end(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        has_destroyed: impl Fn(ShardId) -> bool,
+    ) {
+        let seen = self
+            .replicas
+            .iter()
+            .filter(|((owner, _), kept)| *owner == node && kept.incarnation == incarnation);
         let gone = seen.filter(|((_, shard), _)| has_destroyed(*shard));
         self.destroyed.extend(gone.map(|(place, kept)| (*place, kept.replica)));
     }
@@ -82,20 +89,25 @@ impl Recovery {
     /// Returns the replicas that a node had made durable before this incarnation, but that have not been seen in
     /// it.
     pub fn missing(&self, node: NodeId, incarnation: u64) -> impl Iterator<Item = (ShardId, ReplicaId)> {
-        let of_node = self.replicas.iter().filter(move |((of, _), _)| *of == node);
-        let was_durable = |kept: &Kept| kept.durable.index > FOUNDED_AT.index || kept.ballot.0 > 0;
+        let of_node = self.replicas.iter().filter(move |((owner, _), _)| *owner == node);
+        let was_durable = |kept: &DurableState| kept.durable.index > FOUNDED_AT.index || kept.ballot.0 > 0;
         let missing = of_node.filter(move |(_, kept)| kept.incarnation != incarnation && was_durable(kept));
         missing.map(|((_, shard), kept)| (*shard, kept.replica))
     }
 
     /// Drops all expectations of a node, for example because it has lost its directory.
     pub fn forget(&mut self, node: NodeId) {
-        self.replicas.retain(|(of, _), _| *of != node);
-        self.destroyed.retain(|(of, _), _| *of != node);
+        self.replicas.retain(|(owner, _), _| *owner != node);
+        self.destroyed.retain(|(owner, _), _| *owner != node);
     }
 }
 
-fn compare(node: NodeId, shard: ShardId, old: &Kept, view: &View<'_>) -> Result<(), Violation> {
+fn check_nothing_is_lost(
+    node: NodeId,
+    shard: ShardId,
+    old: &DurableState,
+    view: &DurableView<'_>,
+) -> Result<(), Violation> {
     let lost = |what: String| {
         let replica = view.replica;
         Err(Violation::new("durable state", format!("{replica} of {shard} on {node} lost {what}")))
@@ -106,10 +118,13 @@ fn compare(node: NodeId, shard: ShardId, old: &Kept, view: &View<'_>) -> Result<
         return lost(format!("{:?}: term and vote are {:?}", old.ballot, view.ballot));
     }
     let Mark { term, index } = old.durable;
-    let is = (view.term_at)(index);
+    let found_term = (view.term_at)(index);
     // An entry before the start of the log is covered by a snapshot.
-    if index >= view.first && is != Some(term) {
-        return lost(format!("{}: at that index is {is:?}, the log begins at {}", old.durable, view.first));
+    if index >= view.first && found_term != Some(term) {
+        return lost(format!(
+            "{}: at that index is {found_term:?}, the log begins at {}",
+            old.durable, view.first
+        ));
     }
     Ok(())
 }
@@ -122,18 +137,23 @@ mod tests {
     const SHARD: ShardId = ShardId(1);
 
     fn id(number: u64) -> ReplicaId {
-        ReplicaId::new(number).expect("not 0")
+        ReplicaId::new(number).expect("the id is not 0")
     }
 
     /// Observes a replica in this incarnation, with this term and vote and a durable log of entries with these
     /// terms.
-    fn see(recovery: &mut Recovery, incarnation: u64, ballot: (Term, u64), log: &[Term]) -> bool {
+    fn accepts(
+        recovery: &mut CrashRecoveryChecker,
+        incarnation: u64,
+        ballot: (Term, u64),
+        log: &[Term],
+    ) -> bool {
         let ballot = (ballot.0, ReplicaId::new(ballot.1));
         let term_at = |index: Index| match index {
             0 => Some(0),
             index => log.get(index as usize - 1).copied(),
         };
-        let view = View {
+        let view = DurableView {
             replica: id(7),
             incarnation,
             ballot,
@@ -147,44 +167,44 @@ mod tests {
 
     /// Whether the checker accepts this ballot and log after a restart. Before it, the replica had voted for replica
     /// 2 in term 3, and had durable entries of terms 1, 1 and 3.
-    fn after(ballot: (Term, u64), log: &[Term]) -> bool {
-        let mut recovery = Recovery::default();
-        assert!(see(&mut recovery, 1, (3, 2), &[1, 1, 3]));
-        see(&mut recovery, 2, ballot, log)
+    fn accepts_after_restart(ballot: (Term, u64), log: &[Term]) -> bool {
+        let mut recovery = CrashRecoveryChecker::default();
+        assert!(accepts(&mut recovery, 1, (3, 2), &[1, 1, 3]));
+        accepts(&mut recovery, 2, ballot, log)
     }
 
     #[test]
-    fn what_was_durable_is_found_again() {
-        assert!(after((3, 2), &[1, 1, 3]));
-        assert!(after((3, 2), &[1, 1, 3, 3]), "more may have landed");
-        assert!(after((4, 0), &[1, 1, 3]), "a later term has a vote of its own");
+    fn restart_with_all_durable_state_passes() {
+        assert!(accepts_after_restart((3, 2), &[1, 1, 3]));
+        assert!(accepts_after_restart((3, 2), &[1, 1, 3, 3]), "more entries may have become durable");
+        assert!(accepts_after_restart((4, 0), &[1, 1, 3]), "a later term needs no vote");
     }
 
     #[test]
-    fn a_term_a_vote_and_an_entry_do_not_go_back() {
-        assert!(!after((2, 2), &[1, 1, 3]));
-        assert!(!after((3, 0), &[1, 1, 3]));
-        assert!(!after((3, 1), &[1, 1, 3]));
-        assert!(!after((3, 2), &[1, 1]));
-        assert!(!after((3, 2), &[1, 1, 2]));
+    fn restart_that_loses_term_vote_or_entry_is_reported() {
+        assert!(!accepts_after_restart((2, 2), &[1, 1, 3]));
+        assert!(!accepts_after_restart((3, 0), &[1, 1, 3]));
+        assert!(!accepts_after_restart((3, 1), &[1, 1, 3]));
+        assert!(!accepts_after_restart((3, 2), &[1, 1]));
+        assert!(!accepts_after_restart((3, 2), &[1, 1, 2]));
     }
 
     #[test]
-    fn what_was_destroyed_stays_away() {
-        let mut recovery = Recovery::default();
-        assert!(see(&mut recovery, 1, (3, 2), &[1, 1, 3]));
-        recovery.end(NODE, 1, |_| false);
-        assert!(see(&mut recovery, 2, (3, 2), &[1, 1, 3]), "it had lived on");
-        recovery.end(NODE, 2, |shard| shard == SHARD);
-        assert!(!see(&mut recovery, 3, (3, 2), &[1, 1, 3]));
+    fn destroyed_replica_that_returns_is_reported() {
+        let mut recovery = CrashRecoveryChecker::default();
+        assert!(accepts(&mut recovery, 1, (3, 2), &[1, 1, 3]));
+        recovery.on_process_end(NODE, 1, |_| false);
+        assert!(accepts(&mut recovery, 2, (3, 2), &[1, 1, 3]), "the replica was not destroyed");
+        recovery.on_process_end(NODE, 2, |shard| shard == SHARD);
+        assert!(!accepts(&mut recovery, 3, (3, 2), &[1, 1, 3]));
         recovery.forget(NODE);
-        assert!(see(&mut recovery, 4, (3, 2), &[1, 1, 3]));
+        assert!(accepts(&mut recovery, 4, (3, 2), &[1, 1, 3]));
     }
 
     #[test]
-    fn a_replica_that_nobody_sees_again_is_missing() {
-        let mut recovery = Recovery::default();
-        assert!(see(&mut recovery, 1, (3, 2), &[1, 1, 3]));
+    fn replica_not_seen_after_restart_is_missing() {
+        let mut recovery = CrashRecoveryChecker::default();
+        assert!(accepts(&mut recovery, 1, (3, 2), &[1, 1, 3]));
         assert_eq!(recovery.missing(NODE, 1).count(), 0);
         assert_eq!(recovery.missing(NODE, 2).collect::<Vec<_>>(), [(SHARD, id(7))]);
         recovery.forget(NODE);

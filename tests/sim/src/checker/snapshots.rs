@@ -6,23 +6,23 @@
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
-use crate::checker::intent::Stored;
+use crate::checker::intent::StoredValue;
 use floe_raft::Index;
 use floe_shard::{FOUNDED_AT, ShardId};
 use std::collections::BTreeMap;
 
 /// What a scan saw of the keys in its range: the row, or `None` where there was none.
-pub type Seen = BTreeMap<u32, Option<Stored>>;
+pub type ScannedRows = BTreeMap<u32, Option<StoredValue>>;
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Snapshots {
-    scans: Vec<(ShardId, Seen)>,
+pub struct ScanChecker {
+    scans: Vec<(ShardId, ScannedRows)>,
 }
 
-impl Snapshots {
+impl ScanChecker {
     /// Records what a scan saw of a shard before it finished or gave up.
-    pub fn saw(&mut self, shard: ShardId, seen: Seen) {
+    pub fn record_read(&mut self, shard: ShardId, seen: ScannedRows) {
         self.scans.push((shard, seen));
     }
 
@@ -30,15 +30,15 @@ impl Snapshots {
     ///
     /// # Errors
     /// Returns a violation if the rows of a scan never existed at the same time.
-    pub fn judge(&self, shard: ShardId, changes: &Changes) -> Result<(), Violation> {
-        for (_, seen) in self.scans.iter().filter(|(of, _)| *of == shard) {
+    pub fn check(&self, shard: ShardId, changes: &Changes) -> Result<(), Violation> {
+        for (_, seen) in self.scans.iter().filter(|(owner, _)| *owner == shard) {
             let of_key = |key: &u32| changes.get(key).into_iter().flatten().map(|(index, _)| *index);
             // The rows change only at these indexes, so no others need to be tried.
-            let mut moments: Vec<Index> = seen.keys().flat_map(of_key).collect();
-            moments.push(FOUNDED_AT.index);
-            let stood = |at: Index| seen.iter().all(|(key, row)| value_at(changes, *key, at) == *row);
-            if !moments.into_iter().any(stood) {
-                let detail = format!("{shard}: a scan saw {seen:?}, which never stood together");
+            let mut indexes: Vec<Index> = seen.keys().flat_map(of_key).collect();
+            indexes.push(FOUNDED_AT.index);
+            let matches_at = |at: Index| seen.iter().all(|(key, row)| value_at(changes, *key, at) == *row);
+            if !indexes.into_iter().any(matches_at) {
+                let detail = format!("{shard}: a scan saw {seen:?}, which never existed at the same time");
                 return Err(Violation::new("snapshot", detail));
             }
         }
@@ -54,32 +54,44 @@ mod tests {
 
     /// Returns the property that a scan with these rows violates, if any. In the history, key 1 is written at indexes
     /// 2 and 5 and deleted at 7, and key 2 is written at index 4.
-    fn broken(seen: &[(u32, Option<Stored>)]) -> Option<&'static str> {
+    fn violated_property(seen: &[(u32, Option<StoredValue>)]) -> Option<&'static str> {
         let changes = [(1, vec![(2, Some(10)), (5, Some(11)), (7, None)]), (2, vec![(4, Some(20))])];
-        let mut snapshots = Snapshots::default();
-        snapshots.saw(SHARD, seen.iter().copied().collect());
-        snapshots.judge(SHARD, &changes.into()).err().map(|violation| violation.property)
+        let mut snapshots = ScanChecker::default();
+        snapshots.record_read(SHARD, seen.iter().copied().collect());
+        snapshots.check(SHARD, &changes.into()).err().map(|violation| violation.property)
     }
 
     #[test]
-    fn rows_that_stood_together_pass() {
-        assert_eq!(broken(&[(1, None), (2, None)]), None, "before the first write");
-        assert_eq!(broken(&[(1, Some((10, 2))), (2, None)]), None);
-        assert_eq!(broken(&[(1, Some((10, 2))), (2, Some((20, 4)))]), None);
-        assert_eq!(broken(&[(1, None), (2, Some((20, 4))), (3, None)]), None, "after the deletion");
+    fn scan_of_rows_from_one_index_passes() {
+        assert_eq!(violated_property(&[(1, None), (2, None)]), None, "before the first write");
+        assert_eq!(violated_property(&[(1, Some((10, 2))), (2, None)]), None);
+        assert_eq!(violated_property(&[(1, Some((10, 2))), (2, Some((20, 4)))]), None);
+        assert_eq!(
+            violated_property(&[(1, None), (2, Some((20, 4))), (3, None)]),
+            None,
+            "after the deletion"
+        );
     }
 
     #[test]
-    fn rows_of_two_moments_are_found() {
-        assert_eq!(broken(&[(1, Some((11, 5))), (2, None)]), Some("snapshot"), "2 was there by then");
-        assert_eq!(broken(&[(1, Some((10, 2))), (3, Some((30, 6)))]), Some("snapshot"), "nobody wrote 3");
-        assert_eq!(broken(&[(1, None), (2, Some((20, 4))), (3, Some((30, 8)))]), Some("snapshot"));
+    fn scan_of_rows_from_different_indexes_is_reported() {
+        assert_eq!(
+            violated_property(&[(1, Some((11, 5))), (2, None)]),
+            Some("snapshot"),
+            "key 2 existed by then"
+        );
+        assert_eq!(
+            violated_property(&[(1, Some((10, 2))), (3, Some((30, 6)))]),
+            Some("snapshot"),
+            "key 3 was never written"
+        );
+        assert_eq!(violated_property(&[(1, None), (2, Some((20, 4))), (3, Some((30, 8)))]), Some("snapshot"));
     }
 
     #[test]
-    fn scans_of_other_shards_are_not_judged_here() {
-        let mut snapshots = Snapshots::default();
-        snapshots.saw(ShardId(2), [(1, Some((1, 2)))].into());
-        assert_eq!(snapshots.judge(SHARD, &Changes::new()), Ok(()));
+    fn scans_of_other_shards_are_ignored() {
+        let mut snapshots = ScanChecker::default();
+        snapshots.record_read(ShardId(2), [(1, Some((1, 2)))].into());
+        assert_eq!(snapshots.check(SHARD, &Changes::new()), Ok(()));
     }
 }

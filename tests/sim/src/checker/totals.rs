@@ -14,14 +14,14 @@ pub fn added(total: u64, number: u64) -> u64 {
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Totals {
+pub struct CounterChecker {
     /// The observations, each with the key, the index of its last addition, and the total.
     seen: BTreeSet<(u32, Index, u64)>,
 }
 
-impl Totals {
+impl CounterChecker {
     /// Records a read of a counter whose last addition was at this index.
-    pub fn saw(&mut self, key: u32, version: Index, total: u64) {
+    pub fn record_read(&mut self, key: u32, version: Index, total: u64) {
         self.seen.insert((key, version, total));
     }
 
@@ -29,7 +29,7 @@ impl Totals {
     ///
     /// # Errors
     /// Returns a violation if a total differs.
-    pub fn judge(&self, changes: &Changes) -> Result<(), Violation> {
+    pub fn check(&self, changes: &Changes) -> Result<(), Violation> {
         for &(key, version, total) in &self.seen {
             let until = |(index, _): &&(Index, Option<u64>)| *index <= version;
             let additions = changes.get(&key).into_iter().flatten().take_while(until);
@@ -48,17 +48,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_total_that_its_history_does_not_make_is_found() {
+    fn total_that_differs_from_the_committed_additions_is_reported() {
         let changes = Changes::from([(1, vec![(2, Some(5)), (4, Some(7)), (9, Some(1))])]);
-        let judge = |version, total| {
-            let mut totals = Totals::default();
-            totals.saw(1, version, total);
-            totals.judge(&changes).is_ok()
+        let is_valid = |version, total| {
+            let mut totals = CounterChecker::default();
+            totals.record_read(1, version, total);
+            totals.check(&changes).is_ok()
         };
-        assert!(judge(2, 5) && judge(4, 22) && judge(9, 67));
-        assert!(!judge(4, 7), "the first addition is missing");
-        assert!(!judge(4, 26), "in the other order");
-        assert!(!judge(4, added(22, 7)), "the second one counts twice");
-        assert!(!judge(9, 22), "the last one is missing");
+        assert!(is_valid(2, 5) && is_valid(4, 22) && is_valid(9, 67));
+        assert!(!is_valid(4, 7), "the first addition is missing");
+        assert!(!is_valid(4, 26), "in the other order");
+        assert!(!is_valid(4, added(22, 7)), "the second one counts twice");
+        assert!(!is_valid(9, 22), "the last one is missing");
     }
 }

@@ -26,7 +26,7 @@ use floe_shard::command::number;
 use floe_shard::transaction::{Change, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
-const MARK: &str = "written by ";
+const WRITER_PREFIX: &str = "written by ";
 /// The prefix of a blank. It is followed by the moment at which the blank was created.
 const BLANK: &str = "unknown since ";
 
@@ -37,11 +37,11 @@ pub type Reads = Vec<(KeyRange, Rows)>;
 
 /// The number of the write that a value names.
 pub fn writer_of(value: &[u8]) -> Option<usize> {
-    number(value.strip_prefix(MARK.as_bytes())?.trim_ascii_end()).map(|number| number as usize)
+    number(value.strip_prefix(WRITER_PREFIX.as_bytes())?.trim_ascii_end()).map(|number| number as usize)
 }
 
 #[derive(Debug, Default)]
-struct Write {
+struct RegisteredWrite {
     reads: Reads,
     changes: Vec<Change>,
     /// The version at which each of its puts was applied.
@@ -49,10 +49,10 @@ struct Write {
     /// The keys of its appends, once they are known.
     appended: Vec<Bytes>,
     is_committed: bool,
-    is_refused: bool,
+    is_rejected: bool,
 }
 
-impl Write {
+impl RegisteredWrite {
     /// Replaces the appends with the puts that they become at this version, and returns their keys.
     fn stamp_keys(&mut self, version: Index) -> Vec<Bytes> {
         let mut keys = Vec::new();
@@ -71,7 +71,7 @@ impl Write {
 /// Every state that was ever the committed one, and the writes that were begun.
 pub struct CommittedState {
     states: Vec<Rows>,
-    writes: Vec<Write>,
+    writes: Vec<RegisteredWrite>,
     /// The number of writes that were begun before the latest loss.
     writes_in_doubt: usize,
     /// The keys that were set to a blank because of that loss.
@@ -104,7 +104,8 @@ pub fn apply(change: Change, state: &mut Rows) {
         Change::Delete(key) => drop(state.remove(&*key)),
         Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
         Change::Add(key, amount) => {
-            let before = state.get(&*key).map_or(0, |it| number(it).expect("nothing is put into a counter"));
+            let before =
+                state.get(&*key).map_or(0, |value| number(value).expect("nothing is put into a counter"));
             state.insert(key.to_bytes(), (before + amount).to_string().into());
         }
         Change::Mutate(key, mutations) => {
@@ -116,7 +117,7 @@ pub fn apply(change: Change, state: &mut Rows) {
     }
 }
 
-fn agrees(state: &Rows, reads: &Reads) -> bool {
+fn matches_reads(state: &Rows, reads: &Reads) -> bool {
     reads.iter().all(|(range, rows)| {
         state.range(range.start.clone()..).take_while(|(key, _)| range.contains(key)).eq(rows)
     })
@@ -146,7 +147,8 @@ impl CommittedState {
     fn guesses(&self, state: &Rows, reads: &Reads) -> Vec<(Bytes, Bytes, Option<Bytes>)> {
         let guess = |(key, blank): (&Bytes, &Bytes)| {
             let read = reads.iter().find(|(range, _)| range.contains(key))?.1.get(key);
-            let is_old = read.and_then(|it| writer_of(it)).is_none_or(|it| it < self.writes_in_doubt);
+            let is_old =
+                read.and_then(|value| writer_of(value)).is_none_or(|writer| writer < self.writes_in_doubt);
             is_old.then(|| (key.clone(), blank.clone(), read.cloned()))
         };
         state.iter().filter(|(_, value)| is_blank(value)).filter_map(guess).collect()
@@ -154,7 +156,7 @@ impl CommittedState {
 
     /// Whether all of `reads` can have come from a single state at or after the moment `since`. Fills in the blanks
     /// that this determines.
-    fn explain(&mut self, since: usize, reads: &Reads) -> bool {
+    fn fit_reads_to_a_state(&mut self, since: usize, reads: &Reads) -> bool {
         let fill = |state: &mut Rows, (key, blank, read): &(Bytes, Bytes, Option<Bytes>)| {
             if state.get(key) == Some(blank) {
                 state.remove(key);
@@ -162,28 +164,30 @@ impl CommittedState {
             }
         };
 
-        if self.states[since..].iter().rev().any(|state| agrees(state, reads)) {
+        if self.states[since..].iter().rev().any(|state| matches_reads(state, reads)) {
             return true;
         }
 
         // No state matches as it is. Find those that match once their blanks are filled in.
-        let fitting = self.states[since..].iter().filter_map(|state| {
+        let guesses_by_state = self.states[since..].iter().filter_map(|state| {
             let guesses = self.guesses(state, reads);
             let mut state = state.clone();
             for guess in guesses.iter() {
                 fill(&mut state, guess);
             }
-            agrees(&state, reads).then_some(guesses)
+            matches_reads(&state, reads).then_some(guesses)
         });
 
         // The read may have seen any of these states, so keep only the guesses that all of them share.
-        let sure = fitting.reduce(|sure, other| sure.into_iter().filter(|it| other.contains(it)).collect());
-        for guess in sure.iter().flatten() {
+        let common_guesses = guesses_by_state.reduce(|common_guesses, other| {
+            common_guesses.into_iter().filter(|guess| other.contains(guess)).collect()
+        });
+        for guess in common_guesses.iter().flatten() {
             for state in &mut self.states {
                 fill(state, guess);
             }
         }
-        sure.is_some()
+        common_guesses.is_some()
     }
 
     /// Returns the current moment, which advances with each committed write.
@@ -211,9 +215,9 @@ impl CommittedState {
                 Change::Append(append) => &mut append.value,
                 _ => continue,
             };
-            *value = [format!("{MARK}{number}").as_bytes(), &value[..]].concat()[..].into();
+            *value = [format!("{WRITER_PREFIX}{number}").as_bytes(), &value[..]].concat()[..].into();
         }
-        self.writes.push(Write { reads, changes: changes.to_vec(), ..Write::default() });
+        self.writes.push(RegisteredWrite { reads, changes: changes.to_vec(), ..RegisteredWrite::default() });
         number
     }
 
@@ -263,12 +267,12 @@ impl CommittedState {
         if writer < self.writes_in_doubt || self.writes[writer].is_committed {
             return;
         }
-        let is_serial = self.explain(self.moment(), &self.writes[writer].reads.clone());
+        let is_serial = self.fit_reads_to_a_state(self.moment(), &self.writes[writer].reads.clone());
         let mut state = self.states[self.moment()].clone();
         let write = &mut self.writes[writer];
         write.is_committed = true;
-        if write.is_refused || !is_serial {
-            let property = if write.is_refused { "refused but applied" } else { "serializability" };
+        if write.is_rejected || !is_serial {
+            let property = if write.is_rejected { "refused but applied" } else { "serializability" };
             self.violation.get_or_insert(Violation::new(property, format!("{write:?} in {state:?}")));
         }
 
@@ -284,29 +288,32 @@ impl CommittedState {
     }
 
     /// Records that a write's caller has learned for certain whether it was applied.
-    pub fn on_outcome(&mut self, writer: usize, is_done: bool) {
+    pub fn on_outcome(&mut self, writer: usize, is_applied: bool) {
         let write = &mut self.writes[writer];
-        write.is_refused = !is_done;
-        if is_done != write.is_committed {
-            let property = if is_done { "durability" } else { "refused but applied" };
-            self.violation.get_or_insert(Violation::new(property, format!("done: {is_done}, but {write:?}")));
+        write.is_rejected = !is_applied;
+        if is_applied != write.is_committed {
+            let property = if is_applied { "durability" } else { "refused but applied" };
+            self.violation.get_or_insert(Violation::new(
+                property,
+                format!("reported as applied: {is_applied}, but {write:?}"),
+            ));
         }
     }
 
     /// Checks all reads of a call that began at the moment `since`.
     pub fn on_read(&mut self, property: &'static str, since: usize, reads: &Reads) {
-        if !self.explain(since, reads) {
+        if !self.fit_reads_to_a_state(since, reads) {
             let now = self.moment();
             let last = self.states.last();
             let detail =
-                format!("{reads:?} is no state of the moments {since} to {now}; the last is {last:?}");
+                format!("{reads:?} matches no state from moment {since} to {now}; the last is {last:?}");
             self.violation.get_or_insert(Violation::new(property, detail));
         }
     }
 
     /// Checks that a condition that was reported as failed was false at some moment from `since` on.
     pub fn on_condition_failed(&mut self, since: usize, condition: &Reads) {
-        if self.states[since..].iter().all(|state| agrees(state, condition)) {
+        if self.states[since..].iter().all(|state| matches_reads(state, condition)) {
             self.violation
                 .get_or_insert(Violation::new("condition", format!("{condition:?} held all the time")));
         }
@@ -334,7 +341,7 @@ mod tests {
                 checker.on_applied(1, "a".into(), 2);
             }
             let row = |(key, writer): (&'static str, Option<usize>)| {
-                Some((key.into(), format!("{MARK}{}", writer?).into()))
+                Some((key.into(), format!("{WRITER_PREFIX}{}", writer?).into()))
             };
             let rows = keys.into_iter().zip(*writers).filter_map(row).collect();
             checker.on_read("opacity", checker.moment(), &vec![(KeyRange::all(), rows)]);
@@ -343,17 +350,17 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_may_undo_half_a_write_once_and_excuses_nothing_later() {
+    fn loss_may_undo_part_of_an_earlier_write_but_of_no_later_one() {
         assert!(passes(&[[Some(0), None], [Some(0), None], [Some(1), Some(1)]], 2));
         assert!(!passes(&[[Some(0), None], [Some(0), Some(0)]], 9), "a lost row has come back");
-        assert!(!passes(&[[Some(1), Some(1)]], 9), "it hasn't committed");
-        assert!(!passes(&[[Some(1), Some(0)]], 0), "half of a later write");
+        assert!(!passes(&[[Some(1), Some(1)]], 9), "the second write has not committed");
+        assert!(!passes(&[[Some(1), Some(0)]], 0), "only half of the second write is visible");
     }
 
     /// A deposed leader has the first attempt of an append in its log, and a retry commits on the other replicas. If
     /// those are lost, the recovery applies the first attempt instead. Merge seed 1798858844731 found this.
     #[test]
-    fn a_recovery_may_replace_an_append_with_an_earlier_attempt() {
+    fn recovery_may_replace_an_append_with_an_earlier_attempt() {
         let append = Append::new("q".into(), "".into());
         let key = |version| append.key(version, 0).to_bytes();
         let accepts = |versions: &[Index]| {
@@ -364,7 +371,7 @@ mod tests {
             for &version in versions {
                 // Each new replica reports the entry again.
                 checker.on_applied(0, key(5), 5);
-                let rows = Rows::from([(key(version), format!("{MARK}0").into())]);
+                let rows = Rows::from([(key(version), format!("{WRITER_PREFIX}0").into())]);
                 checker.on_read("snapshot", checker.moment(), &vec![(KeyRange::all(), rows)]);
             }
             checker.violation.is_none()

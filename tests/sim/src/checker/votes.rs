@@ -23,43 +23,45 @@ pub struct Ballot<'a> {
     /// Its vote in that term.
     pub vote: Option<ReplicaId>,
     /// Its membership, if it is the leader.
-    pub leads: Option<&'a Membership>,
+    pub leader_membership: Option<&'a Membership>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct VoteState {
     incarnation: u64,
     term: Term,
     vote: Option<ReplicaId>,
 }
 
 #[derive(Debug, Default)]
-struct Shard {
-    seen: BTreeMap<ReplicaId, Seen>,
+struct ShardVotes {
+    seen: BTreeMap<ReplicaId, VoteState>,
     votes: BTreeMap<(Term, ReplicaId), ReplicaId>,
     /// The half-open ranges of terms that each replica passed without being seen to vote.
-    unseen: BTreeMap<ReplicaId, Vec<(Term, Term)>>,
+    unobserved_terms: BTreeMap<ReplicaId, Vec<(Term, Term)>>,
     /// The terms whose election has been checked, with their leaders.
-    judged: BTreeMap<Term, ReplicaId>,
+    checked_elections: BTreeMap<Term, ReplicaId>,
 }
 
 /// The checker.
 #[derive(Debug, Default)]
-pub struct Votes {
-    shards: BTreeMap<ShardId, Shard>,
+pub struct VoteChecker {
+    shards: BTreeMap<ShardId, ShardVotes>,
 }
 
-impl Votes {
+impl VoteChecker {
     /// Checks a replica after a step.
     ///
     /// # Errors
     /// Returns a violation for a second vote in one term, or for a leader without a quorum of votes.
     pub fn observe(&mut self, shard: ShardId, ballot: Ballot<'_>) -> Result<(), Violation> {
-        let of = self.shards.entry(shard).or_default();
-        let Ballot { replica, incarnation, term, vote, leads } = ballot;
-        let new = Seen { incarnation, term, vote };
-        let old = of.seen.insert(replica, new);
-        if old == Some(new) && (leads.is_none() || of.judged.contains_key(&term)) {
+        let shard_votes = self.shards.entry(shard).or_default();
+        let Ballot { replica, incarnation, term, vote, leader_membership } = ballot;
+        let new = VoteState { incarnation, term, vote };
+        let old = shard_votes.seen.insert(replica, new);
+        if old == Some(new)
+            && (leader_membership.is_none() || shard_votes.checked_elections.contains_key(&term))
+        {
             return Ok(()); // Nothing has changed, which is the common case.
         }
         if let Some(old) = old.filter(|old| old.term == term && old.incarnation == incarnation)
@@ -71,42 +73,43 @@ impl Votes {
             return Err(Violation::new("one vote", detail));
         }
 
-        let left = old.map_or((0, None), |old| (old.term, old.vote));
-        if term > left.0 {
-            let from = left.0 + u64::from(left.1.is_some());
-            of.unseen.entry(replica).or_default().push((from, term));
+        let (old_term, old_vote) = old.map_or((0, None), |old| (old.term, old.vote));
+        if term > old_term {
+            let from = old_term + u64::from(old_vote.is_some());
+            shard_votes.unobserved_terms.entry(replica).or_default().push((from, term));
         }
         if let Some(candidate) = vote {
-            of.votes.insert((term, replica), candidate);
+            shard_votes.votes.insert((term, replica), candidate);
         }
-        leads.map_or(Ok(()), |membership| of.judge(shard, term, replica, membership))
+        leader_membership
+            .map_or(Ok(()), |membership| shard_votes.check_election(shard, term, replica, membership))
     }
 }
 
-impl Shard {
-    fn judge(
+impl ShardVotes {
+    fn check_election(
         &mut self,
         shard: ShardId,
         term: Term,
         leader: ReplicaId,
-        by: &Membership,
+        membership: &Membership,
     ) -> Result<(), Violation> {
-        if self.judged.insert(term, leader) == Some(leader) {
+        if self.checked_elections.insert(term, leader) == Some(leader) {
             return Ok(());
         }
-        let may_have = |id: ReplicaId| {
-            let gaps = self.unseen.get(&id).map_or(&[][..], Vec::as_slice);
+        let may_have_voted = |id: ReplicaId| {
+            let gaps = self.unobserved_terms.get(&id).map_or(&[][..], Vec::as_slice);
             gaps.iter().any(|(from, to)| (*from..*to).contains(&term))
         };
         let voted = |id: ReplicaId| {
-            self.votes.get(&(term, id)).map_or_else(|| may_have(id), |candidate| *candidate == leader)
+            self.votes.get(&(term, id)).map_or_else(|| may_have_voted(id), |candidate| *candidate == leader)
         };
-        if is_quorum(by, voted) {
+        if is_quorum(membership, voted) {
             return Ok(());
         }
-        let votes = self.votes.iter().filter(|((of, _), _)| *of == term);
+        let votes = self.votes.iter().filter(|((vote_term, _), _)| *vote_term == term);
         let votes: Vec<_> = votes.map(|((_, id), candidate)| (*id, *candidate)).collect();
-        let detail = format!("{shard}: {leader} leads term {term} of {by:?} by the votes {votes:?}");
+        let detail = format!("{shard}: {leader} leads term {term} of {membership:?} by the votes {votes:?}");
         Err(Violation::new("election without a quorum", detail))
     }
 }
@@ -118,68 +121,89 @@ mod tests {
     const SHARD: ShardId = ShardId(1);
 
     fn id(number: u64) -> ReplicaId {
-        ReplicaId::new(number).expect("not 0")
+        ReplicaId::new(number).expect("the id is not 0")
     }
 
-    /// Observes a ballot, given as the replica, its incarnation, its term and its vote.
-    fn see(
-        votes: &mut Votes,
-        (replica, incarnation, term, vote): (u64, u64, Term, u64),
+    /// The ballot of a follower in its first incarnation, which has not voted in this term.
+    fn follower(replica: u64, term: Term) -> Ballot<'static> {
+        Ballot { replica: id(replica), incarnation: 1, term, vote: None, leader_membership: None }
+    }
+
+    /// Returns the property that the ballot violates, if any.
+    fn observe(votes: &mut VoteChecker, ballot: Ballot<'_>) -> Option<&'static str> {
+        votes.observe(SHARD, ballot).err().map(|violation| violation.property)
+    }
+
+    fn observe_leader(
+        votes: &mut VoteChecker,
+        replica: u64,
+        term: Term,
+        membership: &Membership,
     ) -> Option<&'static str> {
-        let vote = ReplicaId::new(vote);
-        let ballot = Ballot { replica: id(replica), incarnation, term, vote, leads: None };
-        votes.observe(SHARD, ballot).err().map(|violation| violation.property)
-    }
-
-    fn lead(votes: &mut Votes, replica: u64, term: Term, by: &Membership) -> Option<&'static str> {
         let replica = id(replica);
-        let ballot = Ballot { replica, incarnation: 1, term, vote: Some(replica), leads: Some(by) };
+        let ballot = Ballot {
+            replica,
+            incarnation: 1,
+            term,
+            vote: Some(replica),
+            leader_membership: Some(membership),
+        };
         votes.observe(SHARD, ballot).err().map(|violation| violation.property)
     }
 
-    fn three() -> Membership {
+    fn three_voters() -> Membership {
         Membership::of_voters([1, 2, 3].map(id))
     }
 
     #[test]
-    fn a_vote_stands_until_the_term_ends_or_the_process() {
-        let mut votes = Votes::default();
-        assert_eq!(see(&mut votes, (1, 1, 4, 0)), None);
-        assert_eq!(see(&mut votes, (1, 1, 4, 2)), None);
-        assert_eq!(see(&mut votes, (1, 2, 4, 3)), None, "it wasn't durable: another checker's affair");
-        assert_eq!(see(&mut votes, (1, 2, 5, 1)), None);
-        assert_eq!(see(&mut votes, (1, 2, 5, 2)), Some("one vote"));
+    fn second_vote_in_one_term_and_process_is_reported() {
+        let mut votes = VoteChecker::default();
+        let voted = |incarnation, term, candidate| Ballot {
+            incarnation,
+            vote: Some(id(candidate)),
+            ..follower(1, term)
+        };
+        let (first_process, second_process) = (1, 2);
+        assert_eq!(observe(&mut votes, follower(1, 4)), None);
+        assert_eq!(observe(&mut votes, voted(first_process, 4, 2)), None);
+        assert_eq!(
+            observe(&mut votes, voted(second_process, 4, 3)),
+            None,
+            "the first vote may not have been durable"
+        );
+        assert_eq!(observe(&mut votes, voted(second_process, 5, 1)), None);
+        assert_eq!(observe(&mut votes, voted(second_process, 5, 2)), Some("one vote"));
     }
 
     #[test]
-    fn a_leader_has_the_votes_of_a_majority() {
-        let mut votes = Votes::default();
-        assert_eq!(see(&mut votes, (2, 1, 4, 0)), None);
-        assert_eq!(see(&mut votes, (3, 1, 4, 0)), None);
-        assert_eq!(lead(&mut votes, 1, 4, &three()), Some("election without a quorum"));
-        let mut votes = Votes::default();
-        assert_eq!(see(&mut votes, (2, 1, 4, 1)), None);
-        assert_eq!(lead(&mut votes, 1, 4, &three()), None);
+    fn leader_needs_the_votes_of_a_majority() {
+        let mut votes = VoteChecker::default();
+        assert_eq!(observe(&mut votes, follower(2, 4)), None);
+        assert_eq!(observe(&mut votes, follower(3, 4)), None);
+        assert_eq!(observe_leader(&mut votes, 1, 4, &three_voters()), Some("election without a quorum"));
+        let mut votes = VoteChecker::default();
+        assert_eq!(observe(&mut votes, Ballot { vote: Some(id(1)), ..follower(2, 4) }), None);
+        assert_eq!(observe_leader(&mut votes, 1, 4, &three_voters()), None);
     }
 
     #[test]
-    fn half_of_a_joint_membership_is_not_enough() {
-        let joint = Membership { voters_outgoing: [3, 4, 5].map(id).into(), ..three() };
-        let mut votes = Votes::default();
+    fn leader_needs_a_majority_in_both_halves_of_a_joint_membership() {
+        let joint = Membership { voters_outgoing: [3, 4, 5].map(id).into(), ..three_voters() };
+        let mut votes = VoteChecker::default();
         for voter in [2, 3] {
-            assert_eq!(see(&mut votes, (voter, 1, 4, 1)), None);
+            assert_eq!(observe(&mut votes, Ballot { vote: Some(id(1)), ..follower(voter, 4) }), None);
         }
         for voter in [4, 5] {
-            assert_eq!(see(&mut votes, (voter, 1, 4, 0)), None);
+            assert_eq!(observe(&mut votes, follower(voter, 4)), None);
         }
-        assert_eq!(lead(&mut votes, 1, 4, &joint), Some("election without a quorum"));
+        assert_eq!(observe_leader(&mut votes, 1, 4, &joint), Some("election without a quorum"));
     }
 
     #[test]
-    fn who_passed_a_term_between_two_looks_may_have_voted_in_it() {
-        let mut votes = Votes::default();
-        assert_eq!(see(&mut votes, (2, 1, 3, 0)), None);
-        assert_eq!(see(&mut votes, (2, 1, 5, 0)), None);
-        assert_eq!(lead(&mut votes, 1, 4, &three()), None);
+    fn checker_allows_vote_in_unobserved_term() {
+        let mut votes = VoteChecker::default();
+        assert_eq!(observe(&mut votes, follower(2, 3)), None);
+        assert_eq!(observe(&mut votes, follower(2, 5)), None);
+        assert_eq!(observe_leader(&mut votes, 1, 4, &three_voters()), None);
     }
 }

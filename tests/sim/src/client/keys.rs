@@ -9,7 +9,7 @@ use std::ops::Range;
 /// The keys in order, each with its initial shard. A key is identified by its index.
 #[derive(Debug)]
 pub(super) struct Keys {
-    founded: ShardMap,
+    initial_map: ShardMap,
     map: ShardMap,
     keys: Vec<(Bytes, ShardId)>,
 }
@@ -28,7 +28,7 @@ impl Keys {
             let is_boundary = is_first && shard.0.is_multiple_of(2);
             keys.push((if is_boundary { range.start.clone() } else { name.into() }, *shard));
         }
-        Self { founded: map.clone(), map, keys }
+        Self { initial_map: map.clone(), map, keys }
     }
 
     pub(super) fn len(&self) -> u32 {
@@ -55,8 +55,8 @@ impl Keys {
 
     /// Returns the initial shard that this one descends from, or the shard itself. The checkers identify a family
     /// by it.
-    pub(super) fn founder_of(&self, shard: &Descriptor) -> ShardId {
-        self.founded.locate(&shard.range.start).expect("the shards cover every key").shard
+    pub(super) fn initial_shard_of(&self, shard: &Descriptor) -> ShardId {
+        self.initial_map.locate(&shard.range.start).expect("the shards cover every key").shard
     }
 
     /// The shard that a scan of a range begins with.
@@ -77,9 +77,9 @@ impl Keys {
     pub(super) fn bound(&self, random: &mut Random, at: u32) -> Bytes {
         let at = at as usize;
         let next = self.keys.get(at).map(|(name, _)| name);
-        let behind = self.keys[..at].last().map(|(before, _)| successor(before));
+        let after_previous = self.keys[..at].last().map(|(before, _)| successor(before));
         // No two keys share their first two bytes, so this prefix sorts after the previous key.
-        let bounds = [next.cloned(), next.map(|name| name.slice(..2)), behind];
+        let bounds = [next.cloned(), next.map(|name| name.slice(..2)), after_previous];
         let bounds: Vec<Bytes> = bounds.into_iter().flatten().collect();
         random.pick(&bounds).clone()
     }

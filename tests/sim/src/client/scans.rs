@@ -7,9 +7,9 @@
 //! form one consistent view ([`crate::checker::snapshots`]).
 
 use super::keys::successor;
-use super::{Call, ClientId, Clients, Doing, Pending};
+use super::{Call, ClientId, Clients, OperationKind, PendingOperation};
 use crate::checker::Violation;
-use crate::checker::raft_safety::RaftSafety;
+use crate::checker::raft_safety::RaftSafetyChecker;
 use bytes::Bytes;
 use floe_core::op::Op;
 use floe_raft::Nanos;
@@ -29,8 +29,17 @@ pub(super) struct Page {
     bytes_max: u32,
     reverse: bool,
     consistency: Consistency,
-    /// The view that earlier pages were read from, and the interval in which it was taken.
-    earlier: Option<(ViewId, Nanos, Nanos)>,
+    /// The view that earlier pages were read from.
+    earlier: Option<HeldView>,
+}
+
+/// The view that a shard holds for the later pages of a scan.
+#[derive(Clone, Copy, Debug)]
+struct HeldView {
+    id: ViewId,
+    /// The view was taken between the first page's request and its response.
+    called: Nanos,
+    answered: Nanos,
 }
 
 impl Clients {
@@ -58,23 +67,23 @@ impl Clients {
             },
             earlier: None,
         };
-        self.page(now, client, page)
+        self.request_page(now, client, page)
     }
 
     /// Requests the next page of a scan. Occasionally abandons the scan instead, and releases its view by
     /// requesting an empty range, as `Pages` does when it is dropped.
-    pub(super) fn go_on(&mut self, now: Nanos, client: ClientId, mut page: Page) -> Call {
+    pub(super) fn request_next_page(&mut self, now: Nanos, client: ClientId, mut page: Page) -> Call {
         if page.earlier.is_some() && self.random.percent(5) {
             let nowhere = Bytes::from_static(b"\0");
             page.range = KeyRange { start: nowhere.clone(), end: nowhere };
         }
-        self.page(now, client, page)
+        self.request_page(now, client, page)
     }
 
-    fn page(&mut self, now: Nanos, client: ClientId, page: Page) -> Call {
+    fn request_page(&mut self, now: Nanos, client: ClientId, page: Page) -> Call {
         let Page { ref shard, limit, bytes_max, reverse, consistency, earlier, .. } = page;
         let KeyRange { start, end } = page.range.clone();
-        let view = earlier.map(|(view, ..)| view);
+        let view = earlier.map(|view| view.id);
         let query = Query::Scan { start, end, limit, bytes_max, reverse, view };
         let request = Op::Read {
             shard: shard.shard,
@@ -83,7 +92,7 @@ impl Clients {
             consistency,
             is_keys_only: false,
         };
-        self.call(now, client, self.keys.founder_of(shard), Doing::Scan(page), request)
+        self.call(now, client, self.keys.initial_shard_of(shard), OperationKind::Scan(page), request)
     }
 
     /// Checks a page and prepares the next one. All pages of a shard count as read at some moment during the first
@@ -93,16 +102,16 @@ impl Clients {
         &mut self,
         now: Nanos,
         client: ClientId,
-        mut pending: Pending,
+        mut pending: PendingOperation,
         page: &Page,
         rows: &[Row],
         rest: &Rest,
-        history: &RaftSafety,
+        history: &RaftSafetyChecker,
     ) -> Result<(), Violation> {
         self.counts.read += 1;
         let found = self.keys_of(page, rows)?;
         let mut taken_by = now;
-        if let Some((_, called, answered)) = page.earlier {
+        if let Some(HeldView { called, answered, .. }) = page.earlier {
             pending.called = called;
             taken_by = answered;
         }
@@ -112,11 +121,11 @@ impl Clients {
             _ if *rest == Rest::Nothing => {}
             Some(last) if page.reverse => known.start = *last,
             Some(last) => known.end = last + 1,
-            None => return Err(Violation::new("read", "a page without rows has a rest")),
+            None => return Err(Violation::new("read", "an empty page says that more rows follow")),
         }
         for key in known {
             let row = found.iter().position(|found| *found == key).map(|at| &rows[at].value);
-            let stored = self.saw(taken_by, client, &pending, key, row, page.consistency, history)?;
+            let stored = self.record_read(taken_by, client, &pending, key, row, page.consistency, history)?;
             self.clients.entry(client).or_default().scanned.insert(key, stored);
         }
         let next = self.next_page(page, rows, rest, (pending.called, taken_by));
@@ -156,10 +165,11 @@ impl Clients {
         let ends_at = match rest {
             Rest::Nothing => {
                 let shard = &page.shard.range;
-                let left = &page.range;
-                let is_done = match page.reverse {
-                    true => shard.start <= left.start,
-                    false => shard.end.is_empty() || (!left.end.is_empty() && shard.end >= left.end),
+                let remaining = &page.range;
+                let is_done = if page.reverse {
+                    shard.start <= remaining.start
+                } else {
+                    shard.end.is_empty() || (!remaining.end.is_empty() && shard.end >= remaining.end)
                 };
                 if is_done {
                     return None;
@@ -169,12 +179,16 @@ impl Clients {
             _ if page.reverse => rows.last()?.key.clone(),
             _ => successor(&rows.last()?.key),
         };
-        *(if page.reverse { &mut next.range.end } else { &mut next.range.start }) = ends_at;
+        if page.reverse {
+            next.range.end = ends_at;
+        } else {
+            next.range.start = ends_at;
+        }
         if *rest == Rest::Nothing {
             next.shard = self.keys.first_shard(&next.range, page.reverse);
         }
         next.earlier = match rest {
-            Rest::Held(view) => Some((*view, taken.0, taken.1)),
+            Rest::Held(view) => Some(HeldView { id: *view, called: taken.0, answered: taken.1 }),
             _ => None,
         };
         Some(next)
@@ -183,7 +197,7 @@ impl Clients {
     pub(super) fn scan_ended(&mut self, client: ClientId, shard: ShardId) {
         let seen = std::mem::take(&mut self.clients.entry(client).or_default().scanned);
         if seen.len() > 1 {
-            self.snapshots.saw(shard, seen);
+            self.snapshots.record_read(shard, seen);
         }
     }
 }

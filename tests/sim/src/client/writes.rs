@@ -3,10 +3,10 @@
 //! then both may be applied.
 
 use super::keys::successor;
-use super::{Call, ClientId, Clients, Doing, Pending, SLACK_NS, odd};
+use super::{Call, ClientId, Clients, OperationKind, PendingOperation, SLACK_NS, unexpected_response};
 use crate::checker::Violation;
 use crate::checker::intent::{Condition, Intent, Outcome};
-use crate::checker::raft_safety::RaftSafety;
+use crate::checker::raft_safety::RaftSafetyChecker;
 use crate::counter;
 use bytes::Bytes;
 use floe_core::op::{Op, Reply};
@@ -35,7 +35,7 @@ pub(super) enum Effect {
 
 /// What is known about a written value. Values are identified by a unique number.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Value {
+pub(super) struct WrittenValue {
     pub(super) key: u32,
     pub(super) command: u64,
     len: usize,
@@ -44,30 +44,32 @@ pub(super) struct Value {
 impl Clients {
     /// Begins a write of one key, and possibly of others in the same shard.
     pub(super) fn write(&mut self, now: Nanos, client: ClientId, key: u32, is_conditional: bool) -> Call {
-        if self.load.counts {
+        if self.load.uses_counters {
             return self.put(now, client, key);
         }
         let shard = self.keys.route(key).clone();
         let mut write = Write { shard, conditions: Vec::new(), effects: vec![self.effect(key)] };
-        let is_batch = self.random.percent(self.load.several_percent);
+        let is_batch = self.random.percent(self.load.batch_percent);
         if is_conditional {
-            write.conditions.push(self.as_seen(client, key));
-            for _ in 0..if is_batch { self.random.between(1, 2) } else { 0 } {
-                let other = self.neighbour(&write.shard);
+            write.conditions.push(self.unchanged_condition(client, key));
+            let extra_conditions = if is_batch { self.random.between(1, 2) } else { 0 };
+            for _ in 0..extra_conditions {
+                let other = self.random_key_in(&write.shard);
                 if write.conditions.iter().all(|condition| condition.key != other) {
-                    write.conditions.push(self.as_seen(client, other));
+                    write.conditions.push(self.unchanged_condition(client, other));
                 }
             }
         }
-        for _ in 0..if is_batch { self.random.between(1, 3) } else { 0 } {
-            let other = self.neighbour(&write.shard);
+        let extra_effects = if is_batch { self.random.between(1, 3) } else { 0 };
+        for _ in 0..extra_effects {
+            let other = self.random_key_in(&write.shard);
             write.effects.push(self.effect(other));
         }
         self.send(now, client, write)
     }
 
     /// Draws a key of a shard.
-    fn neighbour(&mut self, shard: &Descriptor) -> u32 {
+    fn random_key_in(&mut self, shard: &Descriptor) -> u32 {
         let keys = self.keys.within(shard, &KeyRange::all());
         self.random.between(u64::from(keys.start), u64::from(keys.end) - 1) as u32
     }
@@ -76,7 +78,7 @@ impl Clients {
         match self.random.below(100) {
             0..84 => Effect::Put(key),
             84..97 => Effect::Delete(key),
-            _ if self.load.transacts => Effect::Delete(key),
+            _ if self.load.has_transactions => Effect::Delete(key),
             _ => Effect::DeleteRange(self.range_from(key)),
         }
     }
@@ -94,19 +96,19 @@ impl Clients {
     }
 
     /// Returns the condition that a key is still as the client last saw it.
-    fn as_seen(&mut self, client: ClientId, key: u32) -> Condition {
+    fn unchanged_condition(&mut self, client: ClientId, key: u32) -> Condition {
         let seen = self.clients.get(&client).and_then(|client| client.seen.get(&key).copied().flatten());
         let by_value = self.random.percent(30);
-        let version = seen.map(|(_, version)| version).filter(|_| !by_value);
+        let version = if by_value { None } else { seen.map(|(_, version)| version) };
         Condition { key, value: seen.map(|(value, _)| value), version }
     }
 
     pub(super) fn send(&mut self, now: Nanos, client: ClientId, write: Write) -> Call {
         let shard = write.shard.shard;
-        let founder = self.keys.founder_of(&write.shard);
+        let initial_shard = self.keys.initial_shard_of(&write.shard);
         let (command, number, intent) = self.command(&write, write.shard.epoch.range, true);
-        let doing = Doing::Write { write, intent, command: number };
-        self.call(now, client, founder, doing, Op::Write { shard, command })
+        let kind = OperationKind::Write { write, intent, command: number };
+        self.call(now, client, initial_shard, kind, Op::Write { shard, command })
     }
 
     /// Encodes a write and registers it with the checker. Returns the command, the checker's id for it, and its
@@ -115,7 +117,7 @@ impl Clients {
         &mut self,
         write: &Write,
         range_epoch: u64,
-        is_at_home: bool,
+        is_routed_correctly: bool,
     ) -> (Bytes, u64, Intent) {
         let mut batch = WriteBatch::new();
         for Condition { key, value, version } in &write.conditions {
@@ -130,7 +132,7 @@ impl Clients {
         let mut changes = BTreeMap::new();
         let first_value = self.value_next + 1;
         let puts = write.effects.iter().filter(|effect| matches!(effect, Effect::Put(_))).count();
-        if self.meet_splits && puts == 0 {
+        if self.shards_may_split && puts == 0 {
             // The checker identifies a rerouted copy by its bytes, so every command must be unique. Add a put with
             // a unique value, which the first effect then deletes.
             let key = match &write.effects[0] {
@@ -158,14 +160,15 @@ impl Clients {
         }
 
         let command = match &write.effects[..] {
-            [Effect::Put(key)] if self.load.counts => {
+            [Effect::Put(key)] if self.load.uses_counters => {
                 counter::addition(range_epoch, self.value_next, &self.keys.name(*key))
             }
-            _ => floe_shard::encode(&batch, range_epoch).expect("far below every limit"),
+            _ => floe_shard::encode(&batch, range_epoch).expect("the command is within the size limits"),
         };
 
-        let intent = Intent { conditions: write.conditions.clone(), changes, is_at_home };
-        let number = self.durability.sent(self.keys.founder_of(&write.shard), &command, intent.clone());
+        let intent = Intent { conditions: write.conditions.clone(), changes, is_routed_correctly };
+        let number =
+            self.durability.on_sent(self.keys.initial_shard_of(&write.shard), &command, intent.clone());
         for (_, value) in self.values.range_mut(first_value..) {
             value.command = number;
         }
@@ -178,7 +181,7 @@ impl Clients {
         self.value_next += 1;
         let number = self.value_next;
         let tail = (number.wrapping_mul(0x9E37_79B9) >> 7) % (self.load.value_bytes_max / puts).max(1);
-        self.values.insert(number, Value { key, command: 0, len: 8 + tail as usize });
+        self.values.insert(number, WrittenValue { key, command: 0, len: 8 + tail as usize });
         number
     }
 
@@ -191,23 +194,28 @@ impl Clients {
 
     /// Checks the total in the reply to a counter addition, by treating it as a read of that write. Returns a plain
     /// acknowledgement in its place.
-    pub(crate) fn take_sum(
+    pub(crate) fn check_sum_reply(
         &mut self,
         client: ClientId,
         answer: Reply,
-        history: &RaftSafety,
+        history: &RaftSafetyChecker,
     ) -> Result<Reply, Violation> {
-        let pending = self.clients[&client].pending.as_ref().expect("an answer ends one operation");
-        let Doing::Write { write, .. } = &pending.doing else { return Ok(answer) };
+        let pending = self.clients[&client].pending.as_ref().expect("the client has an operation in flight");
+        let OperationKind::Write { write, .. } = &pending.kind else { return Ok(answer) };
         let (shard, &[Effect::Put(key)]) = (pending.shard, &write.effects[..]) else { return Ok(answer) };
         let (version, value) = match answer {
             Reply::Value(Some(reply)) => (reply.version, counter::replied(&reply.value)),
             Reply::Written { version } => (version, None),
             other => return Ok(other),
         };
-        let lacks =
-            || Violation::new("sum", format!("the addition to counter {key} at {version} was told no sum"));
-        self.stored(shard, key, &Versioned { version, value: value.ok_or_else(lacks)? }, history)?;
+        let missing_sum =
+            || Violation::new("sum", format!("the addition to counter {key} at {version} returned no sum"));
+        self.identify_value(
+            shard,
+            key,
+            &Versioned { version, value: value.ok_or_else(missing_sum)? },
+            history,
+        )?;
         Ok(Reply::Written { version })
     }
 
@@ -215,11 +223,11 @@ impl Clients {
         &mut self,
         now: Nanos,
         client: ClientId,
-        pending: &Pending,
+        pending: &PendingOperation,
         answer: Option<Reply>,
-        history: &RaftSafety,
+        history: &RaftSafetyChecker,
     ) -> Result<(), Violation> {
-        let Doing::Write { write, intent, command } = &pending.doing else { return Ok(()) };
+        let OperationKind::Write { write, intent, command } = &pending.kind else { return Ok(()) };
         let outcome = match &answer {
             Some(Reply::Written { version }) => Outcome::Written(*version),
             Some(Reply::ConditionFailed { condition }) if (*condition as usize) < intent.conditions.len() => {
@@ -227,9 +235,9 @@ impl Clients {
             }
             Some(Reply::Refused(_)) => Outcome::Refused,
             None | Some(Reply::Unknown(_)) => Outcome::Unknown,
-            _ => return Err(odd(pending, &answer)),
+            _ => return Err(unexpected_response(pending, &answer)),
         };
-        self.durability.answered(pending.shard, *command, outcome, history)?;
+        self.durability.on_outcome(pending.shard, *command, outcome, history)?;
         let state = self.clients.entry(client).or_default();
         match outcome {
             Outcome::Written(version) => {
@@ -244,7 +252,7 @@ impl Clients {
             Outcome::Refused => {}
             Outcome::Unknown => {
                 state.seen.retain(|key, _| !intent.changes.contains_key(key));
-                state.again = self.random.percent(30).then(|| write.clone());
+                state.retry = self.random.percent(30).then(|| write.clone());
                 self.open_until = self.open_until.max(pending.called + pending.timeout_ns + SLACK_NS);
             }
         }

@@ -19,7 +19,12 @@ impl Cluster {
         self.heal();
         self.run_for(SEC)?;
         let key = *self.random.pick(&Vec::from_iter(keys()));
-        let shard = self.shards.iter().find(|it| it.range.contains(&key)).expect("they cover all keys").shard;
+        let shard = self
+            .shards
+            .iter()
+            .find(|descriptor| descriptor.range.contains(&key))
+            .expect("they cover all keys")
+            .shard;
         let (Some(leader), Some(shard)) = (self.leader(shard), self.newest_descriptor(shard).cloned()) else {
             return Ok(());
         };
@@ -30,16 +35,16 @@ impl Cluster {
         }
 
         // The isolated leader appends entries that can never commit.
-        self.isolate(leader, false, false, 10 * SEC);
+        self.isolate(leader, 10 * SEC);
         for _ in 0..self.random.between(5, 40) {
-            self.put_unawaited(leader, &shard, &[key[0], key[1], 0]);
+            self.put_without_waiting(leader, &shard, &[key[0], key[1], 0]);
         }
 
         // Meanwhile, the majority elects a new leader and commits a write.
         let before = self.disaster.acknowledged.len();
         for _ in 0..10 {
-            if self.disaster.acknowledged[before..].iter().all(|(done, ..)| *done != key) {
-                self.put_last_row(key);
+            if self.disaster.acknowledged[before..].iter().all(|put| put.key != key) {
+                self.put_disaster_row(key);
                 self.run_for(300 * MS)?;
             }
         }
@@ -57,8 +62,11 @@ impl Cluster {
         for status in self.multis().flat_map(|(_, multi)| multi.statuses()) {
             ends.entry(status.shard).or_default().push((status.last.term, status.last.index));
         }
-        ends.values()
-            .filter(|ends| ends.iter().max().map(|it| it.1) < ends.iter().map(|it| it.1).max())
-            .count() as u64
+        let is_forked = |ends: &&Vec<(u64, u64)>| {
+            let most_up_to_date = ends.iter().max().map(|(_, index)| index);
+            let longest = ends.iter().map(|(_, index)| index).max();
+            most_up_to_date < longest
+        };
+        ends.values().filter(is_forked).count() as u64
     }
 }

@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use floe_core::placement::ClusterState;
 use floe_shard::Consistency;
 
-use crate::addresses::Party;
+use crate::addresses::Endpoint;
 use crate::checker::Violation;
 use crate::clock::SEC;
 use crate::cluster::Cluster;
 use crate::disk::Crash;
 
 impl Cluster {
-    pub(super) fn bring_lost_nodes_back(&mut self, lost: &[usize]) {
+    pub(super) fn restart_lost_nodes(&mut self, lost: &[usize]) {
         if self.random.percent(50) {
             let pairs =
                 lost.iter().flat_map(|&one| self.disaster.survivors.iter().map(move |&other| [one, other]));
             let ids = pairs.map(|pair| pair.map(|node| self.nodes[node].id));
             let directions = ids.flat_map(|[one, other]| [(one, other), (other, one)]).collect();
-            let lasts = self.random.below(4 * SEC);
-            self.block(directions, lasts);
+            let duration_ns = self.random.below(4 * SEC);
+            self.block(directions, duration_ns);
         }
         self.disaster.returned = lost.to_vec();
         for &node in lost {
@@ -29,19 +29,21 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn takes_clients(&self, node: usize) -> bool {
+    pub(crate) fn accepts_clients(&self, node: usize) -> bool {
         self.nodes[node].is_started()
-            && self.nodes[node].cluster_state().is_some_and(|it| it.why_lost().is_none())
+            && self.nodes[node].cluster_state().is_some_and(|state| state.why_lost().is_none())
     }
 
     /// Exchanges a node's list of lost nodes with others, at the addresses that the production `ClusterState`
     /// chooses.
-    pub(crate) fn compare_losses(&self, node: usize, own: &ClusterState, seeds: &[String]) {
+    pub(crate) fn exchange_lost_nodes(&self, node: usize, own: &ClusterState, seeds: &[String]) {
         let named = own.whom_to_compare_with(&BTreeSet::new());
-        let has_seeds = !named.is_empty() && !self.plan.lists(self.nodes[node].id);
-        for address in named.values().chain(seeds.iter().filter(|_| has_seeds)) {
-            if let Some(Party::Node(other)) = self.who_answers(node, address)
-                && let Some(other) = self.nodes[other].cluster_state().filter(|_| self.takes_clients(other))
+        let has_seeds = !named.is_empty() && !self.plan.is_listed_founder(self.nodes[node].id);
+        let seeds = if has_seeds { seeds } else { &[] };
+        for address in named.values().chain(seeds) {
+            if let Some(Endpoint::Node(other)) = self.endpoint_at(node, address)
+                && self.accepts_clients(other)
+                && let Some(other) = self.nodes[other].cluster_state()
             {
                 other.hear_losses(own.losses());
                 own.hear_losses(other.losses());
@@ -50,7 +52,7 @@ impl Cluster {
     }
 
     /// Waits until no lost node has a running core or a readable view, and then shuts them down.
-    pub(super) fn demand_end_of_lost_nodes(&mut self) -> Result<(), Violation> {
+    pub(super) fn require_lost_nodes_stopped(&mut self) -> Result<(), Violation> {
         let serves = |cluster: &Self, node: usize| {
             cluster.nodes[node].process.as_ref().is_some_and(|process| {
                 let has_view = |shard| process.cells.load(shard, Consistency::Linearizable).is_some();
@@ -63,7 +65,7 @@ impl Cluster {
             if !self.run_until(10 * SEC, |cluster| !serves(cluster, node))? {
                 return Err(Violation::new(
                     "one cluster",
-                    format!("node {} is lost, and serves on", node + 1),
+                    format!("node {} is lost, but still serves", node + 1),
                 ));
             }
         }

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 
 /// The shards that recoveries are rolling back.
 #[derive(Default)]
-pub(crate) struct Rewinds {
+pub(crate) struct Rollbacks {
     /// Shards that were ordered to apply uncommitted entries, and aren't released yet.
     held: BTreeSet<ShardId>,
     /// The version that each ordered `Release` continues from, by shard and new range epoch.
@@ -25,7 +25,7 @@ pub(crate) struct Rewinds {
     floors: BTreeMap<ShardId, u64>,
 }
 
-impl Rewinds {
+impl Rollbacks {
     /// Records the orders of a plan that is about to be stored.
     pub(super) fn on_plan(&mut self, plan: &Plan) {
         for (_, shard, order) in &plan.orders {
@@ -45,7 +45,7 @@ impl Rewinds {
         }
     }
 
-    pub(crate) fn is_held(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_rolling_back(&self, shard: ShardId) -> bool {
         self.held.contains(&shard)
     }
 }
@@ -57,7 +57,7 @@ impl Cluster {
         let mut released = Vec::new();
         let cores = self.nodes[node].process.iter().flat_map(|process| &process.cores);
         for multi in cores.filter_map(|core| core.worker.multi()) {
-            let Rewinds { held, releases, floors } = &mut self.disaster.rewinds;
+            let Rollbacks { held, releases, floors } = &mut self.disaster.rollbacks;
             floors.retain(|&shard, &mut floor| {
                 let is_raised =
                     multi.service(shard) == Some(Service::Frozen) && multi.version(shard) >= Some(floor);
@@ -70,7 +70,9 @@ impl Cluster {
             });
             releases.retain(|&(shard, range_epoch), &mut version| {
                 let is_released = multi.service(shard) == Some(Service::Serving)
-                    && multi.descriptor(shard).is_some_and(|it| it.epoch.range == range_epoch);
+                    && multi
+                        .descriptor(shard)
+                        .is_some_and(|descriptor| descriptor.epoch.range == range_epoch);
                 let Some(state) = is_released.then(|| multi.rows(shard)).flatten() else { return true };
                 held.remove(&shard);
                 released.push((version, state));

@@ -5,7 +5,7 @@ use floe_core::placement::{ClusterFeature, MetaRequest};
 use floe_raft::Nanos;
 use floe_shard::ShardId;
 
-use super::{Key, keys};
+use super::{AcknowledgedPut, Key, keys};
 use crate::checker::Violation;
 use crate::clock::SEC;
 use crate::cluster::Cluster;
@@ -19,21 +19,21 @@ impl Cluster {
     ///
     /// It is unset in some combined runs, so that a recovery has to find the version jumps of earlier ones without
     /// it. In plain runs with merges it is never set.
-    pub(super) fn operators_wall_clock(&self) -> Nanos {
-        if self.plan.combines && !self.plan.seed.is_multiple_of(4) { STARTED_AT + self.now() } else { 0 }
+    pub(super) fn operator_wall_clock(&self) -> Nanos {
+        if self.plan.is_combined && !self.plan.seed.is_multiple_of(4) { STARTED_AT + self.now() } else { 0 }
     }
 
     /// Raises the versions of one shard, as a restore from a backup does. This does not wait for the meta shard to
     /// record the jump, so the survivors may miss it entirely. Only the wall clock covers that case, so nothing
     /// happens if it is unset.
     pub(super) fn maybe_restore(&mut self) {
-        let floor = self.operators_wall_clock() / 1000;
+        let floor = self.operator_wall_clock() / 1000;
         if floor == 0 {
             return;
         }
         let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
-        if states.any(|it| it.cluster_version().has(ClusterFeature::RecordedVersionFloors)) {
-            self.ask_placement_driver(OPERATOR, MetaRequest::RecordVersions(floor));
+        if states.any(|state| state.cluster_version().has(ClusterFeature::RecordedVersionFloors)) {
+            self.send_to_placement_driver(OPERATOR, MetaRequest::RecordVersions(floor));
         }
         let key = *self.random.pick(&Vec::from_iter(keys()));
         self.raise_versions_at(key, floor);
@@ -41,21 +41,21 @@ impl Cluster {
 
     /// The highest version that a put of this key has been acknowledged with, or 0.
     pub(crate) fn highest_version(&self, key: &Key) -> u64 {
-        let own = self.disaster.acknowledged.iter().filter(|(of, ..)| of == key);
-        own.map(|(.., version)| *version).max().unwrap_or(0)
+        let puts = self.disaster.acknowledged.iter().filter(|put| put.key == *key);
+        puts.map(|put| put.version).max().unwrap_or(0)
     }
 
     /// Checks an acknowledged put. `floor` was the key's highest version when the put was sent.
     pub(crate) fn on_put_acknowledged(&mut self, key: Key, shard: ShardId, version: u64, floor: u64) {
-        if self.disaster.acknowledged.iter().any(|(of, _, earlier)| (*of, *earlier) == (key, version)) {
+        if self.disaster.acknowledged.iter().any(|put| put.key == key && put.version == version) {
             let detail = format!("two puts of {key:?} got version {version}");
-            self.break_promise(Violation::new("no version twice", detail));
+            self.record_violation(Violation::new("no version twice", detail));
         } else if version < floor {
             let detail = format!(
                 "a put of {key:?} got version {version} in {shard}, after an earlier one got {floor}"
             );
-            self.break_promise(Violation::new("versions rise", detail));
+            self.record_violation(Violation::new("versions rise", detail));
         }
-        self.disaster.acknowledged.push((key, shard, version));
+        self.disaster.acknowledged.push(AcknowledgedPut { key, shard, version });
     }
 }

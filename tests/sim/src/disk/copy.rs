@@ -1,6 +1,8 @@
 //! Copies a whole disk and restores the copy, for the fault in `older_copy.rs`.
 
-use super::{BTreeMap, BTreeSet, Bytes, DirChange, Disk, DiskPath, File, Files, FrameLog, Inode, StoreFiles};
+use super::{
+    BTreeMap, BTreeSet, Bytes, DirChange, Disk, DiskPath, File, FrameLog, Inode, MachineFiles, StoreFiles,
+};
 
 /// A copy of a disk, including the data that was not yet durable.
 #[derive(Debug)]
@@ -15,7 +17,7 @@ pub struct DiskCopy {
     damaged: BTreeSet<Inode>,
     has_lost_files: bool,
     store_files: StoreFiles,
-    machine_files: Files,
+    machine_files: MachineFiles,
     serialized: BTreeMap<DiskPath, Bytes>,
 }
 
@@ -33,7 +35,7 @@ impl Disk {
 
     /// Copies the disk. No process may be running on it.
     pub fn copy(&self) -> DiskCopy {
-        assert!(self.in_flight.is_empty(), "a running process changes what is copied");
+        assert!(self.in_flight.is_empty(), "a disk cannot be copied while calls are in flight");
         DiskCopy {
             names: self.names.clone(),
             durable_names: self.durable_names.clone(),
@@ -52,7 +54,7 @@ impl Disk {
 
     /// Replaces the disk's contents with a copy. No process may be running on it.
     pub fn put_back(&mut self, copy: DiskCopy) {
-        assert!(self.in_flight.is_empty(), "a running process has its files open");
+        assert!(self.in_flight.is_empty(), "a disk cannot be replaced while calls are in flight");
         let DiskCopy {
             names,
             durable_names,

@@ -1,7 +1,7 @@
 //! Decides what is left on a disk after a process crash or a power failure. The header of `disk.rs` has the rules.
 
-use super::{Disk, DiskCall, DiskPath, Work};
-use crate::content::{Content, SECTOR_U64, written};
+use super::{Disk, DiskCall, DiskPath, PendingCall};
+use crate::content::{Content, SECTOR_U64, serialize};
 use std::path::Path;
 
 /// How a process ends, as its disk sees it.
@@ -18,7 +18,7 @@ impl Disk {
     pub fn crash(&mut self, crash: Crash) {
         self.store_files.clone().until_crash(|| {
             for (_, call) in std::mem::take(&mut self.in_flight) {
-                self.land_partly(call.work, crash);
+                self.apply_partially(call.work, crash);
             }
         });
         self.store_files.end(crash);
@@ -33,57 +33,64 @@ impl Disk {
     }
 
     /// Applies a random part of a call that was interrupted by a crash or an error.
-    pub(super) fn land_partly(&mut self, work: Work, crash: Crash) {
+    pub(super) fn apply_partially(&mut self, work: PendingCall, crash: Crash) {
         // The share of the call that lands: all, nothing, or something in between.
         let percent = *self.random.pick(&[0, 100, 50, 10, 90]);
         match work {
-            Work::Fail(_)
-            | Work::Other(DiskCall::List { .. } | DiskCall::Read { .. } | DiskCall::SyncDir { .. }, _) => {}
-            Work::Other(DiskCall::Rename { .. } | DiskCall::Remove { .. }, _) => {
+            PendingCall::Fail(_)
+            | PendingCall::Other(
+                DiskCall::List { .. } | DiskCall::Read { .. } | DiskCall::SyncDir { .. },
+                _,
+            ) => {}
+            PendingCall::Other(DiskCall::Rename { .. } | DiskCall::Remove { .. }, _) => {
                 if self.random.percent(percent) {
                     // An error means that the call was too early or too late to have any effect.
                     let _ = self.perform(work);
                 }
             }
-            Work::Write { inode, offset, data, .. } => {
+            PendingCall::Write { inode, offset, data, .. } => {
                 // After a power failure, whatever has landed is durable. Otherwise it may be only in the device's
                 // cache.
                 let durable = if crash == Crash::Power { 100 } else { *self.random.pick(&[0, 50, 100]) };
                 self.write(inode, offset, &data, |random| (random.percent(percent), random.percent(durable)));
             }
-            Work::Other(DiskCall::Write { .. }, _) => unreachable!("a write has its own variant"),
-            Work::Other(DiskCall::Run { job, .. }, _) => {
+            PendingCall::Other(DiskCall::Write { .. }, _) => unreachable!("a write has its own variant"),
+            PendingCall::Other(DiskCall::Run { job, .. }, _) => {
                 // The job's side effects may have happened, but its result is lost.
                 if self.random.percent(percent) {
                     let _ = job();
                 }
             }
-            Work::Other(DiskCall::Serialize { data, .. }, _) => {
+            PendingCall::Other(DiskCall::Serialize { data, .. }, _) => {
                 // The flush may have changed the state machine's files.
                 if self.random.percent(percent) {
-                    let _ = written(data);
+                    let _ = serialize(data);
                 }
             }
-            Work::Other(DiskCall::Create { path, len }, _) => {
-                let begun = self.random.percent(percent).then(|| Content::zeros(len));
-                self.land_file(&path, begun);
+            PendingCall::Other(DiskCall::Create { path, len }, _) => {
+                let content = self.random.percent(percent).then(|| Content::zeros(len));
+                self.leave_partial_file(&path, content);
             }
             // A save changes the state machine's files first, and may not have got even that far.
-            Work::Other(DiskCall::Save { path, .. }, _) if self.random.percent(25) => {
-                self.land_file(&path, None)
+            PendingCall::Other(DiskCall::Save { path, .. }, _) if self.random.percent(25) => {
+                self.leave_partial_file(&path, None)
             }
-            Work::Other(DiskCall::Save { path, data, .. }, _) => {
-                let data = written(data).unwrap_or_default();
+            PendingCall::Other(DiskCall::Save { path, data, .. }, _) => {
+                let data = serialize(data).unwrap_or_default();
                 let landed = self.random.between(0, data.len() as u64) as usize;
                 let mut content = Content::of(&data[..landed]);
-                content.sectors.retain(|_, _| self.random.percent(percent));
-                self.land_file(&path, Some(content));
+                for (sector, bytes) in std::mem::take(&mut content.sectors) {
+                    if self.random.percent(percent) {
+                        content.sectors.insert(sector, bytes);
+                    }
+                }
+                self.leave_partial_file(&path, Some(content));
             }
         }
     }
 
     /// Leaves a file that was being replaced untouched, empty, or with a random prefix of `content`.
-    fn land_file(&mut self, path: &DiskPath, content: Option<Content>) {
+    fn leave_partial_file(&mut self, path: &DiskPath, content: Option<Content>) {
         if self.random.percent(25) {
             return;
         }

@@ -2,7 +2,7 @@
 //!
 //! The boot record, the WAL and the snapshots are in the [`Disk`] itself, where the checkers and the faults know each
 //! sector. All other files are in its [`StoreFiles`](crate::store::StoreFiles). A file system cannot borrow the disk,
-//! so the disk moves into a shared [`Slot`] while the product's code runs.
+//! so the disk moves into a shared [`DiskSlot`] while the product's code runs.
 
 use super::{Content, DirChange, Disk, DiskPath, DiskProfile, Inode, parent};
 use crate::content::{SECTOR, SECTOR_U64};
@@ -22,9 +22,9 @@ const NAMES_OF_CORES: [&str; 4] = ["node.floe", "node.floe.new", "wal", "dump"];
 
 /// Holds a disk while it is lent.
 #[derive(Clone, Default)]
-struct Slot(Arc<Mutex<Option<Disk>>>);
+struct DiskSlot(Arc<Mutex<Option<Disk>>>);
 
-impl Slot {
+impl DiskSlot {
     fn replace(&self, disk: Option<Disk>) -> Option<Disk> {
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), disk)
     }
@@ -42,14 +42,14 @@ impl Slot {
 /// One process's access to a disk.
 #[derive(Clone)]
 pub(super) struct Mounted {
-    slot: Slot,
+    slot: DiskSlot,
     root: DataPath,
     executor: Arc<DiskExecutor>,
 }
 
 impl Mounted {
     fn new(others: Option<Arc<dyn FileSystem>>) -> Self {
-        let slot = Slot::default();
+        let slot = DiskSlot::default();
         let root = DataPath::root_on(Arc::new(Volume { cores: slot.clone(), others }), Path::new("data"));
         Self { slot, executor: Arc::new(DiskExecutor::new(&root)), root }
     }
@@ -70,12 +70,12 @@ impl Disk {
     }
 
     /// Runs the product's code on the data directory.
-    pub(crate) fn lend<T>(&mut self, work: impl FnOnce(&DataPath, &DiskExecutor) -> T) -> T {
+    pub(crate) fn with_data_directory<T>(&mut self, work: impl FnOnce(&DataPath, &DiskExecutor) -> T) -> T {
         let Mounted { slot, root, executor } = self.mounted.get_or_insert_with(|| Mounted::new(None)).clone();
-        let stand_in = Self::new(Random::new(0), DiskProfile::default());
-        slot.replace(Some(std::mem::replace(self, stand_in)));
+        let placeholder = Self::new(Random::new(0), DiskProfile::default());
+        slot.replace(Some(std::mem::replace(self, placeholder)));
         let result = work(&root, &executor);
-        *self = slot.replace(None).expect("it was put there above");
+        *self = slot.replace(None).expect("the slot was filled above");
         result
     }
 
@@ -102,11 +102,11 @@ impl Disk {
         let mut rest = if extends_with_zeros { &[] } else { bytes };
         let mut start = (offset % SECTOR_U64) as usize;
         for sector in offset / SECTOR_U64.. {
-            let Some(part) = rest.split_off(..rest.len().min(SECTOR - start)).filter(|it| !it.is_empty())
+            let Some(part) = rest.split_off(..rest.len().min(SECTOR - start)).filter(|part| !part.is_empty())
             else {
                 break;
             };
-            let mut whole = file.live.sector(sector).map_or([0; SECTOR], |it| **it);
+            let mut whole = file.live.sector(sector).map_or([0; SECTOR], |bytes| **bytes);
             whole[start..][..part.len()].copy_from_slice(part);
             file.live.set(sector, &whole);
             file.unsynced.insert(sector);
@@ -116,7 +116,7 @@ impl Disk {
 }
 
 struct Volume {
-    cores: Slot,
+    cores: DiskSlot,
     /// Exists only for a process that has the real store.
     others: Option<Arc<dyn FileSystem>>,
 }
@@ -125,32 +125,35 @@ impl Volume {
     /// Returns the file system that has a path, unless the path is in the disk itself.
     fn other(&self, path: &Path) -> Option<&dyn FileSystem> {
         let is_of_cores = is_top(path) || NAMES_OF_CORES.iter().any(|name| path.starts_with(name));
-        self.others.as_deref().filter(|_| !is_of_cores)
+        if is_of_cores { None } else { self.others.as_deref() }
     }
 
     /// Returns the other file system if the path is the top directory, which both share.
     fn other_top(&self, path: &Path) -> Option<&dyn FileSystem> {
-        self.others.as_deref().filter(|_| is_top(path))
+        if is_top(path) { self.others.as_deref() } else { None }
     }
 }
 
 impl FileSystem for Volume {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn OpenFile>> {
-        if let Some(other) = self.other(path).or(self.other_top(path).filter(|_| !self.cores.is_filled())) {
+        // The disk's own half of the top directory is only available while the disk is in its slot.
+        let shared_top = self.other_top(path);
+        let only_half = if shared_top.is_some() && !self.cores.is_filled() { shared_top } else { None };
+        if let Some(other) = self.other(path).or(only_half) {
             return other.open(path, options);
         }
         let other_top = self.other_top(path).map(|other| other.open(path, options)).transpose()?;
         let path = name_of(path);
         let target = self.cores.call(|disk| match options.create {
-            _ if disk.dirs.contains(&path) => Ok(Target::Directory(path, other_top)),
-            Create::No => disk.existing_file(&path).map(Target::File),
+            _ if disk.dirs.contains(&path) => Ok(HandleTarget::Directory(path, other_top)),
+            Create::No => disk.existing_file(&path).map(HandleTarget::File),
             Create::Empty => {
                 disk.existing_dir(parent(&path))?;
-                Ok(Target::File(disk.replace(&path, Content::default())))
+                Ok(HandleTarget::File(disk.replace(&path, Content::default())))
             }
             Create::IfMissing | Create::New => Err(ErrorKind::Unsupported.into()),
         })?;
-        Ok(Box::new(Descriptor { disk: self.cores.clone(), target }))
+        Ok(Box::new(OpenHandle { disk: self.cores.clone(), target }))
     }
 
     fn stat(&self, path: &Path, follows_link: bool) -> io::Result<Stat> {
@@ -222,25 +225,25 @@ impl FileSystem for Volume {
 }
 
 /// An open file or directory of the disk itself. It is closed before the disk is returned.
-struct Descriptor {
-    disk: Slot,
-    target: Target,
+struct OpenHandle {
+    disk: DiskSlot,
+    target: HandleTarget,
 }
 
-enum Target {
+enum HandleTarget {
     File(Inode),
     /// The top directory comes with the other file system's half of it.
     Directory(DiskPath, Option<Box<dyn OpenFile>>),
 }
 
-impl Descriptor {
+impl OpenHandle {
     fn call<T>(&self, call: impl FnOnce(&mut Disk, Inode) -> T) -> io::Result<T> {
-        let Target::File(inode) = self.target else { return Err(ErrorKind::IsADirectory.into()) };
+        let HandleTarget::File(inode) = self.target else { return Err(ErrorKind::IsADirectory.into()) };
         self.disk.call(|disk| Ok(call(disk, inode)))
     }
 }
 
-impl OpenFile for Descriptor {
+impl OpenFile for OpenHandle {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.call(|disk, inode| disk.files[&inode].live.read_into(offset, buffer))
     }
@@ -250,11 +253,16 @@ impl OpenFile for Descriptor {
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        let Target::Directory(dir, other_top) = &self.target else {
-            return self
-                .call(|disk, inode| disk.files.get_mut(&inode).into_iter().for_each(|file| file.sync()));
+        let HandleTarget::Directory(dir, other_top) = &self.target else {
+            return self.call(|disk, inode| {
+                if let Some(file) = disk.files.get_mut(&inode) {
+                    file.sync();
+                }
+            });
         };
-        other_top.iter().try_for_each(|other| other.sync_all())?;
+        if let Some(other) = other_top {
+            other.sync_all()?;
+        }
         self.disk.call(|disk| {
             disk.sync_dir(dir, disk.changes_before_call);
             Ok(())

@@ -5,52 +5,53 @@
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
 use crate::cluster::Cluster;
-use crate::plan::Meta;
+use crate::plan::MetaShardMode;
 use floe_core::placement::MemberState;
 use floe_raft::Nanos;
 use floe_shard::{ReplicaRole, ShardId};
 
-const PATIENCE_NS: Nanos = 60 * SEC;
-const LOOK_EVERY_NS: Nanos = 100 * MS;
+const TIMEOUT_NS: Nanos = 60 * SEC;
+const POLL_INTERVAL_NS: Nanos = 100 * MS;
 /// How many consecutive checks must find the cluster settled. One is not enough, because reports take time to
 /// arrive.
-const CALM_LOOKS: u32 = 8;
+const SETTLED_CHECKS_MIN: u32 = 8;
 
 impl Cluster {
     /// Adds nodes until there are enough, and waits until the cluster has settled.
     ///
     /// # Errors
     /// Returns a violation that describes what is still unfinished after a minute.
-    pub fn demand_rest(&mut self) -> Result<(), Violation> {
-        if self.plan.meta != Meta::Elastic {
-            self.demand_returns()?;
-            return self.demand_end_of_splits();
+    pub fn require_settled(&mut self) -> Result<(), Violation> {
+        if self.plan.meta != MetaShardMode::Elastic {
+            self.require_readmissions()?;
+            return self.require_splits_finished();
         }
         for node in self.damaged.clone() {
-            self.condemn(node, "its directory is lost".into());
+            self.retire_node(node, "its directory is lost".into());
         }
-        self.demand_end_of_splits()?;
-        let end = self.now() + PATIENCE_NS;
-        let mut calm = 0;
-        while calm < CALM_LOOKS {
+        self.require_splits_finished()?;
+        let end = self.now() + TIMEOUT_NS;
+        let mut settled_checks = 0;
+        while settled_checks < SETTLED_CHECKS_MIN {
             // No node is declared dead while more than a third of them are silent. After a while, the operator
             // therefore adds enough nodes to outweigh the lost ones.
-            let lost = self
-                .nodes
-                .iter()
-                .filter(|node| node.is_condemned && self.now() > end - PATIENCE_NS / 2)
-                .count();
+            let is_overdue = self.now() > end - TIMEOUT_NS / 2;
+            let lost =
+                if is_overdue { self.nodes.iter().filter(|node| node.is_condemned).count() } else { 0 };
             if self.elastic.registry.is_some() && self.active_nodes().len() < self.plan.voters.max(2 * lost) {
                 self.join();
             }
-            if self.now() > end - PATIENCE_NS / 2 {
+            if is_overdue {
                 self.restore_lost_majorities();
             }
-            self.run_for(LOOK_EVERY_NS)?;
-            calm = match self.unrest() {
-                None => calm + 1,
-                Some(what) if self.now() >= end => {
-                    return Err(Violation::new("liveness", format!("{what}\n{:?}", self.elastic.registry)));
+            self.run_for(POLL_INTERVAL_NS)?;
+            settled_checks = match self.find_unsettled() {
+                None => settled_checks + 1,
+                Some(problem) if self.now() >= end => {
+                    return Err(Violation::new(
+                        "liveness",
+                        format!("{problem}\n{:?}", self.elastic.registry),
+                    ));
                 }
                 Some(_) => 0,
             };
@@ -59,7 +60,7 @@ impl Cluster {
     }
 
     /// Describes something that has not settled yet, if there is anything.
-    fn unrest(&self) -> Option<String> {
+    fn find_unsettled(&self) -> Option<String> {
         let active = self.active_nodes();
         let misplaced = self.shard_ids().find(|&shard| {
             let wanted = if shard == ShardId::META && active.len() >= 5 { 5 } else { self.plan.voters };
@@ -79,17 +80,17 @@ impl Cluster {
             status
                 .as_ref()
                 .is_none_or(|status| !status.is_settled)
-                .then(|| format!("{} hears {status:?}", node.id))
+                .then(|| format!("{} reports {status:?}", node.id))
         });
         match misplaced {
             Some(shard) => {
-                Some(format!("{shard} isn't where it should be:\n{}\n{unsettled:?}", self.describe(shard)))
+                Some(format!("{shard} has the wrong replicas:\n{}\n{unsettled:?}", self.describe(shard)))
             }
-            None if self.elastic.is_joining => Some("a node can't join".into()),
+            None if self.elastic.is_joining => Some("a join has not finished".into()),
             None if records.any(|record| record.standing == MemberState::Draining) => {
-                Some("a drain doesn't end".into())
+                Some("a drain has not finished".into())
             }
-            None => unsettled.or_else(|| self.wrong_address()),
+            None => unsettled.or_else(|| self.find_wrong_address()),
         }
     }
 }

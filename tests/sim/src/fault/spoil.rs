@@ -15,32 +15,33 @@ impl Cluster {
     /// Marks one replica of a random shard as corrupt. It then counts as failed, so this is skipped if a node may
     /// be gone. The shard's other replicas are healthy, except in combined runs, where one more may be corrupt
     /// already.
-    pub(super) fn spoil_some_state(&mut self) {
+    pub(super) fn corrupt_random_replica(&mut self) {
         let shards = Vec::from_iter(self.shard_ids());
         let shard = *self.random.pick(&shards);
         let node = self.random.index(self.nodes.len());
         let has_voters =
-            |multi: &MultiRaft| multi.raft(shard).is_none_or(|it| it.membership().voters.len() >= 3);
+            |multi: &MultiRaft| multi.raft(shard).is_none_or(|raft| raft.membership().voters.len() >= 3);
         let corrupt = self.multis().filter(|(_, multi)| multi.is_damaged(shard)).count();
         // A leader on an older release repairs nothing, and a corrupt leader leaves outcomes unknown.
-        let is_allowed = !self.has_older() && self.plan.stops_are_felt && !self.may_lack_a_node();
+        let is_allowed =
+            !self.has_older_nodes() && self.plan.allows_unknown_outcomes && !self.may_lack_a_node();
         if is_allowed
-            && corrupt <= usize::from(self.plan.combines)
-            && self.multis().all(|(_, it)| has_voters(it))
+            && corrupt <= usize::from(self.plan.is_combined)
+            && self.multis().all(|(_, multi)| has_voters(multi))
         {
             let now = self.now();
             self.trace.note(now, &[25, node as u64, shard.0], || {
-                format!("{shard} of node {} is spoiled", node + 1)
+                format!("{shard} of node {} is marked as corrupt", node + 1)
             });
-            self.meddle(node, |multi| multi.record_damage(shard, REASON.into()));
+            self.for_each_multi_raft(node, |multi| multi.record_damage(shard, REASON.into()));
         }
     }
 
     /// Retires a node whose corrupt snapshot may never be repaired, because the cluster has nodes of an older
     /// release.
-    pub(crate) fn maybe_give_up_on(&mut self, node: usize) {
-        if self.damaged.contains(&node) && self.has_older() && self.is_beyond_repair(node) {
-            self.condemn(node, "an older leader doesn't repair its replica".into());
+    pub(crate) fn maybe_retire_unrepairable_node(&mut self, node: usize) {
+        if self.damaged.contains(&node) && self.has_older_nodes() && self.has_unrepairable_replica(node) {
+            self.retire_node(node, "an older leader doesn't repair its replica".into());
         }
     }
 
@@ -64,7 +65,7 @@ impl Cluster {
     }
 
     fn may_have_lost_data(&self) -> bool {
-        !self.damaged.is_empty() || self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::Wipe)
+        !self.damaged.is_empty() || self.plan.faults.iter().any(|(kind, _)| *kind == FaultKind::WipeDirectory)
     }
 
     fn may_lack_a_node(&self) -> bool {
@@ -73,8 +74,8 @@ impl Cluster {
 
     /// Whether the node has a corrupt replica that too few other replicas may be left to repair. A restart clears
     /// the mark.
-    pub(super) fn is_beyond_repair(&self, node: usize) -> bool {
-        let mut own = self.multis().filter(|(of, _)| of.id == self.nodes[node].id);
+    pub(super) fn has_unrepairable_replica(&self, node: usize) -> bool {
+        let mut own = self.multis().filter(|(host, _)| host.id == self.nodes[node].id);
         own.any(|(_, multi)| multi.damaged_replicas() > 0)
             && (self.may_lack_a_node() || self.saw_disk_errors(node))
     }
@@ -86,20 +87,22 @@ impl Cluster {
 
     /// A leader may report that a follower has lost acknowledged entries only after a fault that loses durable data.
     /// Crashes and power cuts must never cause that warning.
-    pub(crate) fn log_losses_have_a_cause(&self, node: usize, core: u16) -> Result<(), Violation> {
+    pub(crate) fn check_log_losses_are_explained(&self, node: usize, core: u16) -> Result<(), Violation> {
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let losses = process.cores[usize::from(core)].metrics.follower_log_losses.load(Relaxed);
         if losses == 0 || self.may_have_lost_data() {
             return Ok(());
         }
-        let detail =
-            format!("node {} reports a follower that has lost entries, but no disk was harmed", node + 1);
+        let detail = format!(
+            "node {} reports a follower that has lost entries, but no fault has destroyed data",
+            node + 1
+        );
         Err(Violation::new("entries lost", detail))
     }
 
     /// Checks that an injected fault explains a corrupt replica. Otherwise a repair could hide a bug that loses a
     /// file.
-    pub(crate) fn damage_has_a_cause(
+    pub(crate) fn check_corruption_is_explained(
         &self,
         node: usize,
         multi: &MultiRaft,

@@ -1,7 +1,7 @@
-//! A shelf's checkpoint: a snapshot that contains the state itself, and leaves the tree unchanged. The durable
+//! A model store's checkpoint: a snapshot that contains the state itself, and leaves the tree unchanged. The durable
 //! store's checkpoint contains only the rows that its tree lacks, but that makes no difference to the shard layer.
 
-use super::shelf::open_whole;
+use super::shelf::decode_full_snapshot;
 use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::{Dump, MemoryStore, StateMachine};
@@ -24,7 +24,7 @@ impl Checkpoint {
     pub(super) fn decode(body: &Bytes) -> Option<Self> {
         let [tree, index, written_bytes] =
             body.strip_prefix(MAGIC)?.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
-        let (hash, rows) = open_whole(&body.slice(32..))?;
+        let (hash, rows) = decode_full_snapshot(&body.slice(32..))?;
         Some(Self { tree: (tree > 0).then_some(tree), index, written_bytes, hash, rows })
     }
 }

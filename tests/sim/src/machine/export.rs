@@ -1,5 +1,5 @@
-//! Exports a shelf's state to a follower as files. The whole snapshot is cut into three files, and a manifest lists
-//! the checksum and length of each.
+//! Exports a model store's state to a follower as files. The whole snapshot is cut into three files, and a manifest
+//! lists the checksum and length of each.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ pub(super) struct Exported(Vec<Bytes>);
 impl Exported {
     pub(super) fn of(whole: Box<dyn Dump>) -> Self {
         let mut bytes = Vec::new();
-        whole.write(&mut bytes).expect("memory takes what it is given");
+        whole.write(&mut bytes).expect("writing to memory cannot fail");
         Self(bytes.chunks(bytes.len().div_ceil(3)).map(Bytes::copy_from_slice).collect())
     }
 }
@@ -22,11 +22,12 @@ impl Exported {
 impl Export for Exported {
     fn write_manifest(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(MAGIC)?;
-        self.0.iter().enumerate().try_for_each(|(at, file)| {
+        for (at, file) in self.0.iter().enumerate() {
             let mut sum = DefaultHasher::new();
             (at, file).hash(&mut sum);
-            out.write_all([sum.finish(), file.len() as u64].map(u64::to_le_bytes).as_flattened())
-        })
+            out.write_all([sum.finish(), file.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+        }
+        Ok(())
     }
 
     fn read(&self, FilePlace { file, offset }: FilePlace, len: u32) -> Result<Bytes, String> {

@@ -5,7 +5,7 @@
 //! durably. The removal of a tree is not immediately durable: when the process ends, the tree may come back, whole
 //! or in part. Rows are shared rather than copied.
 //!
-//! Jobs and state machines of a process that has ended may still be referenced somewhere. `Opened` ensures that
+//! Jobs and state machines of a process that has ended may still be referenced somewhere. `OpenedFiles` ensures that
 //! they can no longer change anything.
 
 use crate::checker::transactions::writer_of;
@@ -39,7 +39,7 @@ struct Trees {
     strays: BTreeSet<u64>,
     /// The number of the next tree. Numbers are not reused within one process.
     next: u64,
-    /// Changes whenever a process starts or ends, which invalidates every earlier `Opened`.
+    /// Changes whenever a process starts or ends, which invalidates every earlier `OpenedFiles`.
     process: u64,
     /// How many machines have started from a checkpoint.
     checkpoints_restored: u64,
@@ -94,32 +94,32 @@ fn marked_puts(payload: &[u8]) -> Vec<(usize, Bytes)> {
 
 /// All files of a node's state machines.
 #[derive(Clone, Default)]
-pub struct Files(Arc<Mutex<Trees>>);
+pub struct MachineFiles(Arc<Mutex<Trees>>);
 
-impl std::fmt::Debug for Files {
+impl std::fmt::Debug for MachineFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_set().entries(self.lock().trees.keys()).finish()
     }
 }
 
-impl Files {
+impl MachineFiles {
     pub(crate) fn take_applied(&self) -> Vec<Applied> {
         std::mem::take(&mut self.lock().applied)
     }
 
     fn lock(&self) -> MutexGuard<'_, Trees> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     /// Opens the files for a starting process. Its machines report full memory at `written_max` unflushed bytes.
-    pub(crate) fn open(&self, written_max: u64) -> Arc<Opened> {
+    pub(crate) fn open(&self, written_max: u64) -> Arc<OpenedFiles> {
         let mut trees = self.lock();
         trees.process += 1;
         trees.strays = trees.trees.keys().copied().collect();
         trees.next = trees.strays.last().map_or(1, |last| last + 1);
         let process = trees.process;
         let trees = self.0.clone();
-        Arc::new(Opened { trees, process, written: AtomicU64::new(0), written_max })
+        Arc::new(OpenedFiles { trees, process, written: AtomicU64::new(0), written_max })
     }
 
     /// Simulates a crash or a power failure. Staged files may be truncated, and removed trees may come back.
@@ -131,7 +131,8 @@ impl Files {
         }
         for (number, tree) in std::mem::take(&mut trees.removed) {
             if random.percent(50) {
-                trees.trees.insert(number, tree.filter(|_| random.percent(50)));
+                let is_intact = tree.is_some() && random.percent(50);
+                trees.trees.insert(number, if is_intact { tree } else { None });
             }
         }
     }
@@ -167,7 +168,7 @@ impl Files {
 }
 
 /// One process's handle to the files, which its state machines share.
-pub(crate) struct Opened {
+pub(crate) struct OpenedFiles {
     trees: Arc<Mutex<Trees>>,
     process: u64,
     /// Bytes of commands that aren't flushed.
@@ -175,7 +176,7 @@ pub(crate) struct Opened {
     written_max: u64,
 }
 
-impl Opened {
+impl OpenedFiles {
     pub(crate) fn record_applied(&self, applied: Applied) {
         if let Some(mut trees) = self.lock() {
             trees.applied.push(applied);
@@ -184,7 +185,7 @@ impl Opened {
 
     /// Locks the files, or returns `None` if the process has ended.
     fn lock(&self) -> Option<MutexGuard<'_, Trees>> {
-        let trees = self.trees.lock().expect("nobody panics with it");
+        let trees = self.trees.lock().expect("the lock is not poisoned");
         (trees.process == self.process).then_some(trees)
     }
 
@@ -227,7 +228,7 @@ impl Opened {
 
     /// Counts a state machine that starts from a checkpoint.
     pub(crate) fn count_checkpoint(&self) {
-        for trees in self.lock().iter_mut() {
+        if let Some(mut trees) = self.lock() {
             trees.checkpoints_restored += 1;
         }
     }
@@ -250,8 +251,8 @@ impl Opened {
     }
 
     /// Adjusts the count of unflushed bytes.
-    pub(super) fn count_written(&self, more: u64, less: u64) {
-        self.written.fetch_add(more.wrapping_sub(less), Ordering::Relaxed);
+    pub(super) fn count_written(&self, added: u64, removed: u64) {
+        self.written.fetch_add(added.wrapping_sub(removed), Ordering::Relaxed);
     }
 
     pub(super) fn pressure(&self) -> Pressure {

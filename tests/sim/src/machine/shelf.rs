@@ -1,17 +1,17 @@
-//! `Shelf`, a state machine that stands in for the durable store.
+//! `ModelStore`, a state machine that stands in for the durable store.
 //!
 //! Towards the shard layer it behaves like the real one. It flushes into a tree, takes checkpoints, and receives a
 //! leader's snapshot piece by piece. After a crash, its tree may be ahead of the snapshot that names it. Reading a
 //! row that was written before the last flush takes a background job. The cache of fetched rows ([`Fetched`]) is
 //! the production code.
 //!
-//! All rows are in fact kept in memory. The shelf only tracks which keys would be in a memtable, and pretends that
+//! All rows are in fact kept in memory. The model only tracks which keys would be in a memtable, and pretends that
 //! the others need a disk read.
 //!
 //! The state hash covers the rows, and the sequence of commands that produced them.
 
 use super::checkpoint::Checkpoint;
-use super::files::{Applied, Files, Flushed, Opened};
+use super::files::{Applied, Flushed, MachineFiles, OpenedFiles};
 use super::stage::{Staged, Staging};
 use bytes::Bytes;
 use floe_core::worker::MachineFactory;
@@ -29,30 +29,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// For one in this many commands that wait for a fetch, the memtable's rows are evicted meanwhile, as by a flush.
 const FLUSHED_WHILE_WAITING: u64 = 3;
 /// One in this many flushes is declined.
-const FLUSHES_PER_REFUSAL: u64 = 8;
+const FLUSHES_PER_DECLINE: u64 = 8;
 /// A tree is not rewritten to save fewer bytes than this.
 const SHRINKS_MIN: u64 = 4 << 10;
 
 /// The state machine.
-pub struct Shelf {
+pub struct ModelStore {
     shard: ShardId,
-    files: Arc<Opened>,
+    files: Arc<OpenedFiles>,
     rows: MemoryStore,
     hash: u64,
     /// The tree that it is flushed into.
     tree: u64,
     /// The trees of earlier states, which the WAL may still refer to.
-    former: Vec<u64>,
+    former_trees: Vec<u64>,
     /// A snapshot from a leader, not installed yet.
     staged: Option<Arc<Staged>>,
     /// The head of the state that was found in the tree.
-    found: Option<DumpHead>,
+    restored_head: Option<DumpHead>,
     /// The results of exactly-once writes that were flushed with that state.
     results: Bytes,
     /// What was written since the last flush began.
-    written: Written,
+    written: Memtable,
     /// The writes that are being flushed or whose flush failed, and whether they have reached the tree.
-    flushing: (Written, Arc<AtomicBool>),
+    flushing: (Memtable, Arc<AtomicBool>),
     flushes: u64,
     /// The size of the tree's contents.
     flushed_bytes: u64,
@@ -62,14 +62,14 @@ pub struct Shelf {
 }
 
 /// Models a memtable: the keys that can be read without a job, and the memory that is charged for them.
-struct Written {
-    files: Arc<Opened>,
+struct Memtable {
+    files: Arc<OpenedFiles>,
     keys: BTreeSet<Bytes>,
     bytes: u64,
 }
 
-impl Written {
-    fn new(files: &Arc<Opened>) -> Self {
+impl Memtable {
+    fn new(files: &Arc<OpenedFiles>) -> Self {
         Self { files: files.clone(), keys: BTreeSet::new(), bytes: 0 }
     }
 
@@ -84,33 +84,33 @@ impl Written {
     }
 }
 
-impl Drop for Written {
+impl Drop for Memtable {
     fn drop(&mut self) {
         self.files.count_written(0, self.bytes);
     }
 }
 
-impl Shelf {
-    /// Opens the files for a new process, and returns the factory for its shelves. They report full memory at
+impl ModelStore {
+    /// Opens the files for a new process, and returns the factory for its model stores. They report full memory at
     /// `written_max` unflushed bytes.
-    pub(crate) fn factory(files: &Files, written_max: u64) -> MachineFactory {
+    pub(crate) fn factory(files: &MachineFiles, written_max: u64) -> MachineFactory {
         let files = files.open(written_max);
         Arc::new(move |shard| Box::new(Self::new(shard, &files)))
     }
 
-    pub(super) fn new(shard: ShardId, files: &Arc<Opened>) -> Self {
+    pub(super) fn new(shard: ShardId, files: &Arc<OpenedFiles>) -> Self {
         Self {
             shard,
             files: files.clone(),
             rows: MemoryStore::new(),
             hash: 0,
             tree: files.take_number(),
-            former: Vec::new(),
+            former_trees: Vec::new(),
             staged: None,
-            found: None,
+            restored_head: None,
             results: Bytes::new(),
-            written: Written::new(files),
-            flushing: (Written::new(files), Arc::default()),
+            written: Memtable::new(files),
+            flushing: (Memtable::new(files), Arc::default()),
             flushes: 0,
             flushed_bytes: 0,
             fetched: Fetched::default(),
@@ -118,19 +118,19 @@ impl Shelf {
         }
     }
 
-    fn knows(&self, key: &Bytes) -> bool {
+    fn is_in_memtable(&self, key: &Bytes) -> bool {
         self.written.keys.contains(key) || self.flushing.0.keys.contains(key)
     }
 
     /// Evaluates a command's conditions. Returns `Pending` if a row must be fetched first.
-    fn judge(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
+    fn evaluate_conditions(&mut self, payload: &[u8], range: &KeyRange) -> CommandResult {
         let view = rows_of(&self.rows);
         let mut fetched = std::mem::take(&mut self.fetched);
         let judged = with_batch(payload, |batch @ &Batch { command, .. }| {
             if command.conditions.is_empty() || !is_within(command, range) {
                 return CommandResult::Written;
             }
-            let known = |key: &StoredKey| self.knows(&key.to_bytes()).then(|| row(&*view, key));
+            let known = |key: &StoredKey| self.is_in_memtable(&key.to_bytes()).then(|| row(&*view, key));
             fetched
                 .judge(batch, |key| known(key).and_then(Result::ok))
                 .err()
@@ -159,18 +159,21 @@ impl Shelf {
                 }
             }
         });
-        decoded.expect("it was just applied");
+        decoded.expect("the command was just applied");
     }
 
     /// Loads the tree that a snapshot names, which is either staged or already on the disk.
-    fn take_tree(&mut self, name: &Name) -> Result<(), String> {
+    fn load_tree(&mut self, name: &TreeRef) -> Result<(), String> {
         let Flushed { head, results, hash, rows } = self.files.read(name.tree)?;
         if head.shard != self.shard {
             return Err(format!("tree {} is of {}, not of {}", name.tree, head.shard, self.shard));
         }
         match self.staged.take_if(|staged| staged.number == name.tree) {
             Some(staged) => staged.keep(),
-            None => (self.found, self.results) = (Some(head), results),
+            None => {
+                self.restored_head = Some(head);
+                self.results = results;
+            }
         }
         self.rows = rows;
         self.hash = hash;
@@ -180,25 +183,25 @@ impl Shelf {
     }
 
     /// Loads the state of a checkpoint, or that of its tree if the tree is at least as new.
-    fn take_checkpoint(&mut self, saved: Checkpoint) -> Result<(), String> {
+    fn load_checkpoint(&mut self, saved: Checkpoint) -> Result<(), String> {
         self.files.count_checkpoint();
         if let Some(tree) = saved.tree {
-            self.take_tree(&Name { tree, hash: 0 })?;
-            if self.found.as_ref().is_some_and(|head| head.mark.index >= saved.index) {
+            self.load_tree(&TreeRef { tree, hash: 0 })?;
+            if self.restored_head.as_ref().is_some_and(|head| head.mark.index >= saved.index) {
                 return Ok(());
             }
         }
         self.rows = saved.rows;
         self.hash = saved.hash;
-        self.found = None;
+        self.restored_head = None;
         self.written.add(saved.written_bytes);
         Ok(())
     }
 
     /// Switches to a new tree, and remembers the old one for later removal.
-    fn leave_tree(&mut self) {
+    fn replace_tree(&mut self) {
         let left = std::mem::replace(&mut self.tree, self.files.take_number());
-        self.former.push(left);
+        self.former_trees.push(left);
     }
 }
 
@@ -223,7 +226,7 @@ impl View for OnDisk {
     }
 }
 
-impl StateMachine for Shelf {
+impl StateMachine for ModelStore {
     fn check(&self, payload: &[u8], range: &KeyRange) -> Result<(), BadPayload> {
         self.rows.check(payload, range)
     }
@@ -233,11 +236,11 @@ impl StateMachine for Shelf {
     }
 
     fn apply(&mut self, at: Mark, payload: &[u8], range: &KeyRange) -> CommandResult {
-        let result = match self.judge(payload, range) {
+        let result = match self.evaluate_conditions(payload, range) {
             CommandResult::Pending => {
-                let (waited, has_come) = &self.waited;
-                let has_all = *waited == at.index && has_come.load(Ordering::Relaxed);
-                assert!(!has_all, "the command at {at} has what it waited for, and waits again");
+                let (waited, is_fetched) = &self.waited;
+                let has_all = *waited == at.index && is_fetched.load(Ordering::Relaxed);
+                assert!(!has_all, "the command at {at} waits again after its fetch has completed");
                 self.waited = (at.index, Arc::default());
                 return CommandResult::Pending;
             }
@@ -255,13 +258,13 @@ impl StateMachine for Shelf {
 
     fn fetch(&mut self) -> Job {
         let view = rows_of(&self.rows);
-        let (waited, has_come) = self.waited.clone();
+        let (waited, is_fetched) = self.waited.clone();
         if waited.is_multiple_of(FLUSHED_WHILE_WAITING) {
             self.written.keys.clear();
             self.flushing.0.keys.clear();
         }
         let job = self.fetched.job(move |key| row(&*view, key));
-        Box::new(move || job().inspect(|_| has_come.store(true, Ordering::Relaxed)))
+        Box::new(move || job().inspect(|_| is_fetched.store(true, Ordering::Relaxed)))
     }
 
     fn read(&self, query: &Query, range: &KeyRange) -> QueryResult {
@@ -269,7 +272,7 @@ impl StateMachine for Shelf {
     }
 
     fn read_job(&self, query: &Query, range: &KeyRange) -> Option<Job> {
-        if matches!(query, Query::Get { key } if self.knows(key)) {
+        if matches!(query, Query::Get { key } if self.is_in_memtable(key)) {
             return None;
         }
         let view = self.rows.view()?;
@@ -285,7 +288,7 @@ impl StateMachine for Shelf {
     }
 
     fn dump(&self) -> Box<dyn Dump> {
-        Box::new(Whole { hash: self.hash, rows: self.rows.dump() })
+        Box::new(FullSnapshot { hash: self.hash, rows: self.rows.dump() })
     }
 
     fn has_files(&self) -> bool {
@@ -303,7 +306,7 @@ impl StateMachine for Shelf {
     fn flush_with(&mut self, head: &DumpHead, results: Bytes) -> Option<Box<dyn Dump>> {
         self.flush_ended();
         self.flushes += 1;
-        if self.flushes.is_multiple_of(FLUSHES_PER_REFUSAL) {
+        if self.flushes.is_multiple_of(FLUSHES_PER_DECLINE) {
             return None;
         }
         // Writes that an earlier flush failed to save stay in `flushing`, and are retried with this one.
@@ -316,14 +319,14 @@ impl StateMachine for Shelf {
             files: self.files.clone(),
             tree: self.tree,
             flushed: Flushed { head: head.clone(), results, hash, rows },
-            former: std::mem::take(&mut self.former),
+            former_trees: std::mem::take(&mut self.former_trees),
             is_done: self.flushing.1.clone(),
         }))
     }
 
     fn checkpoint(&mut self, head: &DumpHead) -> Option<Box<dyn Dump>> {
         self.flush_ended();
-        if self.flushing.0.bytes > 0 || !self.former.is_empty() {
+        if self.flushing.0.bytes > 0 || !self.former_trees.is_empty() {
             return None;
         }
         Some(Box::new(Checkpoint {
@@ -337,7 +340,7 @@ impl StateMachine for Shelf {
 
     fn flush_ended(&mut self) {
         if self.flushing.1.load(Ordering::Relaxed) {
-            self.flushing = (Written::new(&self.files), Arc::default());
+            self.flushing = (Memtable::new(&self.files), Arc::default());
         }
     }
 
@@ -364,36 +367,36 @@ impl StateMachine for Shelf {
     }
 
     fn restore(&mut self, snapshot: &Bytes) -> Result<(), BadPayload> {
-        self.leave_tree();
+        self.replace_tree();
         self.rows = MemoryStore::new();
         self.hash = 0;
-        self.found = None;
+        self.restored_head = None;
         self.fetched = Fetched::default();
         self.waited = Default::default();
         self.flushed_bytes = 0;
-        self.written = Written::new(&self.files);
-        self.flushing = (Written::new(&self.files), Arc::default());
+        self.written = Memtable::new(&self.files);
+        self.flushing = (Memtable::new(&self.files), Arc::default());
         if let Some(saved) = Checkpoint::decode(snapshot) {
-            return self.take_checkpoint(saved).map_err(BadPayload::Malformed);
+            return self.load_checkpoint(saved).map_err(BadPayload::Malformed);
         }
-        let name = Name::decode(snapshot).ok_or_else(|| "not the name of a shelf's tree".to_owned());
-        name.and_then(|name| self.take_tree(&name)).map_err(BadPayload::Malformed)
+        let name = TreeRef::decode(snapshot).ok_or_else(|| "not the name of a shelf's tree".to_owned());
+        name.and_then(|name| self.load_tree(&name)).map_err(BadPayload::Malformed)
     }
 
     fn installed(&mut self) {
         self.files.with_staged(self.shard, |files| files.clear());
-        for tree in self.former.drain(..) {
+        for tree in self.former_trees.drain(..) {
             self.files.remove(tree);
         }
     }
 
     fn newer(&self) -> Option<DumpHead> {
-        self.found.clone()
+        self.restored_head.clone()
     }
 
     fn destroy(&mut self) {
         self.unstage();
-        self.leave_tree();
+        self.replace_tree();
         self.installed();
     }
 
@@ -446,7 +449,7 @@ impl StateMachine for Shelf {
     }
 }
 
-impl StoreInternals for Shelf {
+impl StoreInternals for ModelStore {
     fn takes_transactions(&self) -> bool {
         true
     }
@@ -467,33 +470,33 @@ impl StoreInternals for Shelf {
 
 /// A pending flush. Writing it updates the tree, and produces the snapshot that names the tree.
 struct Flush {
-    files: Arc<Opened>,
+    files: Arc<OpenedFiles>,
     tree: u64,
     flushed: Flushed,
     /// The trees that nothing refers to any more, which the flush removes.
-    former: Vec<u64>,
+    former_trees: Vec<u64>,
     is_done: Arc<AtomicBool>,
 }
 
 impl Dump for Flush {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let name = Name { tree: self.tree, hash: self.flushed.hash };
+        let name = TreeRef { tree: self.tree, hash: self.flushed.hash };
         self.files.write(self.tree, self.flushed);
         self.is_done.store(true, Ordering::Relaxed);
-        for tree in &self.former {
+        for tree in &self.former_trees {
             self.files.remove(*tree);
         }
         out.write_all(&name.encode())
     }
 }
 
-/// The snapshot of a flushed shelf: the number of its tree, and the hash of the commands that led to its state.
-pub(super) struct Name {
+/// The snapshot of a flushed model store: the number of its tree, and the hash of the commands that led to its state.
+pub(super) struct TreeRef {
     pub(super) tree: u64,
     pub(super) hash: u64,
 }
 
-impl Name {
+impl TreeRef {
     const MAGIC: &[u8; 8] = b"SHELFTRE";
 
     pub(super) fn encode(&self) -> Bytes {
@@ -508,20 +511,20 @@ impl Name {
 }
 
 /// The snapshot for followers: the hash, then all rows.
-struct Whole {
+struct FullSnapshot {
     hash: u64,
     rows: Box<dyn Dump>,
 }
 
-impl Dump for Whole {
+impl Dump for FullSnapshot {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self.hash.to_le_bytes())?;
         self.rows.write(out)
     }
 }
 
-/// Parses the output of a [`Whole`].
-pub(super) fn open_whole(body: &Bytes) -> Option<(u64, MemoryStore)> {
+/// Parses the output of a [`FullSnapshot`].
+pub(super) fn decode_full_snapshot(body: &Bytes) -> Option<(u64, MemoryStore)> {
     let hash = u64::from_le_bytes(*body.first_chunk()?);
     let mut rows = MemoryStore::new();
     rows.restore(&body.slice(8..)).ok()?;

@@ -2,8 +2,8 @@
 //! share ownership of it, and the last one to drop it removes it.
 
 use super::export::open_manifest;
-use super::files::{Flushed, Opened};
-use super::shelf::{Name, open_whole};
+use super::files::{Flushed, OpenedFiles};
+use super::shelf::{TreeRef, decode_full_snapshot};
 use bytes::Bytes;
 use floe_shard::{DumpHead, FilePlace, Job, JobDone, ShardId, Stage};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 /// A tree that no snapshot names yet.
 pub(super) struct Staged {
-    files: Arc<Opened>,
+    files: Arc<OpenedFiles>,
     pub(super) number: u64,
     is_kept: AtomicBool,
     /// The part of the snapshot that has been received.
@@ -21,7 +21,7 @@ pub(super) struct Staged {
 }
 
 impl Staged {
-    pub(super) fn new(files: &Arc<Opened>, shard: ShardId) -> Arc<Self> {
+    pub(super) fn new(files: &Arc<OpenedFiles>, shard: ShardId) -> Arc<Self> {
         let number = files.take_number();
         let files = files.clone();
         Arc::new(Self {
@@ -41,25 +41,25 @@ impl Staged {
 
     fn take(&self, part: &[u8]) -> JobDone {
         self.files.begin(self.number);
-        self.body.lock().expect("nobody panics with it").extend_from_slice(part);
+        self.body.lock().expect("the lock is not poisoned").extend_from_slice(part);
         JobDone::Done
     }
 
     fn body(&self) -> Vec<u8> {
-        self.body.lock().expect("nobody panics with it").clone()
+        self.body.lock().expect("the lock is not poisoned").clone()
     }
 
     /// Concatenates the files of a manifest. If some are incomplete, records them in `lacking` and returns `None`.
-    fn gather(&self, manifest: &[[u64; 2]]) -> Option<Vec<u8>> {
+    fn concatenate_files(&self, manifest: &[[u64; 2]]) -> Option<Vec<u8>> {
         self.files.with_staged(self.shard, |staged| {
             staged.retain(|sum, _| manifest.iter().any(|[wanted, _]| wanted == sum));
-            let mut lacking = self.lacking.lock().expect("nobody panics with it");
+            let mut lacking = self.lacking.lock().expect("the lock is not poisoned");
             let mut whole = Vec::new();
             for (file, &[sum, len]) in manifest.iter().enumerate() {
-                let has = staged.entry(sum).or_default();
-                let offset = has.len() as u64;
+                let received = staged.entry(sum).or_default();
+                let offset = received.len() as u64;
                 lacking.extend((offset < len).then_some((FilePlace { file, offset }, len)));
-                whole.extend_from_slice(has);
+                whole.extend_from_slice(received);
             }
             lacking.is_empty().then_some(whole)
         })?
@@ -78,12 +78,14 @@ impl Staged {
 
     fn finish(&self, head: DumpHead) -> Result<JobDone, String> {
         let body = self.body();
-        let Some(body) = open_manifest(&body).map_or(Some(body), |it| self.gather(&it)) else {
+        let Some(body) =
+            open_manifest(&body).map_or(Some(body), |manifest| self.concatenate_files(&manifest))
+        else {
             return Ok(JobDone::Done);
         };
-        let (hash, rows) = open_whole(&body.into()).ok_or("what came is no whole snapshot")?;
+        let (hash, rows) = decode_full_snapshot(&body.into()).ok_or("what came is no whole snapshot")?;
         self.files.write(self.number, Flushed { head, results: Bytes::new(), hash, rows });
-        Ok(JobDone::Staged(Name { tree: self.number, hash }.encode()))
+        Ok(JobDone::Staged(TreeRef { tree: self.number, hash }.encode()))
     }
 }
 
@@ -105,7 +107,7 @@ impl Stage for Staging {
     }
 
     fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
-        std::mem::take(&mut self.0.lacking.lock().expect("nobody panics with it"))
+        std::mem::take(&mut self.0.lacking.lock().expect("the lock is not poisoned"))
     }
 
     fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {

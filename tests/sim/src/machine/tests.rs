@@ -1,8 +1,8 @@
-//! Tests of `Shelf`, the simulator's model of the durable store: its files outlive the process, and unreferenced
+//! Tests of `ModelStore`, the simulator's model of the durable store: its files outlive the process, and unreferenced
 //! trees are removed.
 
-use super::files::Files;
-use super::shelf::Shelf;
+use super::files::MachineFiles;
+use super::shelf::ModelStore;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_raft::Mark;
@@ -17,75 +17,78 @@ fn head(index: u64) -> DumpHead {
     DumpHead { shard: descriptor.shard, mark: Mark::new(1, index), descriptor, membership }
 }
 
-fn start(files: &Files) -> Shelf {
-    Shelf::new(head(0).shard, &files.open(1 << 20))
+fn start(files: &MachineFiles) -> ModelStore {
+    ModelStore::new(head(0).shard, &files.open(1 << 20))
 }
 
-fn put(shelf: &mut Shelf, index: u64) {
-    let command = encode(WriteBatch::new().put("key", index.to_string()), 1).expect("it is small");
-    let result = shelf.apply(Mark::new(1, index), &command[COMMAND_HEAD_BYTES..], &KeyRange::all());
+fn put(store: &mut ModelStore, index: u64) {
+    let command = encode(WriteBatch::new().put("key", index.to_string()), 1)
+        .expect("the command is within the size limits");
+    let result = store.apply(Mark::new(1, index), &command[COMMAND_HEAD_BYTES..], &KeyRange::all());
     assert_eq!(result, CommandResult::Written);
 }
 
 fn written(snapshot: Box<dyn Dump>) -> Bytes {
     let mut bytes = Vec::new();
-    snapshot.write(&mut bytes).expect("memory takes what it is given");
+    snapshot.write(&mut bytes).expect("writing to memory cannot fail");
     bytes.into()
 }
 
-fn flushed(shelf: &mut Shelf, index: u64) -> Bytes {
-    written(shelf.flush(&head(index)).expect("few are put off"))
+fn flushed(store: &mut ModelStore, index: u64) -> Bytes {
+    written(store.flush(&head(index)).expect("the first flushes are not declined"))
 }
 
 #[test]
-fn a_flush_that_no_record_names_yet_is_ahead_at_the_next_start() {
-    let files = Files::default();
-    let mut shelf = start(&files);
-    put(&mut shelf, 1);
-    let named = flushed(&mut shelf, 1);
-    put(&mut shelf, 2);
-    flushed(&mut shelf, 2);
-    let hash = shelf.state_hash();
-    put(&mut shelf, 3);
+fn restart_finds_a_flush_newer_than_its_snapshot() {
+    let files = MachineFiles::default();
+    let mut store = start(&files);
+    put(&mut store, 1);
+    let named = flushed(&mut store, 1);
+    put(&mut store, 2);
+    flushed(&mut store, 2);
+    let hash = store.state_hash();
+    put(&mut store, 3);
     files.end(&mut Random::new(1));
     // A process that has ended can no longer change the files.
-    flushed(&mut shelf, 3);
-    let mut shelf = start(&files);
-    shelf.restore(&named).expect("the tree is there");
-    assert_eq!(shelf.newer().map(|head| head.mark.index), Some(2));
-    assert_eq!(shelf.state_hash(), hash);
+    flushed(&mut store, 3);
+    let mut store = start(&files);
+    store.restore(&named).expect("the tree is there");
+    assert_eq!(store.newer().map(|head| head.mark.index), Some(2));
+    assert_eq!(store.state_hash(), hash);
 }
 
 #[test]
-fn a_snapshot_that_is_given_up_leaves_nothing_and_one_that_is_taken_replaces_the_state() {
-    let files = Files::default();
-    let mut leader = start(&Files::default());
+fn staged_snapshot_is_removed_if_abandoned_and_replaces_the_state_if_installed() {
+    let files = MachineFiles::default();
+    let mut leader = start(&MachineFiles::default());
     put(&mut leader, 9);
     let whole = written(leader.dump());
-    let mut shelf = start(&files);
-    put(&mut shelf, 1);
-    let named = flushed(&mut shelf, 1);
+    let mut store = start(&files);
+    put(&mut store, 1);
+    let named = flushed(&mut store, 1);
     let before = files.trees();
-    let stage = |shelf: &mut Shelf| {
-        let mut stage = shelf.stage();
+    let stage = |store: &mut ModelStore| {
+        let mut stage = store.stage();
         let one = whole.slice(..9);
         let other = whole.slice(9..);
         for job in [stage.take(one), stage.take(other)] {
             assert_eq!(job(), Ok(JobDone::Done));
         }
-        let Ok(JobDone::Staged(name)) = stage.finish(&head(9))() else { panic!("it is whole") };
+        let Ok(JobDone::Staged(name)) = stage.finish(&head(9))() else {
+            panic!("the snapshot is incomplete")
+        };
         name
     };
-    stage(&mut shelf);
+    stage(&mut store);
     assert_eq!(files.trees().len(), 2);
-    shelf.unstage();
+    store.unstage();
     assert_eq!(files.trees(), before);
 
-    let name = stage(&mut shelf);
-    shelf.restore(&name).expect("it was staged");
-    assert_eq!((shelf.state_hash(), shelf.newer()), (leader.state_hash(), None));
-    assert_eq!(files.trees().len(), 2, "the log may still name the former one");
-    shelf.installed();
+    let name = stage(&mut store);
+    store.restore(&name).expect("it was staged");
+    assert_eq!((store.state_hash(), store.newer()), (leader.state_hash(), None));
+    assert_eq!(files.trees().len(), 2, "the WAL may still refer to the former tree");
+    store.installed();
     assert_eq!(files.trees().len(), 1);
-    assert!(shelf.restore(&named).is_err(), "that one is gone");
+    assert!(store.restore(&named).is_err(), "the former tree was removed");
 }

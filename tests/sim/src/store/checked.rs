@@ -8,7 +8,7 @@
 //! A model is not shrunk by a split, because both halves continue from the same hash. Only the rows within the shard's
 //! range are compared.
 
-use crate::machine::{Applied, Files, Opened};
+use crate::machine::{Applied, MachineFiles, OpenedFiles};
 use crate::transactions::expiry::rows_of;
 use crate::transactions::workload::scan;
 use bytes::Bytes;
@@ -40,13 +40,13 @@ impl Models {
     }
 
     fn get(&self, hash: u64) -> MemoryStore {
-        let model = self.by_hash.lock().expect("nothing panics under it").get(&hash).cloned();
+        let model = self.by_hash.lock().expect("the lock is not poisoned").get(&hash).cloned();
         assert!(hash == 0 || model.is_some(), "no replica has ever had the state hash {hash:x}");
         model.unwrap_or_default()
     }
 
     fn insert(&self, hash: u64, model: MemoryStore) {
-        self.by_hash.lock().expect("nothing panics under it").entry(hash).or_insert(model);
+        self.by_hash.lock().expect("the lock is not poisoned").entry(hash).or_insert(model);
     }
 }
 
@@ -55,18 +55,19 @@ pub(super) struct CheckedStore {
     store: Box<dyn StateMachine>,
     models: Models,
     /// Where the applied commands are reported to the checkers of transactions.
-    reports: Arc<Opened>,
+    reports: Arc<OpenedFiles>,
     /// Whether the rows have been compared since they were last replaced.
     is_compared: bool,
 }
 
 impl CheckedStore {
-    pub(super) fn factory(stores: Arc<Stores>, models: &Models, files: &Files) -> MachineFactory {
+    pub(super) fn factory(stores: Arc<Stores>, models: &Models, files: &MachineFiles) -> MachineFactory {
         let models = models.clone();
         let reports = files.open(u64::MAX);
         Arc::new(move |shard| {
             let store = Box::new(LsmStore::new(shard, &stores));
-            let (models, reports) = (models.clone(), reports.clone());
+            let models = models.clone();
+            let reports = reports.clone();
             Box::new(Self { shard, store, models, reports, is_compared: true })
         })
     }
@@ -78,7 +79,7 @@ impl CheckedStore {
             Err(_) if self.models.may_fail_reads.load(Relaxed) => return,
             failed => panic!("a scan of {} fails although no fault is injected: {failed:?}", self.shard),
         };
-        let expected = rows_of(&*model.view().expect("so has the model"), range);
+        let expected = rows_of(&*model.view().expect("the model has views"), range);
         if let Some(at) = (0..found.len().max(expected.len())).find(|&at| found.get(at) != expected.get(at)) {
             let [found, expected] =
                 [&found, &expected].map(|rows| rows.get(at).map(|row| (&row.key, row.value.version)));
@@ -135,7 +136,8 @@ impl StateMachine for CheckedStore {
 
     fn split(&self, shard: ShardId, range: &KeyRange) -> Option<Box<dyn StateMachine>> {
         let store = self.store.split(shard, range)?;
-        let (models, reports) = (self.models.clone(), self.reports.clone());
+        let models = self.models.clone();
+        let reports = self.reports.clone();
         Some(Box::new(Self { shard, store, models, reports, is_compared: false }))
     }
 

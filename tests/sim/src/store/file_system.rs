@@ -10,7 +10,7 @@
 //!
 //! Other calls never fail, so the checkers can read a store's rows at any time.
 
-use super::inodes::{Directory, File, Inode, Inodes, Number};
+use super::inodes::{Directory, File, Inode, InodeNumber, Inodes};
 use crate::disk::{Crash, DiskProfile};
 use floe_checker::random::Random;
 use floe_os::vfs::{Create, FileSystem, OpenFile, OpenOptions, Stat};
@@ -28,7 +28,7 @@ const DISK_BYTES: u64 = 1 << 40;
 
 /// What a call does, which decides how it can fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Effect {
+enum CallEffect {
     Reads,
     Changes,
     /// A change that needs free space.
@@ -45,12 +45,12 @@ struct Faults {
 }
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct FileSystemState {
     pub(super) inodes: Inodes,
     /// Changes whenever a process starts or ends, which invalidates every earlier [`Mount`].
     process: u64,
     /// How often the running process has opened each inode.
-    open: BTreeMap<Number, u64>,
+    open: BTreeMap<InodeNumber, u64>,
     random: Random,
     faults: Faults,
     /// How many more changes the running process can make once it begins to die.
@@ -63,7 +63,7 @@ pub(super) struct State {
     removed_dirs: u64,
 }
 
-impl State {
+impl FileSystemState {
     fn new(inodes: Inodes, process: u64, mut random: Random) -> Self {
         let changes_max = *random.pick(&[4, 16, 64]);
         Self {
@@ -81,21 +81,21 @@ impl State {
     }
 
     /// Decides whether the next call fails.
-    fn draw_fault(&mut self, effect: Effect) -> io::Result<()> {
+    fn draw_fault(&mut self, effect: CallEffect) -> io::Result<()> {
         let Faults { error_ppm, is_full, changes_left } = &mut self.faults;
         let code = if *changes_left == Some(0) || *error_ppm > 0 && self.random.chance_ppm(*error_ppm) {
             EIO
-        } else if *is_full && effect == Effect::Grows {
+        } else if *is_full && effect == CallEffect::Grows {
             ENOSPC
         } else {
-            *changes_left = changes_left.map(|left| left - u64::from(effect != Effect::Reads));
+            *changes_left = changes_left.map(|left| left - u64::from(effect != CallEffect::Reads));
             return Ok(());
         };
         self.errors += 1;
         Err(io::Error::from_raw_os_error(code))
     }
 
-    fn create(&mut self, path: &Path, inode: Inode) -> io::Result<Number> {
+    fn create(&mut self, path: &Path, inode: Inode) -> io::Result<InodeNumber> {
         if self.inodes.count() >= self.collects_at {
             self.inodes.collect_garbage(self.open.keys().copied());
             self.collects_at = 2 * self.inodes.count() + 64;
@@ -103,7 +103,7 @@ impl State {
         self.inodes.create(path, inode)
     }
 
-    fn stat(&mut self, inode: Number) -> Stat {
+    fn stat(&mut self, inode: InodeNumber) -> Stat {
         let stat = Stat { inode, links: 1, ..Stat::default() };
         match self.inodes.get(inode) {
             Inode::File(file) => Stat { len: file.len() as u64, modified: (file.modified as i64, 0), ..stat },
@@ -114,16 +114,16 @@ impl State {
 
 /// The part of a node's disk that holds all files except those of the cores. Clones share the files.
 #[derive(Clone, Debug)]
-pub struct StoreFiles(Arc<Mutex<State>>);
+pub struct StoreFiles(Arc<Mutex<FileSystemState>>);
 
 impl Default for StoreFiles {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(State::new(Inodes::default(), 0, Random::new(0)))))
+        Self(Arc::new(Mutex::new(FileSystemState::new(Inodes::default(), 0, Random::new(0)))))
     }
 }
 
 impl StoreFiles {
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, FileSystemState> {
         // A run that has panicked still closes its files while it unwinds.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -131,7 +131,7 @@ impl StoreFiles {
     /// Returns the file system for a new process.
     pub(crate) fn mount(&self, random: Random) -> Arc<dyn FileSystem> {
         let mut state = self.lock();
-        *state = State::new(std::mem::take(&mut state.inodes), state.process + 1, random);
+        *state = FileSystemState::new(std::mem::take(&mut state.inodes), state.process + 1, random);
         Arc::new(Mount { files: self.clone(), process: state.process })
     }
 
@@ -192,7 +192,11 @@ impl StoreFiles {
     /// Returns an independent copy.
     pub(crate) fn copy(&self) -> Self {
         let state = self.lock();
-        Self(Arc::new(Mutex::new(State::new(state.inodes.clone(), state.process, state.random.clone()))))
+        Self(Arc::new(Mutex::new(FileSystemState::new(
+            state.inodes.clone(),
+            state.process,
+            state.random.clone(),
+        ))))
     }
 }
 
@@ -204,18 +208,18 @@ struct Mount {
 }
 
 impl Mount {
-    fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn lock(&self) -> io::Result<MutexGuard<'_, FileSystemState>> {
         let state = self.files.lock();
         if state.process == self.process { Ok(state) } else { Err(io::Error::other("the process has ended")) }
     }
 
-    fn call(&self, effect: Effect) -> io::Result<MutexGuard<'_, State>> {
+    fn call(&self, effect: CallEffect) -> io::Result<MutexGuard<'_, FileSystemState>> {
         let mut state = self.lock()?;
         state.draw_fault(effect).map(|()| state)
     }
 
     /// Fails unless the data is in the page cache, which is a matter of chance.
-    fn call_cached(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn call_cached(&self) -> io::Result<MutexGuard<'_, FileSystemState>> {
         let mut state = self.lock()?;
         let percent = state.cached_percent;
         if state.random.percent(percent) { Ok(state) } else { Err(ErrorKind::WouldBlock.into()) }
@@ -224,39 +228,40 @@ impl Mount {
 
 impl FileSystem for Mount {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn OpenFile>> {
-        let mut state = if options.is_cached_only { self.call_cached()? } else { self.call(Effect::Reads)? };
+        let mut state =
+            if options.is_cached_only { self.call_cached()? } else { self.call(CallEffect::Reads)? };
         let inode = match (state.inodes.resolve(path), options.create) {
             (Ok(_), Create::New) => return Err(ErrorKind::AlreadyExists.into()),
             (Ok(inode), Create::Empty) => {
-                state.draw_fault(Effect::Changes)?;
+                state.draw_fault(CallEffect::Changes)?;
                 state.inodes.file(inode)?.set_len(0);
                 inode
             }
             (found @ Ok(_), _) | (found, Create::No) => found?,
             (Err(_), _) => {
-                state.draw_fault(Effect::Grows)?;
+                state.draw_fault(CallEffect::Grows)?;
                 state.create(path, Inode::File(File::default()))?
             }
         };
         *state.open.entry(inode).or_default() += 1;
-        Ok(Box::new(Descriptor { mount: self.clone(), inode, is_writable: options.write }))
+        Ok(Box::new(OpenHandle { mount: self.clone(), inode, is_writable: options.write }))
     }
 
     fn stat(&self, path: &Path, _: bool) -> io::Result<Stat> {
-        let mut state = self.call(Effect::Reads)?;
+        let mut state = self.call(CallEffect::Reads)?;
         state.inodes.resolve(path).map(|inode| state.stat(inode))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
-        self.call(Effect::Reads)?.inodes.names_in(dir)
+        self.call(CallEffect::Reads)?.inodes.names_in(dir)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.call(Effect::Grows)?.create(path, Inode::Directory(Directory::default())).map(drop)
+        self.call(CallEffect::Grows)?.create(path, Inode::Directory(Directory::default())).map(drop)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.call(Effect::Changes)?;
+        let mut state = self.call(CallEffect::Changes)?;
         if !state.inodes.names_in(path)?.is_empty() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
@@ -265,40 +270,40 @@ impl FileSystem for Mount {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let inodes = &mut self.call(Effect::Changes)?.inodes;
+        let inodes = &mut self.call(CallEffect::Changes)?.inodes;
         let inode = inodes.resolve(path)?;
         inodes.file(inode)?;
         inodes.unlink(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.call(Effect::Changes)?.inodes.rename(from, to)
+        self.call(CallEffect::Changes)?.inodes.rename(from, to)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let inodes = &mut self.call(Effect::Grows)?.inodes;
+        let inodes = &mut self.call(CallEffect::Grows)?.inodes;
         inodes.resolve(from).and_then(|inode| inodes.link(to, inode))
     }
 
     fn disk_bytes(&self, _: &Path) -> io::Result<(u64, u64)> {
-        Ok((if self.call(Effect::Reads)?.faults.is_full { 0 } else { DISK_BYTES }, DISK_BYTES))
+        Ok((if self.call(CallEffect::Reads)?.faults.is_full { 0 } else { DISK_BYTES }, DISK_BYTES))
     }
 }
 
 /// An open file or directory.
-struct Descriptor {
+struct OpenHandle {
     mount: Mount,
-    inode: Number,
+    inode: InodeNumber,
     is_writable: bool,
 }
 
-impl Descriptor {
+impl OpenHandle {
     /// Changes the file, which will be at least `len` bytes long afterwards.
     fn change(&self, len: usize, change: impl FnOnce(&mut File)) -> io::Result<()> {
         assert!(self.is_writable, "a file that was opened for reading is written");
         let mut state = self.mount.lock()?;
         let grows = len > state.inodes.file(self.inode)?.len();
-        state.draw_fault(if grows { Effect::Grows } else { Effect::Changes })?;
+        state.draw_fault(if grows { CallEffect::Grows } else { CallEffect::Changes })?;
         let file = state.inodes.file(self.inode)?;
         file.modified = floe_os::clock::wall();
         change(file);
@@ -306,9 +311,9 @@ impl Descriptor {
     }
 }
 
-impl OpenFile for Descriptor {
+impl OpenFile for OpenHandle {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        Ok(self.mount.call(Effect::Reads)?.inodes.file(self.inode)?.read(buffer, offset as usize))
+        Ok(self.mount.call(CallEffect::Reads)?.inodes.file(self.inode)?.read(buffer, offset as usize))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
@@ -323,7 +328,7 @@ impl OpenFile for Descriptor {
         let state = &mut *self.mount.lock()?;
         // A process that dies before a sync leaves the pages dirty.
         let has_stopped = state.faults.changes_left == Some(0);
-        let synced = state.draw_fault(Effect::Changes);
+        let synced = state.draw_fault(CallEffect::Changes);
         match (state.inodes.get(self.inode), &synced) {
             (Inode::File(file), Ok(())) => file.sync(),
             (Inode::File(file), Err(_)) if !has_stopped => file.fail_to_sync(&mut state.random),
@@ -367,7 +372,7 @@ impl OpenFile for Descriptor {
     }
 }
 
-impl Drop for Descriptor {
+impl Drop for OpenHandle {
     fn drop(&mut self) {
         let Ok(mut state) = self.mount.lock() else { return };
         if let Some(count) = state.open.remove(&self.inode).filter(|&count| count > 1) {

@@ -18,8 +18,8 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path};
 
-pub(super) type Number = u64;
-pub(super) const ROOT: Number = 0;
+pub(super) type InodeNumber = u64;
+pub(super) const ROOT: InodeNumber = 0;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct File {
@@ -91,24 +91,24 @@ impl File {
     }
 }
 
-type Entries = BTreeMap<OsString, Number>;
+type Entries = BTreeMap<OsString, InodeNumber>;
 /// The names that one atomic change sets or removes.
-type Change = Vec<(OsString, Option<Number>)>;
+type EntryChange = Vec<(OsString, Option<InodeNumber>)>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Directory {
     live: Entries,
     durable: Entries,
-    unsynced: Vec<Change>,
+    unsynced: Vec<EntryChange>,
 }
 
 impl Directory {
-    fn get(&self, name: &OsStr) -> Option<Number> {
+    fn get(&self, name: &OsStr) -> Option<InodeNumber> {
         self.live.get(name).copied()
     }
 
-    fn change(&mut self, change: &[(&OsStr, Option<Number>)]) {
-        let change = Change::from_iter(change.iter().map(|&(name, inode)| (name.to_owned(), inode)));
+    fn change(&mut self, change: &[(&OsStr, Option<InodeNumber>)]) {
+        let change = EntryChange::from_iter(change.iter().map(|&(name, inode)| (name.to_owned(), inode)));
         apply(&change, &mut self.live);
         self.unsynced.push(change);
     }
@@ -121,19 +121,23 @@ impl Directory {
 
     fn lose_power(&mut self, random: &mut Random) {
         let percent = *random.pick(&[0, 50, 100]);
-        self.unsynced.retain(|_| random.percent(percent));
+        for change in std::mem::take(&mut self.unsynced) {
+            if random.percent(percent) {
+                self.unsynced.push(change);
+            }
+        }
         self.sync();
         self.live.clone_from(&self.durable);
     }
 
     /// Returns the inodes that it contains now, or might contain after a power failure.
-    fn children(&self) -> impl Iterator<Item = Number> {
+    fn children(&self) -> impl Iterator<Item = InodeNumber> {
         let unsynced = self.unsynced.iter().flatten().filter_map(|(_, inode)| *inode);
         self.durable.values().copied().chain(unsynced)
     }
 }
 
-fn apply(change: &Change, entries: &mut Entries) {
+fn apply(change: &EntryChange, entries: &mut Entries) {
     for (name, inode) in change {
         match inode {
             Some(inode) => entries.insert(name.clone(), *inode),
@@ -151,8 +155,8 @@ pub(super) enum Inode {
 /// All inodes of one file system. Their numbers are never reused.
 #[derive(Clone, Debug)]
 pub(super) struct Inodes {
-    inodes: BTreeMap<Number, Inode>,
-    next: Number,
+    inodes: BTreeMap<InodeNumber, Inode>,
+    next: InodeNumber,
 }
 
 impl Default for Inodes {
@@ -166,21 +170,21 @@ impl Inodes {
         self.inodes.len()
     }
 
-    pub(super) fn get(&mut self, number: Number) -> &mut Inode {
+    pub(super) fn get(&mut self, number: InodeNumber) -> &mut Inode {
         self.inodes.get_mut(&number).expect("an inode is kept while it has a name or is open")
     }
 
-    pub(super) fn file(&mut self, number: Number) -> io::Result<&mut File> {
+    pub(super) fn file(&mut self, number: InodeNumber) -> io::Result<&mut File> {
         let Inode::File(file) = self.get(number) else { return Err(ErrorKind::IsADirectory.into()) };
         Ok(file)
     }
 
-    fn directory(&mut self, number: Number) -> io::Result<&mut Directory> {
+    fn directory(&mut self, number: InodeNumber) -> io::Result<&mut Directory> {
         let Inode::Directory(dir) = self.get(number) else { return Err(ErrorKind::NotADirectory.into()) };
         Ok(dir)
     }
 
-    pub(super) fn resolve(&mut self, path: &Path) -> io::Result<Number> {
+    pub(super) fn resolve(&mut self, path: &Path) -> io::Result<InodeNumber> {
         path.components().filter(|part| *part != Component::CurDir).try_fold(ROOT, |dir, name| {
             self.directory(dir)?.get(name.as_os_str()).ok_or_else(|| ErrorKind::NotFound.into())
         })
@@ -199,7 +203,7 @@ impl Inodes {
     }
 
     /// Gives an inode a name that is not taken yet.
-    pub(super) fn link(&mut self, path: &Path, number: Number) -> io::Result<()> {
+    pub(super) fn link(&mut self, path: &Path, number: InodeNumber) -> io::Result<()> {
         let (dir, name) = self.parent(path)?;
         if dir.get(name).is_some() {
             return Err(ErrorKind::AlreadyExists.into());
@@ -212,7 +216,7 @@ impl Inodes {
         self.parent(path).map(|(dir, name)| dir.change(&[(name, None)]))
     }
 
-    pub(super) fn create(&mut self, path: &Path, inode: Inode) -> io::Result<Number> {
+    pub(super) fn create(&mut self, path: &Path, inode: Inode) -> io::Result<InodeNumber> {
         let number = self.next;
         self.link(path, number)?;
         self.next += 1;
@@ -241,11 +245,13 @@ impl Inodes {
     }
 
     /// Frees the inodes that are not open, and that no name refers to or could refer to after a power failure.
-    pub(super) fn collect_garbage(&mut self, open: impl Iterator<Item = Number>) {
+    pub(super) fn collect_garbage(&mut self, open: impl Iterator<Item = InodeNumber>) {
         let mut pending = Vec::from_iter(open.chain([ROOT]));
         let mut reachable = BTreeSet::new();
         while let Some(number) = pending.pop() {
-            if let (true, Inode::Directory(dir)) = (reachable.insert(number), &self.inodes[&number]) {
+            if reachable.insert(number)
+                && let Inode::Directory(dir) = &self.inodes[&number]
+            {
                 pending.extend(dir.children());
             }
         }

@@ -27,7 +27,7 @@ impl StoreFiles {
         let inodes = &mut self.lock().inodes;
         for path in paths.iter().rev().map(Path::new).filter(|path| path.starts_with(top)) {
             if !is_emptied && inodes.unlink(path).is_ok() {
-                inodes.parent(path).expect("it was just changed").0.sync();
+                inodes.parent(path).expect("the parent directory exists").0.sync();
             } else if let Ok(file) = inodes.resolve(path).and_then(|inode| inodes.file(inode)) {
                 file.set_len(0);
                 file.sync();
@@ -39,14 +39,15 @@ impl StoreFiles {
     pub(crate) fn put_back(&self, top: &str, older: &Self) {
         self.lose_files(top, false);
         let paths = older.paths();
-        let (inodes, older) = (&mut self.lock().inodes, &mut older.lock().inodes);
+        let inodes = &mut self.lock().inodes;
+        let older = &mut older.lock().inodes;
         for path in paths.iter().map(Path::new).filter(|path| path.starts_with(top)) {
             let copy = match older.resolve(path).and_then(|inode| older.file(inode)) {
                 Ok(file) => Inode::File(file.synced_copy()),
                 Err(_) => Inode::Directory(Directory::default()),
             };
             inodes.create(path, copy).expect("parents come first");
-            inodes.parent(path).expect("it was just changed").0.sync();
+            inodes.parent(path).expect("the parent directory exists").0.sync();
         }
     }
 

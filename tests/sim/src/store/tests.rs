@@ -27,12 +27,12 @@ fn some(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_killed_process_loses_nothing() {
+fn killed_process_loses_no_data() {
     assert_eq!(outcomes(Crash::Process, |_, dir| dir.join("a").write(b"x").unwrap()), [some(b"x")].into());
 }
 
 #[test]
-fn a_file_survives_a_power_failure_only_if_it_and_its_directory_are_synced() {
+fn file_survives_power_failure_only_if_it_and_its_directory_are_synced() {
     let only_file = outcomes(Crash::Power, |_, dir| dir.join("a").write_synced(b"x").unwrap());
     assert_eq!(only_file, [None, some(b"x")].into());
 
@@ -44,7 +44,7 @@ fn a_file_survives_a_power_failure_only_if_it_and_its_directory_are_synced() {
 }
 
 #[test]
-fn a_sync_after_a_failed_one_may_write_nothing() {
+fn sync_after_a_failed_sync_may_write_nothing() {
     let found = outcomes(Crash::Power, |files, dir| {
         dir.join("a").replace(b"x").unwrap();
         let mut file = dir.join("a").open_with(OpenOptions::WRITE).unwrap();
@@ -59,13 +59,13 @@ fn a_sync_after_a_failed_one_may_write_nothing() {
 }
 
 #[test]
-fn a_crash_stops_work_between_any_two_calls() {
+fn crash_can_interrupt_work_between_any_two_calls() {
     let found = outcomes(Crash::Process, |files, dir| files.until_crash(|| _ = dir.join("a").write(b"x")));
     assert_eq!(found, [None, some(b""), some(b"x")].into());
 }
 
 #[test]
-fn a_process_that_has_ended_changes_nothing() {
+fn ended_process_cannot_change_files() {
     let files = StoreFiles::default();
     let dir = mount(&files, Random::new(1));
     let mut file = dir.join("a").create().unwrap();

@@ -29,19 +29,20 @@ impl Backup {
         Some(Self { port, id, since, views: snapshot.1 })
     }
 
-    async fn ask(&self, node: NodeId, request: HolderRequest) -> Reply {
+    async fn send_to_holder(&self, node: NodeId, request: HolderRequest) -> Reply {
         self.port.send(Op::Holder(node, request), self.port.now() + SEC).await
     }
 
     async fn is_durable_on(&self, node: NodeId) -> bool {
-        let reply = self.ask(node, HolderRequest::ListCheckpoints(self.id)).await;
+        let reply = self.send_to_holder(node, HolderRequest::ListCheckpoints(self.id)).await;
         matches!(reply, Reply::Checkpoints(list) if !list.is_empty() && list.iter().all(|(_, is_durable)| *is_durable))
     }
 
     /// Reads and checks the views on one node, or on all. Returns how many of them are gone.
     async fn read(&self, node: Option<NodeId>) -> usize {
-        let views =
-            Vec::from_iter(self.views.iter().filter(|it| node.is_none_or(|node| it.node == node.0)).cloned());
+        let views = Vec::from_iter(
+            self.views.iter().filter(|view| node.is_none_or(|node| view.node == node.0)).cloned(),
+        );
         let (reads, gone) = self.port.read_views(&KeyRange::all().into(), &views).await;
         self.port.checkers().committed.on_read("backup", self.since, &reads);
         gone
@@ -49,7 +50,7 @@ impl Backup {
 
     async fn end(self) {
         for node in BTreeSet::from_iter(self.views.iter().map(|view| NodeId(view.node))) {
-            self.ask(node, HolderRequest::DropCheckpoints(self.id, None)).await;
+            self.send_to_holder(node, HolderRequest::DropCheckpoints(self.id, None)).await;
         }
     }
 }
@@ -85,25 +86,27 @@ async fn across_a_power_failure(port: Arc<dyn ClientPort>) {
 }
 
 impl Cluster {
-    pub(super) fn demand_durable_backup(&mut self) -> Result<(), Violation> {
+    pub(super) fn require_durable_backup(&mut self) -> Result<(), Violation> {
         let Some(world) = self.transactions.world.clone() else { return Ok(()) };
         self.drop_checkpoints();
-        self.operate(|port| across_a_power_failure(port), |_| {});
-        self.run_until(10 * SEC, |it| {
-            it.transactions.under_way == 0 || world.checkers().holder_to_crash.is_some()
+        self.spawn_operation(|port| across_a_power_failure(port), |_| {});
+        self.run_until(10 * SEC, |cluster| {
+            cluster.transactions.in_flight == 0 || world.checkers().holder_to_crash.is_some()
         })?;
         let holder = world.checkers().holder_to_crash.take();
         if let Some(holder) = holder {
             self.crash_node(index(holder), Crash::Power, 10 * MS);
         }
-        self.demand_no_locks()
+        self.require_no_locks()
     }
 
     /// Drops the checkpoints that interrupted backups have left. A node would otherwise keep them for an hour.
     pub(crate) fn drop_checkpoints(&self) {
         let backups = self.transactions.world.as_ref().map_or(0, |world| world.checkers().backups);
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            (1..=backups).for_each(|backup| process.cells.views.checkpoints.release(backup, None));
+            for backup in 1..=backups {
+                process.cells.views.checkpoints.release(backup, None);
+            }
         }
     }
 }

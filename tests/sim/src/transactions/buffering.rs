@@ -4,7 +4,7 @@
 //! applied, or fail.
 
 use super::ClientPort;
-use super::workload::{Attempt, own};
+use super::workload::{Attempt, own_rows};
 use crate::checker::transactions::{Rows, apply};
 use floe_core::error::TransactError;
 use floe_core::transaction::Transaction;
@@ -29,14 +29,14 @@ pub(crate) async fn transact(port: Arc<dyn ClientPort>) {
     let writer = attempt.register(&mut changes);
     let mut buffer =
         Buffer { port: port.clone(), transaction: attempt.transaction.clone(), rows: attempt.rows() };
-    match buffer.write_with_detours(changes).await {
+    match buffer.write_with_rollbacks(changes).await {
         Ok(()) => drop(attempt.commit_buffered(writer).await),
         Err(_) => port.checkers().committed.on_outcome(writer, false),
     }
 }
 
 impl Buffer {
-    async fn write_with_detours(&mut self, changes: Vec<Change>) -> Result<(), TransactError> {
+    async fn write_with_rollbacks(&mut self, changes: Vec<Change>) -> Result<(), TransactError> {
         for change in changes {
             if self.port.below(2) == 0 {
                 self.write_and_undo().await?;
@@ -86,9 +86,12 @@ impl Buffer {
             Change::Delete(key) => transaction.try_delete(key.to_bytes()),
             Change::DeleteRange(start, end) => transaction.try_delete_range(start.to_bytes()..end.to_bytes()),
             Change::Add(key, amount) => transaction.try_add(key.to_bytes(), amount),
-            Change::Mutate(key, mutations) => mutations
-                .into_iter()
-                .try_for_each(|mutation| transaction.try_mutate(key.to_bytes(), mutation)),
+            Change::Mutate(key, mutations) => {
+                for mutation in mutations {
+                    transaction.try_mutate(key.to_bytes(), mutation)?;
+                }
+                Ok(())
+            }
             Change::Append(_) => unreachable!("only a queue's producer appends"),
         }?;
         apply(change, &mut self.rows);
@@ -107,7 +110,7 @@ impl Buffer {
 
     /// Reads a row, and sometimes requires that it keeps its version. Returns what was found and what was expected.
     async fn get(&self) -> Result<(Rows, Rows), TransactError> {
-        let key = self.port.key(self.port.any_place()).to_bytes();
+        let key = self.port.key(self.port.any_key_index()).to_bytes();
         let row = self.transaction.get_versioned(&key).await?;
         if let Some(row) = row.as_ref().filter(|row| row.version > 0 && self.port.below(2) == 0) {
             self.transaction.if_version(&key, row.version);
@@ -132,7 +135,7 @@ impl Buffer {
         if count != rows.len() as u64 || !is_ordered {
             self.port.checkers().fail("read your writes", format!("{count} rows are scanned as {rows:?}"));
         }
-        let mut found = own(rows);
+        let mut found = own_rows(rows);
         found.retain(|key, _| key.ends_with(b"tx"));
         Ok((found, self.rows.range(start..end).map(|(key, value)| (key.clone(), value.clone())).collect()))
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 /// How long a call may take without faults.
-const PATIENCE_NS: Nanos = 20 * SEC;
+const TIMEOUT_NS: Nanos = 20 * SEC;
 const NO_WRITER: usize = usize::MAX;
 
 /// What each attempt of a call does, in this order.
@@ -44,17 +44,17 @@ impl Script {
     async fn call(&self, port: &Arc<dyn ClientPort>, timeout_ns: Nanos) -> Result<(), TransactError> {
         let port = &port.sibling(0);
         let writer = &AtomicUsize::new(NO_WRITER);
-        let end_attempt = |is_done| match writer.swap(NO_WRITER, Relaxed) {
+        let end_attempt = |is_applied| match writer.swap(NO_WRITER, Relaxed) {
             NO_WRITER => {}
-            last => port.checkers().committed.on_outcome(last, is_done),
+            last => port.checkers().committed.on_outcome(last, is_applied),
         };
         let body = |transaction| {
             // The body runs again only if the previous attempt did not commit.
             end_attempt(false);
             async move {
-                self.attempt(Attempt::of(port, transaction), &**port)
-                    .await
-                    .map(|it| writer.store(it, Relaxed))
+                let number = self.attempt(Attempt::of(port, transaction), &**port).await?;
+                writer.store(number, Relaxed);
+                Ok(())
             }
         };
         let outcome = Caller { timeout_ns, ..port.caller() }.transact(body).await;
@@ -63,15 +63,16 @@ impl Script {
         }
         let tickets = port.state().tickets();
         if tickets.len() > 1 {
-            port.checkers().fail("one place in line", format!("a call has had {tickets:?}"));
+            port.checkers()
+                .fail("one place in line", format!("one call has had several tickets: {tickets:?}"));
         }
         outcome
     }
 
     /// Repeats the call until it succeeds. It may be rejected, for example by a shard that is moving, but must not
     /// starve.
-    async fn demand_end(self, port: Arc<dyn ClientPort>) {
-        let until = port.now() + PATIENCE_NS;
+    async fn retry_until_committed(self, port: Arc<dyn ClientPort>) {
+        let until = port.now() + TIMEOUT_NS;
         while let Err(error) = self.call(&port, until.saturating_sub(port.now())).await {
             if port.now() >= until {
                 return port
@@ -90,10 +91,10 @@ fn put(key: &SmallBytes) -> Change {
 /// Runs a random call that reads a key that it also writes, and possibly some others.
 pub(crate) async fn any(port: Arc<dyn ClientPort>) {
     let changes = port.any_changes();
-    let any_key = || port.key(port.any_place());
+    let any_key = || port.key(port.any_key_index());
     let written = SmallBytes::from(changes[0].span().start());
     if port.below(30) == 0 {
-        return die_with_claim(&port, written).await;
+        return crash_with_claim(&port, written).await;
     }
     let script = Script {
         for_update: (port.below(4) == 0).then(any_key),
@@ -107,7 +108,7 @@ pub(crate) async fn any(port: Arc<dyn ClientPort>) {
 }
 
 /// Claims a key and then goes silent, as a client that crashes would.
-async fn die_with_claim(port: &Arc<dyn ClientPort>, key: SmallBytes) {
+async fn crash_with_claim(port: &Arc<dyn ClientPort>, key: SmallBytes) {
     let port = port.sibling(0);
     let attempt = Attempt::begin(&port);
     drop(attempt.get_for_update(key).await);
@@ -134,7 +135,10 @@ pub(crate) async fn crowd(port: Arc<dyn ClientPort>) {
     let calls = Vec::from_iter((0..5).map(|at| {
         let changes = vec![put(&keys[at % 2]), put(&keys[1 - at % 2])];
         let pause_ns = if at == 0 { 150 * MS } else { 0 };
-        start(Script { keys: keys.to_vec(), pause_ns, changes, ..Script::default() }.demand_end(port.clone()))
+        start(
+            Script { keys: keys.to_vec(), pause_ns, changes, ..Script::default() }
+                .retry_until_committed(port.clone()),
+        )
     }));
     for call in calls {
         call.await;

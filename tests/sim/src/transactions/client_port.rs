@@ -76,7 +76,7 @@ impl ClientState {
     pub fn on_sent(&self, request: &Op) {
         let ticket = match request {
             Op::Leader(_, request) => request.ticket(),
-            Op::Transact(_, line) => line.map(|it| it.ticket),
+            Op::Transact(_, queue_entry) => queue_entry.map(|entry| entry.ticket),
             _ => None,
         };
         self.tickets().extend(ticket);
@@ -84,6 +84,6 @@ impl ClientState {
 
     /// The tickets that the client has sent.
     pub fn tickets(&self) -> MutexGuard<'_, BTreeSet<Ticket>> {
-        self.tickets.lock().expect("nobody panics with it")
+        self.tickets.lock().expect("the lock is not poisoned")
     }
 }

@@ -2,7 +2,7 @@
 //! from their cursor on another node. `checker/mirrors.rs` and `checker/gaps.rs` check each event.
 
 use super::ClientPort;
-use super::workload::found;
+use super::workload::point_read;
 use crate::checker::Violation;
 use crate::checker::gaps::GapCauses;
 use crate::checker::mirrors::{Mirror, lowest_version};
@@ -41,7 +41,7 @@ impl Cluster {
         let longest = *self.random.pick(&[10 * MS, SEC]);
         let pause = MS + self.random.below(longest);
         let world = self.transactions.world.clone().expect("the run has transactions");
-        self.operate(
+        self.spawn_operation(
             move |port| async move {
                 let port: Arc<dyn ClientPort> = port;
                 let duration_ns = port.below(3 * SEC);
@@ -86,13 +86,13 @@ fn check_cause(event: &Event, cursor: &str, causes: &GapCauses) -> Result<(), Vi
 /// Continues a consumer's mirror for a while. Returns whether its stream has caught up.
 pub(crate) async fn follow(port: Arc<dyn ClientPort>, consumer: usize, duration_ns: Nanos) -> bool {
     let range = if consumer == 0 { KeyRange::all() } else { port.any_range(8) };
-    let (rows, cursor) = Default::default();
-    let mut mirror = port.checkers().mirrors.remove(&consumer).unwrap_or(Mirror { range, rows, cursor });
+    let empty = Mirror { range, rows: Default::default(), cursor: String::new() };
+    let mut mirror = port.checkers().mirrors.remove(&consumer).unwrap_or(empty);
     let since = port.moment();
     let watch = port.caller().watch(Some(mirror.range.clone()));
     let mut stream = match &*mirror.cursor {
         "" => watch.stream(),
-        text => watch.resume(text.parse().expect("it is a cursor's text")).stream(),
+        text => watch.resume(text.parse().expect("the mirror holds a valid cursor")).stream(),
     };
     let mut end = pin!(port.sleep(duration_ns));
     let mut is_caught_up = false;
@@ -101,17 +101,18 @@ pub(crate) async fn follow(port: Arc<dyn ClientPort>, consumer: usize, duration_
             Ok(event) => {
                 let checkers = &mut *port.checkers();
                 let unexplained = check_cause(&event, &mirror.cursor, &checkers.gap_causes).err();
-                let broken = mirror.follow(&event, &stream.cursor(), &checkers.history).err().or(unexplained);
-                checkers.committed.violation = checkers.committed.violation.take().or(broken);
+                let violation =
+                    mirror.apply_and_check(&event, &stream.cursor(), &checkers.history).err().or(unexplained);
+                checkers.committed.violation = checkers.committed.violation.take().or(violation);
                 checkers.events += 1;
                 is_caught_up |= event == Event::CaughtUp;
                 // Once the stream has caught up, the mirror must reflect every commit from before the stream began.
-                let keys = (0..checkers.keys)
-                    .filter(|_| event == Event::CaughtUp)
-                    .map(|at| super::workload::key(at, checkers.keys));
-                for key in keys.filter(|key| mirror.range.contains(key)) {
-                    let value = mirror.rows.get(&*key).map(|row| row.value.clone());
-                    checkers.committed.on_read("caught up", since, &vec![found(key, value)]);
+                if event == Event::CaughtUp {
+                    let keys = (0..checkers.keys).map(|at| super::workload::key(at, checkers.keys));
+                    for key in keys.filter(|key| mirror.range.contains(key)) {
+                        let value = mirror.rows.get(&*key).map(|row| row.value.clone());
+                        checkers.committed.on_read("caught up", since, &vec![point_read(key, value)]);
+                    }
                 }
             }
             Err(error) if error.is_retryable() => {}

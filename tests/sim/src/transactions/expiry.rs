@@ -1,7 +1,7 @@
 //! A few rows with a TTL. Each is rewritten at about the time at which expiry would delete it, and their range is
 //! split and merged with its neighbors. No row may expire early, and after healing all of them must expire.
 
-use super::port::{SimPort, World};
+use super::port::{SimPort, TransactionWorld};
 use crate::checker::Violation;
 use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Traffic, index};
@@ -29,20 +29,25 @@ pub(crate) fn rows_of(view: &dyn View, range: &KeyRange) -> Vec<Row> {
     }
 }
 
-impl World {
+impl TransactionWorld {
     /// Records that a recovered shard serves again, with this state and from this version on.
     pub(super) fn on_released(&self, now: Nanos, version: u64, state: &StateView) {
-        self.checkers().history.on_rewound(now, version, &state.range, &rows_of(&*state.view, &state.range));
+        self.checkers().history.on_rolled_back(
+            now,
+            version,
+            &state.range,
+            &rows_of(&*state.view, &state.range),
+        );
     }
 
     /// Records the rows of a range when a state machine first reaches this version, and checks that none expired
     /// early.
     pub(super) fn on_written(&self, now: Nanos, version: u64, range: &KeyRange, view: &dyn View) {
         let deleted = self.checkers().history.on_written(now, version, range, &rows_of(view, range));
-        for (key, age_ns) in deleted.into_iter().filter(|it| it.0.starts_with(PREFIX)) {
+        for (key, age_ns) in deleted.into_iter().filter(|(key, _)| key.starts_with(PREFIX)) {
             self.lock().expired_rows += 1;
             if age_ns < TTL_NS {
-                self.checkers().fail("never early", format!("{key:?} goes after {age_ns} ns"));
+                self.checkers().fail("never early", format!("{key:?} has expired after only {age_ns} ns"));
             }
         }
     }
@@ -51,7 +56,7 @@ impl World {
 impl Cluster {
     /// Asks once for the TTL rule to be set or removed, and ignores the outcome. The request names the version of
     /// the rules that it expects: 0 to set the rule, and 1 to remove it.
-    fn ask_for_rule(&mut self, ttl_ns: Option<Nanos>) {
+    fn request_ttl_rule(&mut self, ttl_ns: Option<Nanos>) {
         let mut version = ttl_ns.is_none().into();
         let span = KeyRange::prefix(PREFIX.into()).into();
         // The disaster phase sets the rule again, also after each recovery of the meta shard, so look the version
@@ -67,53 +72,57 @@ impl Cluster {
             }
             version = rules.version;
         }
-        self.ask_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
+        self.send_to_placement_driver(OPERATOR, MetaRequest::SetTtl(Some(version), span, ttl_ns));
     }
 
-    pub(super) fn renew_row(&mut self, key: Bytes) {
+    pub(super) fn rewrite_expiring_row(&mut self, key: Bytes) {
         if self.traffic != Traffic::Load {
             return;
         }
-        self.ask_for_rule(Some(TTL_NS));
+        self.request_ttl_rule(Some(TTL_NS));
         if self.random.percent(4) {
             self.split_again(key.to_vec());
         }
         let pause = TTL_NS + self.random.below(TTL_NS);
-        let again = key.clone();
+        let next_key = key.clone();
         let put = move |port: Arc<SimPort>| async move {
             let route = port.routing_table().map().locate(&key).expect("the map covers every key").route();
-            let command = floe_shard::encode_put(route.range_epoch, &key, b"expires").expect("it is small");
+            let command = floe_shard::encode_put(route.range_epoch, &key, b"expires")
+                .expect("the command is within the size limits");
             port.send(Op::Write { shard: route.shard, command }, port.now() + SEC).await;
         };
-        self.operate(put, move |world| world.after(pause, |cluster| cluster.renew_row(again)));
+        self.spawn_operation(put, move |world| {
+            world.after(pause, |cluster| cluster.rewrite_expiring_row(next_key))
+        });
     }
 
     /// Checks that all rows expire. Then removes the rule, so that the cluster can become quiet.
-    pub(super) fn demand_expiry(&mut self) -> Result<(), Violation> {
-        let world = self.transactions.world.clone().expect("the run has one");
+    pub(super) fn require_expiry(&mut self) -> Result<(), Violation> {
+        let world = self.transactions.world.clone().expect("the run has transactions");
         let end = self.now() + 30 * SEC;
         while let Some(key) = keys().find(|key| world.checkers().history.row_at(key, u64::MAX).is_some()) {
             if self.now() > end {
-                return Err(Violation::new("expiry", format!("{key:?} stays")));
+                return Err(Violation::new("expiry", format!("{key:?} never expires")));
             }
             let mut states = self.nodes.iter().filter_map(|node| node.cluster_state());
             if self.now() + 20 * SEC > end
-                && states.all(|it| !it.cluster_version().has(ClusterFeature::Expiry))
+                && states.all(|state| !state.cluster_version().has(ClusterFeature::Expiry))
             {
                 // A cluster that lost a founder right at its start gets its cluster version only once that node is
                 // drained.
                 let lost =
                     self.nodes.iter().filter(|node| node.is_condemned).map(|node| Change::Drain(node.id.0));
                 for drain in Vec::from_iter(lost) {
-                    self.ask_for(drain);
+                    self.request_change(drain);
                 }
             }
-            self.ask_for_rule(Some(TTL_NS));
+            self.request_ttl_rule(Some(TTL_NS));
             self.run_for(200 * MS)?;
         }
-        (0..5).try_for_each(|_| {
-            self.ask_for_rule(None);
-            self.run_for(200 * MS)
-        })
+        for _ in 0..5 {
+            self.request_ttl_rule(None);
+            self.run_for(200 * MS)?;
+        }
+        Ok(())
     }
 }

@@ -1,5 +1,5 @@
 //! Checks the guarantees for a watch consumer that keeps up. This runs after healing, because during faults a delay
-//! would excuse any gap.
+//! would explain any gap.
 //!
 //! - A large write arrives as a change rather than as a gap, however full the buffers are.
 //! - An idle consumer's cursor follows the shard's version, which a leadership transfer raises without any write.
@@ -26,13 +26,13 @@ use std::sync::Arc;
 const LARGE_BYTES: usize = 12 << 10;
 /// Long enough for a poll to end and for the consumer's retries, but much shorter than a poll parks in a quiet
 /// shard.
-const TOLD_WITHIN_NS: Nanos = 4 * SEC;
+const NOTIFIED_WITHIN_NS: Nanos = 4 * SEC;
 
 impl Cluster {
     /// Runs the checks of this module. Nothing else may write meanwhile.
-    pub(super) fn demand_no_gaps(&mut self) -> Result<(), Violation> {
-        self.operate(|port| async { _ = keep_up(port).await }, |_| {});
-        self.demand_no_locks()
+    pub(super) fn require_no_gaps(&mut self) -> Result<(), Violation> {
+        self.spawn_operation(|port| async { _ = keep_up(port).await }, |_| {});
+        self.require_no_locks()
     }
 }
 
@@ -85,7 +85,9 @@ async fn send(port: &dyn Port, key: &Bytes, op: impl Fn(&Descriptor) -> Op) {
 }
 
 async fn write(port: &dyn Port, key: &Bytes, batch: &WriteBatch) {
-    let encode = |shard: &Descriptor| floe_shard::encode(batch, shard.epoch.range).expect("it is small");
+    let encode = |shard: &Descriptor| {
+        floe_shard::encode(batch, shard.epoch.range).expect("the command is within the size limits")
+    };
     send(port, key, |shard| Op::Write { shard: shard.shard, command: encode(shard) }).await;
 }
 
@@ -101,7 +103,7 @@ async fn keep_up(port: Arc<dyn ClientPort>) -> Option<()> {
     })
     .await;
     let current = Consumer::catch_up(&port, &key).await?.version();
-    consumer.follow(TOLD_WITHIN_NS).await?;
+    consumer.follow(NOTIFIED_WITHIN_NS).await?;
     if consumer.version() < current {
         let detail = format!(
             "an idle consumer stays at version {}, and its shard is at {current}",

@@ -1,13 +1,13 @@
 //! Connects the transactions' futures to the simulator.
 //!
 //! A future cannot borrow the `Cluster`, so `SimPort` turns each request or sleep into a `Job`, and leaves it in
-//! the shared `World`. The cluster moves these jobs into its event queue. When a job has a result, it completes a
-//! `Slot`, which wakes the future.
+//! the shared `TransactionWorld`. The cluster moves these jobs into its event queue. When a job has a result, it
+//! completes a `Slot`, which wakes the future.
 //!
 //! While faults are on, requests and responses may be delayed, even beyond the time to live of a prepared part. A
 //! client's connection may break at any point of a commit.
 
-use super::staging::{Fate, Stagings};
+use super::staging::{OneRoundCommits, RequestFate};
 use super::{Checkers, ClientPort, ClientState};
 use crate::checker::gaps::GapCauses;
 use crate::client::Call;
@@ -15,7 +15,7 @@ use crate::clock::{MS, SEC, US};
 use crate::cluster::{Cluster, Traffic};
 use crate::elastic::OPERATOR;
 use crate::machine::Machine;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::op::{Op, OpClass, Reply};
@@ -35,38 +35,38 @@ pub(super) type Job = Box<dyn FnOnce(&mut Cluster) + Send>;
 
 /// A `Commit` that is held back for this long is barred, because its parts are overdue and have asked for its
 /// status.
-const HELD_NS: Nanos = 1_400 * MS;
+const COMMIT_DELAY_NS: Nanos = 1_400 * MS;
 const BROKEN: Reply = Reply::Unknown(UnknownReason::Disconnected);
 
 /// The state that the futures share with the cluster.
 #[derive(Clone)]
-pub(super) struct World {
-    shared: Arc<Mutex<Shared>>,
+pub(super) struct TransactionWorld {
+    shared: Arc<Mutex<WorldState>>,
     checkers: Arc<Mutex<Checkers>>,
 }
 
-pub(super) struct Shared {
+pub(super) struct WorldState {
     pub(super) now: Nanos,
     /// The incarnation and the local time of each node that is running.
     node_times: Vec<Option<(u64, Nanos)>>,
-    pub(super) faults_on: bool,
-    pub(super) stagings: Stagings,
+    pub(super) faults_enabled: bool,
+    pub(super) one_round_commits: OneRoundCommits,
     pub(super) random: Random,
     /// The jobs that are not in the event queue yet, each with its delay.
     pub(super) jobs: Vec<(Nanos, Job)>,
     pub(super) expired_rows: u64,
 }
 
-impl World {
-    pub(super) fn new(plan: &Plan, foreign_keys: Vec<Bytes>) -> Self {
+impl TransactionWorld {
+    pub(super) fn new(plan: &RunPlan, foreign_keys: Vec<Bytes>) -> Self {
         let seed = plan.seed;
         let mut random = Random::new(seed ^ 0x7A45);
         let keys = *random.pick(&[8, 24, 64]);
-        let shared = Shared {
+        let shared = WorldState {
             now: 0,
             node_times: Vec::new(),
-            faults_on: false,
-            stagings: Stagings::default(),
+            faults_enabled: false,
+            one_round_commits: OneRoundCommits::default(),
             random,
             jobs: Vec::new(),
             expired_rows: 0,
@@ -76,7 +76,7 @@ impl World {
             foreign_keys,
             long_percent: if seed.is_multiple_of(5) { 5 } else { 0 },
             staging_percent: 50,
-            rare_percent: if plan.machine == Machine::Store { 12 } else { 0 },
+            rare_percent: if plan.machine == Machine::RealStore { 12 } else { 0 },
             // In every fourth run, each node sends the requests of release 0.3 for a while after it starts.
             is_mixed: seed % 4 == 3,
             gap_causes: GapCauses::new(plan.tuning(plan.shard.clone()).watch),
@@ -85,24 +85,24 @@ impl World {
         Self { shared: Arc::new(Mutex::new(shared)), checkers: Arc::new(Mutex::new(checkers)) }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().expect("nobody panics with it")
+    pub(super) fn lock(&self) -> MutexGuard<'_, WorldState> {
+        self.shared.lock().expect("the lock is not poisoned")
     }
 
     pub(super) fn checkers(&self) -> MutexGuard<'_, Checkers> {
-        self.checkers.lock().expect("nobody panics with it")
+        self.checkers.lock().expect("the lock is not poisoned")
     }
 
     pub(super) fn set_time(&self, cluster: &Cluster) {
         let shared = &mut *self.lock();
         let now = cluster.now();
         shared.now = now;
-        shared.faults_on = cluster.faults_on;
+        shared.faults_enabled = cluster.faults_enabled;
         shared.node_times.clear();
         let nodes = cluster.nodes.iter();
-        shared
-            .node_times
-            .extend(nodes.map(|it| it.process.as_ref().map(|_| (it.incarnation, it.clock.local(now)))));
+        shared.node_times.extend(
+            nodes.map(|node| node.process.as_ref().map(|_| (node.incarnation, node.clock.local(now)))),
+        );
     }
 
     pub(super) fn after(&self, ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
@@ -110,16 +110,21 @@ impl World {
     }
 
     /// Schedules a job after a random network delay.
-    fn after_travel(&self, stalls: bool, lag_ns: Nanos, job: impl FnOnce(&mut Cluster) + Send + 'static) {
+    fn after_network_delay(
+        &self,
+        stalls: bool,
+        lag_ns: Nanos,
+        job: impl FnOnce(&mut Cluster) + Send + 'static,
+    ) {
         let ns = {
-            let Shared { random, faults_on, .. } = &mut *self.lock();
-            let most = match random.below(1000) {
-                _ if *faults_on && stalls => 3 * SEC,
-                0 if *faults_on => 2 * SEC,
-                1..100 if *faults_on => 30 * MS,
+            let WorldState { random, faults_enabled, .. } = &mut *self.lock();
+            let delay_max_ns = match random.below(1000) {
+                _ if *faults_enabled && stalls => 3 * SEC,
+                0 if *faults_enabled => 2 * SEC,
+                1..100 if *faults_enabled => 30 * MS,
                 _ => 50 * US,
             };
-            random.below(most)
+            random.below(delay_max_ns)
         };
         self.after(ns + lag_ns, job);
     }
@@ -127,7 +132,7 @@ impl World {
 
 /// The port of a coordinator, or of one operation of a client.
 pub(super) struct SimPort {
-    pub(super) world: World,
+    pub(super) world: TransactionWorld,
     cells: Arc<ReadCells>,
     node: usize,
     /// Set for a coordinator, which lives only as long as this incarnation of its node. A client can switch to
@@ -144,7 +149,7 @@ fn any_node(cluster: &mut Cluster) -> Option<usize> {
     let serves = |node: &usize| {
         cluster.coordinator(*node).is_some()
             && !cluster.disaster.returned.contains(node)
-            && !cluster.is_refused(cluster.nodes[*node].id)
+            && !cluster.is_rejected(cluster.nodes[*node].id)
     };
     let nodes = Vec::from_iter((0..cluster.nodes.len()).filter(serves));
     (!nodes.is_empty()).then(|| *cluster.random.pick(&nodes))
@@ -152,7 +157,7 @@ fn any_node(cluster: &mut Cluster) -> Option<usize> {
 
 /// Decides whether to hold back a `Commit` in the disaster phase. If so, its shard receives a late `CheckStatus`
 /// for the coordinator's previous attempt just before the `Commit` arrives.
-fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, request: &Op) -> bool {
+fn maybe_delay_commit(cluster: &mut Cluster, world: &TransactionWorld, node: usize, request: &Op) -> bool {
     if cluster.disaster.has_begun
         && cluster.traffic == Traffic::Load
         && let Some(command) = request.command()
@@ -175,19 +180,19 @@ fn maybe_overtake_commit(cluster: &mut Cluster, world: &World, node: usize, requ
             kind: RecoveryKind::Part,
             timeout_ns: SEC,
         };
-        world.after(HELD_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
+        world.after(COMMIT_DELAY_NS - 50 * MS, move |_| sender.resolver.recover(vec![late]));
         return true;
     }
     false
 }
 
-fn nobody() -> Refusal {
+fn node_unavailable() -> Refusal {
     Refusal::Unavailable { reason: "nobody is there".into() }
 }
 
 impl SimPort {
-    pub(super) fn of_coordinator(world: &World, cluster: &Cluster, node: usize) -> Self {
-        let cells = cluster.nodes[node].process.as_ref().expect("it has started").cells.clone();
+    pub(super) fn of_coordinator(world: &TransactionWorld, cluster: &Cluster, node: usize) -> Self {
+        let cells = cluster.nodes[node].process.as_ref().expect("the node is running").cells.clone();
         let state = ClientState::default();
         let cells_incarnation = cluster.nodes[node].incarnation;
         let incarnation = Some(cells_incarnation);
@@ -199,26 +204,26 @@ impl SimPort {
         if self.lag_ns > 0 && random.below(2) == 0 { random.below(self.lag_ns) } else { 0 }
     }
 
-    pub(super) fn of_client(world: &World, cluster: &mut Cluster) -> Option<Self> {
+    pub(super) fn of_client(world: &TransactionWorld, cluster: &mut Cluster) -> Option<Self> {
         let node = any_node(cluster)?;
         Some(Self { incarnation: None, ..Self::of_coordinator(world, cluster, node) })
     }
 
     /// Sends a request over the simulated network. `arrive` is called with the node that it reaches, if any, and
     /// with the time left until its deadline.
-    fn travel(
+    fn transmit(
         &self,
         deadline: Nanos,
         stalls: bool,
-        fate: Fate,
+        fate: RequestFate,
         arrive: impl FnOnce(&mut Cluster, Option<usize>, Nanos, Arc<Slot>) + Send + 'static,
     ) -> Wait {
         let slot = Slot::new();
         let node = self.node;
         let incarnation = self.incarnation;
         let wait = Wait { slot: slot.clone(), deadline };
-        let late_ns = if let Fate::Late(ns) = fate { ns } else { 0 };
-        self.world.after_travel(stalls, self.lag() + late_ns, move |cluster| {
+        let late_ns = if let RequestFate::Late(ns) = fate { ns } else { 0 };
+        self.world.after_network_delay(stalls, self.lag() + late_ns, move |cluster| {
             let node = match incarnation {
                 Some(incarnation) => cluster.nodes[node].process_of(incarnation).map(|_| node),
                 None if cluster.coordinator(node).is_some() && cluster.random.percent(70) => Some(node),
@@ -247,8 +252,8 @@ impl ClientPort for SimPort {
 
     fn suggest_split(&self, key: Bytes) {
         self.world.after(0, move |cluster| {
-            if cluster.faults_on && cluster.plan.splits {
-                cluster.ask_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
+            if cluster.faults_enabled && cluster.plan.splits {
+                cluster.send_to_placement_driver(OPERATOR, MetaRequest::Split(vec![key.to_vec()]));
             }
         });
     }
@@ -303,7 +308,7 @@ impl Port for SimPort {
         if self.incarnation.is_none() {
             self.state.on_sent(&request);
         }
-        let fate = self.world.lock().follow_staging(&request, &mut self.world.checkers().committed);
+        let fate = self.world.lock().observe_one_round_commit(&request, &mut self.world.checkers().committed);
         if request.class() == OpClass::Coordination && request.command().is_none() {
             return self.coordinate(request, deadline, fate);
         }
@@ -311,44 +316,45 @@ impl Port for SimPort {
         let timeout_ns = deadline.saturating_sub(self.now());
         let stalls = request.command().is_some() && self.world.lock().random.percent(1);
         let world = self.world.clone();
-        self.travel(deadline, stalls, fate, move |cluster, node, _, mut slot| {
-            let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
-            if let Fate::Unanswered(ns) | Fate::Lost(ns) = fate {
+        self.transmit(deadline, stalls, fate, move |cluster, node, _, mut slot| {
+            let Some(node) = node else { return slot.answer(Reply::Refused(node_unavailable())) };
+            if let RequestFate::Unanswered(ns) | RequestFate::Lost(ns) = fate {
                 let slot = std::mem::replace(&mut slot, Slot::new());
                 world.after(ns, move |_| slot.answer(BROKEN));
             }
-            if let Fate::Lost(_) = fate {
+            if let RequestFate::Lost(_) = fate {
                 return;
             }
             let number = cluster.transactions.next_number();
             cluster.transactions.awaited.insert(number, slot);
-            let is_held = !stalls && maybe_overtake_commit(cluster, &world, node, &request);
+            let is_held = !stalls && maybe_delay_commit(cluster, &world, node, &request);
             let send =
                 move |cluster: &mut Cluster| cluster.send_copy(number, node, Call { request, timeout_ns });
-            if is_held { world.after(HELD_NS, send) } else { send(cluster) }
+            if is_held { world.after(COMMIT_DELAY_NS, send) } else { send(cluster) }
         })
     }
 }
 
 impl SimPort {
     /// Sends a coordination request. A client's goes to its node's coordinator, and a coordinator's goes to a core.
-    fn coordinate(&self, request: Op, deadline: Nanos, fate: Fate) -> Wait {
+    fn coordinate(&self, request: Op, deadline: Nanos, fate: RequestFate) -> Wait {
         let world = self.world.clone();
         let is_client = self.incarnation.is_none();
         let lag_ns = self.lag();
-        self.travel(deadline, false, fate, move |cluster, node, timeout_ns, mut slot: Arc<Slot>| {
-            let Some(node) = node else { return slot.answer(Reply::Refused(nobody())) };
-            if let Fate::AnsweredLate(ns) = fate {
+        self.transmit(deadline, false, fate, move |cluster, node, timeout_ns, mut slot: Arc<Slot>| {
+            let Some(node) = node else { return slot.answer(Reply::Refused(node_unavailable())) };
+            if let RequestFate::AnsweredLate(ns) = fate {
                 let world = world.clone();
                 slot = Slot::calling(Box::new(move |reply| world.after(ns, move |_| slot.answer(reply))));
             }
-            let Some(coordinator) = cluster.coordinator(node).filter(|_| is_client) else {
+            let coordinator = if is_client { cluster.coordinator(node) } else { None };
+            let Some(coordinator) = coordinator else {
                 let number = cluster.transactions.next_number();
                 cluster.transactions.awaited.insert(number, slot);
-                return cluster.ask_core(number, node, Call { request, timeout_ns });
+                return cluster.send_to_core(number, node, Call { request, timeout_ns });
             };
             // Sometimes break the client's connection, while the coordinator continues with the commit.
-            if matches!(request, Op::Transact(..)) && cluster.faults_on && cluster.random.percent(8) {
+            if matches!(request, Op::Transact(..)) && cluster.faults_enabled && cluster.random.percent(8) {
                 let slot = slot.clone();
                 world.after(cluster.random.skewed(MS), move |_| slot.answer(BROKEN));
             }
@@ -359,7 +365,7 @@ impl SimPort {
                     Some(service) => service.serve(request, deadline).await,
                     None => coordinator.serve(request, deadline).await,
                 };
-                world.after_travel(false, lag_ns, move |cluster| {
+                world.after_network_delay(false, lag_ns, move |cluster| {
                     slot.answer(cluster.nodes[node].process_of(incarnation).map_or(BROKEN, |_| result.into()))
                 });
             });

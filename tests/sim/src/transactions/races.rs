@@ -14,17 +14,17 @@ pub(super) async fn any(port: Arc<dyn ClientPort>) {
     }
     match port.below(4) {
         0 => snapshots_around_commit(port).await,
-        1 => commit_during_round(port).await,
+        1 => commit_during_validation(port).await,
         _ => reads_around_commit(port, 20 * MS).await,
     }
 }
 
 /// Runs the races while nobody else writes, so that rows get old enough for clock drift to matter.
-pub(super) async fn in_quiet(port: Arc<dyn ClientPort>) {
+pub(super) async fn run_without_other_writers(port: Arc<dyn ClientPort>) {
     for pause_ns in [20 * MS, 20 * MS, 2_000 * MS] {
         reads_around_commit(port.clone(), pause_ns).await;
     }
-    commit_during_round(port.clone()).await;
+    commit_during_validation(port.clone()).await;
     for _ in 0..12 {
         commit_during_page(port.clone()).await;
     }
@@ -32,7 +32,7 @@ pub(super) async fn in_quiet(port: Arc<dyn ClientPort>) {
 
 /// Draws keys that are not counters.
 fn any_keys<const N: usize>(port: &Arc<dyn ClientPort>) -> [SmallBytes; N] {
-    [(); N].map(|()| port.key(port.any_place() & !1))
+    [(); N].map(|()| port.key(port.any_key_index() & !1))
 }
 
 /// Puts the first key, and puts or deletes the second.
@@ -72,7 +72,7 @@ async fn commit_during_page(port: Arc<dyn ClientPort>) {
 
 /// Reads a freshly written row, which forces a validation round. A commit and another read may come before that
 /// round's response.
-async fn commit_during_round(port: Arc<dyn ClientPort>) {
+async fn commit_during_validation(port: Arc<dyn ClientPort>) {
     let [first, new, last] = any_keys(&port);
     let attempt = Attempt::begin(&port.sibling(80 * MS));
     drop(attempt.get_many(std::slice::from_ref(&first)).await);

@@ -10,7 +10,7 @@ use floe_shard::{KEY_BYTES_MAX, KeyRange, WriteBatch};
 use std::sync::Arc;
 
 /// The most transactions that one call of [`delete_many_ranges`] commits.
-const ROUNDS_MAX: usize = 8;
+const COMMITS_MAX: usize = 8;
 
 pub(super) async fn any(port: Arc<dyn ClientPort>) {
     match port.below(10) {
@@ -34,7 +34,7 @@ pub(crate) async fn read_snapshot(port: Arc<dyn ClientPort>) {
     let Ok(snapshot) = port.caller().snapshot(vec![KeyRange::all()]).await else { return };
     let attempt = Attempt::since(&port, port.caller().begin_in(snapshot), since);
     for _ in 0..=port.below(3) {
-        let keys = Vec::from_iter((0..=port.below(4)).map(|_| port.key(port.any_place())));
+        let keys = Vec::from_iter((0..=port.below(4)).map(|_| port.key(port.any_key_index())));
         drop(attempt.get_many(&keys).await);
         drop(attempt.read(port.any_range(8).into(), port.below(4) as usize, port.below(2) == 0).await);
     }
@@ -59,7 +59,8 @@ pub(crate) async fn write_mutating_batch(port: Arc<dyn ClientPort>) {
             _ => unreachable!("the batch has no other changes"),
         };
     }
-    let command = floe_shard::encode(&batch, shard.epoch.range).expect("it is small");
+    let command =
+        floe_shard::encode(&batch, shard.epoch.range).expect("the command is within the size limits");
     match port.send(Op::Write { shard: shard.shard, command }, port.now() + SEC).await {
         Reply::Written { .. } => port.checkers().committed.on_outcome(writer, true),
         Reply::Refused(_) => port.checkers().committed.on_outcome(writer, false),
@@ -70,7 +71,7 @@ pub(crate) async fn write_mutating_batch(port: Arc<dyn ClientPort>) {
 /// Deletes overlapping ranges just above a key, up to as many as are allowed and one more. Meanwhile the operator may
 /// split the shard there, at a key of any length. The transaction is then repeated until the split has happened.
 pub(crate) async fn delete_many_ranges(port: Arc<dyn ClientPort>) {
-    let key = port.key(port.any_place());
+    let key = port.key(port.any_key_index());
     let above = |suffix: &[u8]| SmallBytes::from(&[&key[..], suffix].concat()[..]);
     let range = |number: u16| {
         let [high, low] = number.to_be_bytes();
@@ -78,8 +79,8 @@ pub(crate) async fn delete_many_ranges(port: Arc<dyn ClientPort>) {
     };
     let mut changes = Vec::from_iter(port.any_changes().into_iter().take(1));
     let is_extreme = port.below(2) == 0;
-    let hull = Span::Range(key.clone(), above(&[u8::MAX; 2])).to_range();
-    if !port.checkers().foreign_keys.iter().any(|key| hull.contains(key)) {
+    let covering_range = Span::Range(key.clone(), above(&[u8::MAX; 2])).to_range();
+    if !port.checkers().foreign_keys.iter().any(|key| covering_range.contains(key)) {
         changes.extend((0..any_size(&port, RANGE_DELETES_MAX, is_extreme) as u16).map(range));
     }
     let boundary = above(&vec![b'~'; any_size(&port, KEY_BYTES_MAX - key.len(), is_extreme)]).to_bytes();
@@ -87,10 +88,15 @@ pub(crate) async fn delete_many_ranges(port: Arc<dyn ClientPort>) {
     if splits {
         port.suggest_split(boundary.clone());
     }
-    for _ in 0..if splits { ROUNDS_MAX } else { 1 } {
+    let commits_max = if splits { COMMITS_MAX } else { 1 };
+    for _ in 0..commits_max {
         let is_committed = Attempt::begin(&port).commit(changes.clone()).await.is_ok();
         if !is_committed
-            || port.routing_table().map().locate(&boundary).is_some_and(|it| it.range.start == boundary)
+            || port
+                .routing_table()
+                .map()
+                .locate(&boundary)
+                .is_some_and(|descriptor| descriptor.range.start == boundary)
         {
             break;
         }

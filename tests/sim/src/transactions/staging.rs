@@ -3,10 +3,10 @@
 //! Such a transaction commits before any replica has written one of its values, so the checker has to be told when
 //! somebody first acts on that outcome. Its recovery runs only if the coordinator is slow or loses responses, which the
 //! general faults rarely cause at the right moment. A few of these commits are therefore disturbed at random, and after
-//! healing each [`Plot`] disturbs one in a particular way.
+//! healing each [`CommitScript`] disturbs one in a particular way.
 
 use super::ClientPort;
-use super::port::{Shared, SimPort};
+use super::port::{SimPort, WorldState};
 use super::workload::Attempt;
 use crate::checker::transactions::{CommittedState, writer_of};
 use crate::clock::{MS, SEC};
@@ -27,7 +27,7 @@ const DISTURBED_PERCENT: u64 = 8;
 
 /// What happens to one request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum RequestFate {
     Normal,
     /// It arrives this much later.
     Late(Nanos),
@@ -41,7 +41,7 @@ pub(super) enum Fate {
 
 /// How one commit is disturbed. A part becomes overdue after a second.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Plot {
+pub(super) enum CommitScript {
     Random,
     /// The primary's `Stage` arrives after the other parts have asked for it.
     LatePrimary,
@@ -58,7 +58,7 @@ pub(super) enum Plot {
     LateForget,
 }
 
-impl Plot {
+impl CommitScript {
     pub(super) const SCRIPTED: [Self; 6] = [
         Self::LatePrimary,
         Self::SilentPart,
@@ -68,7 +68,7 @@ impl Plot {
         Self::MergedPart,
     ];
 
-    /// Commits a transaction under this plot, and later checks that all of it or nothing was written.
+    /// Commits a transaction under this script, and later checks that all of it or nothing was written.
     pub(super) async fn run(self, port: Arc<SimPort>) {
         let world = port.world.clone();
         let port: Arc<dyn ClientPort> = port;
@@ -77,7 +77,7 @@ impl Plot {
         if self == Self::SplitParts {
             // The primary's part is most likely to split if it is the largest.
             let map = port.routing_table().map();
-            let shard_of = |key: &SmallBytes| map.locate(key).map(|it| it.shard);
+            let shard_of = |key: &SmallBytes| map.locate(key).map(|descriptor| descriptor.shard);
             let parts = keys.chunk_by(|one, next| shard_of(one) == shard_of(next));
             let primary = parts.max_by_key(|part| part.len()).expect("there are keys")[0].clone();
             keys.sort_by_key(|key| *key != primary);
@@ -89,7 +89,7 @@ impl Plot {
                 })
             };
             let Some(pair) = keys.windows(2).find(are_neighbors) else { return };
-            let shard_of = |key: &SmallBytes| map.locate(key).map(|it| it.shard);
+            let shard_of = |key: &SmallBytes| map.locate(key).map(|descriptor| descriptor.shard);
             let third = keys.iter().find(|key| pair.iter().all(|other| shard_of(other) != shard_of(key)));
             keys = match third {
                 _ if self == Self::MergedPart => pair.to_vec(),
@@ -100,10 +100,10 @@ impl Plot {
 
         let attempt = Attempt::of(&port, Caller { timeout_ns: 10 * SEC, ..port.caller() }.begin());
         if attempt.get_many(&keys[..1]).await.is_ok() {
-            world.lock().stagings.next_plot = Some(self);
-            world.lock().stagings.merging_key = keys.get(1).cloned();
+            world.lock().one_round_commits.next_script = Some(self);
+            world.lock().one_round_commits.merging_key = keys.get(1).cloned();
             drop(attempt.commit(keys.into_iter().map(|key| Change::Put(key, "".into())).collect()).await);
-            world.lock().stagings.next_plot = None;
+            world.lock().one_round_commits.next_script = None;
         }
         let seconds = match self {
             Self::SplitParts => 9,
@@ -115,51 +115,62 @@ impl Plot {
     }
 }
 
-struct Commit {
+struct TrackedCommit {
     /// The checker's number for it.
     writer: Option<usize>,
-    plot: Option<Plot>,
+    script: Option<CommitScript>,
     began_at: Nanos,
     primary: SmallBytes,
     primary_shard: ShardId,
-    /// The shard whose part [`Plot::LateForget`] keeps unresolved.
+    /// The shard whose part [`CommitScript::LateForget`] keeps unresolved.
     unresolved_shard: Option<ShardId>,
 }
 
 /// All attempts that have sent a `Stage`.
 #[derive(Default)]
-pub(super) struct Stagings {
-    commits: BTreeMap<TransactionId, Commit>,
-    next_plot: Option<Plot>,
-    /// The key of the part whose shard [`Plot::LateForget`] merges away.
+pub(super) struct OneRoundCommits {
+    commits: BTreeMap<TransactionId, TrackedCommit>,
+    next_script: Option<CommitScript>,
+    /// The key of the part whose shard [`CommitScript::LateForget`] merges away.
     merging_key: Option<SmallBytes>,
 }
 
-impl Shared {
+impl WorldState {
     /// Observes a coordinator's request, and decides its fate.
-    pub(super) fn follow_staging(&mut self, op: &Op, committed: &mut CommittedState) -> Fate {
+    pub(super) fn observe_one_round_commit(
+        &mut self,
+        op: &Op,
+        committed: &mut CommittedState,
+    ) -> RequestFate {
         if let Op::Leader(route, request) = op
             && let LeaderRequest::Cleanup(cleanup) = &**request
         {
-            return self.follow_cleanup(route.shard, cleanup, committed);
+            return self.observe_cleanup(route.shard, cleanup, committed);
         }
-        let step = op.command().filter(|it| CommandHead::version_of(it) >= STEP_VERSION_OF_0_5);
-        match step.and_then(|it| TransactionStep::decode(CommandHead::split(it)?.1)) {
+        let step = op.command().filter(|command| CommandHead::version_of(command) >= STEP_VERSION_OF_0_5);
+        match step.and_then(|command| TransactionStep::decode(CommandHead::split(command)?.1)) {
             Some(TransactionStep::Stage { id, primary, part, .. }) => {
-                self.follow_stage(op.shard(), id, primary, &part)
+                self.observe_stage(op.shard(), id, primary, &part)
             }
-            _ => Fate::Normal,
+            _ => RequestFate::Normal,
         }
     }
 
-    fn follow_stage(&mut self, shard: ShardId, id: TransactionId, primary: SmallBytes, part: &Part) -> Fate {
+    fn observe_stage(
+        &mut self,
+        shard: ShardId,
+        id: TransactionId,
+        primary: SmallBytes,
+        part: &Part,
+    ) -> RequestFate {
         // The primary's `Stage` is sent first.
-        let commit = self.stagings.commits.entry(id).or_insert_with(|| {
-            let is_disturbed = self.faults_on && self.random.below(100) < DISTURBED_PERCENT;
-            let plot = self.stagings.next_plot.take().or(is_disturbed.then_some(Plot::Random));
-            Commit {
+        let commit = self.one_round_commits.commits.entry(id).or_insert_with(|| {
+            let is_disturbed = self.faults_enabled && self.random.below(100) < DISTURBED_PERCENT;
+            let script =
+                self.one_round_commits.next_script.take().or(is_disturbed.then_some(CommitScript::Random));
+            TrackedCommit {
                 writer: None,
-                plot,
+                script,
                 began_at: self.now,
                 primary,
                 primary_shard: shard,
@@ -170,78 +181,84 @@ impl Shared {
             |change: &Change| if let Change::Put(_, value) = change { writer_of(value) } else { None };
         commit.writer = commit.writer.or_else(|| part.changes.iter().find_map(writer_in));
 
-        match (commit.plot, shard == commit.primary_shard) {
-            (Some(Plot::Random), _) => match (self.random.below(10), self.random.below(2 * SEC)) {
-                (0, ns) => Fate::Late(ns),
-                (1 | 2, ns) => Fate::Unanswered(ns),
-                (3, ns) => Fate::Lost(ns),
-                _ => Fate::Normal,
+        match (commit.script, shard == commit.primary_shard) {
+            (Some(CommitScript::Random), _) => match (self.random.below(10), self.random.below(2 * SEC)) {
+                (0, ns) => RequestFate::Late(ns),
+                (1 | 2, ns) => RequestFate::Unanswered(ns),
+                (3, ns) => RequestFate::Lost(ns),
+                _ => RequestFate::Normal,
             },
-            (Some(Plot::LatePrimary), true) => Fate::Late(1_500 * MS),
-            (Some(Plot::SilentPart), false) => Fate::Unanswered(1_600 * MS),
-            (Some(Plot::SplitParts), _) => {
-                let hull = part.hull().expect("a part has keys");
-                self.jobs.push((100 * MS, Box::new(move |cluster| cluster.split_within(&hull))));
-                Fate::Normal
+            (Some(CommitScript::LatePrimary), true) => RequestFate::Late(1_500 * MS),
+            (Some(CommitScript::SilentPart), false) => RequestFate::Unanswered(1_600 * MS),
+            (Some(CommitScript::SplitParts), _) => {
+                let span = part.hull().expect("a part has keys");
+                self.jobs.push((100 * MS, Box::new(move |cluster| cluster.split_within(&span))));
+                RequestFate::Normal
             }
-            (Some(Plot::MergedPart), false) => {
-                self.jobs.push((0, Box::new(move |cluster| cluster.merge_away(shard))));
-                Fate::Lost(1_900 * MS)
+            (Some(CommitScript::MergedPart), false) => {
+                self.jobs.push((0, Box::new(move |cluster| cluster.merge_into_left_neighbor(shard))));
+                RequestFate::Lost(1_900 * MS)
             }
-            (Some(Plot::LateForget), false) => {
-                if part.first_key() == self.stagings.merging_key.as_ref() {
+            (Some(CommitScript::LateForget), false) => {
+                if part.first_key() == self.one_round_commits.merging_key.as_ref() {
                     // By then the second recovery has removed the receipt, so the shard can freeze.
-                    self.jobs.push((2_600 * MS, Box::new(move |cluster| cluster.merge_away(shard))));
+                    self.jobs
+                        .push((2_600 * MS, Box::new(move |cluster| cluster.merge_into_left_neighbor(shard))));
                 } else {
                     commit.unresolved_shard = Some(shard);
                 }
-                Fate::Normal
+                RequestFate::Normal
             }
-            _ => Fate::Normal,
+            _ => RequestFate::Normal,
         }
     }
 
-    fn follow_cleanup(&mut self, shard: ShardId, cleanup: &Cleanup, committed: &mut CommittedState) -> Fate {
+    fn observe_cleanup(
+        &mut self,
+        shard: ShardId,
+        cleanup: &Cleanup,
+        committed: &mut CommittedState,
+    ) -> RequestFate {
         let (ids, commits) = match cleanup {
             Cleanup::CheckStatus { id, key } => {
                 // Keep the split-off sides from asking before the primary could have lost its record.
-                let is_delayed = self.stagings.commits.get(id).is_some_and(|it| {
-                    it.plot == Some(Plot::SplitParts)
-                        && it.primary == *key
-                        && self.now < it.began_at + 3 * SEC
+                let is_delayed = self.one_round_commits.commits.get(id).is_some_and(|commit| {
+                    commit.script == Some(CommitScript::SplitParts)
+                        && commit.primary == *key
+                        && self.now < commit.began_at + 3 * SEC
                 });
-                return if is_delayed { Fate::Late(2 * SEC) } else { Fate::Normal };
+                return if is_delayed { RequestFate::Late(2 * SEC) } else { RequestFate::Normal };
             }
-            Cleanup::Decide { .. } => return Fate::Normal,
+            Cleanup::Decide { .. } => return RequestFate::Normal,
             _ => cleanup.outcomes(),
         };
 
-        let mut fate = Fate::Normal;
-        for commit in ids.iter().filter_map(|id| self.stagings.commits.get(id)) {
-            if let Some(writer) = commit.writer.filter(|_| commits) {
+        let mut fate = RequestFate::Normal;
+        for commit in ids.iter().filter_map(|id| self.one_round_commits.commits.get(id)) {
+            if commits && let Some(writer) = commit.writer {
                 committed.on_committed(writer);
             }
             let age_ns = self.now - commit.began_at;
-            fate = match commit.plot {
-                Some(Plot::Random) if self.faults_on && self.random.percent(50) => {
-                    Fate::Late(self.random.below(3 * SEC))
+            fate = match commit.script {
+                Some(CommitScript::Random) if self.faults_enabled && self.random.percent(50) => {
+                    RequestFate::Late(self.random.below(3 * SEC))
                 }
-                Some(Plot::SilentPart) if shard == commit.primary_shard && age_ns < 1_500 * MS => {
-                    Fate::Late(900 * MS)
+                Some(CommitScript::SilentPart) if shard == commit.primary_shard && age_ns < 1_500 * MS => {
+                    RequestFate::Late(900 * MS)
                 }
-                Some(Plot::LateResolve) if shard == commit.primary_shard && age_ns < 2 * SEC => {
-                    Fate::Late(3 * SEC)
+                Some(CommitScript::LateResolve) if shard == commit.primary_shard && age_ns < 2 * SEC => {
+                    RequestFate::Late(3 * SEC)
                 }
-                Some(Plot::SplitParts) if age_ns < 900 * MS => Fate::Late(6 * SEC),
-                Some(Plot::LateForget)
+                Some(CommitScript::SplitParts) if age_ns < 900 * MS => RequestFate::Late(6 * SEC),
+                Some(CommitScript::LateForget)
                     if commits && commit.unresolved_shard == Some(shard) && age_ns < 10 * SEC =>
                 {
-                    Fate::Late(10 * SEC - age_ns)
+                    RequestFate::Late(10 * SEC - age_ns)
                 }
-                Some(Plot::LateForget)
+                Some(CommitScript::LateForget)
                     if shard == commit.primary_shard && (500 * MS..1_900 * MS).contains(&age_ns) =>
                 {
-                    Fate::AnsweredLate(6 * SEC)
+                    RequestFate::AnsweredLate(6 * SEC)
                 }
                 _ => fate,
             };
@@ -251,22 +268,26 @@ impl Shared {
 }
 
 impl Cluster {
-    fn split_within(&mut self, hull: &Span) {
+    fn split_within(&mut self, span: &Span) {
         let keys = self.clients.keys();
         let is_within = |key: &u32| {
             let boundary = self.clients.boundary_at(*key).to_vec();
-            hull.start() < &boundary[..] && hull.overlaps(&Span::Key(&boundary))
+            span.start() < &boundary[..] && span.overlaps(&Span::Key(&boundary))
         };
         if let Some(key) = (0..keys).find(is_within) {
             self.split_at(&[key]);
         }
     }
 
-    fn merge_away(&mut self, shard: ShardId) {
-        if let Some(start) = self.shards.iter().find(|it| it.shard == shard).map(|it| it.range.start.to_vec())
+    fn merge_into_left_neighbor(&mut self, shard: ShardId) {
+        if let Some(start) = self
+            .shards
+            .iter()
+            .find(|descriptor| descriptor.shard == shard)
+            .map(|descriptor| descriptor.range.start.to_vec())
             && self.plan.merges
         {
-            self.ask_placement_driver(OPERATOR, MetaRequest::Merge(Some(shard.0), start));
+            self.send_to_placement_driver(OPERATOR, MetaRequest::Merge(Some(shard.0), start));
         }
     }
 }

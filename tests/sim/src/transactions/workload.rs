@@ -92,12 +92,12 @@ pub(crate) fn key(at: u64, keys: u64) -> SmallBytes {
 }
 
 /// Keeps only the rows of the transaction clients, and drops the other clients' rows in between.
-pub(super) fn own(rows: Vec<Row>) -> Rows {
+pub(super) fn own_rows(rows: Vec<Row>) -> Rows {
     let is_own = |row: &Row| row.key.ends_with(b"tx") || row.key.starts_with(queue::PREFIX);
     rows.into_iter().filter(is_own).map(|row| (row.key, row.value.value)).collect()
 }
 
-pub(crate) fn found(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
+pub(crate) fn point_read(key: SmallBytes, value: Option<Bytes>) -> (KeyRange, Rows) {
     (Span::Key(key.clone()).to_range(), value.map(|value| (key.to_bytes(), value)).into_iter().collect())
 }
 
@@ -132,24 +132,27 @@ impl Attempt {
     /// Reads several keys at once. The requests are sent when the future is first polled.
     pub(crate) async fn get_many(&self, keys: &[SmallBytes]) -> Result<(), TransactError> {
         let values = self.transaction.get_many(keys).await?;
-        self.on_shown(keys.iter().cloned().zip(values).map(|(key, value)| found(key, value)));
+        self.record_reads(keys.iter().cloned().zip(values).map(|(key, value)| point_read(key, value)));
         Ok(())
     }
 
     pub(crate) async fn get_for_update(&self, key: SmallBytes) -> Result<(), TransactError> {
-        self.transaction.get_for_update(key.clone()).await.map(|value| self.on_shown([found(key, value)]))
+        self.transaction
+            .get_for_update(key.clone())
+            .await
+            .map(|value| self.record_reads([point_read(key, value)]))
     }
 
     /// Adds reads to the attempt, and checks that all of its reads still fit a single committed state.
-    fn on_shown(&self, new: impl IntoIterator<Item = (KeyRange, Rows)>) {
-        let mut reads = self.reads.lock().expect("nobody panics with it");
+    fn record_reads(&self, new: impl IntoIterator<Item = (KeyRange, Rows)>) {
+        let mut reads = self.reads.lock().expect("the lock is not poisoned");
         reads.extend(new);
         self.port.checkers().committed.on_read("opacity", self.since, &reads);
     }
 
     pub(crate) async fn read(&self, span: Span, limit: usize, reverse: bool) -> Result<(), TransactError> {
         let read = match span {
-            Span::Key(key) => found(key.clone(), self.transaction.get(key).await?),
+            Span::Key(key) => point_read(key.clone(), self.transaction.get(key).await?),
             range => {
                 let KeyRange { mut start, mut end } = range.to_range();
                 let rows = self
@@ -157,27 +160,36 @@ impl Attempt {
                     .scan(ScanOptions { start: start.clone(), end: end.clone(), limit, reverse })
                     .await?;
                 // A scan that reached its limit says nothing about the keys beyond its last row.
-                match rows.last().filter(|_| rows.len() == limit) {
-                    Some(last) if reverse => start = last.key.clone(),
-                    Some(last) => end = SmallBytes::from(&last.key).successor().to_bytes(),
-                    None => {}
+                if rows.len() == limit
+                    && let Some(last) = rows.last()
+                {
+                    if reverse {
+                        start = last.key.clone();
+                    } else {
+                        end = SmallBytes::from(&last.key).successor().to_bytes();
+                    }
                 }
-                (KeyRange { start, end }, own(rows))
+                (KeyRange { start, end }, own_rows(rows))
             }
         };
-        self.on_shown([read]);
+        self.record_reads([read]);
         Ok(())
     }
 
     /// Returns all rows that the attempt has read.
     pub(super) fn rows(&self) -> Rows {
-        self.reads.lock().expect("nobody panics with it").iter().flat_map(|(_, rows)| rows.clone()).collect()
+        self.reads
+            .lock()
+            .expect("the lock is not poisoned")
+            .iter()
+            .flat_map(|(_, rows)| rows.clone())
+            .collect()
     }
 
     /// Tells the checker what the attempt is going to write. Returns the checker's number, which is also added to the
     /// values.
     pub(super) fn register(&self, changes: &mut [Change]) -> usize {
-        let reads = self.reads.lock().expect("nobody panics with it").clone();
+        let reads = self.reads.lock().expect("the lock is not poisoned").clone();
         self.port.checkers().committed.begin(reads, changes)
     }
 
@@ -199,7 +211,7 @@ impl Attempt {
                 }
                 Change::Append(append) => {
                     let key = self.transaction.append(append.prefix.to_bytes(), append.value.to_bytes());
-                    self.appended.lock().expect("nobody panics with it").push(key);
+                    self.appended.lock().expect("the lock is not poisoned").push(key);
                 }
             }
         }
@@ -226,7 +238,7 @@ impl Attempt {
 
     /// The keys of the appends, as the commit has returned them.
     pub(crate) fn appended_keys(&self) -> Vec<Bytes> {
-        self.appended.lock().expect("nobody panics with it").iter().filter_map(AppendedKey::get).collect()
+        self.appended.lock().expect("the lock is not poisoned").iter().filter_map(AppendedKey::get).collect()
     }
 }
 
@@ -272,22 +284,22 @@ impl dyn ClientPort {
         key(at, self.checkers().keys)
     }
 
-    pub(crate) fn any_place(&self) -> u64 {
+    pub(crate) fn any_key_index(&self) -> u64 {
         let keys = self.checkers().keys;
         self.below(keys)
     }
 
     pub(crate) fn any_range(&self, keys_max: u64) -> KeyRange {
-        let first = self.any_place();
+        let first = self.any_key_index();
         Span::Range(self.key(first), self.key(first + 1 + self.below(keys_max))).to_range()
     }
 
     /// Draws the changes of a write. The first is a put that none of the others overwrites, so that the checker can
     /// see when the write is applied.
     pub(crate) fn any_changes(&self) -> Vec<Change> {
-        let first = self.any_place();
+        let first = self.any_key_index();
         let first = Change::Put(self.key(first - u64::from(first % 8 == 7)), self.any_padding());
-        let others = (0..self.below(4)).map(|_| match (self.any_place(), self.below(10)) {
+        let others = (0..self.below(4)).map(|_| match (self.any_key_index(), self.below(10)) {
             (_, 0) => {
                 let KeyRange { start, end } = self.any_range(4);
                 let foreign =
@@ -309,24 +321,24 @@ impl dyn ClientPort {
     pub(crate) async fn transact(self: Arc<Self>) {
         let attempt = Attempt::begin(&self);
         let is_parallel = self.below(3) == 0;
-        let mut under_way = Vec::new();
+        let mut in_flight = Vec::new();
         for _ in 0..=self.below(4) {
             let span = if self.below(3) == 0 {
                 self.any_range(8).into()
             } else {
-                Span::Key(self.key(self.any_place()))
+                Span::Key(self.key(self.any_key_index()))
             };
             let limit = self.below(4) as usize;
             let reverse = self.below(2) == 0;
             let attempt = attempt.clone();
             // Continue after an error, as a careless application would.
-            under_way.push(start(async move { drop(attempt.read(span, limit, reverse).await) }));
-            if let Some(read) = under_way.pop_if(|_| !is_parallel) {
+            in_flight.push(start(async move { drop(attempt.read(span, limit, reverse).await) }));
+            if !is_parallel && let Some(read) = in_flight.pop() {
                 read.await;
                 self.sleep(if self.below(20) == 0 { self.below(SEC) } else { 0 }).await;
             }
         }
-        for read in under_way {
+        for read in in_flight {
             read.await;
         }
         if self.below(4) > 0 {
@@ -336,7 +348,7 @@ impl dyn ClientPort {
 
     /// Lets the response to one read be overtaken by a commit on two keys, and by the read of the other key.
     async fn overtake(self: Arc<Self>) {
-        let keys = [(); 2].map(|()| self.key(self.any_place() & !1));
+        let keys = [(); 2].map(|()| self.key(self.any_key_index() & !1));
         let attempt = Attempt::begin(&self);
         let [mut slow, quick] = [&keys[..1], &keys[1..]].map(|key| Box::pin(attempt.get_many(key)));
         if slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
@@ -354,16 +366,20 @@ impl dyn ClientPort {
         let since = self.moment();
         let mut changes = self.any_changes();
         let mut reads = Reads::new();
-        let mut keys = Vec::from_iter((0..self.below(3)).map(|_| self.key(self.any_place())));
+        let mut keys = Vec::from_iter((0..self.below(3)).map(|_| self.key(self.any_key_index())));
         keys.extend(self.prefers_staging().then(|| SmallBytes::from(changes[0].span().start())));
         let checks = Vec::from_iter(keys.into_iter().map(|key| {
             let value = self.checkers().committed.get(&key.to_bytes());
-            reads.push(found(key.clone(), value.clone()));
+            reads.push(point_read(key.clone(), value.clone()));
             value.map_or(Check::Absent(key.clone()), |value| Check::Equals(key, value.into()))
         }));
         let writer = self.checkers().committed.begin(reads.clone(), &mut changes);
-        let outcome =
-            commit_outcome(self.caller().begin_commit(Part { checks, changes }).expect("it is small").await);
+        let outcome = commit_outcome(
+            self.caller()
+                .begin_commit(Part { checks, changes })
+                .expect("the batch is within the size limits")
+                .await,
+        );
         let checker = &mut self.checkers().committed;
         if let Ok(CommitOutcome::ConditionFailed { condition }) = outcome {
             checker.on_condition_failed(since, &vec![reads.swap_remove(condition as usize)]);
@@ -418,7 +434,7 @@ impl dyn ClientPort {
                 is_keys_only: false,
             };
             match self.send(request, self.now() + 100 * MS).await {
-                Reply::Rows { rows, .. } => reads.push((range, own(rows))),
+                Reply::Rows { rows, .. } => reads.push((range, own_rows(rows))),
                 Reply::Refused(Refusal::ViewGone) => gone += 1,
                 _ => {}
             }
@@ -428,7 +444,7 @@ impl dyn ClientPort {
 
     /// Runs a get or a single-shard scan outside a transaction, on a leader or on a follower.
     pub(crate) async fn read_plainly(&self) {
-        let key = self.key(self.any_place());
+        let key = self.key(self.any_key_index());
         let stale = Consistency::Stale { max: Duration::from_secs(1) };
         let shard = self.routing_table().map().locate(&key).expect("the map covers every key").clone();
         let consistency =
@@ -447,8 +463,8 @@ impl dyn ClientPort {
             is_keys_only: false,
         };
         let read = match self.send(request, self.now() + 300 * MS).await {
-            Reply::Rows { rows, .. } => (shard.range, own(rows)),
-            Reply::Value(value) => found(key, value.map(|it| it.value)),
+            Reply::Rows { rows, .. } => (shard.range, own_rows(rows)),
+            Reply::Value(value) => point_read(key, value.map(|row| row.value)),
             _ => return,
         };
         self.checkers().committed.on_read("atomic visibility", since, &vec![read]);

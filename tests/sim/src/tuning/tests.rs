@@ -3,15 +3,16 @@
 
 use super::*;
 use crate::disk::Crash;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use floe_raft::{Nanos, Raft};
 use floe_shard::ShardId;
 
 const SHARD: ShardId = ShardId(1);
 
 /// Starts a cluster, and returns it with the node indexes of the leader and the followers.
-fn led() -> (Cluster, usize, [usize; 2]) {
-    let mut plan = Plan { cores: vec![1; 3], shards: 1, retunes: false, ..Plan::quiet(1, 3) };
+fn start_cluster() -> (Cluster, usize, [usize; 2]) {
+    let mut plan =
+        RunPlan { cores: vec![1; 3], shards: 1, varies_election_timeout: false, ..RunPlan::quiet(1, 3) };
     plan.shard.quiet_after_ns = Nanos::MAX;
     plan.load.clients = 64;
     let mut cluster = Cluster::new(plan);
@@ -20,7 +21,7 @@ fn led() -> (Cluster, usize, [usize; 2]) {
     (cluster, leader, [(leader + 1) % 3, (leader + 2) % 3])
 }
 
-fn patient(tuning: &mut CoreTuning) {
+fn raise_timeouts(tuning: &mut CoreTuning) {
     let raft = &mut tuning.shard.raft;
     raft.election_timeout_min_ns = 5 * SEC;
     raft.election_timeout_max_ns = 6 * SEC;
@@ -37,14 +38,14 @@ fn lease_left(cluster: &Cluster, node: usize) -> Nanos {
 /// The followers grant a 5 s lease, and then lower their timeouts and restart. They must not elect a new leader
 /// before that lease has expired.
 #[test]
-fn a_promise_outlasts_lower_timeouts_and_a_restart() {
-    let (mut cluster, leader, followers) = led();
+fn lease_promise_survives_lower_timeouts_and_a_restart() {
+    let (mut cluster, leader, followers) = start_cluster();
     for node in 0..3 {
-        cluster.tune(node, patient);
+        cluster.tune(node, raise_timeouts);
     }
     cluster.run_for(SEC).unwrap();
     assert!(lease_left(&cluster, leader) > 4 * SEC);
-    cluster.isolate(leader, false, false, 60 * SEC);
+    cluster.isolate(leader, 60 * SEC);
     for node in followers {
         cluster.tune(node, |_| {});
     }
@@ -53,15 +54,18 @@ fn a_promise_outlasts_lower_timeouts_and_a_restart() {
         cluster.crash_node(node, Crash::Power, MS);
     }
     cluster.run_for(10 * SEC).unwrap();
-    assert!(followers.iter().any(|&node| raft(&cluster, node).is_leader()), "the promises end");
+    assert!(
+        followers.iter().any(|&node| raft(&cluster, node).is_leader()),
+        "no follower was elected after the promises expired"
+    );
 }
 
 #[test]
-fn a_longer_promise_is_given_only_once_it_is_durable() {
-    let (mut cluster, leader, followers) = led();
+fn longer_promise_is_given_only_once_it_is_durable() {
+    let (mut cluster, leader, followers) = start_cluster();
     for node in followers {
         cluster.nodes[node].disk.profile.stuck = true;
-        cluster.tune(node, patient);
+        cluster.tune(node, raise_timeouts);
     }
     cluster.run_for(SEC).unwrap();
     assert!(lease_left(&cluster, leader) < 150 * MS);
@@ -71,13 +75,13 @@ fn a_longer_promise_is_given_only_once_it_is_durable() {
 }
 
 #[test]
-fn timeouts_that_all_nodes_raise_and_lower_cost_no_election() {
-    let (mut cluster, leader, _) = led();
+fn changing_timeouts_on_all_nodes_causes_no_election() {
+    let (mut cluster, leader, _) = start_cluster();
     let term = raft(&cluster, leader).term();
     for _ in 0..5 {
         for node in 0..3 {
             cluster.tune(node, |tuning| {
-                patient(tuning);
+                raise_timeouts(tuning);
                 tuning.shard.raft.heartbeat_interval_ns = 2 * SEC;
             });
         }
@@ -91,9 +95,9 @@ fn timeouts_that_all_nodes_raise_and_lower_cost_no_election() {
 }
 
 #[test]
-fn the_log_keeps_to_a_tuned_limit_on_frames_and_recovers_under_another() {
+fn wal_obeys_a_changed_frame_limit_and_recovers_under_another() {
     for frames in [1, 9] {
-        let (mut cluster, leader, _) = led();
+        let (mut cluster, leader, _) = start_cluster();
         cluster.tune(leader, |tuning| tuning.wal.frames_in_flight = frames);
         cluster.nodes[leader].disk.profile.stuck = true;
         cluster.start_clients();
@@ -102,14 +106,14 @@ fn the_log_keeps_to_a_tuned_limit_on_frames_and_recovers_under_another() {
         cluster.power_cut_all(MS);
         cluster.heal();
         cluster.wait_until_started().unwrap();
-        cluster.demand_fresh_writes().unwrap();
+        cluster.require_new_writes().unwrap();
         cluster.finish().unwrap();
     }
 }
 
 #[test]
-fn some_seeds_tune_their_nodes() {
-    let mut plan = (0..100).map(Plan::draw).find(|plan| plan.tunes_live).unwrap();
+fn some_seeds_change_settings_while_running() {
+    let mut plan = (0..100).map(RunPlan::draw).find(|plan| plan.changes_settings_live).unwrap();
     plan.load.operations = 200;
     let report = crate::run::run(plan);
     assert!(report.failure.is_none() && report.found.tunings > 5, "{report:?}");

@@ -28,7 +28,7 @@ fn read(value: &str) -> String {
 }
 
 #[test]
-fn the_exit_status_tells_the_verdict() {
+fn exit_status_reflects_the_verdict() {
     let (status, text) = check(read("3").as_bytes(), &[]);
     assert_eq!(status, Some(0), "{text}");
     assert_eq!(text, "operations: 2, keys: 1, unknown outcomes: 0\nlinearizable\n");
@@ -52,7 +52,7 @@ fn bad_input_names_the_file_and_the_line() {
 }
 
 #[test]
-fn its_help_teaches_by_a_true_example() {
+fn example_in_the_help_produces_the_documented_output() {
     let (status, help, _) = sim(&["check-history", "--help"]);
     assert_eq!(status, Some(0));
     let example: String = help
@@ -69,7 +69,7 @@ fn its_help_teaches_by_a_true_example() {
 }
 
 #[test]
-fn the_flags_of_the_simulator_work_without_it() {
+fn simulator_flags_work_without_a_subcommand() {
     let (status, text, error) = sim(&["--seed", "1", "--ops", "20"]);
     assert_eq!(status, Some(0), "{text}{error}");
     assert!(text.starts_with("commit ") && text.contains("seed 1 hash "), "{text}");

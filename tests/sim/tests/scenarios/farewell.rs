@@ -82,7 +82,7 @@ impl Core {
         let calls = Vec::new();
         let answers = Vec::new();
         let mut core = Self { worker, disk, calls, inputs, now: SEC, answers, has_stopped: false, version };
-        core.carry_out(&mut effects);
+        core.execute_effects(&mut effects);
         while core.worker.multi().is_none() {
             core.turn();
         }
@@ -101,26 +101,26 @@ impl Core {
         }
         let mut effects = Effects::default();
         self.worker.step(self.now, &mut self.inputs, &mut effects);
-        self.carry_out(&mut effects)
+        self.execute_effects(&mut effects)
     }
 
-    fn carry_out(&mut self, effects: &mut Effects) -> Vec<PeerMessage> {
+    fn execute_effects(&mut self, effects: &mut Effects) -> Vec<PeerMessage> {
         self.calls.extend(effects.disk.drain(..).map(|(op, call)| self.disk.issue(0, op, call).0));
         self.answers.append(&mut effects.answers);
         self.has_stopped |= effects.events.iter().any(|event| matches!(event, Event::Stopped));
         let sent: Vec<_> = effects.sends.drain(..).flat_map(|(_, frame)| self.messages_in(&frame)).collect();
-        let (questions, said): (Vec<_>, _) = sent.into_iter().partition(
+        let (questions, sent_to_peer): (Vec<_>, _) = sent.into_iter().partition(
             |message| matches!(message, PeerMessage::Request { request, .. } if request.shard() == NODE),
         );
         for question in questions {
             let PeerMessage::Request { id, .. } = question else { unreachable!() };
             // The peer responds that its cluster is already bootstrapped.
-            self.hear(PeerMessage::Answer {
+            self.receive(PeerMessage::Answer {
                 id,
                 answer: Answer::Refused(Refusal::NoSuchShard { shard: NODE }),
             });
         }
-        said
+        sent_to_peer
     }
 
     fn messages_in(&mut self, frame: &OutFrame) -> Vec<PeerMessage> {
@@ -139,28 +139,29 @@ impl Core {
         );
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Farewell => return vec![farewell()],
-            ControlMessage::Request { id, request: ControlRequest::Founding, .. } => self
-                .hear_control(&ControlMessage::Reply(id, Ok(ControlReply::Founding(Stage::Founded, None)))),
+            ControlMessage::Request { id, request: ControlRequest::Founding, .. } => self.receive_control(
+                &ControlMessage::Reply(id, Ok(ControlReply::Founding(Stage::Founded, None))),
+            ),
             other => panic!("{other:?}"),
         }
         Vec::new()
     }
 
-    fn hear_control(&mut self, message: &ControlMessage) {
+    fn receive_control(&mut self, message: &ControlMessage) {
         let (kind, body) = receive_any(&OutFrame { parts: vec![message.encode().unwrap().into()] });
         self.inputs.push(Input::of_frame(PEER, kind, body));
     }
 
     /// Runs turns until the core sends a message that matches `is_awaited`, and returns that message.
-    fn await_word(&mut self, is_awaited: impl Fn(&PeerMessage) -> bool) -> PeerMessage {
+    fn await_message(&mut self, is_awaited: impl Fn(&PeerMessage) -> bool) -> PeerMessage {
         let mut turns = (0..1000).flat_map(|_| self.turn());
-        turns.find(is_awaited).expect("not within a second")
+        turns.find(is_awaited).expect("no such message was sent within a second")
     }
 
     /// Delivers a message from the peer.
-    fn hear(&mut self, message: PeerMessage) {
+    fn receive(&mut self, message: PeerMessage) {
         if ProtocolVersion(self.version).has(Feature::ControlFrames) && message == farewell() {
-            return self.hear_control(&ControlMessage::Farewell);
+            return self.receive_control(&ControlMessage::Farewell);
         }
         let frame = codec::encode(&PeerBatch { messages: vec![message], ..PeerBatch::default() });
         self.inputs.push(Input::Frame { from: PEER, body: receive_any(&frame).1 });
@@ -181,84 +182,87 @@ fn farewell() -> PeerMessage {
 }
 
 /// Returns a core that was told to shut down while a write forwarded by its peer is still waiting for the disk.
-fn stopping(version: u16) -> Core {
+fn stopping_core(version: u16) -> Core {
     let mut core = Core::start(&[ME], ME, version);
     while core.worker.multi().is_some_and(|multi| multi.leaders() == 0) {
         core.turn();
     }
     core.disk.profile.stuck = true;
-    core.hear(forwarded(7));
+    core.receive(forwarded(7));
     core.turn();
     core.inputs.push(Input::Shutdown);
     for _ in 0..1000 {
-        assert_eq!(core.turn(), [], "the write is still under way");
+        assert_eq!(core.turn(), [], "the write is still in flight");
     }
     core
 }
 
 #[test]
-fn a_core_that_stops_says_farewell_behind_its_last_answer_and_waits_for_the_reply() {
+fn stopping_core_sends_farewell_after_its_last_response_and_awaits_the_reply() {
     for version in [5, 6] {
-        let mut core = stopping(version);
+        let mut core = stopping_core(version);
         core.disk.profile.stuck = false;
-        let said: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
-        assert!(matches!(said[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }), "{said:?}");
-        assert_eq!(said[1..], [farewell()]);
+        let sent_to_peer: Vec<_> = (0..10).flat_map(|_| core.turn()).collect();
+        assert!(
+            matches!(sent_to_peer[0], PeerMessage::Answer { id: 7, answer: Answer::Written { .. } }),
+            "{sent_to_peer:?}"
+        );
+        assert_eq!(sent_to_peer[1..], [farewell()]);
         // The peer sent this request before it received the farewell.
-        core.hear(forwarded(8));
+        core.receive(forwarded(8));
         let refused = |message: &PeerMessage| {
             matches!(message, PeerMessage::Answer { id: 8, answer: Answer::Refused(_) })
         };
         assert!(core.turn().iter().all(refused));
         assert!(!core.has_stopped, "the peer may not have read it yet");
-        core.hear(farewell());
+        core.receive(farewell());
         for _ in 0..10 {
-            assert_eq!(core.turn(), [], "once is enough");
+            assert_eq!(core.turn(), [], "the farewell is sent only once");
         }
         assert!(core.has_stopped);
     }
 }
 
 #[test]
-fn a_peer_that_may_lack_an_answer_hears_no_farewell() {
+fn no_farewell_is_sent_if_a_response_may_have_been_dropped() {
     for version in [5, 6] {
         for is_last in [false, true] {
-            let mut core = stopping(version);
+            let mut core = stopping_core(version);
             core.disk.profile.stuck = false;
             if !is_last {
                 core.inputs.push(Input::FrameDropped { peer: PEER });
             }
-            core.await_word(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
+            core.await_message(|message| matches!(message, PeerMessage::Answer { id: 7, .. }));
             if is_last {
                 core.inputs.push(Input::FrameDropped { peer: PEER });
             }
             while !core.has_stopped {
-                assert_eq!(core.turn(), [], "it would take its write for refused: {is_last}");
+                assert_eq!(core.turn(), [], "the peer would treat its write as rejected: {is_last}");
             }
         }
     }
 }
 
 #[test]
-fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
+fn request_unanswered_at_a_farewell_is_retried() {
     for version in [5, 6] {
         let mut core = Core::start(&[ME, PEER.node], PEER.node, version);
         let is_request = |message: &PeerMessage| matches!(message, PeerMessage::Request { request, .. } if request.shard() == SHARD);
         let id = RequestId(3);
         let deadline = core.now + 10 * SEC;
         core.inputs.push(Input::Request { id, deadline, park_until: deadline, request: write().into() });
-        core.await_word(is_request);
-        core.hear(farewell());
-        assert_eq!(core.turn(), [farewell()], "the peer waits for it");
+        core.await_message(is_request);
+        core.receive(farewell());
+        assert_eq!(core.turn(), [farewell()], "the peer waits for this reply");
         for _ in 0..100 {
-            assert_eq!(core.turn(), [], "it takes nothing any more");
+            assert_eq!(core.turn(), [], "nothing more is sent to a stopping peer");
         }
         core.inputs.extend([Input::PeerDown { peer: PEER }, Input::PeerUp { peer: PEER, cores: 1, version }]);
         core.turn();
         assert_eq!(core.answers, [], "nothing is in doubt");
         core.inputs.push(Input::Arriving { from: PEER });
-        let PeerMessage::Request { id: again, .. } = core.await_word(is_request) else { unreachable!() };
-        core.hear(PeerMessage::Answer { id: again, answer: WRITTEN });
+        let PeerMessage::Request { id: again, .. } = core.await_message(is_request) else { unreachable!() };
+        core.receive(PeerMessage::Answer { id: again, answer: WRITTEN });
         core.turn();
         assert_eq!(core.answers, [(id, WRITTEN.into())]);
     }
@@ -266,10 +270,13 @@ fn what_a_stopping_peer_leaves_unanswered_was_refused_and_is_tried_again() {
 
 /// Otherwise the driver could drop a long frame of responses, and still send the short farewell that follows it.
 #[test]
-fn a_farewell_never_leaves_in_the_turn_of_an_answer() {
-    let mut core = stopping(6);
-    let is_given_up =
+fn farewell_is_never_sent_in_the_same_turn_as_a_response() {
+    let mut core = stopping_core(6);
+    let is_unknown_outcome =
         |message: &PeerMessage| matches!(message, PeerMessage::Answer { id: 7, answer: Answer::Unknown(_) });
-    let turn = (0..10_000).map(|_| core.turn()).find(|said| said.iter().any(is_given_up)).unwrap();
+    let turn = (0..10_000)
+        .map(|_| core.turn())
+        .find(|sent_to_peer| sent_to_peer.iter().any(is_unknown_outcome))
+        .unwrap();
     assert_eq!((turn.len(), core.turn()), (1, vec![farewell()]));
 }

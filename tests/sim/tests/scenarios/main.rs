@@ -1,6 +1,6 @@
 //! Named simulator scenarios, and a limited number of random seeds.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod check_history;
 mod farewell;

@@ -4,13 +4,13 @@
 use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
 use floe_sim::disk::Crash;
-use floe_sim::network::Sent;
-use floe_sim::plan::Plan;
+use floe_sim::network::SentStats;
+use floe_sim::plan::RunPlan;
 
 const GROUPS: u32 = 10_000;
 
-fn plan() -> Plan {
-    let mut plan = Plan::quiet(1, 3);
+fn plan() -> RunPlan {
+    let mut plan = RunPlan::quiet(1, 3);
     plan.shards = GROUPS;
     plan.load.clients = 0;
     plan.shard.quiet_after_ns = 200 * MS;
@@ -32,32 +32,32 @@ fn campaigns(cluster: &Cluster) -> Vec<u64> {
 
 /// In a cluster this large, the checkers only examine replicas that have had a turn. This asserts that examining all
 /// replicas finds nothing new.
-fn checkers_have_missed_nothing(cluster: &mut Cluster) {
+fn assert_checkers_missed_nothing(cluster: &mut Cluster) {
     let seen = (cluster.safety.checked, cluster.safety.elections);
-    cluster.look_at_all().unwrap();
+    cluster.check_all_replicas().unwrap();
     assert_eq!((cluster.safety.checked, cluster.safety.elections), seen, "entries and elections seen");
 }
 
 #[test]
-fn ten_thousand_idle_groups_say_nothing_and_survive_a_node_without_a_burst() {
+fn ten_thousand_idle_groups_are_silent_and_fail_over_without_an_election_burst() {
     let mut cluster = Cluster::new(plan());
     let half = u64::from(GROUPS / 2);
     assert!(cluster.run_until(20 * SEC, |cluster| cluster.safety.elections >= half).unwrap());
-    checkers_have_missed_nothing(&mut cluster);
+    assert_checkers_missed_nothing(&mut cluster);
 
     let all = 3 * GROUPS as usize;
     let quiet =
         (0..200).any(|_| cluster.run_for(100 * MS).map(|()| quiet_replicas(&cluster) == all).unwrap());
     assert!(quiet, "{} of {all} replicas are quiet", quiet_replicas(&cluster));
-    cluster.network.sent = Sent::default();
+    cluster.network.sent = SentStats::default();
     cluster.run_for(3 * SEC).unwrap();
     assert_eq!(quiet_replicas(&cluster), all);
     // Each node has two cores, and each core talks to its counterpart on the two other nodes. There are 100 heartbeat
     // intervals, each with a heartbeat and a response.
-    let Sent { frames, bytes_max } = cluster.network.sent;
+    let SentStats { frames, bytes_max } = cluster.network.sent;
     assert!((1150..=2450).contains(&frames), "{frames} frames in 3 s");
-    assert!(bytes_max < 200, "a frame of {bytes_max} bytes has a word about some group");
-    cluster.demand_idle_leases().unwrap();
+    assert!(bytes_max < 200, "a frame of {bytes_max} bytes must contain a message of some group");
+    cluster.require_idle_leases().unwrap();
 
     let orphans: Vec<_> = cluster
         .shards
@@ -68,11 +68,12 @@ fn ten_thousand_idle_groups_say_nothing_and_survive_a_node_without_a_burst() {
     assert!(orphans.len() > GROUPS as usize / 4, "{} groups are led from node 1", orphans.len());
     cluster.crash_node(0, Crash::Process, 60 * SEC);
     let mut before = campaigns(&cluster);
-    let mut most = 0;
+    let mut campaigns_max = 0;
     let within = 3 * cluster.plan.election_timeout_ns();
     let end = cluster.run_until(within, |cluster| {
         let now = campaigns(cluster);
-        most = now.iter().zip(&before).map(|(now, before)| now - before).max().unwrap_or(0).max(most);
+        campaigns_max =
+            now.iter().zip(&before).map(|(now, before)| now - before).max().unwrap_or(0).max(campaigns_max);
         before = now;
         false
     });
@@ -80,6 +81,6 @@ fn ten_thousand_idle_groups_say_nothing_and_survive_a_node_without_a_burst() {
     let leaderless = orphans.iter().filter(|shard| cluster.leader(**shard).is_none()).count();
     assert_eq!(leaderless, 0, "of {} groups, within {within} ns", orphans.len());
     let max = cluster.plan.shard.campaigns_per_turn_max as u64;
-    assert!((1..=max).contains(&most), "{most} campaigns begun in one turn, at most {max}");
-    checkers_have_missed_nothing(&mut cluster);
+    assert!((1..=max).contains(&campaigns_max), "{campaigns_max} campaigns begun in one turn, at most {max}");
+    assert_checkers_missed_nothing(&mut cluster);
 }

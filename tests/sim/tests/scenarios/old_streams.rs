@@ -1,25 +1,25 @@
 //! Scenarios in which replicas are created and destroyed while a node still has the WAL streams of an earlier core
 //! count. Most end with the final checks of every simulator run.
 
-use crate::members::{make, shard};
-use crate::scenarios::{heal_and_judge, load, on_plans};
+use crate::members::{set_seat, shard};
+use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_shard::Seat;
 use floe_sim::checker::Violation;
 use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
 use floe_sim::disk::Crash;
-use floe_sim::plan::{Load, Plan};
+use floe_sim::plan::{Load, RunPlan};
 use std::collections::BTreeSet;
 
 /// A plan with four nodes and few clients, because these scenarios mostly wait.
-fn unhurried(seed: u64) -> Plan {
-    let plan = Plan::quiet(seed, 4);
-    Plan { load: Load { clients: 5, think_ns: 20 * MS, ..plan.load }, ..plan }
+fn light_plan(seed: u64) -> RunPlan {
+    let plan = RunPlan::quiet(seed, 4);
+    RunPlan { load: Load { clients: 5, think_ns: 20 * MS, ..plan.load }, ..plan }
 }
 
 /// Restarts a node with a different core count. Its disk is filled just when it would remove the old streams, so they
 /// remain.
-fn leave_unsettled(cluster: &mut Cluster, node: usize, cores: u16) -> Result<(), Violation> {
+fn restart_keeping_old_streams(cluster: &mut Cluster, node: usize, cores: u16) -> Result<(), Violation> {
     let old = streams(cluster, node);
     cluster.set_cores(node, cores);
     cluster.crash_node(node, Crash::Power, 10 * MS);
@@ -31,7 +31,10 @@ fn leave_unsettled(cluster: &mut Cluster, node: usize, cores: u16) -> Result<(),
     cluster.fill_disk(node, SEC);
     cluster.run_for(2 * SEC)?;
     let now = streams(cluster, node);
-    assert!(old.is_subset(&now) && old.len() < now.len(), "settled after all: {old:?}, then {now:?}");
+    assert!(
+        old.is_subset(&now) && old.len() < now.len(),
+        "the old streams were removed: {old:?}, then {now:?}"
+    );
     Ok(())
 }
 
@@ -42,7 +45,7 @@ fn streams(cluster: &Cluster, node: usize) -> BTreeSet<String> {
 }
 
 /// The id of the node's replica of the test shard, if it has one.
-fn lives_on(cluster: &Cluster, node: usize) -> Option<u64> {
+fn replica_id_on(cluster: &Cluster, node: usize) -> Option<u64> {
     let cores = cluster.node(node).process.iter().flat_map(|process| &process.cores);
     let mut multis = cores.filter_map(|core| core.worker.multi());
     multis.find_map(|multi| multi.raft(shard(cluster))).map(|raft| raft.id().get())
@@ -64,72 +67,72 @@ fn restart(cluster: &mut Cluster, node: usize) -> Result<(), Violation> {
 
 /// Writes some rows, runs a scenario with the node index and node id of a follower, and then runs the final checks.
 fn on_a_follower(scenario: impl Fn(&mut Cluster, usize, u64) -> Result<(), Violation>) {
-    on_plans(unhurried, |cluster| {
+    on_plans(light_plan, |cluster| {
         load(cluster, 50)?;
         let (node, id) = follower(cluster);
         scenario(cluster, node, id)?;
-        heal_and_judge(cluster).map(|_| ())
+        heal_and_check(cluster).map(|_| ())
     });
 }
 
 /// Changes a node's role in the shard, which creates or removes its replica. Returns the id of the replica that the
 /// node has a second later.
 fn reseat(cluster: &mut Cluster, node: usize, id: u64, seat: Seat) -> Result<Option<u64>, Violation> {
-    make(cluster, id, seat)?;
+    set_seat(cluster, id, seat)?;
     cluster.run_for(SEC)?;
-    Ok(lives_on(cluster, node))
+    Ok(replica_id_on(cluster, node))
 }
 
 /// An old stream that cannot be removed yet still contains the replicas that were destroyed after it was written.
 #[test]
-fn a_destroyed_replica_does_not_come_back_from_an_old_stream() {
+fn destroyed_replica_does_not_return_from_an_old_stream() {
     on_a_follower(|cluster, node, id| {
-        leave_unsettled(cluster, node, 1)?;
-        assert_eq!(reseat(cluster, node, id, Seat::Vacant)?, None, "it was told that it is removed");
+        restart_keeping_old_streams(cluster, node, 1)?;
+        assert_eq!(reseat(cluster, node, id, Seat::Vacant)?, None, "the replica was destroyed");
         restart(cluster, node)?;
-        assert_eq!(lives_on(cluster, node), None);
+        assert_eq!(replica_id_on(cluster, node), None);
         // Nor does it come back after another change of the core count.
-        leave_unsettled(cluster, node, 3)?;
-        assert_eq!(lives_on(cluster, node), None);
+        restart_keeping_old_streams(cluster, node, 3)?;
+        assert_eq!(replica_id_on(cluster, node), None);
         Ok(())
     });
 }
 
 #[test]
-fn a_successor_stays_where_an_old_stream_holds_its_predecessor() {
+fn new_replica_survives_although_an_old_stream_holds_its_predecessor() {
     on_a_follower(|cluster, node, id| {
-        let founder = lives_on(cluster, node);
-        leave_unsettled(cluster, node, 1)?;
+        let founder = replica_id_on(cluster, node);
+        restart_keeping_old_streams(cluster, node, 1)?;
         reseat(cluster, node, id, Seat::Vacant)?;
         let successor = reseat(cluster, node, id, Seat::Learner)?;
         assert!(successor > founder, "{successor:?} came after {founder:?}");
         restart(cluster, node)?;
-        assert_eq!(lives_on(cluster, node), successor);
-        leave_unsettled(cluster, node, 3)?;
-        assert_eq!(lives_on(cluster, node), successor);
+        assert_eq!(replica_id_on(cluster, node), successor);
+        restart_keeping_old_streams(cluster, node, 3)?;
+        assert_eq!(replica_id_on(cluster, node), successor);
         Ok(())
     });
 }
 
 #[test]
-fn a_tombstone_in_an_old_stream_leaves_the_successor_alone() {
+fn tombstone_in_an_old_stream_does_not_destroy_the_new_replica() {
     on_a_follower(|cluster, node, id| {
-        assert_eq!(reseat(cluster, node, id, Seat::Vacant)?, None, "it was told that it is removed");
-        leave_unsettled(cluster, node, 1)?;
+        assert_eq!(reseat(cluster, node, id, Seat::Vacant)?, None, "the replica was destroyed");
+        restart_keeping_old_streams(cluster, node, 1)?;
         let successor = reseat(cluster, node, id, Seat::Learner)?;
         assert!(successor.is_some(), "it was created");
         restart(cluster, node)?;
-        assert_eq!(lives_on(cluster, node), successor);
+        assert_eq!(replica_id_on(cluster, node), successor);
         Ok(())
     });
 }
 
 /// With this many replicas, a core needs several turns to write all of them into its new stream.
 #[test]
-fn old_streams_go_only_when_every_replica_stands_in_a_new_one() {
+fn old_streams_are_removed_only_after_every_replica_is_in_a_new_one() {
     let plan = |seed| {
-        let plan = Plan::quiet(seed, 1);
-        Plan { shards: 2_000, replication: 1, load: Load { clients: 0, ..plan.load }, ..plan }
+        let plan = RunPlan::quiet(seed, 1);
+        RunPlan { shards: 2_000, replication: 1, load: Load { clients: 0, ..plan.load }, ..plan }
     };
     on_plans(plan, |cluster| {
         let is_started = |cluster: &mut Cluster| cluster.node(0).is_started();
@@ -138,10 +141,10 @@ fn old_streams_go_only_when_every_replica_stands_in_a_new_one() {
         let old = streams(cluster, 0);
         cluster.set_cores(0, 1);
         cluster.crash_node(0, Crash::Power, 10 * MS);
-        let goes = |cluster: &mut Cluster| !old.is_subset(&streams(cluster, 0));
-        assert!(cluster.run_until(10 * SEC, goes)?, "the old streams stay");
+        let is_removing_old_streams = |cluster: &mut Cluster| !old.is_subset(&streams(cluster, 0));
+        assert!(cluster.run_until(10 * SEC, is_removing_old_streams)?, "the old streams stay");
         cluster.crash_node(0, Crash::Power, 10 * MS);
-        assert!(cluster.run_until(10 * SEC, is_started)?, "the start looks for every replica");
+        assert!(cluster.run_until(10 * SEC, is_started)?, "the node does not start with all its replicas");
         Ok(())
     });
 }

@@ -1,17 +1,17 @@
 //! Seeds that run the real durable store.
 
-use floe_sim::cluster::Found;
+use floe_sim::cluster::RareEvents;
 use floe_sim::machine::Machine;
-use floe_sim::plan::Plan;
+use floe_sim::plan::RunPlan;
 use floe_sim::run::run;
 
 #[test]
 fn seeds_compact_transfer_and_restore_trees() {
-    let mut found = Found::default();
+    let mut found = RareEvents::default();
     for seed in (1..200).step_by(4) {
-        let mut plan = Plan::draw(seed);
+        let mut plan = RunPlan::draw(seed);
         plan.configure(Some(true), Some(true));
-        if plan.machine != Machine::Store {
+        if plan.machine != Machine::RealStore {
             continue;
         }
         let report = run(plan);
@@ -26,17 +26,17 @@ fn seeds_compact_transfer_and_restore_trees() {
 
 /// The node changes its number of cores, and then destroys a replica before the old streams are removed.
 #[test]
-fn a_salvage_ignores_a_destroyed_replica_that_an_old_stream_still_has() {
-    let mut plan = Plan::draw(2183);
+fn salvage_ignores_a_destroyed_replica_in_an_old_stream() {
+    let mut plan = RunPlan::draw(2183);
     plan.configure(None, Some(true));
     assert_eq!(run(plan).failure, None);
 }
 
 /// A crash leaves a checkpoint of an earlier backup behind, whose file has the lowest name. Its tree must go too.
 #[test]
-fn a_restart_keeps_the_checkpoints_of_the_newest_backup() {
-    let mut plan = Plan::draw(12011);
-    plan.make_transacting();
+fn restart_keeps_the_checkpoints_of_the_newest_backup() {
+    let mut plan = RunPlan::draw(12011);
+    plan.add_transactions();
     plan.configure(None, None);
     assert_eq!(run(plan).failure, None);
 }

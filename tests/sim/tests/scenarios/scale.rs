@@ -1,24 +1,30 @@
 //! Scenarios with many cores, many nodes and distant nodes. Simulated nodes report to the placement driver 3.3 times
 //! as often as real ones, so 9 s of balancing here correspond to 30 s in a real cluster.
 
-use crate::scenarios::heal_and_judge;
+use crate::scenarios::heal_and_check;
 use floe_core::placement::{Change, RangePin};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_sim::checker::Violation;
 use floe_sim::clock::{MS, SEC, US};
-use floe_sim::cluster::{Cluster, PROBES};
+use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
 use floe_sim::disk::Crash;
-use floe_sim::plan::{Meta, Plan};
+use floe_sim::plan::{MetaShardMode, RunPlan};
 
 type Outcome = Result<(), Violation>;
 
 /// Node n is in zone n % 3.
-fn plan(nodes: usize, cores: u16, shards: u32) -> Plan {
-    Plan { cores: vec![cores; nodes], shards, meta: Meta::Idle, retunes: false, ..Plan::quiet(3, nodes) }
+fn plan(nodes: usize, cores: u16, shards: u32) -> RunPlan {
+    RunPlan {
+        cores: vec![cores; nodes],
+        shards,
+        meta: MetaShardMode::Idle,
+        varies_election_timeout: false,
+        ..RunPlan::quiet(3, nodes)
+    }
 }
 
-fn patient(mut plan: Plan) -> Plan {
+fn with_long_timeouts(mut plan: RunPlan) -> RunPlan {
     let raft = &mut plan.shard.raft;
     raft.heartbeat_interval_ns = 150 * MS;
     raft.election_timeout_min_ns = 750 * MS;
@@ -26,72 +32,72 @@ fn patient(mut plan: Plan) -> Plan {
     plan
 }
 
-fn started(plan: Plan) -> Result<Cluster, Violation> {
+fn started(plan: RunPlan) -> Result<Cluster, Violation> {
     let mut cluster = Cluster::new(plan);
     cluster.run_for(4 * SEC).map(|()| cluster)
 }
 
-fn led(cluster: &Cluster) -> Vec<usize> {
-    let mut led = vec![0; cluster.plan.cores.len()];
-    for node in cluster.shards.iter().filter_map(|it| cluster.leader(it.shard)) {
-        led[node] += 1;
+fn leader_counts(cluster: &Cluster) -> Vec<usize> {
+    let mut leader_counts = vec![0; cluster.plan.cores.len()];
+    for node in cluster.shards.iter().filter_map(|descriptor| cluster.leader(descriptor.shard)) {
+        leader_counts[node] += 1;
     }
-    led
+    leader_counts
 }
 
-fn distance(cluster: &mut Cluster, last: u64, round_trip_ns: Nanos) {
+fn set_distance(cluster: &mut Cluster, last: u64, round_trip_ns: Nanos) {
     cluster.network.distances.extend((1..last).map(|other| ([other, last].map(NodeId), round_trip_ns / 2)));
 }
 
 #[test]
-fn a_restarted_node_of_64_cores_gets_its_third_and_then_nothing_moves() -> Outcome {
-    let cluster = &mut started(patient(plan(3, 64, 48)))?;
+fn restarted_64_core_node_regains_its_leaders_and_balancing_stops() -> Outcome {
+    let cluster = &mut started(with_long_timeouts(plan(3, 64, 48)))?;
     cluster.restart_cleanly(2, 100 * MS);
     cluster.run_for(9 * SEC)?;
     let elections = cluster.safety.elections;
     cluster.run_for(4 * SEC)?;
-    assert_eq!((led(cluster), cluster.safety.elections), (vec![16; 3], elections));
+    assert_eq!((leader_counts(cluster), cluster.safety.elections), (vec![16; 3], elections));
     Ok(())
 }
 
 #[test]
-fn preferred_leaders_are_replaced_at_once_and_come_back() -> Outcome {
+fn preferred_leaders_fail_over_quickly_and_return() -> Outcome {
     let cluster = &mut started(plan(3, 2, 12))?;
-    cluster.ask_for(Change::Pin(RangePin::range("", "").leader("zone=2")));
+    cluster.request_change(Change::Pin(RangePin::range("", "").leader("zone=2")));
     cluster.run_for(3 * SEC)?;
-    assert_eq!(led(cluster), [0, 12, 0]);
+    assert_eq!(leader_counts(cluster), [0, 12, 0]);
     cluster.crash_node(1, Crash::Process, SEC);
     cluster.run_for(900 * MS)?;
-    assert_eq!(led(cluster).iter().sum::<usize>(), 12);
+    assert_eq!(leader_counts(cluster).iter().sum::<usize>(), 12);
     cluster.run_for(9 * SEC)?;
-    assert_eq!(led(cluster), [0, 12, 0]);
-    heal_and_judge(cluster).map(drop)
+    assert_eq!(leader_counts(cluster), [0, 12, 0]);
+    heal_and_check(cluster).map(drop)
 }
 
 #[test]
-fn a_far_node_leads_nothing_until_it_is_near_again() -> Outcome {
-    let cluster = &mut started(patient(plan(3, 1, 12)))?;
+fn distant_node_leads_nothing_until_its_latency_drops() -> Outcome {
+    let cluster = &mut started(with_long_timeouts(plan(3, 1, 12)))?;
     for (round_trip_ns, expected) in [(250 * MS, [6, 6, 0]), (0, [4; 3])] {
-        distance(cluster, 3, round_trip_ns);
+        set_distance(cluster, 3, round_trip_ns);
         cluster.run_for(9 * SEC)?;
-        assert_eq!(led(cluster), expected);
+        assert_eq!(leader_counts(cluster), expected);
     }
     Ok(())
 }
 
 #[test]
-fn four_hot_shards_of_one_node_get_four_leaders() -> Outcome {
-    let mut plan = Plan { replication: 6, ..plan(6, 1, 24) };
+fn hot_shards_on_one_node_spread_over_four_leaders() -> Outcome {
+    let mut plan = RunPlan { replication: 6, ..plan(6, 1, 24) };
     plan.load.keys = 24;
     let cluster = &mut started(plan)?;
     let leaders =
         |cluster: &Cluster| [0, 6, 12, 18].map(|at| cluster.leader(cluster.shards[at].shard).unwrap());
     assert_eq!(leaders(cluster), [0; 4]);
     for call in 0..20_000 {
-        let client = PROBES + call;
+        let client = FIRST_PROBE_CLIENT + call;
         let now = cluster.now();
         let put = cluster.clients.put(now, client, call % 4 * 6);
-        cluster.ask(client, 1, put);
+        cluster.submit(client, 1, put);
         cluster.run_for(600 * US)?;
     }
     assert_eq!(std::collections::BTreeSet::from(leaders(cluster)).len(), 4, "{:?}", leaders(cluster));
@@ -99,7 +105,7 @@ fn four_hot_shards_of_one_node_get_four_leaders() -> Outcome {
 }
 
 #[test]
-fn cores_that_share_no_group_say_little_and_stay_connected() -> Outcome {
+fn cores_without_a_common_group_heartbeat_rarely_and_stay_connected() -> Outcome {
     let cluster = &mut started(plan(25, 4, 25))?;
     let frames = cluster.network.sent.frames;
     let connections = cluster.network.connections_made();
@@ -108,35 +114,42 @@ fn cores_that_share_no_group_say_little_and_stay_connected() -> Outcome {
     let frames = cluster.network.sent.frames - frames;
     println!("{frames} frames");
     assert!(frames < 100 * 24 * 2 * 100 / 5 && cluster.network.connections_made() == connections);
-    cluster.demand_idle_leases()
+    cluster.require_idle_leases()
 }
 
 /// Under 10,000 puts per second, a node's 64 WALs together must stay well below the disk's limit of 3,000 writes per
 /// second. Once the load ends, sequential puts must take less than 2 ms each on average.
 #[test]
-fn the_logs_of_64_cores_leave_room_on_a_slow_disk_and_delay_no_lone_write() -> Outcome {
-    let mut plan = Plan { write_every_ns: SEC / 3000, meta: Meta::Absent, ..patient(plan(3, 64, 384)) };
+fn wals_of_64_cores_stay_below_the_disk_limit_without_delaying_lone_writes() -> Outcome {
+    let mut plan = RunPlan {
+        write_every_ns: SEC / 3000,
+        meta: MetaShardMode::Absent,
+        ..with_long_timeouts(plan(3, 64, 384))
+    };
     plan.load.clients = 0;
     plan.load.keys = 384;
     plan.wal.segment_bytes_min = 1 << 20;
     plan.wal.segment_bytes_max = 1 << 20;
     let cluster = &mut started(plan)?;
     for node in 0..3 {
-        cluster.tune(node, |it| it.frame_gap_ns = MS);
+        cluster.tune(node, |tuning| tuning.frame_gap_ns = MS);
     }
-    let mut calls = PROBES..;
+    let mut calls = FIRST_PROBE_CLIENT..;
     let mut put = |cluster: &mut Cluster| {
         let client = calls.next().unwrap();
         let now = cluster.now();
         let put = cluster.clients.put(now, client, (floe_raft::mix(client.into()) % 384) as u32);
-        cluster.ask(client, 0, put);
+        cluster.submit(client, 0, put);
         client
     };
     let mut writes = 0;
     for _ in 0..2 {
         let before = cluster.node(0).writes.count;
         let began = cluster.now();
-        (0..10_000).try_for_each(|_| (put(cluster), cluster.run_for(100 * US)).1)?;
+        for _ in 0..10_000 {
+            put(cluster);
+            cluster.run_for(100 * US)?;
+        }
         writes = (cluster.node(0).writes.count - before) * SEC / (cluster.now() - began);
     }
     println!("{writes} writes per second");
@@ -154,7 +167,7 @@ fn the_logs_of_64_cores_leave_room_on_a_slow_disk_and_delay_no_lone_write() -> O
 #[test]
 #[ignore = "takes minutes: .ci/nightly runs it"]
 fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Outcome {
-    let mut plan = Plan { distance_ns_max: 2 * MS, ..patient(plan(100, 1, 10_000)) };
+    let mut plan = RunPlan { distance_ns_max: 2 * MS, ..with_long_timeouts(plan(100, 1, 10_000)) };
     plan.load.keys = 200;
     plan.load.think_ns = 100 * MS;
     let cluster = &mut started(plan)?;
@@ -166,8 +179,15 @@ fn a_hundred_nodes_with_ten_thousand_shards_lose_a_zone_and_get_it_back() -> Out
     cluster.run_for(6 * SEC)?;
     let written = cluster.clients.counts.written;
     cluster.run_for(SEC)?;
-    assert!(led(cluster).iter().sum::<usize>() == 10_000 && cluster.clients.counts.written > written + 10);
+    assert!(
+        leader_counts(cluster).iter().sum::<usize>() == 10_000
+            && cluster.clients.counts.written > written + 10
+    );
     cluster.run_for(16 * SEC)?;
-    assert!(led(cluster).iter().all(|led| (90..=110).contains(led)), "{:?}", led(cluster));
-    cluster.look_at_all().and_then(|()| cluster.finish())
+    assert!(
+        leader_counts(cluster).iter().all(|count| (90..=110).contains(count)),
+        "{:?}",
+        leader_counts(cluster)
+    );
+    cluster.check_all_replicas().and_then(|()| cluster.finish())
 }

@@ -1,13 +1,13 @@
 //! Runs seeds whose whole plan is random. Some seeds are fixed, so that runs before and after a change can be
 //! compared, and others are new each time. `FLOE_SIM_SEEDS` sets the number of each kind.
 
-use floe_sim::plan::Plan;
+use floe_sim::plan::RunPlan;
 use floe_sim::run::{Report, run};
 
 /// Runs a seed with fewer operations than the `sim` binary uses, because many short runs find more bugs than a few
 /// long ones.
 fn run_seed(seed: u64) -> Report {
-    let mut plan = Plan::draw(seed);
+    let mut plan = RunPlan::draw(seed);
     plan.configure(None, None);
     plan.load.operations = 500;
     run(plan)
@@ -17,7 +17,7 @@ fn budget() -> u64 {
     std::env::var("FLOE_SIM_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(8)
 }
 
-fn passes(plan: Plan) {
+fn passes(plan: RunPlan) {
     let Report { seed, failure, .. } = run(plan);
     assert!(failure.is_none(), "seed {seed}: {failure:#?}");
 }
@@ -45,11 +45,11 @@ fn fixed_seeds_pass() {
 }
 
 #[test]
-fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
-    let mut found = floe_sim::cluster::Found::default();
+fn seeds_with_splits_reach_session_expiry_and_full_session_tables() {
+    let mut found = floe_sim::cluster::RareEvents::default();
     for seed in 0..20 {
-        let mut plan = Plan::draw(seed);
-        plan.make_splitting();
+        let mut plan = RunPlan::draw(seed);
+        plan.add_splits();
         plan.configure(None, None);
         plan.load.operations = 500;
         let report = run(plan);
@@ -64,11 +64,11 @@ fn seeds_with_splits_reach_the_expiry_and_the_bound_of_sessions() {
 
 #[test]
 fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
-    let mut found = floe_sim::cluster::Found::default();
+    let mut found = floe_sim::cluster::RareEvents::default();
     // Seeds 1, 4 and 7 have watches and expiry.
     for seed in [1, 2, 3, 4, 7] {
-        let mut plan = Plan::draw(seed);
-        plan.make_transacting();
+        let mut plan = RunPlan::draw(seed);
+        plan.add_transactions();
         plan.configure(None, None);
         let report = run(plan.clone());
         assert_eq!(report.failure, None, "replay with `sim --transactions --seed {seed}`");
@@ -84,7 +84,7 @@ fn seeds_with_transactions_commit_recover_and_repeat_exactly() {
 #[test]
 fn some_seeds_start_replicas_from_checkpoints() {
     let restores = |seed| {
-        let mut plan = Plan::draw(seed);
+        let mut plan = RunPlan::draw(seed);
         plan.configure(None, None);
         let report = run(plan);
         assert_eq!(report.failure, None, "replay with `sim --seed {seed}`");
@@ -103,78 +103,78 @@ fn fresh_seeds_pass() {
 
 /// Replay with `sim --spoil --ops 700 --seed N`.
 #[test]
-fn spoiled_replicas_are_repaired_amid_other_faults() {
+fn corrupt_replicas_are_repaired_amid_other_faults() {
     for seed in 0..budget() {
-        let mut plan = Plan::draw(seed);
+        let mut plan = RunPlan::draw(seed);
         plan.configure(None, None);
         plan.load.operations = 700;
-        plan.spoils_states = true;
+        plan.corrupts_replicas = true;
         passes(plan);
     }
 }
 
 #[test]
-fn a_shard_shrinks_to_its_spoiled_voter() {
-    passes_with_spoiling(1_798_626_384_475);
+fn shard_that_shrinks_to_its_corrupt_voter_recovers() {
+    passes_with_corruption(1_798_626_384_475);
 }
 
 #[test]
-fn no_disk_error_ends_a_node_after_healing() {
-    passes_with_spoiling(1_798_626_384_808);
+fn no_disk_error_stops_a_node_after_healing() {
+    passes_with_corruption(1_798_626_384_808);
 }
 
-fn passes_with_spoiling(seed: u64) {
-    passes(Plan { spoils_states: true, ..Plan::draw(seed) });
+fn passes_with_corruption(seed: u64) {
+    passes(RunPlan { corrupts_replicas: true, ..RunPlan::draw(seed) });
 }
 
 /// A claim may arrive after the same call's `Leave`, which should have released it. It must not make the next attempt
 /// fail.
 #[test]
-fn opposed_transactions_commit_though_their_requests_overtake_each_other() {
+fn conflicting_transactions_commit_despite_reordered_requests() {
     passes_with_merges(1_798_554_764_194);
 }
 
 /// A node that is still starting drops the tasks of its cores.
 #[test]
-fn rows_expire_though_a_task_of_expiry_is_dropped() {
-    let mut plan = Plan::draw(1_798_596_019_015);
-    plan.make_transacting();
+fn rows_expire_although_an_expiry_task_is_dropped() {
+    let mut plan = RunPlan::draw(1_798_596_019_015);
+    plan.add_transactions();
     passes(plan);
 }
 
 #[test]
-fn a_replica_that_is_removed_amid_a_merge_takes_no_more_turns() {
+fn replica_removed_during_a_merge_takes_no_more_turns() {
     passes_with_merges(1_798_603_341_334);
 }
 
 #[test]
-fn rows_expire_in_a_cluster_that_lost_a_founder_at_once() {
+fn rows_expire_in_a_cluster_that_lost_a_founder_at_its_start() {
     passes_with_merges(1_798_603_341_121);
 }
 
 /// If those rows were not stored, the next placement driver would list a voter that an evicted node has lost, and the
 /// node would create it again.
 #[test]
-fn rows_of_the_directory_are_stored_though_a_turn_is_full() {
-    let mut plan = Plan::draw(1_798_633_076_456);
-    plan.make_splitting();
+fn shard_directory_rows_are_stored_although_a_turn_is_full() {
+    let mut plan = RunPlan::draw(1_798_633_076_456);
+    plan.add_splits();
     passes(plan);
 }
 
 #[test]
-fn a_lapse_is_tried_only_when_no_read_is_open() {
-    passes(Plan::draw(1_798_636_198_436));
+fn support_lapse_trial_waits_for_reads_in_flight() {
+    passes(RunPlan::draw(1_798_636_198_436));
 }
 
 #[test]
-fn a_shard_without_a_placement_driver_leaves_a_removed_voter_behind() {
-    passes(Plan::draw(1_798_674_821_130));
+fn removed_voter_may_remain_without_a_placement_driver() {
+    passes(RunPlan::draw(1_798_674_821_130));
 }
 
 /// The network duplicates an old rejection, which arrives after the leader has been idle.
 #[test]
 fn an_old_rejection_is_not_reported_as_lost_entries() {
-    let mut plan = Plan::draw(1_798_699_260_704);
+    let mut plan = RunPlan::draw(1_798_699_260_704);
     plan.load.operations = 500;
     passes(plan);
 }
@@ -192,16 +192,16 @@ fn a_watch_reloads_the_rows_of_a_shard_that_is_recovered_frozen() {
 }
 
 fn passes_combined(seed: u64) {
-    let mut plan = Plan::draw(seed);
-    plan.make_transacting();
+    let mut plan = RunPlan::draw(seed);
+    plan.add_transactions();
     plan.add_merges();
-    plan.combine();
+    plan.combine_all_features();
     passes(plan);
 }
 
 fn passes_with_merges(seed: u64) {
-    let mut plan = Plan::draw(seed);
-    plan.make_transacting();
+    let mut plan = RunPlan::draw(seed);
+    plan.add_transactions();
     plan.add_merges();
     passes(plan);
 }

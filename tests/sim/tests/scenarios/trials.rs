@@ -1,20 +1,20 @@
 //! Tests of *trials*, which are faults in an idle cluster. A random seed runs only one trial, and only if it has a
 //! suitable shard. These tests make sure that every trial runs.
 
-use crate::scenarios::{heal_and_judge, load, on_plans, on_seeds};
+use crate::scenarios::{heal_and_check, load, on_plans, on_seeds};
 use floe_sim::clock::{MS, SEC};
 use floe_sim::fault::Fault;
 use floe_sim::network::NetworkProfile;
-use floe_sim::plan::Plan;
+use floe_sim::plan::RunPlan;
 use floe_sim::trial::Trial;
 
 #[test]
-fn idle_groups_get_over_every_trial() {
-    let plan = |seed| Plan { replication: 5, ..Plan::quiet(seed, 5) };
+fn idle_groups_pass_every_trial() {
+    let plan = |seed| RunPlan { replication: 5, ..RunPlan::quiet(seed, 5) };
     on_plans(plan, |cluster| {
         load(cluster, 200)?;
-        heal_and_judge(cluster)?;
-        cluster.demand_quiet()?;
+        heal_and_check(cluster)?;
+        cluster.require_quiet()?;
         for trial in Trial::ALL {
             assert!(cluster.run_trial(trial)?, "no shard is fit for {trial:?}");
         }
@@ -23,17 +23,17 @@ fn idle_groups_get_over_every_trial() {
 }
 
 #[test]
-fn a_leader_stays_deaf_although_a_fault_of_the_network_ends_after_healing() {
+fn network_fault_ending_after_healing_does_not_disturb_a_trial() {
     let network = NetworkProfile { chaos_ppm: 300_000, ..NetworkProfile::default() };
     on_plans(
-        |seed| Plan { network: network.clone(), ..Plan::quiet(seed, 3) },
+        |seed| RunPlan { network: network.clone(), ..RunPlan::quiet(seed, 3) },
         |cluster| {
             cluster.heal();
             load(cluster, 20)?;
-            heal_and_judge(cluster)?;
-            cluster.undo(&Fault::Network);
+            heal_and_check(cluster)?;
+            cluster.end_fault(&Fault::Network);
             assert_eq!(cluster.network.profile.chaos_ppm, 0);
-            cluster.demand_quiet()?;
+            cluster.require_quiet()?;
             assert!(cluster.run_trial(Trial::DeafLeader)?);
             cluster.finish()
         },
@@ -42,7 +42,7 @@ fn a_leader_stays_deaf_although_a_fault_of_the_network_ends_after_healing() {
 
 /// If the end of an earlier fault freed the followers' disks, the leader would rightly step down.
 #[test]
-fn all_disks_stay_stalled_although_healed_faults_were_due_to_end() {
+fn disk_faults_due_to_end_after_healing_do_not_disturb_a_trial() {
     for still_stalled in 0..3 {
         on_seeds(3, |cluster| {
             load(cluster, 20)?;
@@ -50,10 +50,10 @@ fn all_disks_stay_stalled_although_healed_faults_were_due_to_end() {
             for node in (0..3).filter(|node| *node != still_stalled) {
                 cluster.stall_disk(node, 10 * SEC);
             }
-            heal_and_judge(cluster)?;
-            cluster.demand_quiet()?;
+            heal_and_check(cluster)?;
+            cluster.require_quiet()?;
             cluster.run_for(end - 100 * MS - cluster.now())?;
-            assert!(cluster.run_trial(Trial::Stall)?);
+            assert!(cluster.run_trial(Trial::DiskStall)?);
             cluster.finish()
         });
     }

@@ -1,11 +1,11 @@
 //! Runs a batch of seeds, and prints its progress, its totals and optionally a JSON summary.
 
 use crate::Options;
-use crate::runs::{Work, run_all};
-use floe_sim::cluster::Found;
+use crate::runs::{Run, run_all};
+use floe_sim::cluster::RareEvents;
 use floe_sim::coverage;
 use floe_sim::coverage::{Coverage, Role};
-use floe_sim::plan::{FaultKind, Plan};
+use floe_sim::plan::{FaultKind, RunPlan};
 use floe_sim::run::{FAULTS_MIN, Report};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,17 +24,17 @@ struct Totals {
     time_ns: u64,
     steps: u64,
     operations: u64,
-    few_faults: u64,
-    found: Found,
+    runs_with_few_faults: u64,
+    found: RareEvents,
     busy: u64,
     faults: Coverage,
 }
 
 impl Totals {
-    fn run(&mut self, options: &Options, plans: Vec<Plan>, started: Instant) {
+    fn run(&mut self, options: &Options, plans: Vec<RunPlan>, started: Instant) {
         let first = self.count + 1;
         self.count += plans.len() as u64;
-        let plans = plans.into_iter().map(|plan| Work::Cluster(plan.into()));
+        let plans = plans.into_iter().map(|plan| Run::Cluster(plan.into()));
         for (done, finished) in (first..=self.count).zip(run_all(options.jobs, plans)) {
             let failure = finished.failure();
             if options.hashes {
@@ -52,30 +52,33 @@ impl Totals {
         }
     }
 
-    /// Fills gaps in the fault coverage. While some fault has hit some role fewer than `least` times, runs later
+    /// Fills gaps in the fault coverage. While some fault has hit some role fewer than `hits_min` times, runs later
     /// seeds that have this fault, but at most doubles the batch. Returns the pairs that are still rare.
     fn top_up(
         &mut self,
         options: &Options,
-        least: u64,
+        hits_min: u64,
         next_seed: u64,
         started: Instant,
     ) -> Vec<(FaultKind, Role)> {
-        let change = &options.change;
+        let overrides = &options.overrides;
         let count_max = 2 * self.count;
-        let has_changes =
-            change.elastic || change.splits || change.transactions || change.merges || change.combined;
-        let mut later = (next_seed..u64::MAX).map(|seed| change.plan(seed));
+        let has_changes = overrides.elastic
+            || overrides.splits
+            || overrides.transactions
+            || overrides.merges
+            || overrides.combined;
+        let mut later = (next_seed..u64::MAX).map(|seed| overrides.plan(seed));
         loop {
-            let mut rare = self.faults.rarer_than(least);
-            rare.retain(|(kind, _)| !has_changes || kind.strikes_amid_changes());
+            let mut rare = self.faults.rarer_than(hits_min);
+            rare.retain(|(kind, _)| !has_changes || kind.occurs_in_changing_clusters());
             let Some(&(kind, role)) = rare.first() else { return rare };
-            let helps = |plan: &Plan| {
-                plan.faults.iter().any(|it| it.0 == kind)
+            let can_fill_gap = |plan: &RunPlan| {
+                plan.faults.iter().any(|(drawn, _)| *drawn == kind)
                     && (role != Role::Candidate || plan.aims_at_candidates)
             };
             let wanted = TOP_UP_SEEDS.min(count_max - self.count) as usize;
-            let plans = Vec::from_iter(later.by_ref().take(TOP_UP_AMONG).filter(helps).take(wanted));
+            let plans = Vec::from_iter(later.by_ref().take(TOP_UP_AMONG).filter(can_fill_gap).take(wanted));
             if plans.is_empty() {
                 return rare;
             }
@@ -87,7 +90,7 @@ impl Totals {
         self.time_ns += report.time_ns;
         self.steps += report.steps;
         self.operations += report.operations.begun;
-        self.few_faults += u64::from(report.faults.strikes() < FAULTS_MIN);
+        self.runs_with_few_faults += u64::from(report.faults.strikes() < FAULTS_MIN);
         self.found += report.found;
         self.busy += report.operations.busy;
         self.faults.add(&report.faults);
@@ -98,7 +101,7 @@ impl Totals {
     }
 
     fn print(&self, elapsed: f64, cpu: f64) {
-        let Self { count, operations, steps, few_faults, found, busy, faults, .. } = self;
+        let Self { count, operations, steps, runs_with_few_faults, found, busy, faults, .. } = self;
         let simulated = self.simulated_seconds();
         println!("{count} seeds, {operations} operations, {steps} steps, {simulated:.0} simulated s");
         println!(
@@ -106,7 +109,9 @@ impl Totals {
             simulated / cpu,
             *count as f64 / cpu
         );
-        println!("{found:?}; {busy} times busy; runs with fewer than {FAULTS_MIN} faults: {few_faults}");
+        println!(
+            "{found:?}; {busy} times busy; runs with fewer than {FAULTS_MIN} faults: {runs_with_few_faults}"
+        );
         print!("{faults}");
         if !self.failures.is_empty() {
             println!("{} failed: {:?}", self.failures.len(), self.failures);
@@ -126,7 +131,7 @@ impl Totals {
             "elapsed_seconds": elapsed,
             "operations": self.operations,
             "steps": self.steps,
-            "runs_with_few_faults": self.few_faults,
+            "runs_with_few_faults": self.runs_with_few_faults,
             "found": self.found,
             "busy": self.busy,
             "faults": self.faults.by_kind(),
@@ -139,12 +144,12 @@ impl Totals {
 pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let started = Instant::now();
     let mut totals = Totals::default();
-    totals.run(options, (from..to).map(|seed| options.change.plan(seed)).collect(), started);
+    totals.run(options, (from..to).map(|seed| options.overrides.plan(seed)).collect(), started);
     if options.hashes {
         return if totals.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let least = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
-    let rare = totals.top_up(options, least, to, started);
+    let hits_min = options.coverage.unwrap_or(u64::from(to - from >= coverage::BATCH_MIN));
+    let rare = totals.top_up(options, hits_min, to, started);
     eprintln!();
     let elapsed = started.elapsed().as_secs_f64();
     let cpu = cpu_seconds();
@@ -156,7 +161,7 @@ pub fn run_seeds(options: &Options, (from, to): (u64, u64)) -> ExitCode {
         return ExitCode::FAILURE;
     }
     if !rare.is_empty() {
-        println!("met less than {least} times: {rare:?}");
+        println!("hit fewer than {hits_min} times: {rare:?}");
     }
     if totals.failures.is_empty() && rare.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,9 +1,9 @@
 //! Command-line overrides of a seed's plan. They select a mode, or shrink a run and replay the smaller version.
 
-use crate::runs::Work;
+use crate::runs::Run;
 use clap::Args;
 use floe_sim::explorer::Scenario;
-use floe_sim::plan::{Bug, FaultKind, Plan};
+use floe_sim::plan::{Bug, FaultKind, RunPlan};
 use std::collections::BTreeSet;
 
 const CLUSTER_OPTIONS: [&str; 14] = [
@@ -25,7 +25,7 @@ const CLUSTER_OPTIONS: [&str; 14] = [
 
 /// Overrides for the plan that the seed generates; see `--help`.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Change {
+pub struct Overrides {
     /// Explore the protocols of transactions in small scenarios, instead of simulating a cluster.
     #[arg(long, conflicts_with_all = CLUSTER_OPTIONS)]
     pub explore: bool,
@@ -86,37 +86,37 @@ pub struct Change {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
-impl Change {
+impl Overrides {
     /// The run of a seed with these changes. `prints` turns its trace on.
-    pub fn work(&self, seed: u64, prints: bool) -> Work {
+    pub fn run_of(&self, seed: u64, prints: bool) -> Run {
         if self.explore {
             let only = self.only_faults.as_ref().map(|numbers| numbers.0.clone());
-            Work::Explorer(Scenario { seed, only, bug: self.bug, prints })
+            Run::Explorer(Scenario { seed, only, bug: self.bug, prints })
         } else {
-            Work::Cluster(Plan { prints, ..self.plan(seed) }.into())
+            Run::Cluster(RunPlan { prints, ..self.plan(seed) }.into())
         }
     }
 
     /// The plan of a seed with these changes.
-    pub fn plan(&self, seed: u64) -> Plan {
-        let mut plan = Plan::draw(seed);
+    pub fn plan(&self, seed: u64) -> RunPlan {
+        let mut plan = RunPlan::draw(seed);
         if self.support {
-            plan.strain_support();
+            plan.stress_support();
         }
         if self.transactions || self.merges || self.combined {
-            plan.make_transacting();
+            plan.add_transactions();
         }
         if self.merges || self.combined {
             plan.add_merges();
         } else if self.splits {
-            plan.make_splitting();
+            plan.add_splits();
         }
         if self.elastic {
             plan.make_elastic();
         }
-        plan.spoils_states = self.spoil;
+        plan.corrupts_replicas = self.spoil;
         if self.combined {
-            plan.combine();
+            plan.combine_all_features();
         }
         plan.bug = self.bug;
         plan.configure(self.shipped, self.store);
@@ -189,7 +189,10 @@ fn show_faults(faults: &FaultNumbers) -> String {
 fn parse_faults(text: &str) -> Result<FaultNumbers, String> {
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text}: {error}"));
     let mut faults = BTreeSet::new();
-    for part in text.split(',').filter(|_| text != "none") {
+    if text == "none" {
+        return Ok(FaultNumbers(faults));
+    }
+    for part in text.split(',') {
         match part.split_once("..") {
             Some((from, to)) => faults.extend(number(from)?..number(to)?),
             None => {
@@ -209,7 +212,7 @@ fn parse_bug(text: &str) -> Result<Bug, String> {
 }
 
 /// Returns the kinds of faults that a plan draws from, for display.
-pub fn kinds(plan: &Plan) -> Vec<FaultKind> {
+pub fn kinds(plan: &RunPlan) -> Vec<FaultKind> {
     plan.faults.iter().map(|(kind, _)| *kind).collect()
 }
 
@@ -219,18 +222,18 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
-        change: Change,
+        overrides: Overrides,
     }
 
     #[test]
-    fn flags_mean_the_change_that_they_were_made_from() {
+    fn flags_round_trip_through_the_parser() {
         let faults = |numbers: &[u64]| Some(FaultNumbers(numbers.iter().copied().collect()));
-        for change in [
-            Change::default(),
-            Change { ops: Some(7), clients: Some(1), only_faults: faults(&[]), ..Change::default() },
-            Change {
+        for overrides in [
+            Overrides::default(),
+            Overrides { ops: Some(7), clients: Some(1), only_faults: faults(&[]), ..Overrides::default() },
+            Overrides {
                 elastic: true,
                 splits: true,
                 support: true,
@@ -240,11 +243,11 @@ mod tests {
                 shards: Some(1),
                 nodes: Some(3),
                 only_faults: faults(&[0, 5]),
-                ..Change::default()
+                ..Overrides::default()
             },
         ] {
-            let line = Line::parse_from(["sim".to_owned()].into_iter().chain(change.flags()));
-            assert_eq!(line.change, change);
+            let line = CommandLine::parse_from(["sim".to_owned()].into_iter().chain(overrides.flags()));
+            assert_eq!(line.overrides, overrides);
         }
         assert_eq!(parse_faults("3,7..9"), Ok(faults(&[3, 7, 8]).unwrap_or_default()));
         assert!(parse_faults("3,x").is_err());

@@ -2,7 +2,7 @@
 
 use crate::Options;
 use crate::batch::{cpu_seconds, progress};
-use crate::change::{Change, FaultNumbers};
+use crate::change::{FaultNumbers, Overrides};
 use crate::minimise::{first_failing, minimise, print_replay, without_chunks};
 use crate::runs::{Outcome, run_all};
 use floe_sim::explorer::{Counts, NUMBERS};
@@ -18,8 +18,8 @@ const FAILURES_PRINTED_MAX: usize = 20;
 pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
     let started = Instant::now();
     let count = to - from;
-    let change = options.change.clone();
-    let results = run_all(options.jobs, (from..to).map(move |seed| change.work(seed, false)));
+    let overrides = options.overrides.clone();
+    let results = run_all(options.jobs, (from..to).map(move |seed| overrides.run_of(seed, false)));
     let mut totals = Counts::new();
     let mut failed = 0;
     for (done, finished) in (1..=count).zip(results) {
@@ -27,7 +27,9 @@ pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
         failed += usize::from(failure.is_some());
         if options.hashes {
             println!("{}", finished.hash_line());
-        } else if let Some((property, detail)) = failure.filter(|_| failed <= FAILURES_PRINTED_MAX) {
+        } else if let Some((property, detail)) = failure
+            && failed <= FAILURES_PRINTED_MAX
+        {
             println!("seed {} FAILED: {property}: {detail}", finished.seed);
         }
         if let Outcome::Explorer(report) = finished.outcome {
@@ -50,20 +52,22 @@ pub fn run_scenarios(options: &Options, (from, to): (u64, u64)) -> ExitCode {
 
 /// Removes clients and disturbances from a scenario while it violates `property`, and prints the steps that remain.
 pub fn shrink(options: &Options, seed: u64, property: &str) -> ExitCode {
-    let base = &options.change;
-    let with_only = |numbers: &Vec<u64>| Change {
+    let base = &options.overrides;
+    let with_only = |numbers: &Vec<u64>| Overrides {
         only_faults: Some(FaultNumbers(numbers.iter().copied().collect())),
         ..base.clone()
     };
-    let all =
-        base.only_faults.as_ref().map_or_else(|| (0..NUMBERS).collect(), |it| it.0.iter().copied().collect());
+    let all = base
+        .only_faults
+        .as_ref()
+        .map_or_else(|| (0..NUMBERS).collect(), |numbers| numbers.0.iter().copied().collect());
     // Scenarios are so short that there is no need to limit their number.
     let smallest =
         minimise(all, |numbers| without_chunks(numbers), usize::MAX, options.jobs.max(1), &mut |cases| {
             first_failing(options, seed, property, &Vec::from_iter(cases.iter().map(with_only)))
         });
-    let change = with_only(&smallest);
+    let overrides = with_only(&smallest);
     println!("\nshrunk to {} clients and disturbances:", smallest.len());
-    let last = run_all(1, [change.work(seed, true)]).recv().expect("a run ends");
-    print_replay(&change, property, &last)
+    let last = run_all(1, [overrides.run_of(seed, true)]).recv().expect("every run sends a result");
+    print_replay(&overrides, property, &last)
 }

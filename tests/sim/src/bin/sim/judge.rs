@@ -4,7 +4,7 @@
 use floe_checker::history::{History, Judgement, Model};
 use floe_checker::linearizability::{Verdict, check_keys_while};
 use floe_checker::random::Random;
-use floe_checker::random_history::{Corruption, Shape, draw, spoil};
+use floe_checker::random_history::{Corruption, Shape, corrupt, draw};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -30,30 +30,30 @@ A conditional write: {:process 0 :type :invoke :f :cas :value [3 4]}, which expe
 With --model map:   {:process 0 :type :invoke :f :append :key "x" :value "a"}, also :put and :get,
                     or :value ["x" "a"] without :key
 
-:ok happened, :fail surely did not. :info, or no completion: unknown, it may happen later or never.
+:ok happened, :fail certainly did not. :info, or no completion: unknown, it may happen later or never.
 
 Exit status: 0 linearizable, 1 not linearizable, 2 unknown within the time, or bad input."#;
 
 /// The model to check a history against.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub enum Claim {
+pub enum ModelOption {
     /// A register, or one per `:key`, initially nil: `:read`, `:write 3`, `:cas [3 4]`.
     Register,
     /// A map of strings: `:get`, `:put`, `:append`, with `:key` and `:value` or with `:value ["key" "value"]`.
     Map,
 }
 
-impl From<Claim> for Model {
-    fn from(claim: Claim) -> Self {
-        match claim {
-            Claim::Register => Self::Register,
-            Claim::Map => Self::Map,
+impl From<ModelOption> for Model {
+    fn from(model: ModelOption) -> Self {
+        match model {
+            ModelOption::Register => Self::Register,
+            ModelOption::Map => Self::Map,
         }
     }
 }
 
 /// Checks an external history. See [`CHECK_HISTORY_HELP`].
-pub fn check_history(file: &Path, claim: Claim, seconds: u64) -> ExitCode {
+pub fn check_history(file: &Path, model: ModelOption, seconds: u64) -> ExitCode {
     const NO_VERDICT: u8 = 2;
     let bytes = match std::fs::read(file) {
         Ok(bytes) => bytes,
@@ -70,7 +70,7 @@ pub fn check_history(file: &Path, claim: Claim, seconds: u64) -> ExitCode {
             return ExitCode::from(NO_VERDICT);
         }
     };
-    let history = match History::read(text, claim.into()) {
+    let history = match History::read(text, model.into()) {
         Ok(history) => history,
         Err(bad) => {
             eprintln!("{}:{}: {}", file.display(), bad.line, bad.expected);
@@ -117,7 +117,7 @@ pub fn check_random(seeds: Range<u64>, seconds: u64, jobs: usize) -> ExitCode {
             scope.spawn(|| {
                 let next = || seeds.lock().ok()?.next();
                 while let Some(seed) = next() {
-                    judge_random(seed, Duration::from_secs(seconds), &tally);
+                    check_random_history(seed, Duration::from_secs(seconds), &tally);
                 }
             });
         }
@@ -136,14 +136,14 @@ pub fn check_random(seeds: Range<u64>, seconds: u64, jobs: usize) -> ExitCode {
     if right == count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn judge_random(seed: u64, limit: Duration, tally: &Mutex<Tally>) {
-    const STEPS_BETWEEN_LOOKS: u64 = 20_000;
+fn check_random_history(seed: u64, limit: Duration, tally: &Mutex<Tally>) {
+    const STEPS_BETWEEN_TIME_CHECKS: u64 = 20_000;
     let mut random = Random::new(seed);
     let shape = Shape::draw(&mut random, 10_000, 50);
     let mut keys = draw(&mut random, shape);
-    let corrupted = if seed % 2 == 1 { spoil(&mut random, &mut keys) } else { None };
+    let corrupted = if seed % 2 == 1 { corrupt(&mut random, &mut keys) } else { None };
     let started = Instant::now();
-    let verdict = check_keys_while(&keys, STEPS_BETWEEN_LOOKS, &mut |_| started.elapsed() < limit);
+    let verdict = check_keys_while(&keys, STEPS_BETWEEN_TIME_CHECKS, &mut |_| started.elapsed() < limit);
     let took = started.elapsed();
     let mut tally = tally.lock().expect("no other thread panicked");
     match (&verdict, corrupted) {
@@ -159,7 +159,7 @@ fn judge_random(seed: u64, limit: Duration, tally: &Mutex<Tally>) {
     }
     tally.operations += shape.operations;
     tally.slowest = tally.slowest.max((took, seed));
-    if let Some(way) = corrupted {
-        *tally.corrupted.entry(way).or_default() += 1;
+    if let Some(corruption) = corrupted {
+        *tally.corrupted.entry(corruption).or_default() += 1;
     }
 }

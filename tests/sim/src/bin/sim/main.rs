@@ -20,7 +20,7 @@ mod planted;
 mod runs;
 mod twice;
 
-use change::Change;
+use change::Overrides;
 use clap::Parser;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -82,7 +82,7 @@ struct Options {
     #[arg(long, value_name = "FILE")]
     planted_before: Option<std::path::PathBuf>,
     #[command(flatten)]
-    change: Change,
+    overrides: Overrides,
 }
 
 /// The subcommands, which run no simulation.
@@ -94,8 +94,8 @@ enum Command {
         /// The history: one operation per line, in Jepsen's EDN or in JSON, or a vector of operations.
         file: PathBuf,
         /// The model to check the history against.
-        #[arg(long, value_enum, default_value_t = judge::Claim::Register)]
-        model: judge::Claim,
+        #[arg(long, value_enum, default_value_t = judge::ModelOption::Register)]
+        model: judge::ModelOption,
         /// Give up after this many seconds.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
@@ -149,8 +149,10 @@ fn parse_range(text: &str) -> Result<(u64, u64), String> {
 
 fn run_seed(options: &Options, seed: u64) -> ExitCode {
     let started = Instant::now();
-    let finished = runs::run_all(1, [options.change.work(seed, options.trace)]).recv().expect("a run ends");
-    if options.change.explore {
+    let finished = runs::run_all(1, [options.overrides.run_of(seed, options.trace)])
+        .recv()
+        .expect("every run sends a result");
+    if options.overrides.explore {
         println!("seed {}", finished.hash_line());
     } else if let Some(report) = finished.report() {
         println!("{}", serde_json::to_string_pretty(report).expect("a report is plain data"));
@@ -207,7 +209,7 @@ fn main() -> ExitCode {
         (_, Some(seed)) => minimise::run_minimise(&options, seed),
         (Some(seed), _) => run_seed(&options, seed),
         (None, None) if options.twice => twice::run_twice(&options, range),
-        (None, None) if options.change.explore => explore::run_scenarios(&options, range),
+        (None, None) if options.overrides.explore => explore::run_scenarios(&options, range),
         (None, None) => batch::run_seeds(&options, range),
     }
 }

@@ -7,8 +7,8 @@
 //! place.
 
 use crate::Options;
-use crate::change::{Change, FaultNumbers, kinds};
-use crate::runs::{Finished, run_all};
+use crate::change::{FaultNumbers, Overrides, kinds};
+use crate::runs::{RunResult, run_all};
 use floe_sim::run::Report;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -26,8 +26,8 @@ struct Case {
 
 impl Case {
     /// Returns the unshrunk case of a seed, with every fault that was drawn before it failed.
-    fn whole(change: &Change, seed: u64, report: Option<&Report>) -> Self {
-        let plan = change.plan(seed);
+    fn original(overrides: &Overrides, seed: u64, report: Option<&Report>) -> Self {
+        let plan = overrides.plan(seed);
         // A run that panicked has no report, so assume a generous number of faults.
         let drawn = report.map_or(1_000, |report| report.faults_drawn);
         let faults = plan.faults_only.clone().unwrap_or_else(|| (0..drawn).collect());
@@ -41,8 +41,8 @@ impl Case {
         }
     }
 
-    fn change(&self, base: &Change) -> Change {
-        Change {
+    fn overrides(&self, base: &Overrides) -> Overrides {
+        Overrides {
             ops: Some(self.operations),
             clients: Some(self.clients),
             keys: Some(self.keys),
@@ -64,11 +64,11 @@ impl Case {
     }
 
     /// Returns the candidates for a smaller case, large steps first.
-    fn smaller(&self) -> Vec<Self> {
+    fn smaller_cases(&self) -> Vec<Self> {
         let mut cases = Vec::new();
-        let with = |change: &dyn Fn(&mut Self)| {
+        let with = |edit: &dyn Fn(&mut Self)| {
             let mut case = self.clone();
-            change(&mut case);
+            edit(&mut case);
             case
         };
         let fewer_faults = without_chunks(&self.faults);
@@ -77,10 +77,12 @@ impl Case {
             cases.push(Self { faults, ..self.clone() });
             // Try the other parameters after removing all faults, and again after removing single ones.
             if at == 0 || at == last {
-                for (part, of) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
-                    cases.push(with(&|case| case.operations = (case.operations * part / of).max(1)));
-                    cases.push(with(&|case| case.clients = (case.clients * part as u32 / of as u32).max(1)));
-                    cases.push(with(&|case| case.keys = (case.keys * part as u32 / of as u32).max(1)));
+                for (part, parts) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
+                    cases.push(with(&|case| case.operations = (case.operations * part / parts).max(1)));
+                    cases.push(with(&|case| {
+                        case.clients = (case.clients * part as u32 / parts as u32).max(1)
+                    }));
+                    cases.push(with(&|case| case.keys = (case.keys * part as u32 / parts as u32).max(1)));
                 }
                 cases.push(with(&|case| case.shards = 1));
                 cases.push(with(&|case| case.shards = (case.shards - 1).max(1)));
@@ -88,8 +90,8 @@ impl Case {
             }
         }
         if self.faults.is_empty() {
-            for (part, of) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
-                cases.push(with(&|case| case.operations = (case.operations * part / of).max(1)));
+            for (part, parts) in [(1, 4), (1, 2), (3, 4), (9, 10)] {
+                cases.push(with(&|case| case.operations = (case.operations * part / parts).max(1)));
             }
         }
         // A shard without any key cannot contribute to a failure.
@@ -112,29 +114,29 @@ pub fn without_chunks(numbers: &[u64]) -> Vec<Vec<u64>> {
     lists
 }
 
-/// Returns the smallest failing case that is found in about `runs` runs. `smaller` lists the candidates for a case.
-/// `first_failing` runs up to `at_once` cases, and returns the index of the first one that fails.
+/// Returns the smallest failing case that is found in about `runs` runs. The closure `smaller` lists the candidates for
+/// a case. `first_failing` runs up to `at_once` cases, and returns the index of the first one that fails.
 pub fn minimise<C: Clone + Ord>(
-    whole: C,
+    original: C,
     smaller: impl Fn(&C) -> Vec<C>,
     runs: usize,
     at_once: usize,
     first_failing: &mut dyn FnMut(&[C]) -> Option<usize>,
 ) -> C {
-    let mut smallest = whole;
+    let mut smallest = original;
     let mut tried = BTreeSet::new();
-    let mut left = runs;
+    let mut runs_left = runs;
     'smaller: loop {
         let mut cases = smaller(&smallest);
         cases.retain(|case| !tried.contains(case));
-        for some in cases.chunks(at_once) {
-            tried.extend(some.iter().cloned());
-            if left == 0 {
+        for batch in cases.chunks(at_once) {
+            tried.extend(batch.iter().cloned());
+            if runs_left == 0 {
                 return smallest;
             }
-            left = left.saturating_sub(some.len());
-            if let Some(failing) = first_failing(some) {
-                smallest = some[failing].clone();
+            runs_left = runs_left.saturating_sub(batch.len());
+            if let Some(failing) = first_failing(batch) {
+                smallest = batch[failing].clone();
                 continue 'smaller;
             }
         }
@@ -143,23 +145,23 @@ pub fn minimise<C: Clone + Ord>(
 }
 
 /// Runs a seed once with each of the changes, and returns the results in the same order.
-fn run_changed(options: &Options, seed: u64, changes: &[Change]) -> Vec<Finished> {
-    let plans: Vec<_> = changes.iter().map(|change| change.work(seed, false)).collect();
+fn run_with_overrides(options: &Options, seed: u64, changes: &[Overrides]) -> Vec<RunResult> {
+    let plans: Vec<_> = changes.iter().map(|overrides| overrides.run_of(seed, false)).collect();
     let mut finished: Vec<_> = run_all(options.jobs, plans).into_iter().take(changes.len()).collect();
     finished.sort_by_key(|finished| finished.number);
     finished
 }
 
 /// Returns the index of the first change with which the seed violates `property`.
-pub fn first_failing(options: &Options, seed: u64, property: &str, changes: &[Change]) -> Option<usize> {
-    let finished = run_changed(options, seed, changes);
-    finished.iter().position(|finished| finished.failure().is_some_and(|(which, _)| which == property))
+pub fn first_failing(options: &Options, seed: u64, property: &str, changes: &[Overrides]) -> Option<usize> {
+    let finished = run_with_overrides(options, seed, changes);
+    finished.iter().position(|finished| finished.failure().is_some_and(|(violated, _)| violated == property))
 }
 
 /// Shrinks the failing run of a seed, and prints the command that replays it.
 pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
-    let base = &options.change;
-    let first = run_changed(options, seed, std::slice::from_ref(base)).remove(0);
+    let base = &options.overrides;
+    let first = run_with_overrides(options, seed, std::slice::from_ref(base)).remove(0);
     let Some((property, detail)) = first.failure() else {
         println!("seed {seed} passes: there is nothing to minimise");
         return ExitCode::FAILURE;
@@ -168,38 +170,43 @@ pub fn run_minimise(options: &Options, seed: u64) -> ExitCode {
     if base.explore {
         return crate::explore::shrink(options, seed, &property);
     }
-    let whole = Case::whole(base, seed, first.report());
+    let original = Case::original(base, seed, first.report());
     let mut runs = 0;
-    let smallest =
-        minimise(whole.clone(), Case::smaller, options.minimise_runs, options.jobs.max(1), &mut |cases| {
+    let smallest = minimise(
+        original.clone(),
+        Case::smaller_cases,
+        options.minimise_runs,
+        options.jobs.max(1),
+        &mut |cases| {
             runs += cases.len();
-            let changes: Vec<_> = cases.iter().map(|case| case.change(base)).collect();
+            let changes: Vec<_> = cases.iter().map(|case| case.overrides(base)).collect();
             eprint!("\r{runs} runs, {} faults, {} operations ", cases[0].faults.len(), cases[0].operations);
             first_failing(options, seed, &property, &changes)
-        });
+        },
+    );
     eprintln!();
-    report(options, seed, &property, &whole, &smallest)
+    report(options, seed, &property, &original, &smallest)
 }
 
 /// Replays the smallest case and prints it, which also confirms that it fails reproducibly.
-fn report(options: &Options, seed: u64, property: &str, whole: &Case, smallest: &Case) -> ExitCode {
-    let change = smallest.change(&options.change);
-    let last = run_changed(options, seed, std::slice::from_ref(&change)).remove(0);
-    println!("\nfrom\n  {}\nto\n  {}", describe(whole), describe(smallest));
-    println!("kinds of faults drawn from: {:?}", kinds(&change.plan(seed)));
+fn report(options: &Options, seed: u64, property: &str, original: &Case, smallest: &Case) -> ExitCode {
+    let overrides = smallest.overrides(&options.overrides);
+    let last = run_with_overrides(options, seed, std::slice::from_ref(&overrides)).remove(0);
+    println!("\nfrom\n  {}\nto\n  {}", describe(original), describe(smallest));
+    println!("kinds of faults drawn from: {:?}", kinds(&overrides.plan(seed)));
     if let Some(report) = last.report() {
         println!("faults that struck: {:?}", report.faults);
     }
-    print_replay(&change, property, &last)
+    print_replay(&overrides, property, &last)
 }
 
 /// Prints the command that replays the smallest case, whose run was `last`. Fails if that run did not violate
 /// `property`.
-pub fn print_replay(change: &Change, property: &str, last: &Finished) -> ExitCode {
+pub fn print_replay(overrides: &Overrides, property: &str, last: &RunResult) -> ExitCode {
     let seed = last.seed;
-    let detail = last.failure().filter(|(which, _)| which == property).map(|(_, detail)| detail);
-    let planted = if change.bug.is_some() { " --features planted" } else { "" };
-    let flags = change.flags().join(" ");
+    let detail = last.failure().filter(|(violated, _)| violated == property).map(|(_, detail)| detail);
+    let planted = if overrides.bug.is_some() { " --features planted" } else { "" };
+    let flags = overrides.flags().join(" ");
     println!("\nreplay: cargo run -p floe-sim{planted} --bin sim -- --seed {seed} {flags} --trace");
     match detail {
         Some(detail) => println!("{property}: {detail}"),
@@ -223,16 +230,16 @@ fn describe(case: &Case) -> String {
 mod tests {
     use super::*;
 
-    fn whole() -> Case {
+    fn original() -> Case {
         Case { faults: (0..200).collect(), operations: 2_000, clients: 30, keys: 40, shards: 6, nodes: 5 }
     }
 
     fn minimised(runs: usize, fails: &dyn Fn(&Case) -> bool) -> Case {
-        minimise(whole(), Case::smaller, runs, 2, &mut |cases| cases.iter().position(fails))
+        minimise(original(), Case::smaller_cases, runs, 2, &mut |cases| cases.iter().position(fails))
     }
 
     #[test]
-    fn what_matters_stays_and_the_rest_goes() {
+    fn minimiser_keeps_only_what_the_failure_needs() {
         let needs = |case: &Case| {
             case.faults.contains(&17)
                 && case.faults.contains(&99)
@@ -247,15 +254,15 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_by_itself_needs_no_fault() {
+    fn unconditional_failure_shrinks_to_no_faults() {
         let smallest = minimised(5_000, &|_| true);
         assert_eq!((smallest.faults.len(), smallest.operations), (0, 1));
     }
 
     #[test]
-    fn the_number_of_runs_is_bounded() {
+    fn minimiser_stops_at_its_run_limit() {
         let mut runs = 0;
-        minimise(whole(), Case::smaller, 50, 2, &mut |cases| {
+        minimise(original(), Case::smaller_cases, 50, 2, &mut |cases| {
             runs += cases.len();
             None
         });

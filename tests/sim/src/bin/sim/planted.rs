@@ -4,8 +4,8 @@
 //! next change to how plans are drawn.
 
 use crate::Options;
-use crate::change::Change;
-use crate::runs::{Finished, run_all};
+use crate::change::Overrides;
+use crate::runs::{RunResult, run_all};
 use floe_raft::Planted;
 use floe_sim::plan::Bug;
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use std::time::Instant;
 
 /// The properties that fail when a run or the linearizability checker makes no progress. They do not count as a
 /// find.
-const WEAK: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
+const PROGRESS_PROPERTIES: [&str; 4] = ["load", "liveness", "convergence", "linearizability unknown"];
 
 /// Bugs that only a changing cluster can show.
 const ELASTIC: &[Bug] = &[
@@ -89,7 +89,7 @@ pub fn run_planted(options: &Options) -> ExitCode {
         eprintln!("build with `--features planted` to plant bugs");
         return ExitCode::FAILURE;
     }
-    let before = match options.planted_before.as_ref().map(std::fs::read_to_string).transpose() {
+    let earlier_table = match options.planted_before.as_ref().map(std::fs::read_to_string).transpose() {
         Ok(table) => table.unwrap_or_default(),
         Err(error) => {
             eprintln!("--planted-before: {error}");
@@ -98,11 +98,11 @@ pub fn run_planted(options: &Options) -> ExitCode {
     };
     println!("{:<24} {:>8} {:>8} {:>10}  found by", "planted bug", "seeds", "reached", "seconds");
     let mut missed = 0;
-    let bugs = Vec::from_iter(Bug::all().filter(|&bug| options.change.bug.is_none_or(|only| only == bug)));
-    for (&bug, again) in bugs.iter().zip(find_again(options, &bugs, &before)) {
+    let bugs = Vec::from_iter(Bug::all().filter(|&bug| options.overrides.bug.is_none_or(|only| only == bug)));
+    for (&bug, earlier_hunt) in bugs.iter().zip(retry_earlier_seeds(options, &bugs, &earlier_table)) {
         let started = Instant::now();
-        let change = change_for(bug, options);
-        let Hunt { seeds, reached, found } = again.unwrap_or_else(|| search(options, &change));
+        let overrides = overrides_for(bug, options);
+        let Hunt { seeds, reached, found } = earlier_hunt.unwrap_or_else(|| search(options, &overrides));
         missed += u32::from(found.is_none());
         let found = found.map_or("NOT FOUND".into(), |(seed, property)| format!("{property} (seed {seed})"));
         println!(
@@ -116,12 +116,12 @@ pub fn run_planted(options: &Options) -> ExitCode {
 
 /// Returns the mode in which a bug is hunted. Like a real cluster, a simulated one has a meta shard and takes the
 /// shortcuts.
-fn change_for(bug: Bug, options: &Options) -> Change {
+fn overrides_for(bug: Bug, options: &Options) -> Overrides {
     let needs_cluster = TRANSACTIONS.contains(&bug) || MERGES.contains(&bug);
-    if options.change.explore || !needs_cluster && PROTOCOLS.iter().any(|bugs| bugs.contains(&bug)) {
-        return Change { bug: Some(bug), explore: true, ..Change::default() };
+    if options.overrides.explore || !needs_cluster && PROTOCOLS.iter().any(|bugs| bugs.contains(&bug)) {
+        return Overrides { bug: Some(bug), explore: true, ..Overrides::default() };
     }
-    Change {
+    Overrides {
         bug: Some(bug),
         elastic: ELASTIC.contains(&bug),
         splits: SPLITS.contains(&bug),
@@ -131,7 +131,7 @@ fn change_for(bug: Bug, options: &Options) -> Change {
         support: SUPPORT.contains(&bug),
         shipped: Some(true),
         store: Some(STORE.contains(&bug)),
-        ..options.change.clone()
+        ..options.overrides.clone()
     }
 }
 
@@ -151,14 +151,15 @@ struct Hunt {
 }
 
 impl Hunt {
-    fn of(runs: impl Iterator<Item = Finished>, passes_without: impl Fn(u64) -> bool) -> Self {
+    fn of(runs: impl Iterator<Item = RunResult>, passes_without: impl Fn(u64) -> bool) -> Self {
         let mut hunt = Self::default();
         for run in runs {
             hunt.seeds += 1;
             hunt.reached += u64::from(run.has_reached_bug);
-            hunt.found =
-                broken_in(&run).filter(|_| passes_without(run.seed)).map(|property| (run.seed, property));
-            if hunt.found.is_some() {
+            if let Some(property) = violated_safety_property(&run)
+                && passes_without(run.seed)
+            {
+                hunt.found = Some((run.seed, property));
                 break;
             }
         }
@@ -167,44 +168,56 @@ impl Hunt {
 }
 
 /// Tries each bug with the seed that found it in an earlier search, several bugs in parallel.
-fn find_again(options: &Options, bugs: &[Bug], before: &str) -> Vec<Option<Hunt>> {
+fn retry_earlier_seeds(options: &Options, bugs: &[Bug], earlier_table: &str) -> Vec<Option<Hunt>> {
     let mut hunts = Vec::from_iter(bugs.iter().map(|_| None));
     let rest = Mutex::new(bugs.iter().zip(&mut hunts));
-    let next = || rest.lock().expect("nothing panics under it").next();
+    let next = || rest.lock().expect("the lock is not poisoned").next();
     let work = || {
         while let Some((&bug, hunt)) = next() {
-            let (change, Some(seed)) = (change_for(bug, options), seed_in(before, bug)) else { continue };
-            let runs = run_all(1, [change.work(seed, false)]).into_iter().take(1);
-            *hunt =
-                Some(Hunt::of(runs, |seed| passes_without(&change, seed))).filter(|it| it.found.is_some());
+            let Some(seed) = seed_in(earlier_table, bug) else { continue };
+            let overrides = overrides_for(bug, options);
+            let runs = run_all(1, [overrides.run_of(seed, false)]).into_iter().take(1);
+            let retried = Hunt::of(runs, |seed| passes_without(&overrides, seed));
+            if retried.found.is_some() {
+                *hunt = Some(retried);
+            }
         }
     };
-    std::thread::scope(|scope| (0..options.jobs).for_each(|_| _ = scope.spawn(work)));
+    std::thread::scope(|scope| {
+        for _ in 0..options.jobs {
+            scope.spawn(work);
+        }
+    });
     hunts
 }
 
-fn search(options: &Options, change: &Change) -> Hunt {
-    let count = if change.explore { options.planted_scenarios } else { options.planted_seeds };
-    let owned = change.clone();
-    let runs = run_all(options.jobs, (0..count).map(move |seed| owned.work(seed, false)));
-    Hunt::of(runs.into_iter().take(count as usize), |seed| passes_without(change, seed))
+fn search(options: &Options, overrides: &Overrides) -> Hunt {
+    let count = if overrides.explore { options.planted_scenarios } else { options.planted_seeds };
+    let owned = overrides.clone();
+    let runs = run_all(options.jobs, (0..count).map(move |seed| owned.run_of(seed, false)));
+    Hunt::of(runs.into_iter().take(count as usize), |seed| passes_without(overrides, seed))
 }
 
-fn broken_in(finished: &Finished) -> Option<String> {
-    finished.failure().map(|(property, _)| property).filter(|property| !WEAK.contains(&&**property))
+fn violated_safety_property(finished: &RunResult) -> Option<String> {
+    finished
+        .failure()
+        .map(|(property, _)| property)
+        .filter(|property| !PROGRESS_PROPERTIES.contains(&&**property))
 }
 
 /// Whether a seed passes without the bug. If it fails anyway, it proves nothing. Passes are cached, because the
 /// same seeds find many bugs.
-fn passes_without(change: &Change, seed: u64) -> bool {
-    static PASSED: Mutex<BTreeSet<(u64, Change)>> = Mutex::new(BTreeSet::new());
-    let passed = || PASSED.lock().expect("nothing panics under it");
-    let run = (seed, Change { bug: None, ..change.clone() });
+fn passes_without(overrides: &Overrides, seed: u64) -> bool {
+    static PASSED: Mutex<BTreeSet<(u64, Overrides)>> = Mutex::new(BTreeSet::new());
+    let passed = || PASSED.lock().expect("the lock is not poisoned");
+    let run = (seed, Overrides { bug: None, ..overrides.clone() });
     if passed().contains(&run) {
         return true;
     }
     let passes =
-        run_all(1, [run.1.work(seed, false)]).recv().is_ok_and(|finished| finished.failure().is_none());
-    passed().extend(passes.then_some(run));
+        run_all(1, [run.1.run_of(seed, false)]).recv().is_ok_and(|finished| finished.failure().is_none());
+    if passes {
+        passed().insert(run);
+    }
     passes
 }

@@ -1,7 +1,7 @@
 //! Runs plans and scenarios on a pool of threads, and reports a panic as a failure of the one that caused it.
 
 use floe_sim::explorer::{self, Scenario, explore};
-use floe_sim::plan::Plan;
+use floe_sim::plan::RunPlan;
 use floe_sim::run::{Report, run};
 use std::cell::Cell;
 use std::panic;
@@ -9,8 +9,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
 /// One run of the cluster simulator or of the explorer.
-pub enum Work {
-    Cluster(Box<Plan>),
+pub enum Run {
+    Cluster(Box<RunPlan>),
     Explorer(Scenario),
 }
 
@@ -22,7 +22,7 @@ pub enum Outcome {
 }
 
 /// A finished run.
-pub struct Finished {
+pub struct RunResult {
     /// The index of its plan.
     pub number: usize,
     pub seed: u64,
@@ -30,15 +30,17 @@ pub struct Finished {
     /// Whether the run reached the line of its planted bug.
     pub has_reached_bug: bool,
     /// Whether the thread that ran it survives to run the next plan.
-    lives: bool,
+    thread_survives: bool,
 }
 
-impl Finished {
+impl RunResult {
     /// Returns the violated property and the details, if the run failed.
     pub fn failure(&self) -> Option<(String, String)> {
         match &self.outcome {
             Outcome::Cluster(report) => report.failure.clone(),
-            Outcome::Explorer(report) => report.violation.clone().map(|it| (it.property.into(), it.detail)),
+            Outcome::Explorer(report) => {
+                report.violation.clone().map(|violation| (violation.property.into(), violation.detail))
+            }
             Outcome::Panic(message) => Some(("panic".into(), message.clone())),
         }
     }
@@ -62,7 +64,7 @@ impl Finished {
 
 thread_local! {
     /// The index and seed of the plan that this thread is running, and the channel on which to report a panic.
-    static RUNNING: Cell<Option<(usize, u64, Sender<Finished>)>> = const { Cell::new(None) };
+    static RUNNING: Cell<Option<(usize, u64, Sender<RunResult>)>> = const { Cell::new(None) };
 }
 
 /// Installs a panic hook that reports a panic as a failure of the running plan.
@@ -78,16 +80,16 @@ pub fn report_panics() {
         let is_ours =
             |line: &&str| ["raft/src", "shard/src", "engine/", "tests/"].iter().any(|dir| line.contains(dir));
         let ours = trace.lines().filter(is_ours).take(12).collect::<Vec<_>>().join("\n");
-        let lives = cfg!(panic = "unwind");
+        let thread_survives = cfg!(panic = "unwind");
         // The receiver is gone only if the process is exiting anyway.
-        let _ = sender.send(Finished {
+        let _ = sender.send(RunResult {
             number,
             seed,
             has_reached_bug: take_reached(),
             outcome: Outcome::Panic(format!("{info}\n{ours}")),
-            lives,
+            thread_survives,
         });
-        if !lives {
+        if !thread_survives {
             loop {
                 std::thread::park();
             }
@@ -99,17 +101,17 @@ pub fn report_panics() {
 /// threads.
 pub fn run_all(
     jobs: usize,
-    plans: impl IntoIterator<Item = Work, IntoIter: Send + 'static>,
-) -> Receiver<Finished> {
+    plans: impl IntoIterator<Item = Run, IntoIter: Send + 'static>,
+) -> Receiver<RunResult> {
     let (results, receiver) = channel();
     let queue = Arc::new(Mutex::new(plans.into_iter().enumerate()));
-    let (back, finished) = channel();
+    let (sender, finished) = channel();
     let spawn = move || {
-        let back = back.clone();
+        let sender = sender.clone();
         let queue = queue.clone();
         std::thread::spawn(move || {
             let next = || queue.lock().ok()?.next();
-            while next().is_some_and(|(number, plan)| run_one(number, plan, &back)) {}
+            while next().is_some_and(|(number, plan)| run_one(number, plan, &sender)) {}
         });
     };
     for _ in 0..jobs.max(1) {
@@ -118,7 +120,7 @@ pub fn run_all(
     std::thread::spawn(move || {
         // `spawn` holds a sender, so this loop ends only when the receiver of the results is gone.
         for done in finished {
-            if !done.lives {
+            if !done.thread_survives {
                 spawn();
             }
             if results.send(done).is_err() {
@@ -130,20 +132,22 @@ pub fn run_all(
 }
 
 /// Runs one plan and sends its result. Returns false if the receiver is gone.
-fn run_one(number: usize, work: Work, back: &Sender<Finished>) -> bool {
+fn run_one(number: usize, work: Run, sender: &Sender<RunResult>) -> bool {
     let seed = match &work {
-        Work::Cluster(plan) => plan.seed,
-        Work::Explorer(scenario) => scenario.seed,
+        Run::Cluster(plan) => plan.seed,
+        Run::Explorer(scenario) => scenario.seed,
     };
-    RUNNING.set(Some((number, seed, back.clone())));
+    RUNNING.set(Some((number, seed, sender.clone())));
     let outcome = panic::catch_unwind(|| match work {
-        Work::Cluster(plan) => Outcome::Cluster(run(*plan).into()),
-        Work::Explorer(scenario) => Outcome::Explorer(explore(&scenario)),
+        Run::Cluster(plan) => Outcome::Cluster(run(*plan).into()),
+        Run::Explorer(scenario) => Outcome::Explorer(explore(&scenario)),
     });
     RUNNING.set(None);
     // The hook has already reported a panic.
     outcome.map_or(true, |outcome| {
-        back.send(Finished { number, seed, has_reached_bug: take_reached(), outcome, lives: true }).is_ok()
+        sender
+            .send(RunResult { number, seed, has_reached_bug: take_reached(), outcome, thread_survives: true })
+            .is_ok()
     })
 }
 

@@ -11,7 +11,7 @@ use std::time::Instant;
 /// The output of the two processes for one seed.
 struct Pair {
     seed: u64,
-    said: [String; 2],
+    outputs: [String; 2],
 }
 
 /// Runs every seed twice. Fails if two hashes differ, or if a run fails.
@@ -28,15 +28,15 @@ pub fn run_twice(options: &Options, (from, to): (u64, u64)) -> ExitCode {
             scope.spawn(move || {
                 let next = || seeds.lock().ok()?.next();
                 while let Some(seed) = next() {
-                    let said = [hash_of(options, seed), hash_of(options, seed)];
-                    if send.send(Pair { seed, said }).is_err() {
+                    let outputs = [hash_of(options, seed), hash_of(options, seed)];
+                    if send.send(Pair { seed, outputs }).is_err() {
                         return;
                     }
                 }
             });
         }
         drop(send);
-        for (done, Pair { seed, said: [first, second] }) in (1..).zip(pairs) {
+        for (done, Pair { seed, outputs: [first, second] }) in (1..).zip(pairs) {
             if first != second {
                 differ += 1;
                 println!("seed {seed} DIFFERS: {first}, then {second}");
@@ -72,7 +72,7 @@ fn hash_of(options: &Options, seed: u64) -> String {
         let range = format!("{seed}..{}", seed + 1);
         Command::new(program)
             .args(["--hashes", "--jobs", "1", "--seeds", &range])
-            .args(options.change.flags())
+            .args(options.overrides.flags())
             .output()
     };
     match program.and_then(run) {

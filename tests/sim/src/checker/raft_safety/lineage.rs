@@ -1,7 +1,7 @@
 //! Tracks which shard was split from which, and how merges shift versions. A child's history begins with its
 //! parent's `Split` entry.
 
-use super::RaftSafety;
+use super::RaftSafetyChecker;
 use crate::checker::Violation;
 use floe_raft::{Entry, EntryKind, Index, Term};
 use floe_shard::ownership::OwnershipEntry;
@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct Lineage {
     /// The index of the split that created the shard, or 0 for an initial shard.
-    born_at: Index,
+    created_at: Index,
     /// The splits in any replica's log that may still take effect.
-    open: BTreeMap<(Index, Term), Split>,
+    pending_splits: BTreeMap<(Index, Term), Split>,
     children: BTreeMap<Index, ShardId>,
     /// The range epochs of the descriptors in any replica's log. One that is higher than the shard's cancels a
     /// split.
@@ -26,10 +26,12 @@ pub(super) struct Lineage {
 }
 
 impl Lineage {
-    pub(super) fn note(&mut self, entry: &Entry) {
-        let split =
-            Split::of(entry).filter(|split| self.children.values().all(|child| *child != split.child));
-        self.open.extend(split.map(|split| ((entry.mark.index, entry.mark.term), split)));
+    pub(super) fn record(&mut self, entry: &Entry) {
+        if let Some(split) = Split::of(entry)
+            && self.children.values().all(|child| *child != split.child)
+        {
+            self.pending_splits.insert((entry.mark.index, entry.mark.term), split);
+        }
         if let Some(OwnershipEntry::Absorb(epoch, _)) = OwnershipEntry::of(entry) {
             self.absorbs.insert((entry.mark.index, entry.mark.term), epoch);
         }
@@ -41,20 +43,21 @@ impl Lineage {
     }
 }
 
-impl RaftSafety {
+impl RaftSafetyChecker {
     /// Returns the splits that have not created their child yet, each with its index and whether it is committed.
     pub fn open_splits(&self) -> Vec<(Index, Split, bool)> {
-        let open = self.shards.values().flat_map(|shard| &shard.lineage.open);
+        let pending_splits = self.shards.values().flat_map(|shard| &shard.lineage.pending_splits);
         let is_committed =
-            |shard, index, term| self.committed(shard, index).is_some_and(|it| it.term == term);
-        open.map(|(&(index, term), split)| (index, split.clone(), is_committed(split.shard, index, term)))
+            |shard, index, term| self.committed(shard, index).is_some_and(|entry| entry.term == term);
+        pending_splits
+            .map(|(&(index, term), split)| (index, split.clone(), is_committed(split.shard, index, term)))
             .collect()
     }
 
     /// The range epochs of the descriptors that are committed in a shard's log, by their index.
     pub fn range_epochs(&self, shard: ShardId) -> impl Iterator<Item = (Index, u64)> {
-        let noted = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.lineage.range_epochs);
-        noted.filter_map(move |(&(index, term), &epoch)| {
+        let recorded = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.lineage.range_epochs);
+        recorded.filter_map(move |(&(index, term), &epoch)| {
             (self.committed(shard, index)?.term == term).then_some((index, epoch))
         })
     }
@@ -64,20 +67,20 @@ impl RaftSafety {
         // This runs after every step, and usually no such descriptor has even been proposed.
         self.shards
             .get(&shard)
-            .is_some_and(|it| it.lineage.range_epochs.values().any(|noted| *noted == epoch))
+            .is_some_and(|history| history.lineage.range_epochs.values().any(|recorded| *recorded == epoch))
             && self.range_epochs(shard).any(|(_, committed)| committed == epoch)
     }
 
     /// Records that the split committed at this index takes effect, and creates the child's history.
-    pub fn bear(&mut self, index: Index, split: &Split) {
+    pub fn on_split_committed(&mut self, index: Index, split: &Split) {
         let offset = self.version(split.shard, index) - index;
         let parent = self.shards.entry(split.shard).or_default();
-        parent.lineage.open.retain(|_, other| other != split);
+        parent.lineage.pending_splits.retain(|_, other| other != split);
         parent.lineage.children.insert(index, split.child);
         let entry = parent.committed[&index];
         let child = self.shards.entry(split.child).or_default();
         assert_eq!(
-            std::mem::replace(&mut child.lineage.born_at, index),
+            std::mem::replace(&mut child.lineage.created_at, index),
             0,
             "two shards have the id {}",
             split.child
@@ -98,19 +101,17 @@ impl RaftSafety {
 
     /// The version of the command that is committed at this index.
     pub fn version(&self, shard: ShardId, index: Index) -> u64 {
-        let Some(Lineage { absorbs, offsets, .. }) = self.shards.get(&shard).map(|it| &it.lineage) else {
+        let Some(Lineage { absorbs, offsets, .. }) = self.shards.get(&shard).map(|history| &history.lineage)
+        else {
             return index;
         };
-        let before = absorbs
+        let committed_absorbs = absorbs
             .range(..(index, 0))
-            .filter(|((at, term), _)| self.committed(shard, *at).is_some_and(|it| it.term == *term));
-        index
-            + before
-                .map(|(_, epoch)| epoch)
-                .chain([&0])
-                .filter_map(|epoch| offsets.get(epoch))
-                .max()
-                .unwrap_or(&0)
+            .filter(|((at, term), _)| self.committed(shard, *at).is_some_and(|entry| entry.term == *term));
+        // Key 0 holds the offset at the shard's creation. Each merge can only raise it.
+        let epochs = committed_absorbs.map(|(_, epoch)| epoch).chain([&0]);
+        let offset = epochs.filter_map(|epoch| offsets.get(epoch)).max().unwrap_or(&0);
+        index + offset
     }
 
     /// The shards that were split from this one, by the index of their splits.
@@ -128,14 +129,14 @@ impl RaftSafety {
     /// # Errors
     /// Returns a violation if it is before that split, because it would then reuse versions that its keys have
     /// already had.
-    pub fn is_at_birth(&self, shard: ShardId, applied: Index) -> Result<bool, Violation> {
-        let born_at = self.shards.get(&shard).map_or(0, |shard| shard.lineage.born_at);
-        if (1..born_at).contains(&applied) {
+    pub fn is_at_creating_split(&self, shard: ShardId, applied: Index) -> Result<bool, Violation> {
+        let created_at = self.shards.get(&shard).map_or(0, |shard| shard.lineage.created_at);
+        if (1..created_at).contains(&applied) {
             return Err(Violation::new(
                 "no version twice",
-                format!("{shard} was born at {born_at}, and stands at {applied}"),
+                format!("{shard} was created at {created_at}, but has applied only {applied}"),
             ));
         }
-        Ok(born_at > 0 && applied == born_at)
+        Ok(created_at > 0 && applied == created_at)
     }
 }

@@ -8,7 +8,7 @@ const SHARD: ShardId = ShardId(1);
 /// A replica's state, as the checker observes it. An entry such as `"voters 12"` is a membership change to voters 1
 /// and 2.
 #[derive(Clone)]
-struct Fake {
+struct FakeReplica {
     term: Term,
     is_leader: bool,
     commit: Index,
@@ -21,10 +21,10 @@ struct Fake {
 }
 
 fn membership(voters: impl IntoIterator<Item = u64>) -> Membership {
-    Membership::of_voters(voters.into_iter().map(|id| ReplicaId::new(id).expect("not 0")))
+    Membership::of_voters(voters.into_iter().map(|id| ReplicaId::new(id).expect("the id is not 0")))
 }
 
-impl Fake {
+impl FakeReplica {
     fn new(term: Term, commit: Index, entries: &[(Term, &'static str)]) -> Self {
         let members = (0, vec![1, 2, 3]);
         Self {
@@ -48,7 +48,7 @@ impl Fake {
         self
     }
 
-    fn observe(&self, checker: &mut RaftSafety, node: u64) -> Result<(), &'static str> {
+    fn observe(&self, checker: &mut RaftSafetyChecker, node: u64) -> Result<(), &'static str> {
         let term_at = |index: Index| match index {
             _ if index < self.base => None,
             0 => Some(0),
@@ -75,9 +75,9 @@ impl Fake {
         };
         let last = self.entries.len() as u64;
         let members = membership(self.members.1.iter().copied());
-        let view = View {
+        let view = ReplicaView {
             is_lost: false,
-            replica: ReplicaId::new(node).expect("not 0"),
+            replica: ReplicaId::new(node).expect("the id is not 0"),
             membership: (self.members.0, &members),
             term: self.term,
             is_leader: self.is_leader,
@@ -95,79 +95,90 @@ impl Fake {
 const LOG: &[(Term, &str)] = &[(1, "a"), (1, "b"), (2, "c")];
 
 #[test]
-fn a_sound_group_passes() {
-    let mut checker = RaftSafety::default();
-    Fake::new(1, 0, &LOG[..2]).leading().observe(&mut checker, 1).unwrap();
-    Fake::new(1, 1, &LOG[..2]).observe(&mut checker, 2).unwrap();
-    Fake::new(1, 2, &LOG[..2]).leading().observe(&mut checker, 1).unwrap();
-    Fake::new(1, 0, &[LOG[0], LOG[1], (1, "lost")]).observe(&mut checker, 3).unwrap();
-    Fake::new(2, 2, LOG).leading().observe(&mut checker, 2).unwrap();
-    Fake::new(2, 3, LOG).observe(&mut checker, 3).unwrap();
+fn valid_group_passes() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(1, 0, &LOG[..2]).leading().observe(&mut checker, 1).unwrap();
+    FakeReplica::new(1, 1, &LOG[..2]).observe(&mut checker, 2).unwrap();
+    FakeReplica::new(1, 2, &LOG[..2]).leading().observe(&mut checker, 1).unwrap();
+    FakeReplica::new(1, 0, &[LOG[0], LOG[1], (1, "lost")]).observe(&mut checker, 3).unwrap();
+    FakeReplica::new(2, 2, LOG).leading().observe(&mut checker, 2).unwrap();
+    FakeReplica::new(2, 3, LOG).observe(&mut checker, 3).unwrap();
     checker.forget(NodeId(1));
-    Fake::new(1, 0, &LOG[..2]).observe(&mut checker, 1).unwrap();
+    FakeReplica::new(1, 0, &LOG[..2]).observe(&mut checker, 1).unwrap();
     assert_eq!(checker.history(SHARD).count(), 3);
 }
 
 #[test]
-fn two_leaders_of_one_term_break_election_safety() {
-    let mut checker = RaftSafety::default();
-    Fake::new(3, 0, LOG).leading().observe(&mut checker, 1).unwrap();
-    assert_eq!(Fake::new(3, 0, LOG).leading().observe(&mut checker, 2), Err("election safety"));
+fn two_leaders_in_one_term_violate_election_safety() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(3, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+    assert_eq!(FakeReplica::new(3, 0, LOG).leading().observe(&mut checker, 2), Err("election safety"));
 }
 
 #[test]
-fn a_leader_that_lacks_a_committed_entry_breaks_leader_completeness() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 3, LOG).leading().observe(&mut checker, 1).unwrap();
-    let late = Fake::new(1, 0, &LOG[..2]).leading();
-    late.observe(&mut checker, 3).expect("a late leader of an older term is no contradiction");
-    assert_eq!(Fake::new(4, 0, &LOG[..2]).leading().observe(&mut checker, 2), Err("leader completeness"));
+fn leader_without_committed_entry_violates_leader_completeness() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 3, LOG).leading().observe(&mut checker, 1).unwrap();
+    let late = FakeReplica::new(1, 0, &LOG[..2]).leading();
+    late.observe(&mut checker, 3).expect("a leader of an older term may be observed late");
+    assert_eq!(
+        FakeReplica::new(4, 0, &LOG[..2]).leading().observe(&mut checker, 2),
+        Err("leader completeness")
+    );
 }
 
 #[test]
-fn what_too_few_hold_is_not_committed() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
-    let committed = Fake::new(2, 3, LOG).leading();
+fn commit_without_a_quorum_is_reported() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+    let committed = FakeReplica::new(2, 3, LOG).leading();
     assert_eq!(committed.observe(&mut checker, 1), Err("commit without a quorum"));
-    Fake::new(2, 0, LOG).observe(&mut checker, 2).unwrap();
+    FakeReplica::new(2, 0, LOG).observe(&mut checker, 2).unwrap();
     committed.observe(&mut checker, 1).expect("two of three hold it");
 }
 
 #[test]
-fn the_newest_membership_in_the_log_is_in_force_and_no_other() {
+fn membership_in_force_must_be_the_newest_in_the_log() {
     const CHANGED: &[(Term, &str)] = &[(1, "a"), (1, "voters 12"), (1, "b")];
-    let mut checker = RaftSafety::default();
-    let before = Fake::new(1, 0, &CHANGED[..1]);
+    let mut checker = RaftSafetyChecker::default();
+    let before = FakeReplica::new(1, 0, &CHANGED[..1]);
     before.observe(&mut checker, 1).unwrap();
-    let changed = Fake::new(1, 0, CHANGED);
-    changed.clone().with_members(2, &[1, 2]).observe(&mut checker, 1).expect("it is in force at once");
-    assert_eq!(changed.observe(&mut checker, 2), Err("membership in force"), "not before");
+    let changed = FakeReplica::new(1, 0, CHANGED);
+    changed.clone().with_members(2, &[1, 2]).observe(&mut checker, 1).expect("the change applies at once");
+    assert_eq!(
+        changed.observe(&mut checker, 2),
+        Err("membership in force"),
+        "the old membership is outdated"
+    );
     let other = changed.with_members(2, &[1, 3]);
-    assert_eq!(other.observe(&mut checker, 2), Err("membership in force"), "nor what the entry doesn't say");
-    let cut = Fake::new(2, 0, &[CHANGED[0], (2, "c")]);
+    assert_eq!(
+        other.observe(&mut checker, 2),
+        Err("membership in force"),
+        "the voters differ from the entry's"
+    );
+    let cut = FakeReplica::new(2, 0, &[CHANGED[0], (2, "c")]);
     let kept = cut.clone().with_members(2, &[1, 2]);
-    assert_eq!(kept.observe(&mut checker, 1), Err("membership in force"), "it was cut away");
-    cut.observe(&mut checker, 3).expect("it never had it");
+    assert_eq!(kept.observe(&mut checker, 1), Err("membership in force"), "the entry was truncated");
+    cut.observe(&mut checker, 3).expect("this replica never had the entry");
 }
 
 #[test]
-fn a_commit_that_a_later_leader_lacks_breaks_leader_completeness() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
-    Fake::new(4, 0, &[LOG[0], LOG[1], (4, "x")]).leading().observe(&mut checker, 2).unwrap();
-    Fake::new(2, 0, LOG).observe(&mut checker, 3).unwrap();
-    Fake::new(2, 2, LOG).leading().observe(&mut checker, 1).expect("both have this");
-    assert_eq!(Fake::new(2, 3, LOG).leading().observe(&mut checker, 1), Err("leader completeness"));
+fn commit_that_a_later_leader_lacks_violates_leader_completeness() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+    FakeReplica::new(4, 0, &[LOG[0], LOG[1], (4, "x")]).leading().observe(&mut checker, 2).unwrap();
+    FakeReplica::new(2, 0, LOG).observe(&mut checker, 3).unwrap();
+    FakeReplica::new(2, 2, LOG).leading().observe(&mut checker, 1).expect("both leaders have this entry");
+    assert_eq!(FakeReplica::new(2, 3, LOG).leading().observe(&mut checker, 1), Err("leader completeness"));
 }
 
 #[test]
-fn another_committed_entry_breaks_state_machine_safety() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 3, LOG).observe(&mut checker, 1).unwrap();
-    let other = Fake::new(3, 3, &[LOG[0], LOG[1], (3, "x")]);
+fn diverging_commits_or_states_violate_state_machine_safety() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 3, LOG).observe(&mut checker, 1).unwrap();
+    let other = FakeReplica::new(3, 3, &[LOG[0], LOG[1], (3, "x")]);
     assert_eq!(other.observe(&mut checker, 2), Err("state machine safety"));
-    let mut one = Fake::new(2, 3, LOG);
+    let mut one = FakeReplica::new(2, 3, LOG);
     one.state = (Mark::new(2, 3), 7);
     one.observe(&mut checker, 1).unwrap();
     one.state.1 = 8;
@@ -175,39 +186,42 @@ fn another_committed_entry_breaks_state_machine_safety() {
 }
 
 #[test]
-fn the_same_mark_with_other_content_breaks_log_matching() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
-    assert_eq!(Fake::new(2, 0, &[(1, "z")]).observe(&mut checker, 2), Err("log matching"));
+fn different_entries_with_the_same_mark_violate_log_matching() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
+    assert_eq!(FakeReplica::new(2, 0, &[(1, "z")]).observe(&mut checker, 2), Err("log matching"));
     assert_eq!(
-        Fake::new(2, 0, &[(1, "a"), (2, "b"), (2, "c")]).observe(&mut checker, 3),
+        FakeReplica::new(2, 0, &[(1, "a"), (2, "b"), (2, "c")]).observe(&mut checker, 3),
         Err("log matching")
     );
 }
 
 #[test]
-fn a_leader_that_drops_entries_breaks_append_only() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
-    assert_eq!(Fake::new(2, 0, &LOG[..2]).leading().observe(&mut checker, 1), Err("leader append-only"));
+fn leader_that_truncates_its_log_violates_append_only() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+    assert_eq!(
+        FakeReplica::new(2, 0, &LOG[..2]).leading().observe(&mut checker, 1),
+        Err("leader append-only")
+    );
 }
 
 #[test]
-fn a_commit_index_that_falls_breaks_monotony_within_one_incarnation() {
-    let mut checker = RaftSafety::default();
-    Fake::new(2, 3, LOG).observe(&mut checker, 1).unwrap();
-    assert_eq!(Fake::new(2, 2, LOG).observe(&mut checker, 1), Err("monotony"));
+fn commit_index_may_decrease_only_across_a_restart() {
+    let mut checker = RaftSafetyChecker::default();
+    FakeReplica::new(2, 3, LOG).observe(&mut checker, 1).unwrap();
+    assert_eq!(FakeReplica::new(2, 2, LOG).observe(&mut checker, 1), Err("monotony"));
     checker.forget(NodeId(1));
-    Fake::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
+    FakeReplica::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
 }
 
 #[test]
-fn only_a_leader_with_a_quorum_may_commit_entries_and_drop_them_between_two_looks() {
-    let mut checker = RaftSafety::default();
-    let dropped = |commit| Fake { base: 3, ..Fake::new(2, commit, LOG) };
-    Fake::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
+fn only_leader_with_quorum_may_commit_and_compact_between_observations() {
+    let mut checker = RaftSafetyChecker::default();
+    let dropped = |commit| FakeReplica { base: 3, ..FakeReplica::new(2, commit, LOG) };
+    FakeReplica::new(2, 0, LOG).leading().observe(&mut checker, 1).unwrap();
     assert_eq!(dropped(3).leading().observe(&mut checker, 1), Err("commit without a quorum"));
-    Fake::new(2, 0, LOG).observe(&mut checker, 2).unwrap();
+    FakeReplica::new(2, 0, LOG).observe(&mut checker, 2).unwrap();
     assert_eq!(dropped(3).observe(&mut checker, 2), Err("state machine safety"));
     assert_eq!(dropped(2).leading().observe(&mut checker, 1), Err("state machine safety"));
     dropped(3).leading().observe(&mut checker, 1).unwrap();

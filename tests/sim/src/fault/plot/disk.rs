@@ -1,7 +1,7 @@
 //! A multi-stage fault in which a disk is so slow that log entries are overwritten while they are still being
 //! written.
 
-use super::Act;
+use super::FaultStage;
 use crate::cluster::{Cluster, Event};
 use crate::disk::Crash;
 use crate::fault::Fault;
@@ -16,7 +16,7 @@ const CALL_TIMEOUTS: u64 = 4;
 /// log overwrites its own. It then loses power as soon as its durable index advances, when some of the older writes
 /// have completed.
 #[derive(Clone, Debug)]
-pub(crate) struct Outrun {
+pub(crate) struct OverwriteUnsyncedLog {
     shard: ShardId,
     leader: usize,
     term: Term,
@@ -25,49 +25,49 @@ pub(crate) struct Outrun {
 }
 
 impl Cluster {
-    pub(super) fn outrun(&mut self) -> Option<Act> {
+    pub(super) fn begin_overwriting_unsynced_log(&mut self) -> Option<FaultStage> {
         let shard = self.shards[self.random.index(self.shards.len())].shard;
         let leader = self.leader(shard)?;
         let term = self.raft_on(leader, shard)?.term();
-        self.count_fault(FaultKind::Outrun, leader);
+        self.count_fault(FaultKind::OverwriteUnsyncedLog, leader);
         let timeout = self.plan.election_timeout_ns();
         let slowness = CALL_TIMEOUTS * timeout / self.plan.disk.latency_ns.max(1);
         self.slow_disk(leader, slowness.max(1), 4 * CALL_TIMEOUTS * timeout);
-        self.isolate(leader, false, false, 4 * CALL_TIMEOUTS * timeout);
-        Some(Act::Outrun(Outrun { shard, leader, term, durable: 0 }))
+        self.isolate(leader, 4 * CALL_TIMEOUTS * timeout);
+        Some(FaultStage::AwaitSuccessor(OverwriteUnsyncedLog { shard, leader, term, durable: 0 }))
     }
 
-    pub(super) fn bring_back_outrun(&mut self, outrun: Outrun) -> Act {
-        let successor = self.leader(outrun.shard).filter(|leader| *leader != outrun.leader);
-        let term = successor.and_then(|node| Some(self.raft_on(node, outrun.shard)?.term()));
+    pub(super) fn reconnect_old_leader(&mut self, state: OverwriteUnsyncedLog) -> FaultStage {
+        let successor = self.leader(state.shard).filter(|leader| *leader != state.leader);
+        let term = successor.and_then(|node| Some(self.raft_on(node, state.shard)?.term()));
         match term {
-            Some(term) if term > outrun.term => {
+            Some(term) if term > state.term => {
                 let now = self.now();
                 self.network.open_all(now);
                 self.pump_network();
-                Act::Overwritten(Outrun { term, ..outrun })
+                FaultStage::AwaitOverwrite(OverwriteUnsyncedLog { term, ..state })
             }
-            _ => Act::Outrun(outrun),
+            _ => FaultStage::AwaitSuccessor(state),
         }
     }
 
-    pub(super) fn watch_overwritten(&mut self, outrun: Outrun) -> Act {
-        match self.raft_on(outrun.leader, outrun.shard) {
-            Some(raft) if raft.last_mark().term >= outrun.term => {
-                Act::Vouched(Outrun { durable: raft.durable(), ..outrun })
+    pub(super) fn await_log_overwrite(&mut self, state: OverwriteUnsyncedLog) -> FaultStage {
+        match self.raft_on(state.leader, state.shard) {
+            Some(raft) if raft.last_mark().term >= state.term => {
+                FaultStage::AwaitDurableIndex(OverwriteUnsyncedLog { durable: raft.durable(), ..state })
             }
-            _ => Act::Overwritten(outrun),
+            _ => FaultStage::AwaitOverwrite(state),
         }
     }
 
-    pub(super) fn strike_outrun(&mut self, outrun: Outrun) -> Option<Act> {
-        let durable = self.raft_on(outrun.leader, outrun.shard).map(Raft::durable);
-        if durable.is_some_and(|durable| durable <= outrun.durable) {
-            return Some(Act::Vouched(outrun));
+    pub(super) fn cut_power_once_durable(&mut self, state: OverwriteUnsyncedLog) -> Option<FaultStage> {
+        let durable = self.raft_on(state.leader, state.shard).map(Raft::durable);
+        if durable.is_some_and(|durable| durable <= state.durable) {
+            return Some(FaultStage::AwaitDurableIndex(state));
         }
-        let down = self.random.skewed(2 * self.plan.fault_for_ns);
-        self.crash_node(outrun.leader, Crash::Power, down);
-        self.queue.after(0, Event::Undo(Fault::Disk(outrun.leader)));
+        let downtime_ns = self.random.skewed(2 * self.plan.fault_for_ns);
+        self.crash_node(state.leader, Crash::Power, downtime_ns);
+        self.queue.after(0, Event::EndFault(Fault::Disk(state.leader)));
         None
     }
 }
