@@ -26,7 +26,7 @@ impl Cluster {
 
     fn no_leader_violation(&self, shard: ShardId, for_ns: Nanos) -> Violation {
         let detail = format!("{shard} got no leader in {} ms:\n{}", for_ns / MS, self.describe(shard));
-        Violation::new("unled", detail)
+        Violation::new("no leader", detail)
     }
 
     /// Restarts a node that leads quiet groups again and again, too quickly for it to be reelected. The other nodes

@@ -135,7 +135,7 @@ impl Cluster {
         if self.is_lost(shard, raft.id()) && !papers.is_copy {
             let detail =
                 format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
-            return Err(Violation::new("founded once", detail));
+            return Err(Violation::new("lost replica recreated", detail));
         }
         Ok(())
     }
@@ -154,12 +154,8 @@ impl Cluster {
             let (Some(raft), Some((applied, hash))) = (multi.raft(shard), state_of(multi, shard)) else {
                 continue;
             };
-            // Skip a new split child that has failed. Nothing of it is durable before its first WAL record.
             if self.safety.is_at_creating_split(shard, applied.index)?
-                && raft.last_mark() == applied
-                && raft.hard_state().vote.is_none()
-                && !multi.is_damaged(shard)
-                && multi.status(shard).is_some_and(|status| status.fault.is_some())
+                && has_failed_before_writing(multi, shard, raft, applied)
             {
                 continue;
             }
@@ -306,6 +302,14 @@ fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
     known.or_else(|| Some((multi.status(shard)?.applied, None)))
 }
 
+/// Whether a new split child has failed before its first WAL record. Nothing of it is durable, so it is not checked.
+fn has_failed_before_writing(multi: &MultiRaft, shard: ShardId, raft: &Raft, applied: Mark) -> bool {
+    raft.last_mark() == applied
+        && raft.hard_state().vote.is_none()
+        && !multi.is_damaged(shard)
+        && multi.status(shard).is_some_and(|status| status.fault.is_some())
+}
+
 /// Checks that a core has rejected no message as invalid. All nodes run the same code, so that would be a bug in
 /// the sender or in the validation.
 fn check_no_message_was_rejected(
@@ -316,7 +320,7 @@ fn check_no_message_was_rejected(
     let refused = multi.stats().messages_refused;
     if refused > 0 {
         let detail = format!("{id} core {core} rejected {refused} messages from healthy replicas");
-        return Err(Violation::new("nonsense", detail));
+        return Err(Violation::new("invalid message", detail));
     }
     Ok(())
 }

@@ -155,7 +155,7 @@ impl Cluster {
         let deaf = self.raft_on(group.leader, group.shard).map(Raft::id);
         self.deafen(group.leader, LONG_NS);
         // This must happen before the silent connections are closed, because that would also free the followers.
-        self.require(group, "held", 3 * self.plan.election_timeout_ns(), |cluster| {
+        self.require(group, "followers stay bound", 3 * self.plan.election_timeout_ns(), |cluster| {
             let mut rafts = group.followers.iter().filter_map(|&node| cluster.raft_on(node, group.shard));
             !rafts.any(|raft| raft.is_supporting() && raft.tied_to().map(|(leader, _)| leader) == deaf)
         })?;
@@ -263,7 +263,7 @@ impl Cluster {
     }
 
     fn require_new_lease_holder(&mut self, group: &TrialGroup) -> Result<(), Violation> {
-        self.require(group, "unled", self.timeout_ns(), |cluster| {
+        self.require(group, "no leader", self.timeout_ns(), |cluster| {
             cluster.lease_holder(group.shard).is_some_and(|node| node != group.leader)
         })
     }

@@ -341,7 +341,7 @@ fn check_outcomes_match(shard: ShardId, sent: &SentCommand, executed: &[Outcome]
     }
     let refused = sent.outcomes.contains(&Outcome::Refused);
     let property =
-        if refused && executed.len() <= sent.times { "refused but applied" } else { "applied twice" };
+        if refused && executed.len() <= sent.times { "rejected but applied" } else { "applied twice" };
     let detail = format!(
         "{shard}: {intent:?}, sent {} times, outcomes {:?}, executed {executed:?}",
         sent.times, sent.outcomes
@@ -458,7 +458,7 @@ mod tests {
     fn rejected_command_that_is_applied_is_reported() {
         assert_eq!(
             violated_property(&["a"], &[("a", put(1), Outcome::Refused)]),
-            Some("refused but applied")
+            Some("rejected but applied")
         );
     }
 

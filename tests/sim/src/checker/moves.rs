@@ -158,7 +158,7 @@ impl MoveChecker {
             }
             Some(replica) if self.destroyed.contains(&(shard, replica)) => {
                 return Err(Violation::new(
-                    "destroyed for good",
+                    "destroyed replica returns",
                     format!("{replica} of {shard} is back on {node}"),
                 ));
             }
@@ -184,7 +184,7 @@ impl MoveChecker {
             && let Some(voter) = raft.membership().voters.iter().find(lacks_state)
         {
             return Err(Violation::new(
-                "fed before voting",
+                "voter without state",
                 format!("{voter} of {shard} is a voter, but has no state"),
             ));
         }

@@ -330,7 +330,7 @@ impl Observation<'_> {
         ];
         for (what, old, new) in pairs {
             if new < old {
-                return Err(self.violation("monotony", format!("{what} went from {old} back to {new}")));
+                return Err(self.violation("monotonicity", format!("{what} went from {old} back to {new}")));
             }
         }
         Ok(())

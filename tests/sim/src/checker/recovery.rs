@@ -54,7 +54,7 @@ impl CrashRecoveryChecker {
     pub fn observe(&mut self, node: NodeId, shard: ShardId, view: &DurableView<'_>) -> Result<(), Violation> {
         if self.destroyed.get(&(node, shard)).is_some_and(|last| *last >= view.replica) {
             let detail = format!("{} of {shard} was destroyed on {node}, and is back", view.replica);
-            return Err(Violation::new("destroyed for good", detail));
+            return Err(Violation::new("destroyed replica returns", detail));
         }
         let old = self.replicas.get(&(node, shard)).filter(|old| old.replica == view.replica);
         if let Some(old) = old.filter(|old| old.incarnation != view.incarnation) {

@@ -272,7 +272,7 @@ impl CommittedState {
         let write = &mut self.writes[writer];
         write.is_committed = true;
         if write.is_rejected || !is_serial {
-            let property = if write.is_rejected { "refused but applied" } else { "serializability" };
+            let property = if write.is_rejected { "rejected but applied" } else { "serializability" };
             self.violation.get_or_insert(Violation::new(property, format!("{write:?} in {state:?}")));
         }
 
@@ -292,7 +292,7 @@ impl CommittedState {
         let write = &mut self.writes[writer];
         write.is_rejected = !is_applied;
         if is_applied != write.is_committed {
-            let property = if is_applied { "durability" } else { "refused but applied" };
+            let property = if is_applied { "durability" } else { "rejected but applied" };
             self.violation.get_or_insert(Violation::new(
                 property,
                 format!("reported as applied: {is_applied}, but {write:?}"),

@@ -64,7 +64,7 @@ impl Script {
         let tickets = port.state().tickets();
         if tickets.len() > 1 {
             port.checkers()
-                .fail("one place in line", format!("one call has had several tickets: {tickets:?}"));
+                .fail("one ticket per call", format!("one call has had several tickets: {tickets:?}"));
         }
         outcome
     }

@@ -109,7 +109,7 @@ async fn keep_up(port: Arc<dyn ClientPort>) -> Option<()> {
             "an idle consumer stays at version {}, and its shard is at {current}",
             consumer.version()
         );
-        port.checkers().fail("idle consumer is told", detail);
+        port.checkers().fail("idle cursor advances", detail);
     }
     // The row is older than its TTL by now, so this is not mistaken for an early expiry.
     write(&*port, &key, WriteBatch::new().delete(key.clone())).await;

@@ -210,7 +210,7 @@ fn leader_that_truncates_its_log_violates_append_only() {
 fn commit_index_may_decrease_only_across_a_restart() {
     let mut checker = RaftSafetyChecker::default();
     FakeReplica::new(2, 3, LOG).observe(&mut checker, 1).unwrap();
-    assert_eq!(FakeReplica::new(2, 2, LOG).observe(&mut checker, 1), Err("monotony"));
+    assert_eq!(FakeReplica::new(2, 2, LOG).observe(&mut checker, 1), Err("monotonicity"));
     checker.forget(NodeId(1));
     FakeReplica::new(2, 0, LOG).observe(&mut checker, 1).unwrap();
 }
