@@ -388,8 +388,8 @@ mod tests {
                 let mut expected = Vec::from_iter(overlapping.map(|(_, owner)| *owner));
                 expected.sort();
                 found.sort();
-                assert_eq!(found, expected, "step {step}: {asked:?}");
-                let counted = index.find_among(asked.borrowed(), |owner| owner != 2, |_| true);
+                assert_eq!(found, expected, "step {step}: {requested:?}");
+                let counted = index.find_among(requested.borrowed(), |owner| owner != 2, |_| true);
                 assert_eq!(counted.is_some(), expected.iter().any(|owner| *owner != 2), "step {step}");
                 let limit = mix(step + 1) % 8;
                 let highest = expected.into_iter().filter(|owner| *owner <= limit && *owner != 2).max();
