@@ -50,7 +50,7 @@ use crate::node_handle::NodeHandle;
 use bytes::Bytes;
 pub use floe_core::bounds::KeyBounds;
 use floe_core::op::{Op, Reply};
-use floe_core::routing::once::Handle;
+use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::{Slot, Wait};
@@ -88,7 +88,7 @@ pub struct Client {
     timeout: Duration,
     consistency: Consistency,
     /// The client session, if writes are exactly-once.
-    once: Option<Arc<Handle>>,
+    once: Option<Arc<ClientSession>>,
     /// Cannot be upgraded for a remote client, or after the engine has been dropped.
     local: Weak<LocalNode>,
 }
@@ -196,8 +196,9 @@ impl Client {
         let mut routed_request =
             RoutedRequest::new(Op::Write { shard, command: command()? }, routing_key, deadline);
         if let Some(session) = &self.once {
-            routed_request
-                .count_once(session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?);
+            routed_request.make_exactly_once(
+                session.open(clock::wall()).ok_or(WriteError::Busy(BusyReason::Requests))?,
+            );
         }
         self.dispatch(routed_request).map_err(WriteError::from_refusal)
     }

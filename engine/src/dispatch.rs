@@ -123,7 +123,7 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
             // a later attempt can use it.
             _ = sink.look_up(position, 0, self.routed_request.deadline(), Slot::new());
         }
-        let next = self.routed_request.on_answer(clock::now(), answer, sink.routing_table());
+        let next = self.routed_request.on_reply(clock::now(), answer, sink.routing_table());
         self.advance(next);
     }
 
@@ -156,7 +156,7 @@ impl<W: RequestSink, F: FnOnce(Reply) + Send + 'static> DispatchedCall<W, F> {
     }
 
     fn finish(self, answer: Reply) {
-        let answer = self.routed_request.end_with(answer);
+        let answer = self.routed_request.final_reply(answer);
         // Release the write's sequence number before the caller can start its next write.
         drop(self.routed_request);
         (self.done)(answer);
@@ -178,7 +178,7 @@ impl<S: RequestSink> Port for SinkPort<S> {
         clock::now()
     }
 
-    fn wall(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         clock::wall()
     }
 

@@ -51,7 +51,7 @@ use floe_directory::lock::LockError;
 use floe_directory::notes;
 use floe_directory::startup::{OpenDirectory, upgrade_store_formats};
 use floe_os::clock::random;
-use floe_os::space::Needs;
+use floe_os::space::SpaceNeeds;
 use floe_os::vfs::DataPath;
 use floe_os::{clock, log_throttle, space};
 use floe_raft::{ConfigError, Nanos};
@@ -434,26 +434,26 @@ impl Engine {
             sum.write_buffer_bytes = background.write_buffer_bytes();
             StoreMetrics {
                 flushed_bytes: sum.store_flushed_bytes,
-                merged_bytes: sum.store_merged_bytes,
-                merges_failed: sum.store_merges_failed,
+                compacted_bytes: sum.store_merged_bytes,
+                compactions_failed: sum.store_merges_failed,
                 backlog_bytes: sum.store_backlog_bytes,
                 disk_bytes: sum.store_disk_bytes,
                 runs_max: sum.store_runs_max,
                 cache_bytes: sum.store_cache_bytes,
                 cache_hits: sum.store_cache_hits,
                 cache_misses: sum.store_cache_misses,
-            } = background.figures();
+            } = background.metrics();
         }
         self.shared.cells.served.add_to(&mut sum);
         sum.clients = self.gateway().map_or(0, |gateway| gateway.clients() as u64);
-        sum.descriptors_lacked = floe_os::open_files::lacked();
+        sum.descriptors_lacked = floe_os::open_files::shortage_count();
         sum
     }
 
     /// The replicas most recently found to be corrupt since startup, each with the reason. They may have been
     /// repaired since.
     #[doc(hidden)]
-    pub fn damage_found(&self) -> Vec<(ShardId, String)> {
+    pub fn corruption_found(&self) -> Vec<(ShardId, String)> {
         self.metrics.iter().flat_map(|core| core.damage.lock().clone()).collect()
     }
 
@@ -662,14 +662,17 @@ fn spawn_cores(
 
 /// Lets the durable stores use newer file formats once the cluster version allows them. Returns the function that
 /// reports how much disk space they need.
-fn prepare_stores(background: Option<&BackgroundGuard>, parts: &NodeParts) -> Box<dyn Fn() -> Needs + Send> {
+fn prepare_stores(
+    background: Option<&BackgroundGuard>,
+    parts: &NodeParts,
+) -> Box<dyn Fn() -> SpaceNeeds + Send> {
     if let Some(background) = background
         && let Some(stores) = background.stores().upgrade()
     {
         upgrade_store_formats(&stores, parts.entry.cluster_state.clone());
         return Box::new(background.needs());
     }
-    Box::new(Needs::default)
+    Box::new(SpaceNeeds::default)
 }
 
 fn lock(dir: &DataPath) -> Result<OpenDirectory, OpenError> {

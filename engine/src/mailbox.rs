@@ -216,7 +216,7 @@ impl Mailbox {
     pub fn post(&self, post: Post) -> Result<(), Refusal> {
         if post.request.class() != OpClass::Shard {
             // A request that releases a lock, a pause or frozen keys is exempt from backpressure.
-            let has_room = self.control.len() < self.capacity || post.request.frees();
+            let has_room = self.control.len() < self.capacity || post.request.releases_locks();
             if !has_room {
                 return Err(self.overflow(1));
             }

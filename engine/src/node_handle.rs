@@ -129,7 +129,7 @@ impl NodeHandle {
         };
         if request.class() == OpClass::Coordination {
             let service = service()?;
-            if service.passes(&request) {
+            if service.may_bypass(&request) {
                 return mailbox.post(Post { request, deadline, park_until: clock::now() + PARK_NS, slot });
             }
             let service = Arc::clone(service);
@@ -167,10 +167,7 @@ impl NodeHandle {
                 let reason = format!("there is no {node}; the cluster's nodes are {}", all.join(", "));
                 return Err(Refusal::BadCommand { reason });
             }
-            if self
-                .cluster_state
-                .record_of(node)
-                .is_some_and(|record| record.standing == MemberState::Draining)
+            if self.cluster_state.record_of(node).is_some_and(|record| record.state == MemberState::Draining)
             {
                 return Err(Refusal::BadChange { reason: format!("{node} is draining") });
             }

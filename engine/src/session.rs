@@ -235,7 +235,7 @@ impl Session {
             bytes: request.size(),
             only_reads: request.is_read() || matches!(request, Op::Leader(..)),
             is_keys_only: matches!(request, Op::Read { is_keys_only: true, .. }),
-            parks: request.parks(),
+            parks: request.is_long_poll(),
             class: request.class(),
         })
     }

@@ -64,7 +64,7 @@ impl Tuner {
             return Err(TuneError::TooLong);
         }
 
-        if tune.is_trial {
+        if tune.is_dry_run {
             self.settings().tuned(&changes)?;
         } else {
             self.tune(&changes)?;

@@ -157,7 +157,7 @@ impl Raft {
 
     /// Whether the replica may ask for votes, because it is a voter in the committed membership or in a later one.
     #[doc(hidden)]
-    pub fn may_stand(&self) -> bool {
+    pub fn is_eligible_candidate(&self) -> bool {
         self.members.is_voter_from(self.commit, self.id)
     }
 

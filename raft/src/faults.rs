@@ -30,7 +30,7 @@ impl Raft {
     /// ahead of that snapshot. If `may_lead` is false, the replica steps down and does not campaign, even as the
     /// only voter.
     #[doc(hidden)]
-    pub fn set_damaged(&mut self, now: Nanos, damaged: bool, may_lead: bool) {
+    pub fn set_corrupt(&mut self, now: Nanos, damaged: bool, may_lead: bool) {
         self.advance_clock(now);
         self.faults.set(Faults::CORRUPT, damaged);
         self.faults.set(Faults::MUST_NOT_LEAD, !may_lead);
@@ -50,7 +50,7 @@ impl Raft {
     /// Whether the replica would install a snapshot at `index`. It does if the snapshot is ahead of the commit
     /// index, or if it can replace a corrupt state without going back behind the applied index.
     #[doc(hidden)]
-    pub fn takes_snapshot_at(&self, index: Index) -> bool {
+    pub fn accepts_snapshot_at(&self, index: Index) -> bool {
         index > self.commit || (self.faults.has_any(Faults::CORRUPT) && index >= self.applied)
     }
 }

@@ -125,7 +125,7 @@ impl Raft {
             if would_vote {
                 // The candidate's log is behind ours. This replica may be the only one that can win, so it
                 // campaigns now.
-                self.plan_campaign(self.now);
+                self.schedule_campaign(self.now);
             }
             self.send(from, Body::PreVoteReply { granted: false });
         }
@@ -429,7 +429,7 @@ impl Raft {
         }
 
         // An outdated snapshot is not installed. An acknowledgement tells the leader where to continue.
-        if !self.takes_snapshot_at(mark.index) {
+        if !self.accepts_snapshot_at(mark.index) {
             let durable_commit = self.commit.min(self.writes.durable());
             return self.record_match(durable_commit);
         }
@@ -461,7 +461,7 @@ impl Raft {
             self.id,
             install.mark
         );
-        assert!(self.takes_snapshot_at(mark.index), "{}: {mark} is behind commit {}", self.id, self.commit);
+        assert!(self.accepts_snapshot_at(mark.index), "{}: {mark} is behind commit {}", self.id, self.commit);
 
         if install.keep_suffix {
             self.log.compact(mark.index);

@@ -101,7 +101,7 @@ impl Raft {
     /// Returns a lower bound for the time that has passed on any other clock while `elapsed` has passed on this
     /// one. It applies the same margins as a lease, and is 0 if leases are off.
     #[doc(hidden)]
-    pub fn surely_elapsed(&self, elapsed: Nanos) -> Nanos {
+    pub fn min_elapsed_on_other_clocks(&self, elapsed: Nanos) -> Nanos {
         if !self.config.leases {
             return 0;
         }

@@ -457,7 +457,7 @@ impl Raft {
         self.leave_role();
         self.timer.redraw(&self.config);
         self.timer.restart(self.now);
-        self.plan_campaign(0);
+        self.schedule_campaign(0);
         if_planted!(Bug::PreVoteUnties if self.tie.is_some() => self.tie = None);
         self.role = Role::PreCandidate(Votes::default());
         self.request_pre_votes();

@@ -293,13 +293,13 @@ impl Raft {
     /// Schedules a tied replica's next campaign for `at`, in place of its election timer. It doesn't campaign if the
     /// support is running then.
     #[doc(hidden)]
-    pub fn plan_campaign(&mut self, at: Nanos) {
+    pub fn schedule_campaign(&mut self, at: Nanos) {
         if let Some(tie) = &mut self.tie {
             tie.campaign_at = at;
         }
     }
 
-    /// Returns the time that [`Raft::plan_campaign`] has set, if any.
+    /// Returns the time that [`Raft::schedule_campaign`] has set, if any.
     pub(crate) fn campaign_scheduled_at(&self) -> Option<Nanos> {
         self.tie.as_ref().map(|tie| tie.campaign_at).filter(|&at| at > 0)
     }
@@ -386,7 +386,7 @@ impl Raft {
 
     /// Returns the followers that a leader relies on, each with the support of its core.
     #[doc(hidden)]
-    pub fn confirmed(&self) -> impl Iterator<Item = (ReplicaId, &Arc<Support>)> + Clone {
+    pub fn confirmed_followers(&self) -> impl Iterator<Item = (ReplicaId, &Arc<Support>)> + Clone {
         let peers = if let Role::Leader(leader) = &self.role { &leader.peers[..] } else { &[] };
         peers.iter().filter_map(|peer| Some((peer.id, peer.support.as_ref()?)))
     }
@@ -400,7 +400,8 @@ impl Raft {
         if self.leased_leader().is_none() || membership.is_joint() {
             return None;
         }
-        let voters = self.confirmed().filter(|(id, _)| membership.is_voter(*id)).map(|(_, support)| support);
+        let voters =
+            self.confirmed_followers().filter(|(id, _)| membership.is_voter(*id)).map(|(_, support)| support);
         // The leader itself is one member of the majority.
         let needed = quorum::majority(membership.voters.len()) - 1;
         (needed > 0 && voters.clone().count() >= needed).then_some((needed, voters))
@@ -408,7 +409,7 @@ impl Raft {
 
     /// Whether support gives this leader a lease, so that a read needs no ReadIndex round.
     pub(crate) fn has_lease_from_support(&self) -> bool {
-        self.confirmed().next().is_some() && self.lease().is_some()
+        self.confirmed_followers().next().is_some() && self.lease().is_some()
     }
 
     /// Whether this replica leads and is waiting for its followers. It may be waiting for a commit, a read round, a
@@ -438,7 +439,7 @@ impl Raft {
 
     /// Returns the followers that are unconfirmed, are lagging, or have not responded to the newest commit index.
     #[doc(hidden)]
-    pub fn unsettled(&self) -> impl Iterator<Item = ReplicaId> {
+    pub fn unsettled_followers(&self) -> impl Iterator<Item = ReplicaId> {
         let peers = if let Role::Leader(leader) = &self.role { &leader.peers[..] } else { &[] };
         let last = self.log.last_index();
         peers.iter().filter(move |peer| !peer.is_settled(last, self.applying)).map(|peer| peer.id)
@@ -447,7 +448,7 @@ impl Raft {
     /// Whether this replica leads, all its followers are confirmed, and its whole log has been sent to them. Its
     /// next append will then settle them, without an extra message.
     #[doc(hidden)]
-    pub fn is_flowing(&self) -> bool {
+    pub fn has_sent_log_to_all(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let has_been_sent_all = |peer: &Progress| {
             matches!(peer.state, ProgressState::Replicate { .. }) && peer.next > self.log.last_index()

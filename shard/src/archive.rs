@@ -15,7 +15,7 @@ use std::ops::Deref;
 pub(crate) const SHORT_BYTES: usize = 256;
 
 /// Returns `magic` followed by the value's archive.
-pub fn pack_behind(
+pub fn encode_with_magic(
     magic: &[u8],
     value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>,
 ) -> Bytes {
@@ -24,7 +24,7 @@ pub fn pack_behind(
 
 /// Validates and decodes an archive that follows `magic`. Returns `None` if the magic differs or the archive is
 /// corrupt.
-pub fn unpack_behind<T: Archive>(magic: &[u8], bytes: &[u8]) -> Option<T>
+pub fn decode_with_magic<T: Archive>(magic: &[u8], bytes: &[u8]) -> Option<T>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
 {

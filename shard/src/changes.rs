@@ -29,12 +29,14 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use buffer::Buffer;
+pub(crate) use buffer::ChangeBuffer;
 pub(crate) use net_effect::separate_range_deletes;
 pub use parked::PARKED_NS_MAX;
 pub(crate) use parked::ParkedPolls;
 pub(crate) use recorders::Recorders;
 pub use recorders::WatchLimits;
-pub use records::{Record, Records, Written};
+pub use records::{ChangeRecord, ChangeRecords, RecordedChange};
 pub(crate) use replica::record_write;
-pub use request::{ChangesReply, ChangesRequest, Found, PIECES_MAX, Piece, SHORT_REPLY_BYTES, WaitPolicy};
+pub use request::{
+    ChangesFound, ChangesReply, ChangesRequest, PIECES_MAX, PollPiece, SHORT_REPLY_BYTES, WaitPolicy,
+};

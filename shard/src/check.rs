@@ -46,7 +46,7 @@ impl CheckedState {
         }
         let id = entry.data.strip_prefix(&[KIND])?;
         let check = u128::from_le_bytes(id.try_into().ok()?);
-        let is_built_in = replica.machine.internals().takes_transactions();
+        let is_built_in = replica.machine.internals().supports_transactions();
         let hash = if is_built_in { replica.machine.state_hash() } else { 0 };
         let view = replica.view();
         let rows = if view.is_some() && replica.machine.has_rows() { view } else { None };

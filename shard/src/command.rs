@@ -25,7 +25,7 @@ mod plain;
 
 pub use archive::{Command, CommandView, Condition, ConditionView, Effect, EffectView};
 #[doc(hidden)]
-pub use batch::number;
+pub use batch::parse_counter;
 pub use batch::{ADDITIONS_MAX, Batch, Sums, with_batch};
 pub use data::Data;
 pub use head::{CommandHead, Stamp};

@@ -29,12 +29,12 @@ mod routes;
 mod system_state;
 mod work;
 
-pub(crate) use context::Context;
+pub(crate) use context::ReplicaContext;
 pub(crate) use interner::Interner;
 pub use members::FOUNDED_AT;
 pub(crate) use members::{ChangeAttempt, RequestedChange, encode_newcomers};
-pub(crate) use reads::{PendingRead, Reading};
-pub(crate) use replica::{ADMIN_VERSION, Applied, Base, Lifecycle, OWN_WRITE, OnDurable, Replica};
+pub(crate) use reads::{PendingRead, ReadKind};
+pub(crate) use replica::{ADMIN_VERSION, ApplyOutcome, Base, Lifecycle, OWN_WRITE, OnDurable, Replica};
 pub(crate) use routes::Routes;
 pub(crate) use system_state::SystemState;
 pub(crate) use work::{Fetching, OwnRecord};

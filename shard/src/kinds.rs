@@ -19,13 +19,13 @@ pub fn is_built_in(kind: &str) -> bool {
 
 /// Explains why a state machine of the kind `opened_with` cannot restore a snapshot whose checksum is valid.
 /// Returns `None` if the snapshot is of that kind, in which case a file that it refers to must be corrupt.
-pub fn unreadable(body: &[u8], opened_with: &str) -> Option<String> {
+pub fn explain_unreadable(body: &[u8], opened_with: &str) -> Option<String> {
     let kinds =
         [(MEMORY_DUMP_MAGIC, MEMORY_KIND), (LSM_SNAPSHOT_MAGIC, LSM_KIND), (CHECKPOINT_MAGIC, LSM_KIND)];
     match kinds.into_iter().find(|(magic, _)| body.starts_with(*magic)) {
         Some((_, written_by)) if written_by == opened_with => None,
-        Some((_, written_by)) => Some(refusal(written_by, opened_with)),
-        None if is_built_in(opened_with) => Some(refusal("", opened_with)),
+        Some((_, written_by)) => Some(mismatch_message(written_by, opened_with)),
+        None if is_built_in(opened_with) => Some(mismatch_message("", opened_with)),
         None => Some(
             "the snapshot itself is intact, so another state machine wrote it, or the machine's own files are corrupt"
                 .into(),
@@ -34,7 +34,7 @@ pub fn unreadable(body: &[u8], opened_with: &str) -> Option<String> {
 }
 
 /// The error message for opening a directory of the kind `written_by` with a state machine of the kind `opened_with`.
-pub fn refusal(written_by: &str, opened_with: &str) -> String {
+pub fn mismatch_message(written_by: &str, opened_with: &str) -> String {
     format!(
         "this directory holds the state of {}, and was opened with {}. Open it with the store that it belongs to, or \
          check `dir`. Nothing is corrupt; a node's kind of store never changes",
@@ -47,7 +47,7 @@ fn describe(kind: &str) -> String {
     match kind {
         MEMORY_KIND => "`store.kind = \"memory\"`".into(),
         LSM_KIND => "`store.kind = \"lsm\"`".into(),
-        "" => "a program's own state machine (`Engine::open_with`)".into(),
-        name => format!("a program's own state machine `{name}` (`Engine::open_with`)"),
+        "" => "a custom state machine (`Engine::open_with`)".into(),
+        name => format!("a custom state machine `{name}` (`Engine::open_with`)"),
     }
 }

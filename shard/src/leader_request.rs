@@ -65,7 +65,7 @@ pub enum LeaderRequest {
 
 impl LeaderRequest {
     /// Whether the leader must confirm its leadership first, as for a linearizable read.
-    pub(crate) fn needs_confirming(&self) -> bool {
+    pub(crate) fn needs_leadership_check(&self) -> bool {
         if_planted!(Bug::ValidatedByOldLeader if matches!(self, Self::Validate { .. }) => return false);
         match self {
             Self::Validate { .. }
@@ -121,7 +121,7 @@ impl LeaderRequest {
     }
 
     /// Whether the request releases a lock, a pause or frozen keys. Such requests are exempt from backpressure.
-    pub fn frees(&self) -> bool {
+    pub fn releases_resources(&self) -> bool {
         matches!(
             self,
             Self::Release { .. }
@@ -151,9 +151,9 @@ pub enum LeaderReply {
     /// The response to `ReadMany`.
     Pages(Pages),
     /// The response to `Claim`: nothing blocks the commit any longer.
-    Turn { highest_ticket: u64 },
+    ClaimGranted { highest_ticket: u64 },
     /// The request has waited for a while. It keeps its place in the queue if the caller repeats it.
-    AskAgain,
+    Resend,
     /// The response to `Changes`.
     Changes(Box<ChangesReply>),
     /// A step that needs cluster version 0.5 was applied with this version, which an append's key contains.

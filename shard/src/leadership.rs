@@ -46,7 +46,7 @@ pub(crate) use stall::probe_wal;
 pub(crate) use transfers::{LeaderTransfers, Successor, successors};
 
 use crate::compat::local_balancer::LocalLeaderBalancer;
-use crate::compat::older::Older;
+use crate::compat::older::OlderNodes;
 use crate::ids::{CoreAddr, NodeId};
 use crate::table::ReplicaTable;
 use apply_stall::ApplyStalls;
@@ -75,7 +75,7 @@ pub struct Liveness {
     /// The health that the core announces to its peers.
     pub health: CoreHealth,
     /// Whether the core accepts leadership transfers. It does unless its node is stopping or its disk has stalled.
-    pub takes_hand_overs: bool,
+    pub accepts_transfers: bool,
 }
 
 /// One core's state for failure detection, elections and leadership transfers.
@@ -96,7 +96,7 @@ pub(crate) struct Leadership {
     pub(crate) transfers: LeaderTransfers,
     pub(crate) local_balancer: LocalLeaderBalancer,
     pub(crate) apply_stalls: ApplyStalls,
-    pub(crate) older: Older,
+    pub(crate) older: OlderNodes,
     /// Present while the WAL's disk is not responding.
     stall: Option<WalStall>,
     /// Whether the core has given up leading because of a disk stall.
@@ -119,7 +119,7 @@ impl Leadership {
             transfers: LeaderTransfers::default(),
             local_balancer: LocalLeaderBalancer::default(),
             apply_stalls: ApplyStalls::default(),
-            older: Older::default(),
+            older: OlderNodes::default(),
             stall: None,
             is_wedged: false,
         }
@@ -148,7 +148,7 @@ impl Leadership {
             retrying,
             settling,
             health: self.health_sampler.announced(),
-            takes_hand_overs: self.accepts_transfers(),
+            accepts_transfers: self.accepts_transfers(),
         }
     }
 
@@ -165,7 +165,7 @@ impl Leadership {
         self.peers.up(node, cores);
         self.older.add(node);
         self.is_pass_due = true;
-        self.local_balancer.on_unrest(now);
+        self.local_balancer.on_peer_changed(now);
     }
 
     pub(crate) fn on_supporting_peer_up(&mut self, now: Nanos, peer: CoreAddr) {

@@ -161,10 +161,10 @@ pub use machine::{
     check_command, is_within, only_deletes, state_machine,
 };
 #[doc(hidden)]
-pub use machine::{Compacting, Estimate, Export, FilePlace, StoreInternals};
+pub use machine::{Compacting, Estimate, Export, FilePosition, StoreInternals};
 pub use multi_raft::MultiRaft;
 #[doc(hidden)]
-pub use multi_raft::RaftRows;
+pub use multi_raft::RaftMessages;
 #[doc(hidden)]
 pub use outbox::Event;
 pub use output::{
@@ -183,7 +183,7 @@ pub use session_table::Expiry;
 pub use sink::Sink;
 pub use snapshot::{DumpError, encode_dump, encode_dump_with, open_dump, open_dump_with};
 #[doc(hidden)]
-pub use split::IN_MEMORY_PART;
+pub use split::IN_MEMORY_SPLIT_DIVISOR;
 pub use split::{Half, Split, SplitEvent, SplitLimits};
 #[doc(hidden)]
 pub use status::LeaseSupports;

@@ -30,7 +30,7 @@ mod upkeep;
 #[cfg(test)]
 mod tests;
 
-pub use export::{Export, FilePlace};
+pub use export::{Export, FilePosition};
 pub use fetched::Fetched;
 pub use internals::StoreInternals;
 pub use memory_store::{MEMORY_DUMP_MAGIC, MEMORY_KIND, MemoryStore, check_command, is_within, only_deletes};

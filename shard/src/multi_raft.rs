@@ -22,9 +22,9 @@ mod transactions;
 mod turn;
 mod wal_snapshots;
 
-pub use steady::RaftRows;
+pub use steady::RaftMessages;
 
-use crate::changes::{Found, Recorders};
+use crate::changes::{ChangesFound, Recorders};
 use crate::config::{BatchLimits, ShardConfig};
 use crate::group::{Fetching, OWN_WRITE, OnDurable};
 use crate::ids::{CoreAddr, NodeId, ShardId};
@@ -137,7 +137,7 @@ impl MultiRaft {
             let lags = |id| raft.is_leader() && !raft.is_quiet() && raft.matched(id) < raft.last_mark().index;
             // Only messages in flight can have been lost, so idle groups do not need to be woken.
             if let Some(id) = replica.routes.member_at(peer)
-                && (lags(id) || replica.has_business())
+                && (lags(id) || replica.has_work_in_progress())
             {
                 self.table[slot].raft.report_unreachable(id);
                 self.snapshots.on_unreachable(slot, id, &mut self.table, &mut self.outbox);
@@ -192,7 +192,7 @@ impl MultiRaft {
             placement.check_changes(slot, &leadership.peers, table, outbox);
             split::advance_order(slot, placement.awaits_meta(&table[slot]), table);
             snapshots.schedule.maybe_start_first(slot, table, outbox);
-            if table[slot].work.merge.is_under_way() {
+            if table[slot].work.merge.is_in_progress() {
                 table.enqueue(slot);
             }
             if table[slot].needs_watching() {
@@ -377,7 +377,7 @@ impl MultiRaft {
             Waiter::Read { id, query, state } => {
                 outbox.answer_read(id, done, |found| found.into_answer(&query, || state))
             }
-            Waiter::Query(id) => outbox.answer_read(id, done, |found| found.into_own_answer()),
+            Waiter::Query(id) => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             Waiter::Page(shard, page) => {
                 let mut ended = None;
                 if let Some(slot) = table.running(shard) {
@@ -407,11 +407,11 @@ impl MultiRaft {
             }
             Waiter::Size(id, size) => match size.get() {
                 Some(&(bytes, rows)) => outbox.reply(id, crate::LeaderReply::Size { bytes, rows }),
-                None => outbox.answer_read(id, done, |found| found.into_own_answer()),
+                None => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             },
             Waiter::Rows(id, version, page) => match Arc::unwrap_or_clone(page).into_inner() {
-                Some(page) => outbox.reply_changes(id, version, Found::Page(page)),
-                None => outbox.answer_read(id, done, |found| found.into_own_answer()),
+                Some(page) => outbox.reply_changes(id, version, ChangesFound::Page(page)),
+                None => outbox.answer_read(id, done, |found| found.into_custom_answer()),
             },
             Waiter::Nobody => {}
         }

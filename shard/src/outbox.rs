@@ -13,19 +13,19 @@ pub(crate) use read_budget::DeferredRead;
 
 use crate::LeaderReply;
 use crate::activity::{Activity, ActivityKind};
-use crate::changes::{ChangesReply, Found};
+use crate::changes::{ChangesFound, ChangesReply};
 use crate::check::CheckedState;
 use crate::descriptor::Descriptor;
 use crate::ids::{CoreAddr, ShardId};
 use crate::job::JobResult;
 use crate::machine::{Job, JobDone, QueryResult, StateView};
 use crate::output::{DumpRead, DumpRemove, DumpSave, Output, RefusedMessage};
-use crate::ownership::{Awaited, Frozen};
+use crate::ownership::{Frozen, SerializedState};
 use crate::peer::PeerMessage;
 use crate::request::{Answer, Query, Refusal, RequestId};
 use crate::sink::Sink;
 use crate::status::Stats;
-use crate::transaction::{Contention, DeferringShards, Page, PageUnderWay, Recovery, Resumed};
+use crate::transaction::{Contention, DeferringShards, Page, PageInFlight, PauseView, TransactionRecovery};
 use bytes::Bytes;
 use callers::Callers;
 use floe_raft::{ReplicaId, Term};
@@ -40,9 +40,9 @@ pub enum Event {
     /// The reply to a `LeaderRequest`. Refusals and the results of cleanups are delivered as answers instead.
     Reply(RequestId, LeaderReply),
     /// The worker must retain this view, and identify it in the reply to the `Resume` request.
-    Resumed(RequestId, Box<Resumed>),
+    Resumed(RequestId, Box<PauseView>),
     /// An unfinished transaction that the node's coordinator has to recover.
-    Recover(Recovery),
+    Recover(TransactionRecovery),
     /// A frozen shard whose state must be sent to its left neighbour.
     Frozen(Box<Frozen>),
     /// A replica has applied the entry of a consistency check.
@@ -64,7 +64,7 @@ pub(crate) enum Waiter {
     /// A custom query of the state machine.
     Query(RequestId),
     /// A transaction's read of a page from this shard.
-    Page(ShardId, Box<PageUnderWay>),
+    Page(ShardId, Box<PageInFlight>),
     /// A replica that is receiving a snapshot. The job stages one chunk of it.
     Chunk(ShardId, ReplicaId),
     /// The job reads a chunk of this shard's files for a follower.
@@ -72,7 +72,7 @@ pub(crate) enum Waiter {
     /// The job looks for the key at which this shard should split.
     SplitKey(ShardId, JobResult<Option<Bytes>>),
     /// The job serializes this shard's state for a merge.
-    Merge(ShardId, Awaited),
+    Merge(ShardId, SerializedState),
     /// A request for the size of a range, in bytes and rows.
     Size(RequestId, JobResult<(u64, u64)>),
     /// A page for a watch or an expiry sweep, which is read at this version.
@@ -150,8 +150,8 @@ impl TurnOutbox {
         self.events.push(Event::Reply(id, reply));
     }
 
-    pub(crate) fn reply_changes(&mut self, id: RequestId, version: u64, found: Found) {
-        self.gaps += u64::from(matches!(found, Found::Gap(_)));
+    pub(crate) fn reply_changes(&mut self, id: RequestId, version: u64, found: ChangesFound) {
+        self.gaps += u64::from(matches!(found, ChangesFound::Gap(_)));
         self.read_budget.spend(found.size());
         self.reply(id, LeaderReply::Changes(ChangesReply { origin: self.origin, version, found }.into()));
     }

@@ -27,10 +27,10 @@ use crate::descriptor::Descriptor;
 use crate::ids::ShardId;
 
 pub(crate) use entry::OWNERSHIP_VERSION;
-pub use entry::{OwnershipEntry, Piece, Release};
-pub(crate) use merge::{Awaited, Merge};
+pub use entry::{OwnershipEntry, Release, ReleasedPiece};
 pub use merge::{Frozen, MERGE_BYTES_MAX, MergeRequest};
-pub use recovery::{ForcedQuorum, PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, Salvage};
+pub(crate) use merge::{Merge, SerializedState};
+pub use recovery::{ForcedQuorum, PendingAbsorb, PendingSplit, RecoveryOrder, ReplicaReport, RescueRows};
 
 /// Whether a shard serves its keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]

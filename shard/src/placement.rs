@@ -131,7 +131,7 @@ impl Placement {
             let replica = &table[slot];
             if replica.lifecycle == Lifecycle::Booting {
                 self.maybe_removed.insert(slot, queries_left);
-            } else if replica.takes_part() && replica.may_have_missed_removal() {
+            } else if replica.is_participating() && replica.may_have_missed_removal() {
                 replica.broadcast_descriptor(outbox);
                 if queries_left > 1 {
                     self.maybe_removed.insert(slot, queries_left - 1);
@@ -234,7 +234,7 @@ impl Replica {
 
     /// Whether a reachable removed replica still has to be notified. The leader stays on a work list until then,
     /// because a replica without a timer would never find out otherwise.
-    pub(crate) fn owes_farewell(&self, peers: &Peers) -> bool {
+    pub(crate) fn owes_removal_notice(&self, peers: &Peers) -> bool {
         self.work.removal_notices.iter().any(|notice| peers.route(notice.node, self.shard).is_some())
     }
 }

@@ -1,7 +1,7 @@
 //! The deliberately wrong logic of planted bugs, which check that the simulator finds such bugs.
 //! `raft/src/planted.rs` lists them.
 
-use crate::group::{Applied, Replica};
+use crate::group::{ApplyOutcome, Replica};
 use crate::split::SavedState;
 use crate::table::ReplicaTable;
 use crate::transaction::Change;
@@ -16,10 +16,10 @@ pub(crate) fn skip_row(found: &mut QueryResult, key: &[u8]) {
 }
 
 /// Applies a command without checking that its keys are in the shard's range.
-pub(crate) fn execute_in_any_range(machine: &mut dyn StateMachine, at: Mark, payload: &[u8]) -> Applied {
+pub(crate) fn execute_in_any_range(machine: &mut dyn StateMachine, at: Mark, payload: &[u8]) -> ApplyOutcome {
     match machine.apply(at, payload, &KeyRange::all()) {
-        CommandResult::Pending => Applied::Awaits(machine.fetch()),
-        result => Applied::Command(result),
+        CommandResult::Pending => ApplyOutcome::NeedsRows(machine.fetch()),
+        result => ApplyOutcome::Command(result),
     }
 }
 

@@ -64,7 +64,7 @@ impl Query {
     }
 
     /// Whether the scan's row limit allows more rows after this page.
-    pub(crate) fn goes_on_after(&self, rows: &[Row]) -> bool {
+    pub(crate) fn allows_more_after(&self, rows: &[Row]) -> bool {
         let rows = rows.len() - usize::from(rows.last().is_some_and(Row::is_place));
         matches!(self, Self::Scan { limit, .. } if *limit == 0 || rows < *limit as usize)
     }

@@ -135,7 +135,7 @@ pub(crate) struct Repairs {
     slots: BTreeSet<usize>,
     /// The replicas that know of corrupt members.
     with_damaged_members: BTreeSet<usize>,
-    /// The value of [`crate::StoreInternals::damage_count`] when all machines were last examined.
+    /// The value of [`crate::StoreInternals::corruption_count`] when all machines were last examined.
     count_seen: u64,
     pub(crate) events: Vec<RepairEvent>,
 }
@@ -198,7 +198,7 @@ impl Repairs {
         table: &mut ReplicaTable,
         outbox: &mut TurnOutbox,
     ) {
-        if let Some(reason) = table[slot].machine.internals().damage() {
+        if let Some(reason) = table[slot].machine.internals().corruption() {
             self.record_impaired(slot, reason, Severity::Corrupt, peers, table, outbox);
         } else if let Some(reason) = table[slot].machine.internals().io_error() {
             self.record_impaired(slot, reason, Severity::IoErrors, peers, table, outbox);
@@ -221,14 +221,14 @@ impl Repairs {
         };
         self.events.push(event);
         replica.work.damage = None;
-        replica.raft.set_damaged(now, false, true);
+        replica.raft.set_corrupt(now, false, true);
         table.touch(slot);
     }
 
     /// Checks all machines, if any machine of the node has reported a change since the last call.
     pub(crate) fn examine_all(&mut self, peers: &Peers, table: &mut ReplicaTable, outbox: &mut TurnOutbox) {
         let first = table.range(..).find(|(_, replica)| replica.shard != ShardId::META);
-        let count = first.map_or(0, |(_, replica)| replica.machine.internals().damage_count());
+        let count = first.map_or(0, |(_, replica)| replica.machine.internals().corruption_count());
         if std::mem::replace(&mut self.count_seen, count) != count {
             for slot in Vec::from_iter(table.range(..).map(|(slot, _)| slot)) {
                 self.examine(slot, peers, table, outbox);
@@ -250,7 +250,7 @@ impl Repairs {
         outbox: &mut TurnOutbox,
     ) {
         let replica = &mut table[slot];
-        let Some(reason) = replica.machine.internals().damage() else { return };
+        let Some(reason) = replica.machine.internals().corruption() else { return };
         let is_lost = replica.work.awaits_first_snapshot && replica.other_voters().next().is_some();
         if is_lost {
             replica.work.awaits_first_snapshot = false;
@@ -296,7 +296,7 @@ impl Repairs {
         let may_lead =
             damage.severity != Severity::Lost && (is_needed || replica.raft.role() != RoleKind::Follower);
         let before = (replica.raft.deadline(), damage.awaits_snapshot);
-        replica.raft.set_damaged(now, needs_repair, may_lead);
+        replica.raft.set_corrupt(now, needs_repair, may_lead);
         damage.is_last_resort = if replica.is_leading() {
             !damage.maybe_transfer_leadership(now, timeout, &successors, replica)
         } else {
@@ -418,7 +418,7 @@ impl Damage {
         let is_stuck = self.severity == Severity::Lost || replica.has_failed_fetch();
         let owes_answers = replica.proposals.len() > 0 && !is_stuck;
         let leader = replica.raft.leader().filter(|id| !self.unable.contains_key(id))?;
-        if !replica.takes_part() || owes_answers {
+        if !replica.is_participating() || owes_answers {
             return None;
         }
         Some((leader, replica.routes.to(leader)?))

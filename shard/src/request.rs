@@ -153,7 +153,7 @@ impl StateView {
 
 impl QueryResult {
     /// Converts the result of a custom query into its answer, and enforces the size limit.
-    pub(crate) fn into_own_answer(self) -> Answer {
+    pub(crate) fn into_custom_answer(self) -> Answer {
         match self {
             Self::Value(Some(Versioned { value, .. })) if value.len() > VALUE_BYTES_MAX => {
                 let reason =
@@ -172,7 +172,7 @@ impl QueryResult {
             Self::Value(value) => Answer::Value(value),
             Self::Rows(rows, false) => Answer::Rows { rows, rest: Rest::Nothing },
             Self::Rows(rows, true) => {
-                let state = if query.goes_on_after(&rows) { state() } else { None };
+                let state = if query.allows_more_after(&rows) { state() } else { None };
                 Answer::Rows { rows, rest: state.map_or(Rest::More, Rest::In) }
             }
         }

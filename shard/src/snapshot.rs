@@ -68,7 +68,7 @@ pub(crate) use sender::{Outgoing, end_transfers, with_outgoing};
 
 use crate::config::ShardConfig;
 use crate::ids::CoreAddr;
-use crate::machine::FilePlace;
+use crate::machine::FilePosition;
 use crate::outbox::TurnOutbox;
 use crate::peer::PeerMessage;
 use crate::table::ReplicaTable;
@@ -82,7 +82,7 @@ use sender::{ChunkId, SnapshotSender};
 #[derive(Clone, Copy)]
 pub(crate) enum ChunkPosition {
     Snapshot(u64),
-    File(FilePlace),
+    File(FilePosition),
 }
 
 /// A transfer is aborted after this many election timeouts of silence.

@@ -38,13 +38,13 @@ use crate::group::Replica;
 use crate::ids::ShardId;
 
 pub use child::Half;
-pub use finder::{IN_MEMORY_PART, SplitLimits};
+pub use finder::{IN_MEMORY_SPLIT_DIVISOR, SplitLimits};
 pub use order::Split;
 pub(crate) use order::{SPLIT_VERSION, SplitOrder, advance_order, cancel_order};
 pub(crate) use parent::{SavedState, Splitting};
 
 /// The part of a request that reveals its keys, for sampling a shard's load.
-pub(crate) enum Touched<'a> {
+pub(crate) enum SampledRequest<'a> {
     Command(&'a [u8]),
     Read(&'a [u8]),
     NoKey,
@@ -82,7 +82,7 @@ pub(crate) struct Splits {
     spares: BTreeMap<ShardId, child::SpareHalf>,
     /// The replica that is taking its turn has applied a `Preflush`.
     needs_preflush: bool,
-    pub(crate) finder: finder::Finder,
+    pub(crate) finder: finder::SplitKeyFinder,
 }
 
 impl Splits {

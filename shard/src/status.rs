@@ -157,7 +157,7 @@ impl Replica {
         let is_leader_silent =
             !raft.is_quiet() && !raft.is_supporting() && raft.leader_heard_at().is_some_and(is_long_ago);
 
-        let newcomer = self.work.moving.and_then(|order| self.descriptor.replica_on(order.to?));
+        let newcomer = self.work.current_move.and_then(|order| self.descriptor.replica_on(order.to?));
         let percent =
             |id| if raft.matched(id) > 0 { Some(100) } else { self.work.outgoing.percent_sent_to(id) };
         Glance {
@@ -175,7 +175,7 @@ impl Replica {
         let applied = self.applied.index;
         let lease = self.raft.lease();
         let fresh_at = self.raft.fresh_at();
-        let is_readable = self.is_fed() && !self.is_damaged() && self.serves(range_epoch);
+        let is_readable = self.has_state() && !self.is_damaged() && self.serves(range_epoch);
         is_readable.then_some(Readable { lease, fresh_at, range_epoch, applied })
     }
 }

@@ -217,7 +217,7 @@ impl ReplicaTable {
 
     /// The slot of the shard's replica, if that is running.
     pub(crate) fn running(&self, shard: ShardId) -> Option<usize> {
-        self.slot(shard).filter(|&slot| self[slot].takes_part())
+        self.slot(shard).filter(|&slot| self[slot].is_participating())
     }
 
     /// The slot of the shard's replica, if that is the leader and serves this range epoch.
@@ -305,7 +305,11 @@ impl ReplicaTable {
 
     /// Destroys the replica's state, and frees its slot.
     pub(crate) fn remove(&mut self, slot: usize) {
-        debug_assert!(!self[slot].takes_part(), "{} is destroyed while it is running", self[slot].shard);
+        debug_assert!(
+            !self[slot].is_participating(),
+            "{} is destroyed while it is running",
+            self[slot].shard
+        );
         debug_assert_eq!(self.slot(self[slot].shard), Some(slot), "{} is destroyed twice", self[slot].shard);
         self.slots.remove(self[slot].shard);
         self[slot].machine.destroy();

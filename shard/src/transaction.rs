@@ -89,19 +89,20 @@ pub use footprint::Footprint;
 pub use history::ViewNote;
 pub(crate) use lock_monitor::LockMonitor;
 pub use lock_monitor::{LockStats, OverdueLock};
-pub use lock_table::Holding;
+pub use lock_table::LockTableItem;
 pub(crate) use lock_table::{LOCKS_ENCODED_BYTES_MAX, LockTable};
 pub use mutating_batch::decode_mutating_batch;
 pub(crate) use mutating_batch::{encode_mutating_batch, mutating_batch_overhead};
 pub use mutation::{Append, MUTATED_BYTES_MAX, Mutation};
-pub(crate) use page::PageUnderWay;
+pub(crate) use page::PageInFlight;
 pub use part::{
     Change, Check, LOCKED_PART_BYTES_MAX, LeaderValidatedRange, PART_BYTES_MAX, Part, RANGE_DELETES_MAX,
     TRANSACTION_BYTES_MAX,
 };
 pub(crate) use participant::Participant;
 pub use request::{
-    Checkpoint, Claim, Page, Pages, READ_KEYS_MAX, Reads, Recovery, RecoveryKind, Resumed, Ticket, Token,
+    Checkpoint, Claim, Page, Pages, PauseView, READ_KEYS_MAX, Reads, RecoveryKind, Ticket, Token,
+    TransactionRecovery,
 };
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};

@@ -22,8 +22,8 @@ use floe::rows::{Format, Shape, line};
 use floe::transport::{HELLO_LEN, Hello};
 use floe::{Config, NodeId, ShardId, WriteBatch, config_file};
 use floe_checker::history::{History, Model};
-use floe_core::boot_record::{BootRecord, Founding, Stage, StreamSet};
-use floe_core::placement::recovery::{Plan, RecoveryRequest};
+use floe_core::boot_record::{BootRecord, BootstrapStage, Founding, StreamSet};
+use floe_core::placement::recovery::{RecoveryRequest, StoredPlan};
 use floe_core::protocol::codec;
 use floe_core::protocol::codec::{
     Info, MapInfo, NodeStatus, check_body, decode, decode_info, encode, encode_info, parse_client_header,
@@ -173,8 +173,8 @@ fn short_client_rows() -> Vec<u8> {
 }
 
 fn control_frames() -> [Vec<u8>; 2] {
-    let mut plan = Plan::default();
-    plan.orders.push((1, 2, RecoveryOrder::Found(a_descriptor().encode())));
+    let mut plan = StoredPlan::default();
+    plan.orders.push((1, 2, RecoveryOrder::CreateEmpty(a_descriptor().encode())));
     let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
     let absorb = TransactionRequest::Leader(
         (1, 2),
@@ -285,7 +285,7 @@ fn a_boot_record() -> BootRecord {
         knew_versions: true,
         has_frames: true,
         founding: Founding { members: vec![NodeId(2)], shards: 2, replication: 1, boundaries: vec![vec![7]] },
-        stage: Stage::Founded,
+        stage: BootstrapStage::Bootstrapped,
         sets,
     }
 }

@@ -7,7 +7,7 @@ use crate::load::prefix;
 use crate::load::workload::Random;
 use clap::ValueEnum;
 use floe::{Bytes, Client, Error, ScanOptions, WriteBatch};
-use floe_shard::command::number;
+use floe_shard::command::parse_counter;
 use serde::Serialize;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -43,7 +43,7 @@ pub(super) struct Accounts {
 
 /// Parses a balance. A missing or corrupt account gets a huge negative balance, so that every sum over it is wrong.
 fn balance(value: Option<Bytes>) -> i64 {
-    value.and_then(|value| number(&value)).unwrap_or(i32::MIN.into())
+    value.and_then(|value| parse_counter(&value)).unwrap_or(i32::MIN.into())
 }
 
 impl Work {

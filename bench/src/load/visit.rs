@@ -210,7 +210,7 @@ impl Visit {
         let ask = |ClusterNode { node, address, .. }: &ClusterNode| {
             let told = self
                 .connector
-                .ask_figures(address, ASK_LIMIT)
+                .ask_load_metrics(address, ASK_LIMIT)
                 .map_err(|why| format!("node {node}: {why}"))?;
             let told = told
                 .ok_or_else(|| format!("node {node} does not report metrics; upgrade it to release 0.4"))?;

@@ -21,7 +21,7 @@
 //! | flag bit | meaning |
 //! |---|---|
 //! | 0 | The node has settled at least once, so all its initial shards are in the WAL. From then on, a missing stream means a lost disk and never a new node. |
-//! | 1, 2 | The [`Stage`]. Older builds bootstrap the cluster at their first start and write 0 here, so 0 is `Founded`. |
+//! | 1, 2 | The [`BootstrapStage`]. Older builds bootstrap the cluster at their first start and write 0 here, so 0 is `Bootstrapped`. |
 //! | 3 | The directory was created by a release that supports splits. Older builds ignore this bit. |
 //! | 4 | No release before 0.4 has run on the directory. Those releases clear this bit. |
 //! | 5 | Each stream in which the node has settled has a frame. Releases before 0.6 clear this bit, because a core without shards or leases may write none. |
@@ -82,7 +82,7 @@ pub fn cluster_text(number: u128) -> String {
 
 /// The maximum number of initial shards. It is limited because every node builds all their descriptors at each
 /// start.
-pub const FIRST_SHARDS_MAX: u32 = 200_000;
+pub const INITIAL_SHARDS_MAX: u32 = 200_000;
 
 /// The bootstrap settings, from which the initial shards of a cluster are computed. They can never change, because
 /// different settings would produce different shards.
@@ -128,12 +128,12 @@ impl fmt::Display for Founding {
     }
 }
 
-/// How far a node has come in bootstrapping its cluster. `worker/founding.rs` describes the protocol.
+/// How far a node has come in bootstrapping its cluster. `worker/startup/bootstrap.rs` describes the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[repr(u32)]
-pub enum Stage {
+pub enum BootstrapStage {
     /// The node is creating its replicas of the initial shards, or has done so.
-    Founded = 0,
+    Bootstrapped = 0,
     /// The node started with an empty directory, and nothing is decided yet.
     New = 1,
     /// The node has seen that no other founder had bootstrapped yet either. It may therefore create its initial
@@ -144,10 +144,10 @@ pub enum Stage {
     Joined = 3,
 }
 
-impl Stage {
+impl BootstrapStage {
     fn of_flags(flags: u32) -> Self {
         match flags >> STAGE_SHIFT & 3 {
-            0 => Self::Founded,
+            0 => Self::Bootstrapped,
             1 => Self::New,
             2 => Self::Ready,
             _ => Self::Joined,
@@ -155,7 +155,7 @@ impl Stage {
     }
 
     /// Whether the stage can still change.
-    pub fn is_open(self) -> bool {
+    pub fn is_undecided(self) -> bool {
         matches!(self, Self::New | Self::Ready)
     }
 }
@@ -170,7 +170,7 @@ pub struct BootRecord {
     /// The settings from which the initial shards were computed.
     pub founding: Founding,
     /// How far the node has come in bootstrapping the cluster.
-    pub stage: Stage,
+    pub stage: BootstrapStage,
     /// The directory id, chosen at random at the first start. Every WAL segment carries it.
     pub store_uuid: u128,
     /// Incremented at every start. It is higher than the boot epoch of any stream, and is durable before the node
@@ -274,7 +274,7 @@ impl BootRecord {
 
         let flags = rest.get_u32_le();
         let settled = flags & FLAG_SETTLED != 0;
-        let stage = Stage::of_flags(flags);
+        let stage = BootstrapStage::of_flags(flags);
         let cluster = rest.get_u128_le();
         let node = NodeId(rest.get_u64_le());
         let store_uuid = rest.get_u128_le();
@@ -342,7 +342,7 @@ pub(crate) mod tests {
                 replication: 2,
                 boundaries: Vec::new(),
             },
-            stage: Stage::Joined,
+            stage: BootstrapStage::Joined,
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,
@@ -355,7 +355,9 @@ pub(crate) mod tests {
 
     #[test]
     fn record_round_trips_in_every_stage() {
-        for stage in [Stage::Founded, Stage::New, Stage::Ready, Stage::Joined] {
+        for stage in
+            [BootstrapStage::Bootstrapped, BootstrapStage::New, BootstrapStage::Ready, BootstrapStage::Joined]
+        {
             for settled in [false, true] {
                 let record = BootRecord { stage, settled, ..record() };
                 assert_eq!(BootRecord::decode(&record.encode()), Ok(record));
@@ -377,7 +379,7 @@ pub(crate) mod tests {
             bytes.extend([1, 2, 3].map(u64::to_le_bytes).concat());
             bytes.extend(crc(&bytes).to_le_bytes());
             let record = BootRecord::decode(&bytes).unwrap();
-            assert_eq!((record.stage, record.settled), (Stage::Founded, settled == 1));
+            assert_eq!((record.stage, record.settled), (BootstrapStage::Bootstrapped, settled == 1));
             assert_eq!(record.encode(), bytes);
         }
     }

@@ -43,7 +43,7 @@ pub use tasks::{ExpiryTask, Sweep, Sweeper};
 use crate::placement::ttl::{Rule, Rules};
 use bytes::Bytes;
 use floe_raft::{Nanos, if_planted};
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::transaction::Span;
 use floe_shard::{Row, ShardMap, WriteBatch};
 use std::collections::{BTreeMap, VecDeque};
@@ -147,7 +147,7 @@ impl Expiry {
         let mut expiry =
             Self { clock: ClockReading { value: rules.clock, at: now }, rules, ..Self::default() };
         for Row { key, value } in marks {
-            match unpack_behind(b"", &value.value) {
+            match decode_with_magic(b"", &value.value) {
                 Some((surveyed, time)) => expiry.add_mark(key, surveyed, time),
                 None => expiry.dropped.push(key),
             }
@@ -251,7 +251,7 @@ impl Expiry {
         if_planted!(Bug::MarkStampedEarly => time = self.rules.clock);
         for (surveyed, number) in self.unsaved.iter().zip(0_u32..) {
             let row = Bytes::from([MARKS_PREFIX, &clock.to_be_bytes(), &number.to_be_bytes()].concat());
-            let value = pack_behind(b"", &(surveyed.clone(), time));
+            let value = encode_with_magic(b"", &(surveyed.clone(), time));
             bytes += value.len();
             batch.put(row.clone(), value);
             rows.push(row);
@@ -302,7 +302,7 @@ impl Expiry {
     }
 
     /// Collects the results of surveys and sweeps, and starts the next sweeps. Returns the number of rows deleted.
-    pub fn follow_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
+    pub fn poll_tasks(&mut self, now: Nanos, sweeper: Sweeper, start: impl FnMut(ExpiryTask)) -> u64 {
         self.collect_surveys(now);
         let deleted = self.collect_sweeps(now);
         self.start_sweeps(sweeper, start);

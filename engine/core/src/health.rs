@@ -1,8 +1,8 @@
 //! What can be wrong with a node.
 //!
 //! `Gateway::health` collects a node's [`Problem`]s. `/health`, `floe status` and the metric `floe_health_problem` all
-//! show that list. A core moves its leaderships away for the part of it that [`of_file_calls`] finds
-//! (`worker/file_watch.rs`), and for a full disk.
+//! show that list. A core moves its leaderships away for the part of it that [`file_call_problems`] finds
+//! (`worker/monitoring/file_watch.rs`), and for a full disk.
 //!
 //! A disk is judged by the results of the node's calls, and not by known causes. A quota, a lack of inodes and a file
 //! system that has become read-only all appear as calls that keep failing.
@@ -70,7 +70,7 @@ impl Problem {
 }
 
 /// Returns the problems that the results of a node's file calls show.
-pub fn of_file_calls(now: Nanos, calls: &Monitor) -> Vec<Problem> {
+pub fn file_call_problems(now: Nanos, calls: &Monitor) -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some((call, began_at)) = calls.oldest_call()
         && now >= began_at + HUNG_AFTER_NS

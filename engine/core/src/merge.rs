@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub async fn freeze(port: Arc<dyn Port>, order: Arc<MergeOrder>) {
     let MergeOrder { left, right, deadline, outcome } = &*order;
     let send = |shard: &Descriptor, request| {
-        port.ask_leader(shard.route(), LeaderRequest::Merge(request), *deadline)
+        port.send_to_leader(shard.route(), LeaderRequest::Merge(request), *deadline)
     };
     port.routing_table().learn([left, right]);
 
@@ -43,10 +43,13 @@ pub async fn absorb(port: Arc<dyn Port>, Frozen { descriptor: right, snapshot }:
     // `MayAbsorb` is a small request. It finds the leader before the state is sent, and fetches the left shard's
     // new descriptor afterwards.
     let may_absorb = LeaderRequest::Merge(MergeRequest::MayAbsorb(right.range.start, right.epoch.range));
-    let send =
-        || port.route(&left, deadline, |shard| port.ask_leader(shard.route(), may_absorb.clone(), deadline));
+    let send = || {
+        port.route(&left, deadline, |shard| port.send_to_leader(shard.route(), may_absorb.clone(), deadline))
+    };
     if let Ok((route, _)) = send().await {
-        drop(port.ask_leader(route, LeaderRequest::Merge(MergeRequest::Absorb(snapshot)), deadline).await);
+        drop(
+            port.send_to_leader(route, LeaderRequest::Merge(MergeRequest::Absorb(snapshot)), deadline).await,
+        );
         drop(send().await);
     }
 }

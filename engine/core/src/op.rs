@@ -9,7 +9,7 @@ mod transaction;
 
 pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
-pub use transaction::{HeldView, HolderRequest, Line, Transact};
+pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
 
 use crate::placement::MetaRequest;
 use bytes::Bytes;
@@ -41,7 +41,7 @@ pub enum Op {
     /// Any other request to a shard's leader. It is safe to repeat, unless it carries a command.
     Leader(Route, Arc<LeaderRequest>),
     /// Commits a batch across shards. The node that receives it acts as the coordinator.
-    Transact(Arc<Transact>, Option<Line>),
+    Transact(Arc<Transact>, Option<QueueEntry>),
     /// Takes a snapshot across shards, coordinated by the node that receives it. With a backup's id, the snapshot's
     /// views are saved as checkpoints.
     Snapshot { spans: Vec<Span>, backup: Option<u128> },
@@ -122,7 +122,7 @@ impl Op {
 
     /// Whether executing the op a second time could have an additional effect.
     #[inline]
-    pub fn changes_something(&self) -> bool {
+    pub fn has_side_effects(&self) -> bool {
         match self {
             Self::Write { .. }
             | Self::TransferLeadership { .. }
@@ -188,14 +188,14 @@ impl Op {
     /// Whether the op releases a lock, a pause or the keys of a frozen shard. Such ops are exempt from
     /// backpressure.
     #[inline]
-    pub fn frees(&self) -> bool {
-        matches!(self, Self::Leader(_, request) if request.frees())
+    pub fn releases_locks(&self) -> bool {
+        matches!(self, Self::Leader(_, request) if request.releases_resources())
     }
 
     /// Whether the op is a long poll of a watch. Long polls have their own limit and do not count against any
     /// other.
     #[inline]
-    pub fn parks(&self) -> bool {
+    pub fn is_long_poll(&self) -> bool {
         let Self::Leader(_, request) = self else { return false };
         matches!(
             **request,
@@ -263,14 +263,14 @@ impl Op {
 
 impl Reply {
     /// Replaces a reply whose kind does not match its op.
-    pub const MISFIT: Self = Self::Unknown(UnknownReason::BadAnswer);
+    pub const MISMATCHED: Self = Self::Unknown(UnknownReason::BadAnswer);
 
     pub fn busy(reason: BusyReason) -> Self {
         Self::Refused(Refusal::Busy(reason))
     }
 
     /// A permanent rejection: repeating the op will not help.
-    pub fn bad(reason: String) -> Self {
+    pub fn bad_command(reason: String) -> Self {
         Self::Refused(Refusal::BadCommand { reason })
     }
 
@@ -309,12 +309,12 @@ impl Reply {
     }
 
     /// Extracts the reply to an `Op::Leader`.
-    pub fn of_leader(self) -> Outcome<LeaderReply> {
-        if let Self::Leader(reply) = self.outcome()? { Ok(*reply) } else { Err(Self::MISFIT) }
+    pub fn into_leader_reply(self) -> Outcome<LeaderReply> {
+        if let Self::Leader(reply) = self.outcome()? { Ok(*reply) } else { Err(Self::MISMATCHED) }
     }
 
     /// Whether the op failed to reach the shard's leader, so that a retry may succeed shortly.
-    pub fn is_of_routing(&self) -> bool {
+    pub fn is_routing_failure(&self) -> bool {
         matches!(
             self,
             Self::Refused(

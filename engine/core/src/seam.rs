@@ -16,7 +16,7 @@ use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::ownership::Frozen;
 use floe_shard::request::{Refusal, RequestId};
-use floe_shard::transaction::{Checkpoint, Recovery};
+use floe_shard::transaction::{Checkpoint, TransactionRecovery};
 use floe_shard::{CoreAddr, Half, NodeId, ShardId};
 use floe_wal::disk::{DiskCalls, DiskResult, OpId};
 use parking_lot::Mutex;
@@ -194,7 +194,7 @@ pub struct Effects {
 /// it.
 pub enum BackgroundTask {
     /// Hands unfinished transactions to the node's coordinator, which resolves them.
-    Recover(Vec<Recovery>),
+    Recover(Vec<TransactionRecovery>),
     /// Starts a shard merge.
     Merge(Arc<MergeOrder>),
     /// Surveys shards for expiry, or deletes their expired rows.
@@ -233,7 +233,7 @@ pub enum DisconnectReason {
     Silent,
     /// A recovery has declared the peer permanently lost.
     #[error("the node was given up as lost")]
-    Barred,
+    DeclaredLost,
 }
 
 /// A change in a core's state that is reported to its node.

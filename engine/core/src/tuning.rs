@@ -41,7 +41,7 @@ pub struct Shortcuts {
     pub fast_path: bool,
     /// A shard's view is withdrawn after this many consecutive publications that nobody has read.
     pub unread_views_max: u8,
-    /// Whether the WAL is kept shorter than its limit while that is cheap (`worker/backpressure.rs`).
+    /// Whether the WAL is kept shorter than its limit while that is cheap (`worker/admission/backpressure.rs`).
     pub shortens_wal: bool,
     /// A clean shutdown trims a WAL of at least this size. A smaller one is replayed in a moment anyway.
     pub trimmed_wal_bytes_min: u64,

@@ -34,7 +34,7 @@ pub fn is_transient(error: &io::Error) -> bool {
 }
 
 /// Whether the error means that the file system does not support direct writes.
-pub fn is_direct_refused(error: &io::Error) -> bool {
+pub fn is_direct_io_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP))
 }
 
@@ -138,7 +138,7 @@ impl DiskExecutor {
     }
 
     /// Blocks until the call is complete.
-    pub fn carry_out(&self, call: DiskCall) -> DiskResult {
+    pub fn execute(&self, call: DiskCall) -> DiskResult {
         let done = |result: Result<(), DiskError>| result.map(|()| DiskDone::Done);
         match call {
             DiskCall::List { dir } => {

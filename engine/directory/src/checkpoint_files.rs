@@ -92,7 +92,7 @@ impl CheckpointFiles {
 
     /// Saves the time of the last use as the directory's modification time. If that fails or is lost, the checkpoints
     /// only look older after a restart, until their backup uses them again.
-    pub fn save_use(&self) {
+    pub fn save_last_use_time(&self) {
         let dir = self.dir.clone();
         let now = clock::wall();
         let _ = self.threads.run(move || _ = dir.open().and_then(|dir| dir.set_modified(now)));

@@ -4,7 +4,7 @@
 //! come back. Each node therefore persists the recovery plan and the list of lost nodes, as well as its copy of the
 //! registry.
 
-use crate::notes::{self, COPY, LOSSES, NoteError, RECOVERY};
+use crate::notes::{self, LOSSES, NoteError, RECOVERY, REGISTRY_COPY};
 use floe_core::placement::recovery::Losses;
 use floe_core::placement::{ClusterState, ClusterVersion, NodeRecord, pack};
 use floe_os::clock;
@@ -23,7 +23,7 @@ pub fn load_recovery(cluster_state: &ClusterState, dir: &DataPath) -> Result<(),
     // Ignore files from another cluster, which would bar the nodes that happen to have the same ids here.
     let is_own = |origin| origin == 0 || cluster_state.registry().is_none_or(|own| own.origin == origin);
     if let Some((_, losses)) = notes::read(dir, LOSSES)?.filter(|(origin, _)| is_own(*origin)) {
-        cluster_state.hear_losses(losses);
+        cluster_state.merge_losses(losses);
     }
     if let Some(plan) = notes::read(dir, RECOVERY)?
         && plan.origin().is_none_or(is_own)
@@ -35,7 +35,7 @@ pub fn load_recovery(cluster_state: &ClusterState, dir: &DataPath) -> Result<(),
     if dir.join(BARRED).try_exists().map_err(|error| NoteError::Read { name: BARRED, error })? {
         return Err(NoteError::NodeLost { name: BARRED, node });
     }
-    if cluster_state.why_lost().is_some() {
+    if cluster_state.lost_reason().is_some() {
         return Err(NoteError::NodeLost { name: LOSSES.0, node });
     }
     Ok(())
@@ -52,7 +52,7 @@ impl ClusterNotes {
     /// Saves anything new. A failure is logged, and the next call tries again.
     pub fn maybe_save(&mut self, cluster_state: &ClusterState, dir: &DataPath) {
         self.recovery.maybe_save(cluster_state, dir);
-        if cluster_state.why_lost().is_none() {
+        if cluster_state.lost_reason().is_none() {
             self.registry.maybe_save(cluster_state, dir);
         }
     }
@@ -79,7 +79,7 @@ impl SavedRecovery {
     }
 
     fn save_changes(&mut self, cluster_state: &ClusterState, dir: &DataPath) -> io::Result<()> {
-        if let Some(reason) = cluster_state.why_lost()
+        if let Some(reason) = cluster_state.lost_reason()
             && !self.is_barred
         {
             // An empty file needs no data block, so this works on a full disk.
@@ -120,11 +120,11 @@ impl SavedRegistry {
         if registry.nodes == self.nodes && version == self.version {
             return;
         }
-        match notes::write(dir, COPY, &registry.encode()) {
+        match notes::write(dir, REGISTRY_COPY, &registry.encode()) {
             Ok(()) => *self = Self { nodes: registry.nodes.clone(), version, has_failed: false },
             Err(error) => {
                 if !self.has_failed {
-                    tracing::warn!(%error, "can't write {}; will retry", COPY.0);
+                    tracing::warn!(%error, "can't write {}; will retry", REGISTRY_COPY.0);
                 }
                 self.has_failed = true;
             }

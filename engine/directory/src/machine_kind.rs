@@ -16,7 +16,7 @@
 
 use floe_core::protocol::codec::{checksum, is_sealed};
 use floe_os::vfs::DataPath;
-use floe_shard::kinds::{LSM_KIND, is_built_in, refusal};
+use floe_shard::kinds::{LSM_KIND, is_built_in, mismatch_message};
 use std::io;
 
 const MAGIC: &[u8; 8] = b"FLOEKIND";
@@ -38,7 +38,7 @@ pub(crate) enum KindRecord {
 /// Why a directory's kind of state machine cannot be confirmed or recorded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KindError {
-    #[error("{}", refusal(.recorded, .given))]
+    #[error("{}", mismatch_message(.recorded, .given))]
     Mismatch { recorded: String, given: String },
     #[error("{FILE} can't be used: it is corrupt, or not a Floe file. {REMEDY}")]
     Corrupt,
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(check(&dir, "").unwrap(), KindRecord::Present, "the first start wrote no data");
         dir.join("node.floe").write(&[]).unwrap();
         let error = check(&dir, LSM_KIND).unwrap_err().to_string();
-        assert!(error.contains("own state machine") && error.contains("store.kind = \"lsm\""), "{error}");
+        assert!(error.contains("custom state machine") && error.contains("store.kind = \"lsm\""), "{error}");
         assert_eq!(check(&dir, "counters").unwrap(), KindRecord::Present, "a machine may be given a name");
         for other in ["", "gauges", MEMORY_KIND] {
             assert!(check(&dir, other).unwrap_err().to_string().contains("`counters`"), "{other}");

@@ -5,7 +5,7 @@
 //! | "floemet2" to "floemet4" | rkyv archive | CRC-32C of all before, 4 bytes, little-endian |
 //! ```
 
-use floe_core::placement::recovery::{Losses, Plan, given_up};
+use floe_core::placement::recovery::{Losses, StoredPlan, lost_node_message};
 use floe_core::placement::{Registry, unpack};
 use floe_core::protocol::codec::checksum;
 use floe_core::seam::Failure;
@@ -17,9 +17,9 @@ use std::io;
 pub struct Note<T>(pub &'static str, fn(&[u8]) -> Option<T>);
 
 /// The node's copy of the registry.
-pub const COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
+pub const REGISTRY_COPY: Note<Registry> = Note("cluster.floe", Registry::decode);
 /// The plan of the last recovery from a lost majority, including the nodes that it barred.
-pub const RECOVERY: Note<Plan> = Note("recovery.floe", unpack);
+pub const RECOVERY: Note<StoredPlan> = Note("recovery.floe", unpack);
 /// The cluster's origin (its unique identity), and the nodes that this node knows to have been declared lost.
 pub const LOSSES: Note<(u128, Losses)> = Note("lost.floe", unpack);
 /// The store id that the node uses in its join request.
@@ -36,7 +36,7 @@ pub enum NoteError {
     #[error("a newer release wrote {name}: start the node with that release")]
     NewerRelease { name: &'static str },
     /// The file says that a recovery has declared this node lost.
-    #[error("{name}: {}", given_up(*node))]
+    #[error("{name}: {}", lost_node_message(*node))]
     NodeLost { name: &'static str, node: NodeId },
 }
 
@@ -57,7 +57,7 @@ pub fn read<T>(dir: &DataPath, Note(name, decode): Note<T>) -> Result<Option<T>,
     let decoded = verified.and_then(|(body, _)| decode(body));
     if decoded.is_none() {
         // A valid checksum with contents that cannot be decoded indicates a newer format, not corruption.
-        if name == COPY.0
+        if name == REGISTRY_COPY.0
             && verified.is_some_and(|(body, _)| body.starts_with(b"floemet") && body >= MAGIC_NEWEST)
         {
             return Err(NoteError::NewerRelease { name });

@@ -10,7 +10,7 @@
 //! While the WAL is not writing, the zeros are written without pauses. This includes the case in which the WAL is
 //! waiting for this very segment.
 
-use crate::calls::is_direct_refused;
+use crate::calls::is_direct_io_unsupported;
 use floe_os::environment;
 use floe_os::vfs::{DataPath, OpenOptions};
 use floe_wal::disk::BLOCK;
@@ -105,7 +105,7 @@ pub(crate) fn fill(path: &DataPath, len: u64, log: &WalWriteStats) -> io::Result
     zeros.resize(PIECE_MAX.min(len) as usize, 0);
     let direct = OpenOptions { is_direct: true, ..OpenOptions::WRITE };
     let (mut file, mut is_direct) = match path.open_with(direct) {
-        Err(error) if is_direct_refused(&error) => (path.open_with(OpenOptions::WRITE)?, false),
+        Err(error) if is_direct_io_unsupported(&error) => (path.open_with(OpenOptions::WRITE)?, false),
         opened => (opened?, true),
     };
 
@@ -125,7 +125,7 @@ pub(crate) fn fill(path: &DataPath, len: u64, log: &WalWriteStats) -> io::Result
         match file.write_all_at(piece, at) {
             // The file system allows opening with O_DIRECT, but rejects the writes. With sectors of more than one
             // block, it may reject only some of them.
-            Err(error) if is_direct && is_direct_refused(&error) => {
+            Err(error) if is_direct && is_direct_io_unsupported(&error) => {
                 file = path.open_with(OpenOptions::WRITE)?;
                 is_direct = false;
             }

@@ -48,13 +48,14 @@ pub fn lacked_here() -> u64 {
 }
 
 /// Returns how many calls in this process have failed for lack of a descriptor.
-pub fn lacked() -> u64 {
+pub fn shortage_count() -> u64 {
     SHORTAGES.load(Ordering::Relaxed)
 }
 
 /// Whether a call in this process has run out of file descriptors within the last second.
 pub fn are_lacking() -> bool {
-    lacked() > 0 && clock::now().saturating_sub(LAST_SHORTAGE_AT.load(Ordering::Relaxed)) < SHORTAGE_NS
+    shortage_count() > 0
+        && clock::now().saturating_sub(LAST_SHORTAGE_AT.load(Ordering::Relaxed)) < SHORTAGE_NS
 }
 
 /// Repeats `attempt` while it fails for lack of file descriptors, until `should_give_up` returns true. `attempt` must

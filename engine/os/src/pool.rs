@@ -96,7 +96,7 @@ impl Pool {
     }
 
     /// Queues a task like `run`, but runs it on the calling thread if that fails.
-    pub fn run_anyway(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
+    pub fn run_or_block(self: &Arc<Self>, task: impl FnOnce() + Send + 'static) {
         if let Err((task, reason)) = self.submit(Box::new(task)) {
             throttled!(
                 WARN,

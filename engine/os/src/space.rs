@@ -1,7 +1,7 @@
 //! Monitors the free space on a node's disk, and keeps a reserve.
 //!
 //! Freeing space first takes some space: a delete is written to the WAL, a flush writes an SSTable, and a
-//! compaction writes up to as much as it reads. Part of the disk is therefore reserved (`Measured::kept`), and the
+//! compaction writes up to as much as it reads. Part of the disk is therefore reserved (`DiskUsage::reserve_bytes`), and the
 //! node reacts in stages:
 //!
 //! - When only the reserve is left, the disk is *short*. Writes other than deletes are rejected
@@ -42,7 +42,7 @@ const RESERVE_BYTES_MAX: u64 = 64 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fill {
     /// There is enough space.
-    Roomy,
+    Sufficient,
     /// The remaining space is reserved for deletes, flushes and compactions.
     Short,
     /// No more writes are accepted.
@@ -62,7 +62,7 @@ impl DiskSpace {
     /// Returns how full the disk was when it was last polled.
     pub fn fill(&self) -> Fill {
         match self.fill.load(Ordering::Relaxed) {
-            0 => Fill::Roomy,
+            0 => Fill::Sufficient,
             1 => Fill::Short,
             _ => Fill::Full,
         }
@@ -77,8 +77,8 @@ impl DiskSpace {
     /// disk free.
     pub fn room_for_moves(&self) -> u64 {
         match (self.fill(), self.total_bytes.load(Ordering::Relaxed)) {
-            (Fill::Roomy, 0) => u64::MAX,
-            (Fill::Roomy, total) => self.free_bytes().saturating_sub(total / 10),
+            (Fill::Sufficient, 0) => u64::MAX,
+            (Fill::Sufficient, total) => self.free_bytes().saturating_sub(total / 10),
             _ => 0,
         }
     }
@@ -88,7 +88,7 @@ impl DiskSpace {
     pub fn room_for_snapshots(&self) -> u64 {
         match (self.free_bytes(), self.total_bytes.load(Ordering::Relaxed)) {
             (_, 0) => u64::MAX,
-            (free, total) => free.saturating_sub(Measured { free, total }.kept() / 2),
+            (free, total) => free.saturating_sub(DiskUsage { free, total }.reserve_bytes() / 2),
         }
     }
 
@@ -101,12 +101,12 @@ impl DiskSpace {
 
 /// The size and the free space of a file system, as `df` shows them.
 #[derive(Clone, Copy, Debug)]
-pub struct Measured {
+pub struct DiskUsage {
     pub free: u64,
     pub(crate) total: u64,
 }
 
-impl Measured {
+impl DiskUsage {
     /// Some file systems report no size, for example ramfs and many FUSE mounts. No reserve can be kept there, so
     /// they count as having unlimited room.
     const UNKNOWN_SIZE: Self = Self { free: u64::MAX, total: 0 };
@@ -122,26 +122,26 @@ impl Measured {
     }
 
     /// Returns the fixed part of the reserve, which is kept in addition to what flushes and compactions need.
-    pub fn kept(self) -> u64 {
+    pub fn reserve_bytes(self) -> u64 {
         (self.total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
     }
 
     /// Classifies the free space. The space that a compaction needs never makes the disk `Full`, because a
     /// compaction that runs out of space aborts and frees what it has written.
-    fn fill(self, needs: Needs) -> Fill {
+    fn fill(self, needs: SpaceNeeds) -> Fill {
         match self.free.saturating_sub(needs.flushes) {
-            left if left > self.kept() + needs.merge => Fill::Roomy,
-            left if left > self.kept() / 4 => Fill::Short,
+            left if left > self.reserve_bytes() + needs.compaction => Fill::Sufficient,
+            left if left > self.reserve_bytes() / 4 => Fill::Short,
             _ => Fill::Full,
         }
     }
 
     /// Returns how long to wait before polling the disk again.
-    fn poll_interval(self, needs: Needs) -> Duration {
-        if self.fill(needs) > Fill::Roomy {
+    fn poll_interval(self, needs: SpaceNeeds) -> Duration {
+        if self.fill(needs) > Fill::Sufficient {
             return POLL_INTERVAL_WHEN_SHORT;
         }
-        let left = self.free - needs.flushes - needs.merge - self.kept();
+        let left = self.free - needs.flushes - needs.compaction - self.reserve_bytes();
         Duration::from_millis(left / (FILL_BYTES_PER_SECOND / 1000))
             .clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
@@ -149,11 +149,11 @@ impl Measured {
 
 /// The space that a node's SSTables will take before any is freed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Needs {
+pub struct SpaceNeeds {
     /// The bytes that have not been flushed yet.
     pub flushes: u64,
     /// The bytes that the largest compaction has yet to write.
-    pub merge: u64,
+    pub compaction: u64,
 }
 
 /// Polls a disk until this handle is dropped.
@@ -168,12 +168,12 @@ impl SpaceMonitor {
         dir: &DataPath,
         space: &Arc<DiskSpace>,
         spare: &Spare,
-        needs: impl Fn() -> Needs + Send + 'static,
+        needs: impl Fn() -> SpaceNeeds + Send + 'static,
     ) -> io::Result<Self> {
         let dir = dir.clone();
         let space = space.clone();
         let retry_spare = spare.retrier();
-        if Measured::of(&dir).is_ok_and(|measured| measured.total == 0) {
+        if DiskUsage::of(&dir).is_ok_and(|measured| measured.total == 0) {
             tracing::warn!(
                 %dir,
                 "the file system reports no size, so the node can't keep a reserve or reject writes before it is full"
@@ -198,8 +198,8 @@ impl SpaceMonitor {
 }
 
 /// Polls the disk and publishes the result. Returns how long to wait before the next poll.
-fn poll(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
-    let measured = match Measured::of(dir) {
+fn poll(dir: &DataPath, space: &DiskSpace, needs: SpaceNeeds) -> Duration {
+    let measured = match DiskUsage::of(dir) {
         Ok(measured) => measured,
         Err(error) => {
             throttled!(WARN, "cannot determine the disk's free space", %dir, %error);
@@ -212,10 +212,10 @@ fn poll(dir: &DataPath, space: &DiskSpace, needs: Needs) -> Duration {
     space.set(fill, if measured.total == 0 { 0 } else { measured.free });
     space.total_bytes.store(measured.total, Ordering::Relaxed);
 
-    if (before == Fill::Roomy) != (fill == Fill::Roomy) {
+    if (before == Fill::Sufficient) != (fill == Fill::Sufficient) {
         let free_mib = measured.free >> 20;
         match fill {
-            Fill::Roomy => throttled!(WARN, "the disk has space again", %dir, free_mib),
+            Fill::Sufficient => throttled!(WARN, "the disk has space again", %dir, free_mib),
             _ => throttled!(
                 ERROR, "the disk is nearly full: only deletes are accepted until space is freed",
                 %dir, free_mib, ?needs
@@ -231,20 +231,20 @@ mod tests {
 
     #[test]
     fn disk_counts_as_short_before_flushes_and_compaction_would_fill_it() {
-        let fill = |free_mib: u64, needs| Measured { free: free_mib << 20, total: 100 << 30 }.fill(needs);
-        let none = Needs::default();
+        let fill = |free_mib: u64, needs| DiskUsage { free: free_mib << 20, total: 100 << 30 }.fill(needs);
+        let none = SpaceNeeds::default();
         assert_eq!([65, 64, 17, 16, 0].map(|free| fill(free, none)), {
-            use Fill::{Full, Roomy, Short};
-            [Roomy, Short, Short, Full, Full]
+            use Fill::{Full, Short, Sufficient};
+            [Sufficient, Short, Short, Full, Full]
         });
-        let needs = Needs { flushes: 100 << 20, merge: 36 << 20 };
+        let needs = SpaceNeeds { flushes: 100 << 20, compaction: 36 << 20 };
         assert_eq!([201, 200, 117, 116].map(|free| fill(free, needs)), {
-            use Fill::{Full, Roomy, Short};
-            [Roomy, Short, Short, Full]
+            use Fill::{Full, Short, Sufficient};
+            [Sufficient, Short, Short, Full]
         });
         assert_eq!(
-            Measured { free: 1 << 20, total: 16 << 20 }.fill(none),
-            Fill::Roomy,
+            DiskUsage { free: 1 << 20, total: 16 << 20 }.fill(none),
+            Fill::Sufficient,
             "a small disk has a smaller reserve"
         );
     }
@@ -254,16 +254,17 @@ mod tests {
         // procfs reports zero blocks, like ramfs.
         let dir = &DataPath::open_root("/proc".as_ref()).unwrap();
         let space = DiskSpace::default();
-        let needs = Needs { flushes: 1 << 30, merge: 1 << 30 };
+        let needs = SpaceNeeds { flushes: 1 << 30, compaction: 1 << 30 };
         assert_eq!(poll(dir, &space, needs), POLL_INTERVAL_MAX);
-        assert_eq!(space.fill(), Fill::Roomy);
+        assert_eq!(space.fill(), Fill::Sufficient);
         assert_eq!([space.room_for_moves(), space.room_for_snapshots()], [u64::MAX; 2]);
-        assert!(Measured::of(dir).unwrap().free > needs.merge, "compactions must find room");
+        assert!(DiskUsage::of(dir).unwrap().free > needs.compaction, "compactions must find room");
     }
 
     #[test]
     fn disk_is_polled_again_before_it_could_fill_up() {
-        let poll_interval = |free: u64| Measured { free, total: 1 << 40 }.poll_interval(Needs::default());
+        let poll_interval =
+            |free: u64| DiskUsage { free, total: 1 << 40 }.poll_interval(SpaceNeeds::default());
         let kept = RESERVE_BYTES_MAX;
         assert_eq!(poll_interval(kept + FILL_BYTES_PER_SECOND / 2), Duration::from_millis(500));
         assert_eq!([kept + 1, 1 << 40].map(poll_interval), [POLL_INTERVAL_MIN, POLL_INTERVAL_MAX]);

@@ -68,7 +68,7 @@ pub fn shutdown(socket: BorrowedFd<'_>) {
 
 /// Configures a connection so that a dead peer is detected within seconds, and so that urgent messages do not wait
 /// behind a long queue in the kernel.
-pub fn watch_connection(socket: BorrowedFd<'_>) -> io::Result<()> {
+pub fn configure_connection(socket: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_user_timeout(socket, SEND_TIMEOUT_MS)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
@@ -88,7 +88,7 @@ fn set_tcp_option(socket: BorrowedFd<'_>, name: libc::c_int, value: libc::c_int)
 /// Limits the TCP segment size of all connections that `listener` will accept, in both directions. On a loopback
 /// device, segments could otherwise reach 64 KiB, which is more than the window of a receiver that was short of
 /// buffers: see `connections.rs`.
-pub fn bound_segments(listener: BorrowedFd<'_>) -> io::Result<()> {
+pub fn limit_tcp_segment_size(listener: BorrowedFd<'_>) -> io::Result<()> {
     set_tcp_option(listener, libc::TCP_MAXSEG, SEGMENT_BYTES_MAX)
 }
 
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn tcp_segment_size_of_accepted_connections_is_limited_in_both_directions() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        bound_segments(listener.as_fd()).unwrap();
+        limit_tcp_segment_size(listener.as_fd()).unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (server, _) = listener.accept().unwrap();
         for socket in [client, server] {

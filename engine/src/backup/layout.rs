@@ -100,7 +100,7 @@ fn set_pins<'a>(
             reporter.warn(format!(
                 "the cluster keeps its pin {own}; the backup has {pin}, which `floe pin` can set"
             ));
-        } else if span.lies_in(range) {
+        } else if span.is_within(range) {
             match rejection_reason(reporter.retry(|| client.pin(pin.clone()).wait()))? {
                 Some(why) => reporter.progress.refused_pins.push(format!("{pin}: {why}")),
                 None => set.push(pin),

@@ -57,7 +57,7 @@ pub(super) fn take_checkpoints(
 
     for shard in &mut shards {
         let span = shard.span.clip(&manifest.range);
-        shard.span = span.ok_or_else(|| read_failure(Reply::MISFIT))?.into();
+        shard.span = span.ok_or_else(|| read_failure(Reply::MISMATCHED))?.into();
     }
 
     let cluster = reporter.retry(|| client.cluster().wait())?;
@@ -84,11 +84,11 @@ fn snapshot(client: &Client, manifest: &Manifest, shards: u64) -> Outcome<Vec<He
     let spans = vec![manifest.range.clone().into()];
     let request = Op::Snapshot { spans, backup: Some(manifest.id) };
     let deadline = caller.deadline().saturating_add(shards * TIMEOUT_PER_SHARD_NS);
-    match block_on(caller.ask(&request, deadline), deadline)
+    match block_on(caller.send_with_retries(&request, deadline), deadline)
         .unwrap_or(Err(Reply::Refused(Refusal::DeadlinePassed)))?
     {
         Reply::Snapshot(snapshot) => Ok(snapshot.1),
-        _ => Err(Reply::MISFIT),
+        _ => Err(Reply::MISMATCHED),
     }
 }
 

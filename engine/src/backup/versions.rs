@@ -64,7 +64,7 @@ async fn raise_at(client: &Client, key: &Bytes, floor: u64) -> Outcome<Bytes> {
     while clock::now() < deadline {
         let asked = caller.port.route(&position, deadline, |shard| {
             end = shard.range.end.clone();
-            caller.port.ask_leader(shard.route(), LeaderRequest::RaiseVersions(floor), deadline)
+            caller.port.send_to_leader(shard.route(), LeaderRequest::RaiseVersions(floor), deadline)
         });
         if asked.await?.1 == Reply::Leader(LeaderReply::Done.into()) {
             return Ok(end);

@@ -209,7 +209,7 @@ impl Authority {
         let mut revoked = BTreeMap::new();
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
             let (_, list) = parse_x509_crl(&bytes)
-                .map_err(|_| file.fault("has a damaged list of revoked certificates"))?;
+                .map_err(|_| file.fault("has a corrupt list of revoked certificates"))?;
             if list.issuer() == own.subject() {
                 let entries = list.iter_revoked_certificates();
                 revoked

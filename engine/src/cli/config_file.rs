@@ -207,7 +207,7 @@ pub fn explain(config: &Config) -> String {
 
 fn only_config(mut settings: Settings) -> Result<Config, String> {
     crate::fit::resolve_cores(&mut settings);
-    match settings.beyond_config() {
+    match settings.first_setting_outside_config() {
         Some(name) => {
             Err(format!("{name}: this program would ignore it; it needs `config_file::read_settings`"))
         }

@@ -451,7 +451,7 @@ impl Admin {
         wait_mode: WaitMode,
     ) -> Result<Vec<SettingStatus>, ClusterError> {
         let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
-        let tune = Tune { changes, is_trial: false };
+        let tune = Tune { changes, is_dry_run: false };
         if let Backend::Node(shared) = &self.client.backend
             && node == shared.node
         {

@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use floe_core::placement::NodeState;
-use floe_core::protocol::control::{CompactOrder, Compacted};
+use floe_core::protocol::control::{CompactOrder, CompactionProgress};
 use floe_os::clock;
 use floe_shard::{KeyRange, NodeId};
 
@@ -60,7 +60,8 @@ pub(super) fn run(
     };
 
     let nodes = client.cluster().wait()?.nodes.into_iter().filter(|node| node.state != NodeState::Gone);
-    let mut nodes = BTreeMap::from_iter(nodes.map(|node| ((node.node, node.address), Compacted::default())));
+    let mut nodes =
+        BTreeMap::from_iter(nodes.map(|node| ((node.node, node.address), CompactionProgress::default())));
     loop {
         let mut report = CompactReport::default();
         for ((node, address), so_far) in &mut nodes {

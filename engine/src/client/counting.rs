@@ -3,7 +3,7 @@
 use super::{Call, Client, decide_write};
 use crate::error::{WriteError, WriteOutcome};
 use floe_core::op::Reply;
-use floe_core::routing::once::Handle;
+use floe_core::routing::once::ClientSession;
 use floe_os::clock::random;
 use floe_shard::{UnknownReason, WriteBatch};
 
@@ -40,7 +40,10 @@ impl Client {
     /// # Ok::<(), floe::Error>(())
     /// ```
     pub fn exactly_once(&self) -> Self {
-        Self { once: Some(Handle::new(u128::from(random()) << 64 | u128::from(random()))), ..self.clone() }
+        Self {
+            once: Some(ClientSession::new(u128::from(random()) << 64 | u128::from(random()))),
+            ..self.clone()
+        }
     }
 
     /// Atomically adds `amount` to a counter, and returns its new value. [`WriteBatch::add`] describes how counters

@@ -201,7 +201,7 @@ impl RequestSink for Remote {
                 .try_for_each(|(node, protocol)| check_protocol(&request, node, protocol))
                 .map_err(|why| Refusal::Disabled { reason: why.to_string() })?;
         }
-        lane.admit(request.size(), request.parks(), |table| {
+        lane.admit(request.size(), request.is_long_poll(), |table| {
             table.start(Call::Op(Box::new(request), slot), deadline)
         })
     }

@@ -180,7 +180,7 @@ impl Pages {
         }
         if let (Some(snapshot), None) = (&self.snapshot, self.view) {
             let rest = KeyRange { start: self.start.clone(), end: self.end.clone() };
-            let (shard, view) = snapshot.first_of(&rest, self.reverse)?;
+            let (shard, view) = snapshot.first_view_of(&rest, self.reverse)?;
             self.current = Some(shard);
             self.view = Some(view);
         }
@@ -370,7 +370,7 @@ mod tests {
             can_merge: true,
             has_files: false,
             release: ClusterVersion::NEWEST,
-            finishes_alone: false,
+            finishes_upgrade_alone: false,
             policy: Policy::new(Balance::Off, 1),
             interval_ns: 1,
         };

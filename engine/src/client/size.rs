@@ -35,7 +35,7 @@ pub(super) async fn size_of(
             let shard_end = &shard.range.end;
             let has_more_shards = !shard_end.is_empty() && range.contains(shard_end);
             left = has_more_shards.then(|| KeyRange { start: shard_end.clone(), end: range.end.clone() });
-            caller.port.ask_leader(
+            caller.port.send_to_leader(
                 shard.route(),
                 LeaderRequest::Size(range.start.to_vec(), range.end.to_vec()),
                 deadline,
@@ -49,7 +49,7 @@ pub(super) async fn size_of(
             Reply::Leader(reply) if let LeaderReply::Size { bytes, rows } = *reply => {
                 sum = RangeSize { bytes: sum.bytes + bytes, rows: sum.rows + rows }
             }
-            _ => return Err(read_failure(Reply::bad("the leader's reply is not a size".into()))),
+            _ => return Err(read_failure(Reply::bad_command("the leader's reply is not a size".into()))),
         }
     }
     Ok(sum)

@@ -61,7 +61,7 @@ impl Admin {
 fn rules_of(reply: Reply) -> Result<(Vec<TtlRule>, Vec<TtlRule>), ClusterError> {
     let MetaReply::Ttls(all, removed) = reply.into_meta()? else { return Err(mismatched_response()) };
     Ok((
-        all.iter().map(|(rule, overdue_ns)| rule.shown(*overdue_ns)).collect(),
-        removed.iter().map(|rule| rule.shown(0)).collect(),
+        all.iter().map(|(rule, overdue_ns)| rule.to_ttl_rule(*overdue_ns)).collect(),
+        removed.iter().map(|rule| rule.to_ttl_rule(0)).collect(),
     ))
 }

@@ -206,7 +206,7 @@ impl Settings {
 
     /// Returns the name of a setting, if any, whose value would be lost if only `config` were kept.
     #[cfg(feature = "cli")]
-    pub(crate) fn beyond_config(&self) -> Option<&'static str> {
+    pub(crate) fn first_setting_outside_config(&self) -> Option<&'static str> {
         // Files from earlier releases specify "ring". Treat that as kept, because a `Config` uses the ring driver
         // whenever it is available.
         let driver = NamedDriver(self.named_driver().filter(|named| *named == DriverKind::Ring));

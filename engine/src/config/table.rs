@@ -20,7 +20,7 @@ const ANY: u64 = u64::MAX;
 const MINUTE: u64 = 60_000 * MS;
 pub(crate) const CORES_MAX: u64 = 1024;
 const FRAMES_MAX: u64 = floe_core::tuning::FRAMES_IN_FLIGHT_MAX as u64;
-const SHARDS_MAX: u64 = floe_core::boot_record::FIRST_SHARDS_MAX as u64;
+const SHARDS_MAX: u64 = floe_core::boot_record::INITIAL_SHARDS_MAX as u64;
 
 macro_rules! table {
     ($($(#[doc = $doc:literal])+ $name:literal: [$($field:tt)+], $unit:expr, $bounds:expr, $changes:expr;)+) => {

@@ -101,9 +101,9 @@ impl Background {
     /// Submits a call.
     pub(super) fn start_call(&self, op: OpId, call: DiskCall) {
         let shared = Arc::clone(&self.shared);
-        self.pools[CallClass::of(&call) as usize].run_anyway(move || {
+        self.pools[CallClass::of(&call) as usize].run_or_block(move || {
             let _guard = AbortOnPanic;
-            shared.done.push(CompletedCall { op, result: shared.disk.carry_out(call) });
+            shared.done.push(CompletedCall { op, result: shared.disk.execute(call) });
             shared.mailbox.wake();
         });
     }

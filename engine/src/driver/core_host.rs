@@ -263,7 +263,7 @@ impl CoreHost {
         let group = RequestGroup {
             recipient: slot,
             first: 0,
-            changes_something: request.changes_something(),
+            changes_something: request.has_side_effects(),
             arrival,
         };
         self.admit(group, park_until, [(request, deadline)].into_iter());

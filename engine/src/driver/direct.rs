@@ -1,7 +1,7 @@
 //! Direct I/O for the WAL: the limits that all drivers share, and a probe that tests whether the data directory
 //! supports it.
 
-use floe_directory::calls::{disk_error, is_direct_refused, remove};
+use floe_directory::calls::{disk_error, is_direct_io_unsupported, remove};
 use floe_os::throttled;
 use floe_os::vfs::{DataPath, File, OpenOptions};
 use floe_wal::disk::{BLOCK, DiskError, DiskErrorKind};
@@ -42,7 +42,7 @@ pub(super) fn probe_path(root: &DataPath, core: u16) -> DataPath {
 pub(super) fn probe(path: &DataPath) -> Result<DirectIoSupport, DiskError> {
     let verdict = match write(path) {
         Ok(()) => DirectIoSupport::Works,
-        Err(error) if is_direct_refused(&error) => DirectIoSupport::Refused,
+        Err(error) if is_direct_io_unsupported(&error) => DirectIoSupport::Refused,
         Err(error) => {
             let error = disk_error("writing", path, &error);
             if error.kind != DiskErrorKind::Full {
@@ -71,7 +71,7 @@ fn write(path: &DataPath) -> io::Result<()> {
 fn is_refused_without_writing(path: &DataPath) -> bool {
     match open(path) {
         Ok(file) => file.direct_io_alignment().is_some_and(|bytes| bytes > BLOCK as u64),
-        Err(error) => is_direct_refused(&error),
+        Err(error) => is_direct_io_unsupported(&error),
     }
 }
 

@@ -83,7 +83,7 @@ impl EpollProactor {
 
     fn write(&self, write: DiskWrite) {
         let written = Arc::clone(&self.written);
-        self.writers.run_anyway(move || {
+        self.writers.run_or_block(move || {
             let (offset, rest) = write.rest();
             let result = write.file().write_at(rest, offset);
             written.writes.push((write, result));
@@ -115,7 +115,7 @@ impl EpollProactor {
         if ready.token == WRITTEN {
             // Reset the eventfd before draining the queue, so that a write that completes in between signals it
             // again.
-            self.written.event_fd.silence();
+            self.written.event_fd.reset();
             while let Some((write, result)) = self.written.writes.pop() {
                 self.completed.push(Completion { work: IoOperation::Write(write), result, more: false });
             }
@@ -124,7 +124,7 @@ impl EpollProactor {
             for (waiting, is_ready) in
                 [(&mut watched.reads, ready.is_readable), (&mut watched.sends, ready.is_writable)]
             {
-                if (is_ready || ready.is_over)
+                if (is_ready || ready.is_hung_up)
                     && let Some(work) = waiting.take()
                 {
                     *waiting = attempt(work, &mut self.completed);

@@ -79,7 +79,7 @@ impl<L: Link> Links<L> {
             let has_pieces = ProtocolVersion(version).has(Feature::FramePieces);
             let queue = SendQueue::new(self.send_queue_bytes_max, has_pieces, cipher.clone());
             let opened = Opened { id, socket, queue, assembler: Assembler::new(cipher) };
-            match sys::watch_connection(opened.socket.as_fd()).and_then(|()| make(opened)) {
+            match sys::configure_connection(opened.socket.as_fd()).and_then(|()| make(opened)) {
                 Ok(link) => {
                     self.open.insert(peer, LinkEntry { id, link, dropped: 0, reported_bytes: 0 });
                     host.on_connected(peer, cores, version);

@@ -24,7 +24,7 @@ use floe_core::placement::{
 };
 use floe_core::seam::Failure;
 use floe_directory::cluster_notes;
-use floe_directory::notes::{self, COPY, JOIN};
+use floe_directory::notes::{self, JOIN, REGISTRY_COPY};
 use floe_os::clock;
 use floe_os::vfs::DataPath;
 use floe_raft::ConfigError;
@@ -66,7 +66,7 @@ pub(super) fn resolve_identity(
         NodeInfo { store, address: address.unwrap_or_default(), labels, ..NodeInfo::default() };
 
     let config = &mut settings.config;
-    let mut copy: Option<Registry> = notes::read(dir, COPY).map_err(Failure::from)?;
+    let mut copy: Option<Registry> = notes::read(dir, REGISTRY_COPY).map_err(Failure::from)?;
     let founding = if config.is_joining() {
         let founding;
         let bound = listener.and_then(|listener| listener.local_addr().ok());
@@ -102,7 +102,7 @@ pub(super) fn resolve_identity(
         can_merge: empty.can_merge(),
         has_files: empty.has_files(),
         release: ClusterVersion::NEWEST,
-        finishes_alone: settings.finish_upgrade_alone,
+        finishes_upgrade_alone: settings.finish_upgrade_alone,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
@@ -230,7 +230,7 @@ fn join(
                         *node_info = fresh;
                         return join(config, opening, dir, node_info, machine, connector, bound);
                     }
-                    notes::write(dir, COPY, &registry.encode()).map_err(unwritable)?;
+                    notes::write(dir, REGISTRY_COPY, &registry.encode()).map_err(unwritable)?;
                     return Ok(registry);
                 }
                 Ok(_) => reasons.push(format!("{seed}: the response does not match the request")),

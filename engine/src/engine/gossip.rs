@@ -41,7 +41,7 @@ impl Gossip {
         self.passes += 1;
         let contacts_lost =
             self.passes < CONTACT_LOST_EVERY || self.passes.is_multiple_of(CONTACT_LOST_EVERY);
-        let mut nodes = cluster_state.whom_to_compare_with(&self.informed);
+        let mut nodes = cluster_state.peers_to_compare_losses_with(&self.informed);
         if !contacts_lost {
             nodes.retain(|node, _| !self.losses.nodes.contains(&node.0));
         }
@@ -68,7 +68,7 @@ fn compare(connector: &Connector, cluster_state: &ClusterState, address: &str) -
     let (node, losses) = connector.compare_losses(address, cluster_state.origin(), cluster_state.losses())?;
     // With TLS, do not trust a node that has left the cluster, because anyone may hold its certificate by now.
     if connector.keyring.is_none() || !cluster_state.is_gone(node) {
-        cluster_state.hear_losses(losses);
+        cluster_state.merge_losses(losses);
     }
     Some(node)
 }
@@ -87,7 +87,7 @@ mod tests {
         let open = || Engine::builder(dir.path()).listen("127.0.0.1:0").open();
         open().unwrap().client().cluster().wait().unwrap();
         let dir = DataPath::open_root(dir.path()).unwrap();
-        let own = notes::read(&dir, notes::COPY).unwrap().unwrap().origin;
+        let own = notes::read(&dir, notes::REGISTRY_COPY).unwrap().unwrap().origin;
         for origin in [own ^ 1, own] {
             notes::write(&dir, LOSSES, &pack(&(origin, Losses { recovered_at: 1, nodes: [1].into() })))
                 .unwrap();

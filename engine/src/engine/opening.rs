@@ -35,7 +35,7 @@ impl Opening {
         let state = self.state.lock();
         let step = if state.step.is_empty() { "opening its directory" } else { &state.step };
         let mut text = format!("the node is starting: {step}");
-        for problem in health::of_file_calls(clock::now(), &state.file_calls) {
+        for problem in health::file_call_problems(clock::now(), &state.file_calls) {
             text += &format!("\n{}", problem.text);
         }
         text

@@ -112,7 +112,7 @@ impl NodeParts {
                 files.save(backup, number, checkpoint)
             }
             BackgroundTask::RemoveCheckpoint(number) => files.remove(number),
-            BackgroundTask::SaveCheckpointUse => files.save_use(),
+            BackgroundTask::SaveCheckpointUse => files.save_last_use_time(),
         });
         for mailbox in self.mailboxes.iter() {
             mailbox.control(Control::RunTasks(runner.clone()));

@@ -61,7 +61,7 @@ impl RegistryWatcher {
             let mut gossip = Gossip::default();
             for pass in (0..).take_while(|&pass| pass == 0 || keeps_running(&swapping, SWAP_EVERY)) {
                 gossip.run_pass(&connector, &shared, || resolve(&seeds, bound));
-                if shared.why_lost().is_none() {
+                if shared.lost_reason().is_none() {
                     swap(&connector, &shared, &seeds, bound, pass);
                 }
                 // Check the remaining seeds with exponential backoff.
@@ -112,7 +112,7 @@ fn follow(cluster_state: &ClusterState, dir: &DataPath, gateway: &Gateway, until
         // Save after the wait even when stopping, so that the latest state reaches the disk.
         let keeps_running = keeps_running(until_dropped, POLL_INTERVAL);
         notes.maybe_save(cluster_state, dir);
-        if cluster_state.why_lost().is_some() {
+        if cluster_state.lost_reason().is_some() {
             gateway.dismiss_clients();
         }
         if !keeps_running {
@@ -151,12 +151,13 @@ fn swap(
     bound: SocketAddr,
     pass: usize,
 ) {
-    for address in cluster_state.whom_to_ask(pass, (!seeds.is_empty()).then_some(|| resolve(seeds, bound))) {
-        let (node_infos, copy) = cluster_state.show();
-        if let Ok(MetaReply::Swap(node_infos, copy)) =
-            connector.ask_meta(&address, &MetaRequest::Swap(node_infos, copy), SWAP_EVERY)
+    for address in cluster_state.gossip_targets(pass, (!seeds.is_empty()).then_some(|| resolve(seeds, bound)))
+    {
+        let (node_infos, copy) = cluster_state.outgoing_gossip();
+        if let Ok(MetaReply::Gossip(node_infos, copy)) =
+            connector.ask_meta(&address, &MetaRequest::Gossip(node_infos, copy), SWAP_EVERY)
         {
-            cluster_state.see(node_infos, copy);
+            cluster_state.merge_gossip(node_infos, copy);
         }
     }
 }

@@ -173,7 +173,7 @@ impl Drop for History {
         if !*self.is_kept.get_mut() {
             let root = self.root.clone();
             let relative = self.relative();
-            self.root.root.deleter.run_anyway(move || {
+            self.root.root.deleter.run_or_block(move || {
                 if let Ok(dir) = root.checked() {
                     delete(&dir.join(relative));
                 }

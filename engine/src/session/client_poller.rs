@@ -146,8 +146,8 @@ impl ClientPoller {
         self.adopt_new_sessions();
         for ready in all {
             if ready.token == WAKE_TOKEN {
-                self.poller_handle.event_fd.silence();
-            } else if ready.is_over {
+                self.poller_handle.event_fd.reset();
+            } else if ready.is_hung_up {
                 self.clients.remove(&ready.token);
             } else if let Some(client) = self.clients.get_mut(&ready.token) {
                 if ready.is_readable {

@@ -73,7 +73,7 @@ impl Acceptor {
         // The standard library's backlog of 128 is too short for the clients of an application that starts. The kernel
         // lowers this one to `net.core.somaxconn`.
         rustix::net::listen(&listener, i32::MAX)?;
-        sys::bound_segments(listener.as_fd())?;
+        sys::limit_tcp_segment_size(listener.as_fd())?;
         let address = listener.local_addr()?;
         let shared = Arc::new(AcceptorState {
             known,
@@ -188,7 +188,7 @@ enum HandshakeError {
     #[error("{0} has no `[tls]` in its settings, but the other end speaks TLS")]
     TlsNotConfigured(NodeId),
     #[error(
-        "{0} takes only TLS: a command needs --ca, --cert and --key, an application `Client::connect_with`, \
+        "{0} accepts only TLS: a command needs --ca, --cert and --key, an application `Client::connect_with`, \
          a node `[tls]`"
     )]
     TlsRequired(NodeId),
@@ -225,7 +225,7 @@ fn exchange_hellos(
     let holder = shared.maybe_shake_hands(&mut channel)?;
     let mut hello = Hello::parse(&channel.read(HELLO_TIMEOUT)?)?;
     if hello.has_postscript {
-        channel.write(&HelloReply::GoOn.encode())?;
+        channel.write(&HelloReply::SendPostscript.encode())?;
         hello = hello.with_postscript(&channel.read(HELLO_TIMEOUT)?)?;
     }
 
@@ -384,7 +384,7 @@ impl AcceptorState {
         let bytes = channel.read(HELLO_TIMEOUT).map_err(HandshakeError::NoFinalVerdict)?;
         match HelloReply::parse(&bytes)? {
             HelloReply::Accepted(_) => Ok(()),
-            HelloReply::GoOn => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
+            HelloReply::SendPostscript => Err(HandshakeError::InvalidFinalVerdict(hello.node)),
             HelloReply::Refused { code, text } => {
                 self.stores.refused(hello.node, code, &text);
                 self.maybe_leave_peers();

@@ -46,10 +46,10 @@ pub(super) fn try_all<T: Send + 'static>(
 /// Ranks errors by how informative they are. A rejection by the intended node beats one by the wrong node, which
 /// beats no answer.
 fn informativeness(error: &DialError) -> u8 {
-    use RefusalCode::{Misfit, OwnNode, WrongCluster};
+    use RefusalCode::{OwnNode, WrongCluster, WrongTarget};
     match error {
         DialError::Io(..) => 0,
-        DialError::Wrong(_) | DialError::Refused(Misfit | OwnNode | WrongCluster, _) => 1,
+        DialError::Wrong(_) | DialError::Refused(WrongTarget | OwnNode | WrongCluster, _) => 1,
         DialError::Tls(_) => 2,
         DialError::Refused(..) => 3,
     }
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn wrong_addresses_mask_neither_the_intended_node_nor_its_rejection() {
         let attempt = |address: SocketAddr| match address.port() {
-            1 => Err(DialError::Refused(RefusalCode::Misfit, String::new())),
+            1 => Err(DialError::Refused(RefusalCode::WrongTarget, String::new())),
             2 => Err(DialError::Refused(RefusalCode::OtherStore, String::new())),
             3 => Err(DialError::Io("connecting", ErrorKind::TimedOut.into())),
             port => Ok(port),

@@ -6,7 +6,7 @@ use super::{HELLO_TIMEOUT, Hello, HelloIdentity, HelloReply, PeerStores, Refusal
 use crate::mailbox::{Control, Mailbox, PeerSocket};
 use crate::tls::{Certificate, Holder, Keyring};
 use floe_core::boot_record::cluster_text;
-use floe_core::protocol::incarnations::Objection;
+use floe_core::protocol::incarnations::HelloRejection;
 use floe_shard::NodeId;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
@@ -123,8 +123,8 @@ impl DialSetup {
         connection
     }
 
-    fn check(&self, own: &Hello, hello: &Hello) -> Result<(), Objection> {
-        let wrong = |text: String| Err((RefusalCode::Misfit, text));
+    fn check(&self, own: &Hello, hello: &Hello) -> Result<(), HelloRejection> {
+        let wrong = |text: String| Err((RefusalCode::WrongTarget, text));
         if hello.node != self.peer {
             return wrong(format!("{} answers at this address: check `members`", hello.node));
         }
@@ -169,11 +169,13 @@ fn exchange_hellos(
     };
     let mut reply =
         send_hello_part(&mut channel, &Hello { has_postscript: own.target.0 != 0, ..*own }.encode())?;
-    if reply == HelloReply::GoOn {
+    if reply == HelloReply::SendPostscript {
         reply = send_hello_part(&mut channel, &own.postscript())?;
     }
     match reply {
-        HelloReply::GoOn => Err(DialError::Wrong("the other end asks for more than a hello has".into())),
+        HelloReply::SendPostscript => {
+            Err(DialError::Wrong("the other end asks for more than a hello has".into()))
+        }
         HelloReply::Refused { code: RefusalCode::Tls, text } => Err(DialError::Tls(text)),
         HelloReply::Refused { code, text } => Err(DialError::Refused(code, text)),
         HelloReply::Accepted(hello) => match holder.filter(|holder| *holder != Holder::Node(hello.node)) {

@@ -206,7 +206,7 @@ impl Gateway {
         permit: Option<Permit>,
     ) -> Result<(), AdmitError> {
         let (socket, cipher) = channel.into_parts()?;
-        sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true))?;
+        sys::configure_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true))?;
 
         let mut sessions = self.sessions.lock();
         let is_spare = sessions.full.len() >= self.tuner.clients_max();

@@ -24,7 +24,7 @@
 
 use super::{Hello, RefusalCode};
 use floe_core::placement::{ClusterState, NodeRecord};
-use floe_core::protocol::incarnations::{Objection, PeerIncarnations, judge_by_registry};
+use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_directory::peers::{self, FILE, PeerStoresError};
 use floe_os::throttled;
 use floe_os::vfs::DataPath;
@@ -131,8 +131,8 @@ impl PeerStores {
     }
 
     /// Fails if this node knows that it was declared lost. Such a node accepts neither peers nor clients.
-    pub(super) fn check_not_lost(&self) -> Result<(), Objection> {
-        let why = self.cluster_state.as_ref().and_then(|cluster_state| cluster_state.why_lost());
+    pub(super) fn check_not_lost(&self) -> Result<(), HelloRejection> {
+        let why = self.cluster_state.as_ref().and_then(|cluster_state| cluster_state.lost_reason());
         why.map_or(Ok(()), |why| Err((RefusalCode::NotReady, why)))
     }
 
@@ -157,7 +157,7 @@ impl PeerStores {
             && heard_at() == before
             && Instant::now() < until
         {
-            cluster_state.locked().wants_news = true;
+            cluster_state.locked().is_report_requested = true;
             std::thread::sleep(REGISTRY_REFRESH_TIMEOUT / 10);
         }
         cluster_state.record_of(node)
@@ -176,17 +176,17 @@ impl PeerStores {
                     WARN, "can't record that this node has started; peers are not told its boot epoch",
                     file = FILE, %error
                 );
-                return Hello { start: 0, ..incarnations.introduce(hello, peer) };
+                return Hello { start: 0, ..incarnations.with_start_numbers(hello, peer) };
             }
         }
-        incarnations.introduce(hello, peer)
+        incarnations.with_start_numbers(hello, peer)
     }
 
     /// Whether [`PeerStores::judge`] would newly conclude that this node runs on a stale copy.
     pub(super) fn would_mark_stale(&self, own: &Hello, peer: &Hello) -> bool {
         let incarnations = self.incarnations.lock();
         !incarnations.is_older_copy()
-            && matches!(incarnations.judge(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
+            && matches!(incarnations.check_peer(own, peer), Err((RefusalCode::OwnOlderCopy, _)))
     }
 
     /// Checks whether this node may connect with the node that sent the hello `peer`. `own` is this node's hello.
@@ -196,20 +196,21 @@ impl PeerStores {
     ///
     /// # Errors
     /// Returns the reason if the connection is not allowed.
-    pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
+    pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), HelloRejection> {
         if let Some(cluster_state) = &self.cluster_state {
             cluster_state
-                .check_takes(peer.release())
+                .check_accepts_release(peer.release())
                 .map_err(|why| (RefusalCode::Version, why.to_string()))?;
         }
-        let verdict = self.incarnations.lock().judge(own, peer);
+        let verdict = self.incarnations.lock().check_peer(own, peer);
         if let Err((RefusalCode::OwnOlderCopy, text)) = &verdict {
             self.mark_stale(text);
         }
         verdict?;
 
-        let judge =
-            |record: Option<&NodeRecord>| record.map_or(Ok(()), |record| judge_by_registry(record, peer));
+        let judge = |record: Option<&NodeRecord>| {
+            record.map_or(Ok(()), |record| check_against_registry(record, peer))
+        };
         let verdict = judge(self.record_of(peer.node, |record| judge(record).is_ok()).as_ref());
         if let (Err((RefusalCode::OtherStore, _)), Some(cluster_state)) = (&verdict, &self.cluster_state) {
             cluster_state.on_directory_mismatch(peer.node);
@@ -221,12 +222,12 @@ impl PeerStores {
     ///
     /// # Errors
     /// Fails if the record cannot be written, in which case the peer must not be connected.
-    pub fn record(&self, peer: &Hello) -> Result<(), Objection> {
+    pub fn record(&self, peer: &Hello) -> Result<(), HelloRejection> {
         self.refusals.lock().remove(&peer.node);
         self.met.lock().insert(peer.node, *peer);
         if let Some(cluster_state) = &self.cluster_state {
             cluster_state.on_hello(peer.node, peer.release());
-            cluster_state.on_start_of(peer.node, peer.boot_epoch);
+            cluster_state.record_boot_epoch(peer.node, peer.boot_epoch);
         }
 
         let mut incarnations = self.incarnations.lock();
@@ -272,7 +273,13 @@ impl PeerStores {
             return Some(why);
         }
         if self.is_older_copy() {
-            return Some(self.stale_record.as_ref().unwrap_or(&PeerIncarnations::default()).verdict(own).1);
+            return Some(
+                self.stale_record
+                    .as_ref()
+                    .unwrap_or(&PeerIncarnations::default())
+                    .older_copy_rejection(own)
+                    .1,
+            );
         }
         self.refusals.lock().values().next().cloned()
     }
@@ -293,10 +300,10 @@ impl PeerStores {
         let mut incarnations = self.incarnations.lock();
         if !incarnations.is_older_copy() {
             let mut next = incarnations.clone();
-            next.give_up();
+            next.mark_as_older_copy();
             if let Err(error) = self.replace(&mut incarnations, next) {
                 tracing::warn!(%error, "can't record in {FILE} that this node runs on an older copy");
-                incarnations.give_up();
+                incarnations.mark_as_older_copy();
             }
         }
     }

@@ -285,10 +285,10 @@ fn only_a_hello_addressed_to_this_node_marks_it_as_a_stale_copy() {
         let hello = Hello { known: 77, target: NodeId(target), ..peer };
         connect(&acceptor.address().to_string(), &hello, None)
     };
-    assert!(matches!(send_raw(8), Err(DialError::Refused(RefusalCode::Misfit, _))));
+    assert!(matches!(send_raw(8), Err(DialError::Refused(RefusalCode::WrongTarget, _))));
     // An older build names no target in its hello. Only the last message of its handshake shows whether it meant this
     // node.
-    for (verdict, is_copy) in [(RefusalCode::Misfit, false), (RefusalCode::OlderCopy, true)] {
+    for (verdict, is_copy) in [(RefusalCode::WrongTarget, false), (RefusalCode::OlderCopy, true)] {
         let (channel, answered) = send_raw(0).unwrap();
         assert_eq!(answered.boot_epoch, 0, "the boot epoch is withheld");
         channel.write(&HelloReply::Refused { code: verdict, text: String::new() }.encode()).unwrap();

@@ -50,7 +50,7 @@ impl StoreError {
     }
 
     pub(crate) fn corrupt_at(path: &DataPath, offset: u64, what: impl Display) -> Self {
-        Self::corruption(format!("{path} is damaged at offset {offset}: {what}"))
+        Self::corruption(format!("{path} is corrupt at offset {offset}: {what}"))
     }
 
     pub(crate) fn foreign_table(path: &DataPath) -> Self {
@@ -94,7 +94,7 @@ impl StoreError {
     /// Adds that the corruption may instead be in `path`, the file that refers to this one.
     pub(crate) fn or_in(mut self, path: &DataPath) -> Self {
         if self.is_corruption() {
-            self.message = format!("{self}, or else {path} is damaged");
+            self.message = format!("{self}, or else {path} is corrupt");
         }
         self
     }

@@ -23,7 +23,7 @@ use crate::format::builder::TableFormat;
 use crate::format::filter::FilterLayout;
 use crate::{Compaction, Compression, Formats};
 use floe_os::environment;
-use floe_os::space::{Measured, Needs};
+use floe_os::space::{DiskUsage, SpaceNeeds};
 use floe_os::vfs::{DataPath, File};
 use floe_shard::Pressure;
 use std::io;
@@ -178,16 +178,16 @@ impl RateLimiter {
 
     /// Returns the disk space that upcoming flushes and compactions need. `largest` is the size of the largest
     /// tree.
-    pub(super) fn needs(&self, largest: u64) -> Needs {
+    pub(super) fn needs(&self, largest: u64) -> SpaceNeeds {
         let compaction_bytes =
             largest.min(COMPACTION_BYTES_MAX).saturating_sub(self.compacted_bytes.load(Ordering::Relaxed));
-        Needs { flushes: self.write_buffer.used(), merge: compaction_bytes }
+        SpaceNeeds { flushes: self.write_buffer.used(), compaction: compaction_bytes }
     }
 
     /// Whether a compaction can write `bytes` more and still leave enough space for flushes and the WAL.
     pub(super) fn has_room(&self, path: &DataPath, bytes: u64) -> io::Result<bool> {
-        let disk = Measured::of(path)?;
-        Ok(disk.free > disk.kept() / 2 + self.write_buffer.used() + bytes)
+        let disk = DiskUsage::of(path)?;
+        Ok(disk.free > disk.reserve_bytes() / 2 + self.write_buffer.used() + bytes)
     }
 
     pub(super) fn check_room(&self, path: &DataPath) -> io::Result<()> {

@@ -22,7 +22,7 @@ use crate::{Compaction, Formats, LsmSettings};
 use floe_os::environment;
 use floe_os::latency::Latency;
 use floe_os::pool::Pool;
-use floe_os::space::Needs;
+use floe_os::space::SpaceNeeds;
 use floe_os::vfs::DataPath;
 use floe_raft::if_planted;
 use floe_shard::ShardId;
@@ -72,8 +72,8 @@ pub struct Stores {
 #[derive(Default)]
 pub struct StoreMetrics {
     pub flushed_bytes: u64,
-    pub merged_bytes: u64,
-    pub merges_failed: u64,
+    pub compacted_bytes: u64,
+    pub compactions_failed: u64,
     pub backlog_bytes: u64,
     pub disk_bytes: u64,
     pub runs_max: u64,
@@ -322,7 +322,7 @@ impl BackgroundGuard {
     /// Returns the callback for the node's periodic disk check. Each call detects idleness, deletes unused files,
     /// starts any probes, scrub steps and compactions that are due, and returns the disk space that
     /// the trees need next.
-    pub fn needs(&self) -> impl Fn() -> Needs + Send + use<> {
+    pub fn needs(&self) -> impl Fn() -> SpaceNeeds + Send + use<> {
         let stores = self.stores.clone();
         let last_activity = Mutex::new((None, environment::now()));
         move || {
@@ -354,15 +354,15 @@ impl BackgroundGuard {
     }
 
     /// Returns the store's metrics. Takes O(SSTables).
-    pub fn figures(&self) -> StoreMetrics {
+    pub fn metrics(&self) -> StoreMetrics {
         let trees = self.stores.shared.files.trees();
         let cache = &self.stores.shared.files.cache;
         let [flushed_bytes, merged_bytes] = self.stores.shared.limiter.written();
         let (cache_hits, cache_misses) = cache.lookups();
         StoreMetrics {
             flushed_bytes,
-            merged_bytes,
-            merges_failed: self.stores.compactors.failures.load(Ordering::Relaxed),
+            compacted_bytes: merged_bytes,
+            compactions_failed: self.stores.compactors.failures.load(Ordering::Relaxed),
             backlog_bytes: trees
                 .iter()
                 .map(|tree| tree.backlog_bytes(self.stores.compact_after_tables()))

@@ -81,7 +81,7 @@ use choice::CompactionState;
 use extent::{Extent, Run, disk_bytes, overlapping_by, replace_extents};
 use files::TableFiles;
 use floe_os::environment;
-use floe_os::space::Needs;
+use floe_os::space::SpaceNeeds;
 use floe_shard::{KeyRange, StoredKey};
 use folder::TreeFolder;
 use list::TableList;
@@ -117,7 +117,7 @@ impl TreeResources {
     }
 
     /// Returns the disk space that flushes and compactions need before compaction frees any. Takes O(trees).
-    pub(super) fn needs(&self) -> Needs {
+    pub(super) fn needs(&self) -> SpaceNeeds {
         let largest = self.files.trees().iter().map(|tree| tree.file_bytes).max();
         self.limiter.needs(largest.unwrap_or(0))
     }

@@ -308,7 +308,7 @@ impl View for LsmView {
         }))
     }
 
-    fn is_damaged(&self) -> bool {
+    fn is_corrupt(&self) -> bool {
         self.tables.as_ref().is_some_and(|tables| tables.corruption().is_some())
     }
 

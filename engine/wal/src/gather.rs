@@ -20,7 +20,7 @@ pub struct Gather {
 
 impl Gather {
     /// Creates an empty buffer that expects about `bytes` copied bytes.
-    pub fn expecting(bytes: usize) -> Self {
+    pub fn with_expected_len(bytes: usize) -> Self {
         Self { copied: Vec::with_capacity((2 * bytes).min(RESERVED_BYTES_MAX)), shared: Vec::new() }
     }
 
@@ -81,7 +81,7 @@ impl Gather {
 
     /// Appends `head` and then all bytes to `parts`, and leaves this buffer empty. If only a few copied bytes come
     /// first, they are appended to `head`, so that a small frame has a single part.
-    pub fn move_behind(&mut self, mut head: Vec<u8>, parts: &mut Vec<Bytes>) {
+    pub fn drain_into_parts(&mut self, mut head: Vec<u8>, parts: &mut Vec<Bytes>) {
         let front = self.shared.first().map_or(self.copied.len(), |(at, _)| *at);
         let mut from = if front < COPY_BYTES_MAX { front } else { 0 };
         head.extend_from_slice(&self.copied[..from]);
@@ -91,7 +91,7 @@ impl Gather {
             return self.copied.clear();
         }
 
-        let Self { copied, shared } = std::mem::replace(self, Self::expecting(self.copied.len()));
+        let Self { copied, shared } = std::mem::replace(self, Self::with_expected_len(self.copied.len()));
         let copied = Bytes::from(copied);
         for (at, payload) in shared {
             if from < at {

@@ -134,7 +134,7 @@ mod writer;
 pub use commit_delay::DiskQueue;
 pub use gather::{COPY_BYTES_MAX, Gather};
 pub use layout::salt;
-pub use recovered::{Recovered, RecoveredSegments, RecoveryError, WITHOUT_IT};
+pub use recovered::{LOST_DATA_ADVICE, Recovered, RecoveredSegments, RecoveryError};
 pub use recovery::Recovery;
 pub use reseal::{ResealedFrame, reseal};
 pub use settings::WalSettings;

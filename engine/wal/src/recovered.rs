@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Advice for an operator who cannot restore lost data. The node must be evicted first, because with an empty
 /// directory under the same number it would forget its votes.
-pub const WITHOUT_IT: &str = "Without it, this node must stay down. If other nodes have replicas of its shards, \
+pub const LOST_DATA_ADVICE: &str = "Without it, this node must stay down. If other nodes have replicas of its shards, \
                               remove this node from them with `floe evict`, start it with an empty directory, and \
                               copy the data back with `floe admit`. If it is the only node, there is no other \
                               copy of its data, so keep the directory";
@@ -23,7 +23,7 @@ pub enum RecoveryError {
     /// Acknowledged data is corrupt or missing.
     #[error(
         "the write-ahead log is corrupt: {file} at offset {offset}, frame {seq}, shards {shards:?}: {reason}. \
-         `floe wal verify` lists all corruption. Restore the file. {WITHOUT_IT}"
+         `floe wal verify` lists all corruption. Restore the file. {LOST_DATA_ADVICE}"
     )]
     Corruption {
         /// The file.

@@ -641,7 +641,7 @@ impl Wal {
     }
 
     /// Tells the writer whether the disk is nearly full. While it is, new segments have the minimum size.
-    pub fn save_room(&mut self, is_disk_nearly_full: bool) {
+    pub fn set_disk_nearly_full(&mut self, is_disk_nearly_full: bool) {
         self.allocator.save_room(is_disk_nearly_full);
     }
 
@@ -657,7 +657,7 @@ impl Wal {
     }
 
     /// Returns how many disk calls have completed so far.
-    pub fn answers(&self) -> u64 {
+    pub fn completed_calls(&self) -> u64 {
         self.ops.completed()
     }
 

@@ -1,11 +1,11 @@
-//! [`Buffer`] holds a replica's recent changes, from which the leader serves polls.
+//! [`ChangeBuffer`] holds a replica's recent changes, from which the leader serves polls.
 //!
 //! The changes are copied into chunks, so the buffer never keeps a log entry, a network frame or a view alive.
 //! `Recorders` evicts the oldest chunks, which raises the buffer's floor.
 
 use super::net_effect::net_effect;
-use super::records::{Record, Records, Written, append_record};
-use super::request::{Found, Piece, SHORT_REPLY_BYTES, WaitPolicy};
+use super::records::{ChangeRecord, ChangeRecords, RecordedChange, append_record};
+use super::request::{ChangesFound, PollPiece, SHORT_REPLY_BYTES, WaitPolicy};
 use crate::KeyRange;
 use crate::transaction::Span;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ struct Chunk<B> {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Buffer {
+pub(crate) struct ChangeBuffer {
     /// The buffer contains all changes above this version.
     pub(super) floor: u64,
     /// The first key and the version of each merge. For the keys from there on, that version is the floor.
@@ -41,7 +41,7 @@ pub(crate) struct Buffer {
     open: Chunk<Vec<u8>>,
 }
 
-impl Buffer {
+impl ChangeBuffer {
     pub(super) fn above(floor: u64) -> Self {
         Self { floor, ..Self::default() }
     }
@@ -82,7 +82,7 @@ impl Buffer {
         largest
     }
 
-    /// When the chunk that [`Buffer::evict`] would drop was last written.
+    /// When the chunk that [`ChangeBuffer::evict`] would drop was last written.
     pub(super) fn oldest_written_at(&self) -> Nanos {
         self.full.front().map_or(self.open.written_at, |chunk| chunk.written_at).unwrap_or(Nanos::MAX)
     }
@@ -111,15 +111,15 @@ impl Buffer {
         self.absorbed.push((Bytes::copy_from_slice(start), version));
     }
 
-    pub(super) fn records_above(&self, version: u64) -> impl Iterator<Item = (u64, Record<'_>)> {
+    pub(super) fn records_above(&self, version: u64) -> impl Iterator<Item = (u64, ChangeRecord<'_>)> {
         let full = self.full.range(self.full.partition_point(|chunk| chunk.last_version <= version)..);
         let open = (self.open.last_version > version).then_some(&self.open.records[..]);
         let chunks = full.map(|chunk| &chunk.records[..]).chain(open);
-        chunks.flat_map(Records).skip_while(move |(own, _)| *own <= version)
+        chunks.flat_map(ChangeRecords).skip_while(move |(own, _)| *own <= version)
     }
 
     /// Returns the part of a piece for which the buffer lacks some changes.
-    fn gap_of(&self, (span, version): &Piece, newest: u64) -> Option<Span> {
+    fn gap_of(&self, (span, version): &PollPiece, newest: u64) -> Option<Span> {
         if !(self.floor..=newest).contains(version) {
             return Some(span.clone());
         }
@@ -129,9 +129,14 @@ impl Buffer {
 
     /// Serves a poll, given the shard's current version `newest`. Returns the version up to which it has searched,
     /// and what it found.
-    pub(super) fn read(&self, pieces: &[Piece], wait_policy: WaitPolicy, newest: u64) -> (u64, Found) {
+    pub(super) fn read(
+        &self,
+        pieces: &[PollPiece],
+        wait_policy: WaitPolicy,
+        newest: u64,
+    ) -> (u64, ChangesFound) {
         if let Some(gap) = pieces.iter().find_map(|piece| self.gap_of(piece, newest)) {
-            return (newest, Found::Gap(gap));
+            return (newest, ChangesFound::Gap(gap));
         }
         let mut through = pieces.iter().map(|(_, version)| *version).min().unwrap_or(newest);
         let mut out = Vec::new();
@@ -151,7 +156,7 @@ impl Buffer {
                 LONG_REPLY_BYTES
             };
             let mut fits =
-                !is_too_far && append_selected(Record(record.0), version, pieces, bytes_max, &mut out);
+                !is_too_far && append_selected(ChangeRecord(record.0), version, pieces, bytes_max, &mut out);
             if !fits && must_fit {
                 out = Vec::new();
                 fits = append_selected(net_effect(record), version, pieces, usize::MAX, &mut out);
@@ -159,23 +164,23 @@ impl Buffer {
             // An entry is returned whole or not at all.
             if !fits {
                 out.truncate(before);
-                return (through, Found::Records { records: out.into(), has_more: true });
+                return (through, ChangesFound::Records { records: out.into(), has_more: true });
             }
             through = version;
         }
         if out.is_empty() {
-            return (newest, Found::Nothing);
+            return (newest, ChangesFound::Nothing);
         }
-        (newest, Found::Records { records: out.into(), has_more: false })
+        (newest, ChangesFound::Records { records: out.into(), has_more: false })
     }
 }
 
 /// Appends a record with those of an entry's changes that the pieces have not seen. Returns whether `out` is still
 /// within `bytes_max`.
 fn append_selected<'a>(
-    mut changes: impl Iterator<Item = Written<'a>>,
+    mut changes: impl Iterator<Item = RecordedChange<'a>>,
     version: u64,
-    pieces: &[Piece],
+    pieces: &[PollPiece],
     bytes_max: usize,
     out: &mut Vec<u8>,
 ) -> bool {
@@ -189,9 +194,9 @@ fn append_selected<'a>(
 /// Appends one change for each piece that it overlaps and that has not seen it, clipping a range delete to the
 /// piece. Returns whether `out` is still within `bytes_max`.
 fn append_unseen(
-    change: Written<'_>,
+    change: RecordedChange<'_>,
     version: u64,
-    pieces: &[Piece],
+    pieces: &[PollPiece],
     bytes_max: usize,
     out: &mut Vec<u8>,
 ) -> bool {
@@ -205,8 +210,8 @@ fn append_unseen(
             if_planted!(Bug::RangeDeleteNotClipped if needs_clipping => needs_clipping = false);
             if needs_clipping {
                 let Some(KeyRange { start, end }) = span.copied().clip(&piece.to_range()) else { continue };
-                Written::Delete(Span::Range(&start, &end)).append_to(out);
-            } else if matches!(change, Written::Put(_, value) if value.len() > bytes_max) {
+                RecordedChange::Delete(Span::Range(&start, &end)).append_to(out);
+            } else if matches!(change, RecordedChange::Put(_, value) if value.len() > bytes_max) {
                 // Do not copy a value that cannot fit.
                 return false;
             } else {

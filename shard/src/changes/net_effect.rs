@@ -11,7 +11,7 @@
 //!
 //! An entry is atomic, so no reader could have seen the puts that are left out.
 
-use super::records::{Record, Written};
+use super::records::{ChangeRecord, RecordedChange};
 use crate::transaction::Span;
 use std::collections::BTreeMap;
 
@@ -75,8 +75,8 @@ pub(crate) fn separate_range_deletes<'a, T>(
 }
 
 /// Changes with the same result as the record's, whose range deletes are disjoint.
-pub(super) fn net_effect(record: Record<'_>) -> impl Iterator<Item = Written<'_>> {
+pub(super) fn net_effect(record: ChangeRecord<'_>) -> impl Iterator<Item = RecordedChange<'_>> {
     let (deleted, others) =
         separate_range_deletes(Vec::from_iter(record).into_iter(), |change| change.span());
-    deleted.map(Written::Delete).chain(others)
+    deleted.map(RecordedChange::Delete).chain(others)
 }

@@ -9,8 +9,8 @@
 //! then leads, it has to report a gap to a consumer that is behind. Consumers are therefore told the current
 //! version immediately by a new leader, before a leadership transfer, and otherwise within a second.
 
-use super::Buffer;
-use super::request::{Found, Piece, WaitPolicy};
+use super::ChangeBuffer;
+use super::request::{ChangesFound, PollPiece, WaitPolicy};
 use crate::LeaderReply;
 use crate::outbox::TurnOutbox;
 use crate::request::RequestId;
@@ -26,7 +26,7 @@ const GRID_NS: Nanos = SECOND / 4;
 
 struct ParkedPoll {
     id: RequestId,
-    pieces: Vec<Piece>,
+    pieces: Vec<PollPiece>,
     since: Nanos,
     version: u64,
 }
@@ -59,7 +59,7 @@ impl ParkedPolls {
         &mut self,
         now: Nanos,
         id: RequestId,
-        pieces: Vec<Piece>,
+        pieces: Vec<PollPiece>,
         version: u64,
         outbox: &mut TurnOutbox,
     ) {
@@ -68,7 +68,7 @@ impl ParkedPolls {
         // This happens once per consumer and tenure. If every poll that is behind were answered at once, an idle
         // consumer would poll in a loop while other keys are written.
         if known < self.first_version {
-            return outbox.reply_changes(id, version, Found::Nothing);
+            return outbox.reply_changes(id, version, ChangesFound::Nothing);
         }
         let number = outbox.next_number();
         debug_assert!(self.polls.keys().next_back() < Some(&number), "poll {number} is out of arrival order");
@@ -100,7 +100,13 @@ impl ParkedPolls {
     }
 
     /// Answers the polls whose keys were written, and those that have timed out.
-    pub(super) fn advance(&mut self, now: Nanos, buffer: &Buffer, newest: u64, outbox: &mut TurnOutbox) {
+    pub(super) fn advance(
+        &mut self,
+        now: Nanos,
+        buffer: &ChangeBuffer,
+        newest: u64,
+        outbox: &mut TurnOutbox,
+    ) {
         // If changes were evicted before they were examined, any poll may have missed one. End them all at their
         // old versions, so that their next polls report the gap.
         if buffer.floor > self.seen || self.polls.is_empty() {
@@ -114,7 +120,7 @@ impl ParkedPolls {
         for change in buffer.records_above(self.seen).flat_map(|(_, record)| record) {
             self.index.visit(change.span(), |number| _ = woken.insert(number));
             // Consecutive polls for the same keys share one read of the buffer.
-            let mut last: Option<(Vec<Piece>, (u64, Found))> = None;
+            let mut last: Option<(Vec<PollPiece>, (u64, ChangesFound))> = None;
             while let Some(number) = woken.pop_first() {
                 let ParkedPoll { id, pieces, .. } = self.take(number);
                 let (version, found) = match last.take() {
@@ -147,14 +153,14 @@ impl ParkedPolls {
     /// longer speak for these keys.
     pub(super) fn send_all_back(self, outbox: &mut TurnOutbox) {
         for poll in self.polls.into_values() {
-            outbox.reply(poll.id, LeaderReply::AskAgain);
+            outbox.reply(poll.id, LeaderReply::Resend);
         }
     }
 
     fn end_oldest(&mut self, outbox: &mut TurnOutbox) {
         let oldest = *self.polls.keys().next().expect("a poll is parked");
         let ParkedPoll { id, version, .. } = self.take(oldest);
-        outbox.reply_changes(id, version, Found::Nothing);
+        outbox.reply_changes(id, version, ChangesFound::Nothing);
     }
 
     /// Removes a poll, and advances it to the version up to which no change has concerned it.

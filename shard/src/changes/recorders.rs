@@ -10,7 +10,7 @@
 //! - One entry that is large compared with the budget may exceed it for a few seconds (an [`Overdraft`]). A core's part
 //!   of the node's budget can be smaller than a single value, which would otherwise be evicted before anyone reads it.
 
-use super::buffer::{Buffer, CHUNK_BYTES};
+use super::buffer::{CHUNK_BYTES, ChangeBuffer};
 use crate::outbox::TurnOutbox;
 use crate::table::ReplicaTable;
 use floe_raft::{Nanos, if_planted};
@@ -144,7 +144,7 @@ impl Recorders {
 
         let is_protected = bytes.is_some_and(|bytes| bytes <= self.reserve_bytes());
         self.protected.set(slot, if is_protected { bytes } else { None });
-        let mut rank = if is_protected { None } else { buffer.map(Buffer::oldest_written_at) };
+        let mut rank = if is_protected { None } else { buffer.map(ChangeBuffer::oldest_written_at) };
         if_planted!(Bug::LargestBufferEvicted if rank.is_some() => rank = bytes.map(|bytes| !bytes));
         self.evictable.set(slot, rank);
         debug_assert_eq!(

@@ -13,14 +13,14 @@ const HEAD_BYTES: usize = 12;
 
 /// One change.
 #[derive(Clone, Copy)]
-pub enum Written<'a> {
+pub enum RecordedChange<'a> {
     /// A put of a key and a value.
     Put(&'a [u8], &'a [u8]),
     /// A delete of a key or a range.
     Delete(Span<&'a [u8]>),
 }
 
-impl<'a> Written<'a> {
+impl<'a> RecordedChange<'a> {
     pub(super) fn span(self) -> Span<&'a [u8]> {
         match self {
             Self::Put(key, _) => Span::Key(key),
@@ -54,20 +54,20 @@ pub(super) fn append_record(out: &mut Vec<u8>, version: u64, fill: impl FnOnce(&
 }
 
 /// An iterator over the changes of one entry. If bytes remain after it ends, they are malformed.
-pub struct Record<'a>(pub &'a [u8]);
+pub struct ChangeRecord<'a>(pub &'a [u8]);
 
-impl<'a> Iterator for Record<'a> {
-    type Item = Written<'a>;
+impl<'a> Iterator for ChangeRecord<'a> {
+    type Item = RecordedChange<'a>;
 
-    fn next(&mut self) -> Option<Written<'a>> {
+    fn next(&mut self) -> Option<RecordedChange<'a>> {
         let mut cursor = Cursor::new(self.0);
         let [kind] = cursor.array()?;
         let first = cursor.len32()?;
         let second = cursor.len32()?;
         let change = match (kind, cursor.take(first)?, cursor.take(second)?) {
-            (0, key, value) => Written::Put(key, value),
-            (1, key, _) => Written::Delete(Span::Key(key)),
-            (2, start, end) => Written::Delete(Span::Range(start, end)),
+            (0, key, value) => RecordedChange::Put(key, value),
+            (1, key, _) => RecordedChange::Delete(Span::Key(key)),
+            (2, start, end) => RecordedChange::Delete(Span::Range(start, end)),
             _ => return None,
         };
         self.0 = cursor.rest();
@@ -76,16 +76,16 @@ impl<'a> Iterator for Record<'a> {
 }
 
 /// An iterator over records and their versions. If bytes remain after it ends, they are malformed.
-pub struct Records<'a>(pub &'a [u8]);
+pub struct ChangeRecords<'a>(pub &'a [u8]);
 
-impl<'a> Iterator for Records<'a> {
-    type Item = (u64, Record<'a>);
+impl<'a> Iterator for ChangeRecords<'a> {
+    type Item = (u64, ChangeRecord<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut cursor = Cursor::new(self.0);
         let version = cursor.u64()?;
         let len = cursor.len32()?;
-        let record = Record(cursor.take(len)?);
+        let record = ChangeRecord(cursor.take(len)?);
         self.0 = cursor.rest();
         Some((version, record))
     }

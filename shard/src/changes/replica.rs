@@ -7,9 +7,9 @@
 //! kind 1 u8 | whether to record u8
 //! ```
 
-use super::records::Written;
-use super::request::{ChangesRequest, Found, PIECES_MAX, WaitPolicy};
-use super::{Buffer, ParkedPolls};
+use super::records::RecordedChange;
+use super::request::{ChangesFound, ChangesRequest, PIECES_MAX, WaitPolicy};
+use super::{ChangeBuffer, ParkedPolls};
 use crate::check::CHECK_VERSION;
 use crate::command::{as_plain, with_batch};
 use crate::group::{Replica, SystemState};
@@ -38,8 +38,8 @@ pub(crate) fn record_write(
         && let Some(buffer) = &mut system.recording
     {
         buffer.add(version, payload.len(), |out| match as_plain(payload) {
-            Some((key, Some(value))) => Written::Put(key, value).append_to(out),
-            Some((key, None)) => Written::Delete(Span::Key(key)).append_to(out),
+            Some((key, Some(value))) => RecordedChange::Put(key, value).append_to(out),
+            Some((key, None)) => RecordedChange::Delete(Span::Key(key)).append_to(out),
             None => with_batch(payload, |batch| {
                 batch.visit_writes(&machine.reply(), |change| change.append_to(out));
             })
@@ -66,7 +66,7 @@ impl Replica {
     pub(crate) fn forget_changes(&mut self, version: u64) {
         self.last_write = version;
         if let Some(buffer) = &mut self.system.recording {
-            **buffer = Buffer::above(version);
+            **buffer = ChangeBuffer::above(version);
         }
     }
 
@@ -81,7 +81,9 @@ impl Replica {
 
     pub(crate) fn maybe_switch_recording(&mut self, entry: &Entry) {
         match &entry.data[..] {
-            START_RECORDING => _ = self.system.recording.get_or_insert(Buffer::above(self.last_write).into()),
+            START_RECORDING => {
+                _ = self.system.recording.get_or_insert(ChangeBuffer::above(self.last_write).into())
+            }
             STOP_RECORDING => self.system.recording = None,
             _ => {}
         }
@@ -95,7 +97,7 @@ impl Replica {
         request: ChangesRequest,
         outbox: &mut TurnOutbox,
     ) -> Result<(), Refusal> {
-        if !request.spans().all(|span| span.lies_in(&self.descriptor.range)) {
+        if !request.spans().all(|span| span.is_within(&self.descriptor.range)) {
             return Err(self.descriptor.out_of_range());
         }
         if request.spans().count() > PIECES_MAX
@@ -111,7 +113,7 @@ impl Replica {
         if request.wait_policy().is_some() {
             let is_recording = self.system.recording.is_some();
             if outbox.origin == 0 || (!is_recording && self.has_unapplied(CHECK_VERSION)) {
-                outbox.reply(id, LeaderReply::AskAgain);
+                outbox.reply(id, LeaderReply::Resend);
                 return Ok(());
             }
             if !is_recording {
@@ -125,7 +127,7 @@ impl Replica {
 
         let version = self.version();
         match request {
-            ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, Found::Nothing),
+            ChangesRequest::LastWrite => outbox.reply_changes(id, self.last_write, ChangesFound::Nothing),
             ChangesRequest::Expired { span, through } => self.read_page(id, span, Some(through), outbox),
             ChangesRequest::Sweep { span, .. } if !span.reaches(span.start()) => {
                 return Err(Refusal::BadCommand { reason: "the span of a sweep is empty".into() });
@@ -134,12 +136,12 @@ impl Replica {
             ChangesRequest::Load { span, with_rows: true, .. } => self.read_page(id, span, None, outbox),
             ChangesRequest::Load { span, .. } => {
                 let empty = Page { lock: Token::default(), covered: span, rows: Vec::new() };
-                outbox.reply_changes(id, version, Found::Page(empty));
+                outbox.reply_changes(id, version, ChangesFound::Page(empty));
             }
             ChangesRequest::Poll { pieces, wait_policy } => {
                 let buffer = self.system.recording.as_ref().expect("the shard is recording changes");
                 let (searched_to, found) = buffer.read(&pieces, wait_policy, version);
-                let parks = matches!(found, Found::Nothing) && wait_policy == WaitPolicy::Write;
+                let parks = matches!(found, ChangesFound::Nothing) && wait_policy == WaitPolicy::Write;
                 match &mut self.work.polls {
                     Some(polls) if parks => polls.park(now, id, pieces, version, outbox),
                     _ => outbox.reply_changes(id, searched_to, found),

@@ -15,7 +15,7 @@ pub const PIECES_MAX: usize = 256;
 pub const SHORT_REPLY_BYTES: usize = 4 << 10;
 
 /// A span, and the version up to which a consumer has its changes.
-pub type Piece = (Span, u64);
+pub type PollPiece = (Span, u64);
 
 /// What a request may wait for.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub enum ChangesRequest {
     /// whole span.
     Load { span: Span, with_rows: bool, wait_policy: WaitPolicy },
     /// Reads the changes above the version of each piece. The pieces must be sorted by key.
-    Poll { pieces: Vec<Piece>, wait_policy: WaitPolicy },
+    Poll { pieces: Vec<PollPiece>, wait_policy: WaitPolicy },
     /// Returns a version that no row exceeds, and that does not rise while the shard is idle.
     LastWrite,
     /// Returns the keys and versions of the rows in a span's first page whose version is at most `through`.
     Expired { span: Span, through: u64 },
     /// Makes the leader's node delete such rows for two seconds, with up to `window` batches in flight. The replica
-    /// only confirms that it leads, and the node then responds with [`Found::Swept`]. Requires cluster version 0.5.
+    /// only confirms that it leads, and the node then responds with [`ChangesFound::Swept`]. Requires cluster version 0.5.
     Sweep { span: Span, through: u64, window: u32 },
 }
 
@@ -68,11 +68,11 @@ pub struct ChangesReply {
     pub origin: u128,
     /// The version of the page, or the version up to which the poll has searched.
     pub version: u64,
-    pub found: Found,
+    pub found: ChangesFound,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ChangesFound {
     Nothing,
     Page(Page),
     Records {
@@ -89,9 +89,9 @@ pub enum Found {
 
 // Release 0.4 reads this type inside a larger archive, so its size must not change: no variant may be larger than
 // `Page`.
-const _: () = assert!(size_of::<ArchivedFound>() == 8 + size_of::<<Page as Archive>::Archived>());
+const _: () = assert!(size_of::<ArchivedChangesFound>() == 8 + size_of::<<Page as Archive>::Archived>());
 
-impl Found {
+impl ChangesFound {
     /// The size that counts against byte budgets.
     pub(crate) fn size(&self) -> usize {
         match self {

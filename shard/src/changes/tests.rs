@@ -86,7 +86,7 @@ impl Core {
         self.commit(shard, WriteBatch::new().put(key, vec![7; value_bytes]))
     }
 
-    fn send_poll(&mut self, shard: usize, pieces: Vec<Piece>, wait_policy: WaitPolicy) -> RequestId {
+    fn send_poll(&mut self, shard: usize, pieces: Vec<PollPiece>, wait_policy: WaitPolicy) -> RequestId {
         let id = self.next_id();
         let request = LeaderRequest::Changes(ChangesRequest::Poll { pieces, wait_policy });
         self.multi.submit_to_leader(self.now, id, self.shards[shard].route(), request).unwrap();
@@ -95,21 +95,21 @@ impl Core {
     }
 
     /// Returns `None` while the poll is parked.
-    fn reply(&mut self, id: RequestId) -> Option<(u64, Found)> {
+    fn reply(&mut self, id: RequestId) -> Option<(u64, ChangesFound)> {
         match self.replies.remove(&id)? {
             LeaderReply::Changes(reply) => Some((reply.version, reply.found)),
             other => panic!("{other:?}"),
         }
     }
 
-    fn poll(&mut self, shard: usize, pieces: Vec<Piece>) -> (u64, Found) {
+    fn poll(&mut self, shard: usize, pieces: Vec<PollPiece>) -> (u64, ChangesFound) {
         let id = self.send_poll(shard, pieces, WaitPolicy::None);
         self.reply(id).unwrap()
     }
 
     /// Whether the change with this version is still buffered, so that a consumer that lacks it can get it.
     fn is_buffered(&mut self, shard: usize, version: u64) -> bool {
-        matches!(self.poll(shard, vec![(self.span(shard), version - 1)]).1, Found::Records { .. })
+        matches!(self.poll(shard, vec![(self.span(shard), version - 1)]).1, ChangesFound::Records { .. })
     }
 
     fn buffer_bytes(&self) -> usize {
@@ -177,7 +177,7 @@ fn parked_poll_with_old_version_gets_current_one_within_a_second() {
         [known + 1, known].map(|version| core.send_poll(0, vec![(core.span(0), version)], WaitPolicy::Write));
     assert_eq!([core.reply(current), core.reply(behind)], [None, None], "both polls must park");
     core.run_for(SECOND);
-    assert_eq!(core.reply(behind), Some((known + 1, Found::Nothing)));
+    assert_eq!(core.reply(behind), Some((known + 1, ChangesFound::Nothing)));
 
     let again = core.send_poll(0, vec![(core.span(0), known + 1)], WaitPolicy::Write);
     core.run_for(PARKED_NS_MAX - SECOND);
@@ -193,7 +193,7 @@ fn poll_from_earlier_range_epoch_gets_current_version_immediately() {
     core.multi.change_descriptor(core.now, id, core.shards[0].clone()).unwrap();
     core.run_for(1000);
     let poll = core.send_poll(0, vec![(core.span(0), known)], WaitPolicy::Write);
-    assert_eq!(core.reply(poll), Some((known + 1, Found::Nothing)));
+    assert_eq!(core.reply(poll), Some((known + 1, ChangesFound::Nothing)));
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn reply_stays_short_when_range_deletes_are_clipped_to_long_bounds() {
     // The second entry would fit into the same reply if its range deletes were not clipped to the long prefix.
     for version in [first, second] {
         let (through, found) = core.poll(0, vec![(prefix.clone().into(), version - 1)]);
-        let Found::Records { records, .. } = found else { panic!("there are no records") };
+        let ChangesFound::Records { records, .. } = found else { panic!("there are no records") };
         assert_eq!(through, version);
         assert!(records.len() < 64 * KIB, "{} bytes", records.len());
-        let changes = Vec::from_iter(Records(&records).flat_map(|(_, record)| record));
-        let [Written::Delete(deleted), Written::Put(_, b"last")] = changes[..] else {
+        let changes = Vec::from_iter(ChangeRecords(&records).flat_map(|(_, record)| record));
+        let [RecordedChange::Delete(deleted), RecordedChange::Put(_, b"last")] = changes[..] else {
             panic!("expected one range delete and the last put")
         };
         assert!(deleted == Span::Range(&prefix.start[..], &prefix.end[..]));
@@ -225,28 +225,28 @@ fn reply_stays_short_when_range_deletes_are_clipped_to_long_bounds() {
 #[test]
 fn net_effect_produces_same_rows_as_original_entry() {
     const KEYS: [&[u8]; 4] = [b"", b"a", b"b", b"c"];
-    fn rows_after<'a>(changes: impl Iterator<Item = Written<'a>>) -> BTreeMap<&'a [u8], &'a [u8]> {
+    fn rows_after<'a>(changes: impl Iterator<Item = RecordedChange<'a>>) -> BTreeMap<&'a [u8], &'a [u8]> {
         let mut rows = BTreeMap::from(KEYS.map(|key| (key, &b"old"[..])));
         for change in changes {
             match change {
-                Written::Put(key, value) => _ = rows.insert(key, value),
-                Written::Delete(span) => rows.retain(|key, _| !span.overlaps(&Span::Key(key))),
+                RecordedChange::Put(key, value) => _ = rows.insert(key, value),
+                RecordedChange::Delete(span) => rows.retain(|key, _| !span.overlaps(&Span::Key(key))),
             }
         }
         rows
     }
     let mut choices = Vec::new();
     for key in KEYS {
-        choices.extend([Written::Put(key, b"new"), Written::Delete(Span::Key(key))]);
-        choices.extend(KEYS.map(|end| Written::Delete(Span::Range(key, end))));
+        choices.extend([RecordedChange::Put(key, b"new"), RecordedChange::Delete(Span::Key(key))]);
+        choices.extend(KEYS.map(|end| RecordedChange::Delete(Span::Range(key, end))));
     }
     for number in 0..choices.len().pow(3) {
         let mut entry = Vec::new();
         for digit in 0..3 {
             choices[number / choices.len().pow(digit) % choices.len()].append_to(&mut entry);
         }
-        let net = Vec::from_iter(net_effect::net_effect(Record(&entry)));
-        assert_eq!(rows_after(net.iter().copied()), rows_after(Record(&entry)), "entry {number}");
+        let net = Vec::from_iter(net_effect::net_effect(ChangeRecord(&entry)));
+        assert_eq!(rows_after(net.iter().copied()), rows_after(ChangeRecord(&entry)), "entry {number}");
         let ranges = net.iter().map(|change| change.span()).filter(|span| matches!(span, Span::Range(..)));
         assert!(ranges.is_sorted_by(|low, high| !low.reaches(high.start())), "entry {number}");
     }

@@ -8,7 +8,7 @@
 //! archive | indexes among the effects, ascending, u32 each | their count u32 | 0xFFFFFFFF
 //! ```
 
-use crate::changes::Written;
+use crate::changes::RecordedChange;
 use crate::transaction::Span;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,7 +134,7 @@ impl Batch<'_> {
     }
 
     /// Visits the writes of a batch that was applied. `sums` is the machine's reply to it.
-    pub(crate) fn visit_writes(&self, sums: &[u8], mut visit: impl FnMut(Written<'_>)) {
+    pub(crate) fn visit_writes(&self, sums: &[u8], mut visit: impl FnMut(RecordedChange<'_>)) {
         let mut sums = self.additions().zip(sums.as_chunks().0).peekable();
         for (index, effect) in self.command.effects.iter().enumerate() {
             let sum = sums
@@ -142,11 +142,11 @@ impl Batch<'_> {
                 .map(|(_, sum)| i64::from_le_bytes(*sum).to_string());
             visit(match effect {
                 EffectView::Put { key, value } => {
-                    Written::Put(key.get(), sum.as_ref().map_or(value.get(), String::as_bytes))
+                    RecordedChange::Put(key.get(), sum.as_ref().map_or(value.get(), String::as_bytes))
                 }
-                EffectView::Delete { key } => Written::Delete(Span::Key(key.get())),
+                EffectView::Delete { key } => RecordedChange::Delete(Span::Key(key.get())),
                 EffectView::DeleteRange { start, end } => {
-                    Written::Delete(Span::Range(start.get(), end.get()))
+                    RecordedChange::Delete(Span::Range(start.get(), end.get()))
                 }
             });
         }
@@ -204,7 +204,7 @@ impl Batch<'_> {
         // deletes do not visit it again.
         let mut counters: BTreeMap<&[u8], Option<i64>> = BTreeMap::new();
         for (Addition { key, .. }, row) in self.additions().zip(rows) {
-            counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| number(&row.value)));
+            counters.entry(key).or_insert_with(|| row.map_or(Some(0), |row| parse_counter(&row.value)));
         }
 
         let keys = BTreeSet::from_iter(counters.keys().copied());
@@ -221,7 +221,7 @@ impl Batch<'_> {
             }
             match effect {
                 EffectView::Put { key, value } if keys.contains(key.get()) => {
-                    counters.insert(key, number(value));
+                    counters.insert(key, parse_counter(value));
                 }
                 EffectView::Put { .. } => {}
                 EffectView::Delete { key } => _ = counters.remove(key.get()),
@@ -240,7 +240,7 @@ impl Batch<'_> {
 
 /// Parses a counter. Returns `None` if the value is not an `i64` in decimal.
 #[doc(hidden)]
-pub fn number(value: &[u8]) -> Option<i64> {
+pub fn parse_counter(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 

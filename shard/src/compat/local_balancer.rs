@@ -64,7 +64,7 @@ pub(crate) struct LocalLeaderBalancer {
 
 impl LocalLeaderBalancer {
     /// Postpones balancing, because a peer has connected or started.
-    pub(crate) fn on_unrest(&mut self, now: Nanos) {
+    pub(crate) fn on_peer_changed(&mut self, now: Nanos) {
         self.peer_changed_at = now;
         self.needs_recount = true;
         self.count_at = self.count_at.min(now);
@@ -76,7 +76,7 @@ impl LocalLeaderBalancer {
     }
 
     /// Continues the current pass of counting or transferring. Called with each heartbeat.
-    pub(crate) fn spread(
+    pub(crate) fn advance(
         &mut self,
         is_log_stalled: bool,
         transfers: &mut LeaderTransfers,
@@ -85,8 +85,8 @@ impl LocalLeaderBalancer {
         table: &mut ReplicaTable,
     ) {
         let has_settled = table.now() >= self.peer_changed_at.saturating_add(SETTLE_NS);
-        if self.is_off || !has_settled || is_log_stalled || transfers.gives_all_away() {
-            transfers.refused.clear();
+        if self.is_off || !has_settled || is_log_stalled || transfers.is_shedding_all() {
+            transfers.failed.clear();
             self.counts.clear();
             self.owed.clear();
             self.next_slot = 0;
@@ -125,7 +125,7 @@ impl LocalLeaderBalancer {
             }
             self.next_slot = (self.next_slot + 1) % slots;
             if self.next_slot == 0 {
-                return self.end_pass(is_transferring, &mut transfers.refused, table.now());
+                return self.end_pass(is_transferring, &mut transfers.failed, table.now());
             }
         }
     }
@@ -133,7 +133,7 @@ impl LocalLeaderBalancer {
     fn count(&mut self, replica: &Replica, is_eligible: impl Fn(CoreAddr) -> bool) {
         let voters = &replica.raft.membership().voters;
         let leader = replica.raft.leader();
-        if !replica.takes_part() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
+        if !replica.is_participating() || replica.shard == ShardId::META || !voters.contains(&replica.id) {
             return;
         }
         for core in replica.voters_elsewhere().filter(|&core| is_eligible(core)) {
@@ -154,8 +154,8 @@ impl LocalLeaderBalancer {
         table: &mut ReplicaTable,
     ) {
         let replica = &table[slot];
-        let stays = replica.shard == ShardId::META || replica.work.moving.is_some();
-        if !replica.is_leading() || stays || transfers.refused.contains(&slot) {
+        let stays = replica.shard == ShardId::META || replica.work.current_move.is_some();
+        if !replica.is_leading() || stays || transfers.failed.contains(&slot) {
             return;
         }
 
@@ -167,7 +167,7 @@ impl LocalLeaderBalancer {
 
         let to = replica.descriptor.replica_on(core.node).map(|place| place.replica);
         if let Some(to) = to
-            && replica.is_level(to)
+            && replica.is_follower_caught_up(to)
             && owed(&core) > 0
         {
             self.owed.entry(core.node).and_modify(|owed| *owed -= 1);

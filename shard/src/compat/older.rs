@@ -11,7 +11,7 @@
 //! when the group quiesced. It wakes if that core falls silent or restarts. When a peer comes back, the quiet
 //! groups that are led here and have a replica on it wake too.
 //!
-//! Invariant: every running, quiet replica is in [`Older::quiet`], and every replica in there is quiet by the end
+//! Invariant: every running, quiet replica is in [`OlderNodes::quiet`], and every replica in there is quiet by the end
 //! of its next turn.
 
 use crate::group::Replica;
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes without support, and the groups that have quiesced because of them.
 #[derive(Default)]
-pub(crate) struct Older {
+pub(crate) struct OlderNodes {
     /// Nodes whose last connection was without support.
     nodes: BTreeSet<NodeId>,
     /// The slots of quiet replicas, grouped by the core that leads them, which may be this one. No set is empty.
@@ -41,7 +41,7 @@ struct LastUse {
     keeps_awake: bool,
 }
 
-impl Older {
+impl OlderNodes {
     pub(crate) fn add(&mut self, node: NodeId) {
         self.nodes.insert(node);
     }
@@ -89,7 +89,7 @@ impl Older {
     }
 
     /// Sends a heartbeat to every connected core of an older node, to show that this core is alive.
-    pub(crate) fn post_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
+    pub(crate) fn send_heartbeats(&mut self, boot_epoch: u64, peers: &Peers, out: &mut Output) {
         if std::mem::take(&mut self.is_heartbeat_due) {
             for addr in peers.connected().filter(|addr| self.nodes.contains(&addr.node)) {
                 out.sends.entry(addr).or_default().beat.get_or_insert_with(|| Beat::of(boot_epoch));
@@ -98,13 +98,13 @@ impl Older {
     }
 
     /// Returns the earliest time at which a core that quiet replicas depend on counts as silent. O(peers).
-    pub(crate) fn silence_at(&self, peers: &Peers, config: &Config) -> Nanos {
+    pub(crate) fn next_silence_at(&self, peers: &Peers, config: &Config) -> Nanos {
         let cores = self.quiet.keys().filter(|core| **core != peers.me());
         cores.map(|core| peers.silent_at(peers.heard_at(*core), config)).min().unwrap_or(Nanos::MAX)
     }
 
     /// Wakes the groups that are led from silent cores.
-    pub(crate) fn wake_orphans(&mut self, peers: &Peers, table: &mut ReplicaTable) {
+    pub(crate) fn wake_led_from_silent_cores(&mut self, peers: &Peers, table: &mut ReplicaTable) {
         let is_silent = |core: &CoreAddr| *core != peers.me() && !peers.hears(*core, table);
         for core in Vec::from_iter(self.quiet.keys().copied().filter(is_silent)) {
             self.wake_led_from(core, peers.heard_at(core), table);
@@ -170,7 +170,7 @@ impl Older {
         let timeout = table.config().quiet_after_ns;
         let is_used = self.used.get(&slot).is_some_and(|last| last.keeps_awake && now - last.at < timeout);
         let stays_awake = timeout == Nanos::MAX || is_used || !self.has_member_of(replica);
-        if stays_awake || replica.has_business() || replica.owes_farewell(peers) {
+        if stays_awake || replica.has_work_in_progress() || replica.owes_removal_notice(peers) {
             return false;
         }
 

@@ -202,7 +202,7 @@ impl Replica {
         });
         let Some(next) = next else {
             let why = format!("the membership at {} does not match {:?}", entry.mark, self.descriptor);
-            self.break_down(why);
+            self.mark_broken(why);
             return;
         };
 
@@ -257,7 +257,7 @@ impl Replica {
     /// A leader's snapshot may predate the replica that installs it. Its descriptor does not list that replica
     /// *yet*, which does not count as a removal.
     pub(crate) fn should_leave(&self) -> bool {
-        self.takes_part()
+        self.is_participating()
             && !self.incoming.is_installing()
             && !self.raft.is_leader()
             && self.descriptor.has_removed(self.id)

@@ -52,7 +52,7 @@ impl Replica {
     /// Whether held commands are waiting for a freeze or a preread, and not just for the next turn.
     #[inline]
     pub(crate) fn is_holding_commands(&self) -> bool {
-        self.work.merge.holds_writers() || self.work.prereading.is_some()
+        self.work.merge.blocks_writers() || self.work.prereading.is_some()
     }
 }
 

@@ -16,21 +16,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The content of a read.
-pub(crate) enum Reading {
+pub(crate) enum ReadKind {
     Query(Query),
     /// A custom query of the state machine.
-    Own {
+    Custom {
         key: Bytes,
         payload: Bytes,
     },
     Leader(Arc<LeaderRequest>),
 }
 
-impl Reading {
+impl ReadKind {
     /// Whether the result may be large, so that the read needs budget.
     pub(crate) fn returns_rows(&self) -> bool {
         match self {
-            Self::Query(_) | Self::Own { .. } => true,
+            Self::Query(_) | Self::Custom { .. } => true,
             Self::Leader(request) => {
                 matches!(
                     **request,
@@ -44,7 +44,7 @@ impl Reading {
 /// A read that has not been answered yet.
 pub(crate) struct PendingRead {
     pub(crate) id: RequestId,
-    pub(crate) reading: Reading,
+    pub(crate) kind: ReadKind,
     /// The range epoch that the caller used to choose the shard. It is checked again when the read is served.
     pub(crate) range_epoch: u64,
     pub(crate) consistency: Consistency,

@@ -14,7 +14,7 @@
 
 use super::detach::AttachedEntries;
 use super::proposals::Proposals;
-use super::work::{OwnRecord, Work};
+use super::work::{OwnRecord, PendingWork};
 use super::{Routes, SystemState};
 use crate::archive::Aligned;
 use crate::changes::record_write;
@@ -59,7 +59,7 @@ pub(crate) enum Lifecycle {
     Running,
     /// It was removed from the shard, and is destroyed once its tombstone is durable.
     Leaving,
-    /// It has stopped because its state is unusable; [`Work::broken_reason`] says why. A restart recovers what was
+    /// It has stopped because its state is unusable; [`PendingWork::broken_reason`] says why. A restart recovers what was
     /// durable.
     Broken,
 }
@@ -120,7 +120,7 @@ pub(crate) struct Replica {
     /// The WAL frame of its last write, if Raft will not be told when that completes (`multi_raft/steady.rs`).
     pub(crate) unreported_frame: Option<NonZeroU64>,
     pub(crate) routes: Routes,
-    pub(crate) work: Lazy<Work>,
+    pub(crate) work: Lazy<PendingWork>,
     pub(crate) system: Lazy<SystemState>,
     pub(crate) incoming: Incoming,
     pub(crate) raft: Raft,
@@ -130,7 +130,7 @@ pub(crate) struct Replica {
     /// The last applied entry.
     pub(crate) applied: Mark,
     /// A time by which the leader had applied and published that entry, or `MAX` if none is known.
-    pub(crate) applied_by: Nanos,
+    pub(crate) published_by: Nanos,
     /// The last committed entry that Raft has handed out for applying. It is ahead of `applied` while applying is
     /// blocked, for example by a command that waits for the disk.
     pub(crate) apply_to: Index,
@@ -153,7 +153,7 @@ pub(crate) struct Replica {
 }
 
 /// The outcome of applying one entry, whether or not a caller is waiting for it.
-pub(crate) enum Applied {
+pub(crate) enum ApplyOutcome {
     Command(CommandResult),
     WrongEpoch,
     /// The final answer to a command that is exactly-once or has a reply.
@@ -163,7 +163,7 @@ pub(crate) enum Applied {
     /// The command ran into a lock and had no effect. Its request has to wait and be proposed again.
     Locked,
     /// The entry was not applied, because this job has to read from the disk first.
-    Awaits(Job),
+    NeedsRows(Job),
 }
 
 impl Replica {
@@ -183,7 +183,7 @@ impl Replica {
             id: state.replica,
             head_starts: if lowest_voter == Some(state.replica) { HEAD_STARTS } else { 0 },
             applied: state.flushed,
-            applied_by: Nanos::MAX,
+            published_by: Nanos::MAX,
             last_write: state.flushed.index,
             base: Base {
                 home_epoch: state.home_epoch,
@@ -218,7 +218,7 @@ impl Replica {
     }
 
     /// Whether something is in progress that Raft does not know about.
-    pub(crate) fn has_business(&self) -> bool {
+    pub(crate) fn has_work_in_progress(&self) -> bool {
         !self.work.held.is_empty()
             || self.work.reads.len() > 0
             || self.work.fetching.is_some()
@@ -231,7 +231,7 @@ impl Replica {
         self.has_transfer_or_change()
             || self.work.split_order.is_some()
             || self.work.awaits_first_snapshot
-            || self.work.merge.is_under_way()
+            || self.work.merge.is_in_progress()
             || !self.work.outgoing.is_idle()
     }
 
@@ -240,7 +240,7 @@ impl Replica {
             || self.incoming.is_receiving()
             || self.work.leadership_transfer.is_some()
             || self.work.requested_change.is_some()
-            || self.work.moving.is_some()
+            || self.work.current_move.is_some()
     }
 
     /// Whether it has anything besides its Raft group and its machine, such as sessions, locks or a transfer.
@@ -262,7 +262,7 @@ impl Replica {
     }
 
     /// Stops the replica until the node restarts.
-    pub(crate) fn break_down(&mut self, why: String) {
+    pub(crate) fn mark_broken(&mut self, why: String) {
         self.lifecycle = Lifecycle::Broken;
         self.work.broken_reason = why;
     }
@@ -278,7 +278,7 @@ impl Replica {
         self.write_own(record, Some(OnDurable::Leave));
     }
 
-    pub(crate) fn takes_part(&self) -> bool {
+    pub(crate) fn is_participating(&self) -> bool {
         self.lifecycle == Lifecycle::Running
     }
 
@@ -290,7 +290,7 @@ impl Replica {
 
     /// Whether it is the leader right now. [`Replica::leads`] is updated only in its next turn.
     pub(crate) fn is_leading(&self) -> bool {
-        self.takes_part() && self.raft.is_leader()
+        self.is_participating() && self.raft.is_leader()
     }
 
     /// Whether `leads`, `led_term` and the releases are up to date with Raft's role.
@@ -303,12 +303,12 @@ impl Replica {
 
     /// When its timer expires. A leader has no timer, because the lists in `leadership/lists.rs` schedule its work.
     pub(crate) fn timer_at(&self) -> Nanos {
-        if self.takes_part() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
+        if self.is_participating() && !self.raft.is_leader() { self.raft.deadline() } else { Nanos::MAX }
     }
 
     /// Whether the replica has a state. A new member has none before its first snapshot, so other replicas serve
     /// the readers on its node.
-    pub(crate) fn is_fed(&self) -> bool {
+    pub(crate) fn has_state(&self) -> bool {
         self.applied.index > 0
     }
 
@@ -331,7 +331,7 @@ impl Replica {
 
         if *kind == EntryKind::Command
             && *version >= STEP_VERSION
-            && !self.machine.internals().takes_transactions()
+            && !self.machine.internals().supports_transactions()
         {
             return Some(format!(
                 "entry {mark} belongs to a transaction, which this state machine does not support"
@@ -374,7 +374,7 @@ impl Replica {
 
     /// Whether the replica may be a voter that was created without a state (see `split/child.rs`).
     pub(crate) fn has_missed_split(&self) -> bool {
-        self.descriptor.has_split() && !self.is_fed()
+        self.descriptor.has_split() && !self.has_state()
     }
 
     /// The replica's complete durable state, for writing as one record.
@@ -525,7 +525,7 @@ impl Replica {
     /// and a transaction that relied on it could combine them with an older read from another shard.
     fn forget_publication_time(&mut self) {
         if_planted!(Bug::AgeOutlastsSnapshot => return);
-        self.applied_by = Nanos::MAX;
+        self.published_by = Nanos::MAX;
     }
 
     /// Applies an entry that is not a command. Call it after [`Replica::record_applied`].
@@ -553,20 +553,20 @@ impl Replica {
     /// The command takes effect only if it passes these checks in order: the session table, the range epoch, the
     /// locks, the machine's own range check, and its conditions. The leader's checks before the proposal are not
     /// enough, because a split or a lock may have entered the log ahead of the command.
-    pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut TurnOutbox) -> Applied {
+    pub(crate) fn apply_command(&mut self, now: Nanos, outbox: &mut TurnOutbox) -> ApplyOutcome {
         let entry = entry_after(&self.raft, self.applied, self.shard);
         let Some((head, payload)) = CommandHead::split(&entry.data) else {
-            return Applied::Command(CommandResult::Malformed);
+            return ApplyOutcome::Command(CommandResult::Malformed);
         };
 
         // A retry of an exactly-once write gets its first result. This comes before the epoch check, because the
         // first copy may have been applied before a split.
         if let Some(answer) = head.stamp.and_then(|stamp| self.system.sessions.recall(stamp)) {
-            return Applied::Answered(Box::new(answer));
+            return ApplyOutcome::Answered(Box::new(answer));
         }
         let is_routed_right = self.serves(head.range_epoch);
         if is_routed_right && head.stamp.is_some_and(|stamp| !self.system.sessions.admit(stamp)) {
-            return Applied::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
+            return ApplyOutcome::Answered(Box::new(Answer::Refused(Refusal::Busy(BusyReason::LogMemory))));
         }
 
         let index = entry.mark.index;
@@ -575,19 +575,19 @@ impl Replica {
         let is_step = entry.version >= STEP_VERSION;
         let mut sums = Vec::new();
         let applied = if !is_routed_right {
-            Applied::WrongEpoch
+            ApplyOutcome::WrongEpoch
         } else if is_step {
             let sums = head.wants_reply.then_some(&mut sums);
             let step = StepEntry { at, command_version: entry.version, stamp: head.stamp };
             let Some(applied) = self.apply_step(now, step, sums, &Aligned::copy_of(payload), outbox) else {
-                return Applied::Command(CommandResult::Malformed);
+                return ApplyOutcome::Command(CommandResult::Malformed);
             };
             applied
         } else if is_blocked_by_lock(&self.system, payload) {
-            Applied::Locked
+            ApplyOutcome::Locked
         } else {
             let applied = execute(&mut *self.machine, at, payload, &self.descriptor.range);
-            let is_written = matches!(applied, Applied::Command(CommandResult::Written));
+            let is_written = matches!(applied, ApplyOutcome::Command(CommandResult::Written));
             let mut should_record = is_written;
             if_planted!(Bug::OnlyLeaderRecords if is_written && !self.leads => should_record = false);
             if should_record {
@@ -603,16 +603,16 @@ impl Replica {
         // Most commands return here without building an answer, because only the proposer needs one. A reply or a
         // refusal must be read from the machine now, and every replica must record an exactly-once result.
         let answer = match applied {
-            Applied::Command(CommandResult::Written) if head.wants_reply => {
+            ApplyOutcome::Command(CommandResult::Written) if head.wants_reply => {
                 // The machine sees a step's additions only as puts, so it does not know their sums.
                 let value = if is_step { sums.into() } else { self.machine.reply() };
                 Answer::Value(Some(Versioned { version, value }))
             }
-            Applied::Command(CommandResult::Malformed) => match self.machine.refusal() {
+            ApplyOutcome::Command(CommandResult::Malformed) => match self.machine.refusal() {
                 Some(reason) => Answer::Refused(Refusal::BadCommand { reason }),
                 None => self.answer_for(&applied, version),
             },
-            Applied::Command(_) | Applied::WrongEpoch if head.stamp.is_some() => {
+            ApplyOutcome::Command(_) | ApplyOutcome::WrongEpoch if head.stamp.is_some() => {
                 self.answer_for(&applied, version)
             }
             _ => return applied,
@@ -620,7 +620,7 @@ impl Replica {
         if let Some(stamp) = head.stamp {
             self.system.sessions.record(index, stamp, &answer);
         }
-        Applied::Answered(Box::new(answer.without_long_reply()))
+        ApplyOutcome::Answered(Box::new(answer.without_long_reply()))
     }
 
     /// Replaces the current descriptor. The base keeps the one that was current at its snapshot.
@@ -658,22 +658,26 @@ impl Replica {
     }
 
     /// Builds the answer for the proposer of the entry with this version.
-    pub(crate) fn answer_for(&self, applied: &Applied, version: Index) -> Answer {
+    pub(crate) fn answer_for(&self, applied: &ApplyOutcome, version: Index) -> Answer {
         match applied {
-            Applied::Command(CommandResult::Written) => Answer::Written { version },
-            Applied::Command(CommandResult::ConditionFailed(condition)) => {
+            ApplyOutcome::Command(CommandResult::Written) => Answer::Written { version },
+            ApplyOutcome::Command(CommandResult::ConditionFailed(condition)) => {
                 Answer::ConditionFailed { condition: *condition }
             }
-            Applied::Command(CommandResult::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
-            Applied::Command(CommandResult::Malformed) => Answer::Refused(Refusal::BadCommand {
+            ApplyOutcome::Command(CommandResult::OutOfRange) => {
+                Answer::Refused(self.descriptor.out_of_range())
+            }
+            ApplyOutcome::Command(CommandResult::Malformed) => Answer::Refused(Refusal::BadCommand {
                 reason: "not a command of this shard's state machine".into(),
             }),
-            Applied::Command(CommandResult::Pending) | Applied::Awaits(_) | Applied::Locked => {
+            ApplyOutcome::Command(CommandResult::Pending)
+            | ApplyOutcome::NeedsRows(_)
+            | ApplyOutcome::Locked => {
                 panic!("{}: responding before the command is applied", self.shard)
             }
-            Applied::WrongEpoch => Answer::Refused(self.descriptor.wrong_epoch()),
-            Applied::Answered(answer) => (**answer).clone(),
-            Applied::Nothing => Answer::Done,
+            ApplyOutcome::WrongEpoch => Answer::Refused(self.descriptor.wrong_epoch()),
+            ApplyOutcome::Answered(answer) => (**answer).clone(),
+            ApplyOutcome::Nothing => Answer::Done,
         }
     }
 }
@@ -693,10 +697,10 @@ fn is_blocked_by_lock(system: &Lazy<SystemState>, payload: &[u8]) -> bool {
 }
 
 /// Passes a command to the machine. If the machine lacks rows for it, the result is the job that fetches them.
-fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> Applied {
+fn execute(machine: &mut dyn StateMachine, at: Mark, payload: &[u8], range: &KeyRange) -> ApplyOutcome {
     if_planted!(Planted::RangeNotChecked => return crate::planted::execute_in_any_range(machine, at, payload));
     match machine.apply(at, payload, range) {
-        CommandResult::Pending => Applied::Awaits(machine.fetch()),
-        result => Applied::Command(result),
+        CommandResult::Pending => ApplyOutcome::NeedsRows(machine.fetch()),
+        result => ApplyOutcome::Command(result),
     }
 }

@@ -8,8 +8,8 @@
 //! applied.
 
 use super::proposals::ProposalOutcome;
-use super::reads::{PendingRead, Reading, RoundStatus};
-use super::replica::{Applied, LACKS_SESSIONS, Replica};
+use super::reads::{PendingRead, ReadKind, RoundStatus};
+use super::replica::{ApplyOutcome, LACKS_SESSIONS, Replica};
 use crate::command::CommandHead;
 use crate::config::ShardConfig;
 use crate::ids::{NodeId, ShardId};
@@ -45,12 +45,12 @@ impl Replica {
             return Err(self.descriptor.wrong_epoch());
         }
         let is_step = CommandHead::version_of(command) >= STEP_VERSION;
-        if self.is_damaged() && (is_step || !self.machine.internals().takes_despite_damage(payload)) {
+        if self.is_damaged() && (is_step || !self.machine.internals().can_apply_despite_corruption(payload)) {
             return Err(self.damage_refusal());
         }
         if is_step {
             // A step was built or checked by a node, and every replica validates it when it applies it.
-            return self.check_takes_transactions();
+            return self.check_supports_transactions();
         }
         match self.machine.check(payload, &self.descriptor.range) {
             Ok(()) => Ok(()),
@@ -138,7 +138,7 @@ impl Replica {
             self.check_leads()?;
             // If the command does not pass, the participant has taken it over and will answer or resubmit it.
             let has_passed = self.with_participant(now, outbox, |participant, cx| {
-                participant.pass_command(id, &command, cx)
+                participant.admit_command(id, &command, cx)
             })?;
             if !has_passed {
                 return Ok(());
@@ -153,14 +153,19 @@ impl Replica {
 
     /// Answers the proposals whose outcome is decided by the entry that was just applied.
     #[inline]
-    pub(crate) fn settle_proposals(&mut self, applied: &Applied, outbox: &mut TurnOutbox, out: &mut Output) {
+    pub(crate) fn settle_proposals(
+        &mut self,
+        applied: &ApplyOutcome,
+        outbox: &mut TurnOutbox,
+        out: &mut Output,
+    ) {
         while self.proposals.is_there()
             && let Some((id, outcome)) = self.proposals.settle(self.applied)
         {
             outbox.stats.commits += u64::from(outcome == ProposalOutcome::Applied);
             let answer = match outcome {
                 // A lock entered the log ahead of the command, which therefore had no effect. Queue it again.
-                ProposalOutcome::Applied if matches!(applied, Applied::Locked) => {
+                ProposalOutcome::Applied if matches!(applied, ApplyOutcome::Locked) => {
                     let entry = self.raft.entry(self.applied.index).expect("it was just applied");
                     self.hold(id, entry.data.clone());
                     continue;
@@ -185,7 +190,7 @@ impl Replica {
         while let Some(id) = self.proposals.skip(self.applied.index) {
             outbox.callers.answer(id, Answer::Unknown(UnknownReason::LeadershipLost), out);
         }
-        self.settle_proposals(&Applied::Nothing, outbox, out);
+        self.settle_proposals(&ApplyOutcome::Nothing, outbox, out);
         self.work.participant.on_restored();
     }
 
@@ -244,14 +249,14 @@ impl Replica {
         if !serves {
             return Err(self.descriptor.wrong_epoch());
         }
-        let key = match &read.reading {
-            Reading::Leader(_) => return Ok(()),
-            Reading::Own { key, .. } => key,
+        let key = match &read.kind {
+            ReadKind::Leader(_) => return Ok(()),
+            ReadKind::Custom { key, .. } => key,
             _ if !self.machine.has_rows() => {
                 let reason = "the state machine has no rows to get or scan: use `Client::query`".into();
                 return Err(Refusal::BadCommand { reason });
             }
-            Reading::Query(Query::Get { key }) => key,
+            ReadKind::Query(Query::Get { key }) => key,
             _ => return Ok(()),
         };
         if self.descriptor.range.contains(key) { Ok(()) } else { Err(self.descriptor.out_of_range()) }
@@ -260,7 +265,7 @@ impl Replica {
     /// Serves a read from the current state. Returns `None` if the answer follows later, because the read waits for
     /// budget, a lock or a job, or because its reply is an `Event`.
     pub(crate) fn serve(&mut self, now: Nanos, read: PendingRead, outbox: &mut TurnOutbox) -> Option<Answer> {
-        if !outbox.read_budget.has_room() && read.reading.returns_rows() {
+        if !outbox.read_budget.has_room() && read.kind.returns_rows() {
             outbox.read_budget.defer(DeferredRead { shard: self.shard, applied: self.applied.index, read });
             return None;
         }
@@ -272,17 +277,17 @@ impl Replica {
         }
 
         // A request that may have to queue behind other transactions is served by the participant.
-        if matches!(&read.reading, Reading::Leader(request) if request.may_wait()) {
+        if matches!(&read.kind, ReadKind::Leader(request) if request.may_wait()) {
             if let Err(refusal) = self.check_leads() {
                 return Some(Answer::Refused(refusal));
             }
             let served =
-                self.with_participant(now, outbox, |participant, cx| participant.serve_in_line(read, cx));
+                self.with_participant(now, outbox, |participant, cx| participant.serve_or_queue(read, cx));
             return served.err().map(Answer::Refused);
         }
 
-        let PendingRead { id, reading, .. } = if self.has_transactions() {
-            match self.with_participant(now, outbox, |participant, cx| participant.pass_read(read, cx)) {
+        let PendingRead { id, kind: reading, .. } = if self.has_transactions() {
+            match self.with_participant(now, outbox, |participant, cx| participant.admit_read(read, cx)) {
                 Ok(Some(read)) => read,
                 // The read waits for a lock, and the participant has taken it over.
                 Ok(None) => return None,
@@ -293,12 +298,12 @@ impl Replica {
         };
 
         let answer = match reading {
-            Reading::Leader(request) => {
+            ReadKind::Leader(request) => {
                 let served = self.serve_as_leader(now, id, Arc::unwrap_or_clone(request), outbox);
                 return served.err().map(Answer::Refused);
             }
-            Reading::Query(query) => self.read(id, query, outbox)?,
-            Reading::Own { key, payload } => self.query(id, &key, &payload, outbox)?,
+            ReadKind::Query(query) => self.read(id, query, outbox)?,
+            ReadKind::Custom { key, payload } => self.query(id, &key, &payload, outbox)?,
         };
         Some(count_read(answer, outbox))
     }
@@ -309,7 +314,7 @@ impl Replica {
         let Some(job) = self.machine.read_job(&query, range) else {
             return Some(self.machine.read(&query, range).into_answer(&query, || self.view()));
         };
-        let state = if query.goes_on_after(&[]) { self.view() } else { None };
+        let state = if query.allows_more_after(&[]) { self.view() } else { None };
         outbox.start_job(Waiter::Read { id, query, state }, job);
         None
     }
@@ -321,7 +326,7 @@ impl Replica {
             return None;
         }
         Some(match self.machine.query(key, payload, &self.descriptor.range) {
-            Ok(value) => QueryResult::Value(Some(Versioned { version: 0, value })).into_own_answer(),
+            Ok(value) => QueryResult::Value(Some(Versioned { version: 0, value })).into_custom_answer(),
             Err(BadPayload::OutOfRange) => Answer::Refused(self.descriptor.out_of_range()),
             Err(BadPayload::Malformed(reason)) => Answer::Refused(Refusal::BadCommand { reason }),
         })

@@ -3,7 +3,7 @@
 //!
 //! It is saved together with the rows, at the same log entry. `compat/results.rs` has the encoding.
 
-use crate::changes::Buffer;
+use crate::changes::ChangeBuffer;
 use crate::descriptor::KeyRange;
 use crate::ownership::Ownership;
 use crate::session_table::SessionTable;
@@ -16,7 +16,7 @@ pub(crate) struct SystemState {
     pub(crate) locks: Lazy<LockTable>,
     pub(crate) ownership: Ownership,
     /// Present while the shard records changes. Only its presence is replicated; the buffer's content is local.
-    pub(crate) recording: Option<Box<Buffer>>,
+    pub(crate) recording: Option<Box<ChangeBuffer>>,
 }
 
 impl SystemState {

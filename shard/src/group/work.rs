@@ -1,4 +1,4 @@
-//! [`Work`] holds everything that a replica has in progress apart from Raft and plain writes.
+//! [`PendingWork`] holds everything that a replica has in progress apart from Raft and plain writes.
 //!
 //! Most replicas have none of it most of the time, so it is allocated on first write, and freed when the replica is
 //! idle again. `is_empty` names every field, so that a new one cannot be freed while it is still in use.
@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// A replica's work in progress.
 #[derive(Default)]
-pub(crate) struct Work {
+pub(crate) struct PendingWork {
     /// WAL records for the next turn that come from this crate and not from Raft, in order.
     pub(crate) own_records: Vec<OwnRecord>,
     /// The base's snapshot, while it is in the WAL and may have to be written again (`snapshot/in_wal.rs`).
@@ -49,7 +49,7 @@ pub(crate) struct Work {
     /// A membership change that cannot be proposed yet, for example because some voters have not responded.
     pub(crate) requested_change: Option<RequestedChange>,
     /// The move that this replica carries out as the leader.
-    pub(crate) moving: Option<Move>,
+    pub(crate) current_move: Option<Move>,
     /// The split that this replica prepares as the leader.
     pub(crate) split_order: Option<Box<SplitOrder>>,
     /// Splits that the replica has applied, and that have not finished on this node.
@@ -79,16 +79,16 @@ pub(crate) enum Fetching {
     Failed { why: String, retry_at: Nanos },
 }
 
-impl Work {
+impl PendingWork {
     /// Whether something is waiting that only a step on the general path handles.
     pub(crate) fn needs_general_step(&self) -> bool {
         !self.own_records.is_empty() || !self.held.is_empty() || self.reads.len() > 0
     }
 }
 
-impl Part for Work {
+impl Part for PendingWork {
     fn empty() -> &'static Self {
-        static EMPTY: Work = Work {
+        static EMPTY: PendingWork = PendingWork {
             own_records: Vec::new(),
             wal_snapshot: None,
             own_writes: VecDeque::new(),
@@ -102,7 +102,7 @@ impl Part for Work {
             damaged_members: BTreeMap::new(),
             leadership_transfer: None,
             requested_change: None,
-            moving: None,
+            current_move: None,
             split_order: None,
             splitting: None,
             merge: Merge::IDLE,
@@ -130,7 +130,7 @@ impl Part for Work {
             damaged_members,
             leadership_transfer,
             requested_change,
-            moving,
+            current_move: moving,
             split_order,
             splitting,
             merge,
@@ -156,7 +156,7 @@ impl Part for Work {
             && moving.is_none()
             && split_order.is_none()
             && splitting.is_none()
-            && !merge.is_under_way()
+            && !merge.is_in_progress()
             && !awaits_first_snapshot
             && outgoing.is_idle()
             && removal_notices.is_empty()

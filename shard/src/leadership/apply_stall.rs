@@ -75,7 +75,7 @@ impl ApplyStalls {
         for (&slot, lag) in self.0.iter_mut().filter(|(_, lag)| !lag.is_booting) {
             // If the whole WAL has stalled, `stall.rs` decides whether leaders step down.
             let replica = &table[slot];
-            let may_bar = replica.takes_part() && (!is_log_stalled || replica.work.fetching.is_some());
+            let may_bar = replica.is_participating() && (!is_log_stalled || replica.work.fetching.is_some());
             if may_bar && !lag.is_barred && lag.is_stalled(table.now(), replica) {
                 lag.is_barred = true;
                 set_wedged(slot, true, table);

@@ -103,7 +103,7 @@ impl Elections {
                 // Without a majority, further campaigns are pointless. The pass that runs when a peer returns
                 // schedules the next one.
                 if replica.raft.tied_to().is_some() && !hears_quorum(replica, peers, table) {
-                    table[slot].raft.plan_campaign(Nanos::MAX);
+                    table[slot].raft.schedule_campaign(Nanos::MAX);
                 } else if replica.reaches_quorum() {
                     self.in_flight.insert(slot);
                 }
@@ -154,7 +154,7 @@ pub(super) fn schedule_ranked_campaign(
 
     let at = table.now().saturating_add(config.heartbeat_interval_ns + rank * config.election_timeout_min_ns);
     if has_just_lapsed || at < raft.deadline() {
-        table[slot].raft.plan_campaign(at);
+        table[slot].raft.schedule_campaign(at);
         table.arm(slot);
     }
 }
@@ -173,7 +173,7 @@ impl Replica {
     /// that it has collected.
     pub(crate) fn may_use_head_start(&self) -> bool {
         self.head_starts > 0
-            && self.takes_part()
+            && self.is_participating()
             && self.raft.role() != RoleKind::Candidate
             && !self.raft.is_bound()
             && self.reaches_quorum()
@@ -192,7 +192,7 @@ impl Replica {
     /// Starts the replica's campaign if it is still due, and returns whether it did. The replica may have heard
     /// from a leader while it was queued.
     fn maybe_campaign(&mut self, now: Nanos) -> bool {
-        if !self.takes_part() || self.raft.is_leader() {
+        if !self.is_participating() || self.raft.is_leader() {
             return false;
         }
         if self.raft.deadline() <= now {

@@ -57,14 +57,14 @@ impl Leadership {
         let config = &table.config().raft;
         let sleep_ns = if table.len() == 0 && self.supports.are_all_slow() { EMPTY_CORE_SLEEP_NS } else { 0 };
         (self.heartbeat_at + sleep_ns)
-            .min(self.older.silence_at(&self.peers, config))
+            .min(self.older.next_silence_at(&self.peers, config))
             .min(self.pass_at(now, config))
     }
 
     /// Detects peers that have fallen silent, and queues the campaigns of replicas whose timers have expired.
     pub(crate) fn fire_timers(&mut self, table: &mut ReplicaTable) {
-        if table.now() >= self.older.silence_at(&self.peers, &table.config().raft) {
-            self.older.wake_orphans(&self.peers, table);
+        if table.now() >= self.older.next_silence_at(&self.peers, &table.config().raft) {
+            self.older.wake_led_from_silent_cores(&self.peers, table);
         }
         if table.now() >= self.pass_at(table.now(), &table.config().raft) {
             self.pass(table);
@@ -135,7 +135,7 @@ impl Leadership {
         let may_shed = self.stall.is_none() && self.leading > 0;
         let shortage = if may_shed { self.health_sampler.lasting_shortage() } else { None };
         self.transfers.shed(shortage, &self.peers, table);
-        self.local_balancer.spread(
+        self.local_balancer.advance(
             self.stall.is_some(),
             &mut self.transfers,
             &self.peers,
@@ -163,7 +163,7 @@ impl Leadership {
 
     /// Adds the heartbeats for the cores of nodes without support to `out`.
     pub(crate) fn post_older_heartbeats(&mut self, out: &mut Output) {
-        self.older.post_heartbeats(self.boot_epoch, &self.peers, out);
+        self.older.send_heartbeats(self.boot_epoch, &self.peers, out);
     }
 
     /// Handles a peer's support message. The caller handles the releases in it.
@@ -196,7 +196,7 @@ impl Leadership {
             self.older.wake_led_from(core, before.heard_at, table);
         }
         if is_new_boot {
-            self.local_balancer.on_unrest(table.now());
+            self.local_balancer.on_peer_changed(table.now());
         }
 
         // A core that has restarted, or is back after a silence, may have followers to catch up or votes to give.

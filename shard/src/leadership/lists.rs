@@ -81,7 +81,7 @@ impl Leadership {
         } else {
             raft.is_supporting() && raft.leader().is_some()
         };
-        replica.takes_part() && (raft.is_quiet() || is_idle)
+        replica.is_participating() && (raft.is_quiet() || is_idle)
     }
 
     /// The leaders that timers and heartbeats have found idle since the last call.
@@ -111,7 +111,7 @@ impl Leadership {
                 replica.raft.begin_waiting(now);
             }
         } else if self.lists.settle.contains(slot) {
-            self.lists.flags[slot].is_flowing |= needed_retry && replica.raft.is_flowing();
+            self.lists.flags[slot].is_flowing |= needed_retry && replica.raft.has_sent_log_to_all();
         } else if self.needs_settling(replica) {
             self.lists.settle.push(slot);
         } else {
@@ -203,14 +203,14 @@ impl Leadership {
     }
 
     fn needs_retry(&self, replica: &Replica) -> bool {
-        replica.raft.is_waiting() || replica.has_business() || self.older.has_member_of(replica)
+        replica.raft.is_waiting() || replica.has_work_in_progress() || self.older.has_member_of(replica)
     }
 
     /// Whether the leader belongs on the settle list. A follower on a core that does not respond is ignored,
     /// because the pass that runs when that core returns lists the group again.
     fn needs_settling(&self, replica: &Replica) -> bool {
         let answers = |id| replica.routes.to(id).is_some_and(|core| self.supports.answers(core));
-        replica.raft.unsettled().any(answers) || replica.owes_farewell(&self.peers)
+        replica.raft.unsettled_followers().any(answers) || replica.owes_removal_notice(&self.peers)
     }
 }
 

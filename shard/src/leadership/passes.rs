@@ -31,7 +31,7 @@ impl Leadership {
         let lapsed = self.supports.lapse(table.now(), self.peers.deaf_until(), &table.config().raft);
 
         for slot in 0..table.slot_count() {
-            if table[slot].takes_part() {
+            if table[slot].is_participating() {
                 self.visit_in_pass(slot, &lapsed, table);
             }
         }

@@ -38,7 +38,7 @@ impl Pauses {
         // Forget the entries that have been applied or truncated.
         self.0.retain(|&slot, &mut (index, _)| {
             let replica = &table[slot];
-            replica.takes_part()
+            replica.is_participating()
                 && (replica.applied.index + 1..=replica.raft.last_mark().index).contains(&index)
         });
         self.0.values().map(|&(_, pause)| pause).max().unwrap_or(0)

@@ -32,7 +32,7 @@ pub(crate) struct LeaderTransfers {
     in_flight: BTreeMap<usize, u8>,
     /// The slots whose last transfer failed. `LocalLeaderBalancer` skips them for a while, because each attempt makes
     /// writers wait.
-    pub(crate) refused: BTreeSet<usize>,
+    pub(crate) failed: BTreeSet<usize>,
     /// The leaders that the placement driver prefers. Each is tried once.
     pub(crate) preferred: BTreeMap<ShardId, NodeId>,
     /// The slots that are queued because of a shutdown or a shortage, each with its number of attempts.
@@ -47,7 +47,7 @@ pub(crate) struct LeaderTransfers {
 }
 
 impl LeaderTransfers {
-    pub(crate) fn gives_all_away(&self) -> bool {
+    pub(crate) fn is_shedding_all(&self) -> bool {
         self.is_leaving || self.shortage.is_some()
     }
 
@@ -118,13 +118,15 @@ impl LeaderTransfers {
             let failed = replica.raft.is_leader() && replica.raft.transfer_target().is_none();
             let is_shedding_all = self.is_leaving || self.shortage.is_some();
             if failed && !is_shedding_all {
-                self.refused.insert(slot);
+                self.failed.insert(slot);
             } else if failed && *attempts < ATTEMPTS_MAX {
                 self.waiting.push_back((slot, *attempts));
             }
             // A transfer counts as in progress until the new leader is known, because no request can be redirected
             // before that.
-            !failed && replica.takes_part() && replica.raft.leader().is_none_or(|leader| leader == replica.id)
+            !failed
+                && replica.is_participating()
+                && replica.raft.leader().is_none_or(|leader| leader == replica.id)
         });
 
         // Transfers for a shutdown or a shortage go first. A retry picks the next successor in the ranking.
@@ -142,8 +144,9 @@ impl LeaderTransfers {
         while self.has_room()
             && let Some((shard, node)) = self.preferred.pop_first()
         {
-            let is_free =
-                |replica: &Replica| replica.work.moving.is_none() && replica.raft.transfer_target().is_none();
+            let is_free = |replica: &Replica| {
+                replica.work.current_move.is_none() && replica.raft.transfer_target().is_none()
+            };
             let Some(slot) = table.slot(shard).filter(|&slot| is_free(&table[slot])) else { continue };
             let is_suitable = |to: &Successor| to.node == node && to.is_ready && to.health == CoreHealth::Fit;
             if let Some(to) = successors(slot, peers, table).into_iter().find(is_suitable) {
@@ -155,7 +158,7 @@ impl LeaderTransfers {
     pub(crate) fn begin(&mut self, slot: usize, to: ReplicaId, attempts: u8, table: &mut ReplicaTable) {
         let now = table.now();
         let replica = &mut table[slot];
-        if replica.takes_part() && replica.raft.transfer_leadership(now, to).is_ok() {
+        if replica.is_participating() && replica.raft.transfer_leadership(now, to).is_ok() {
             self.in_flight.insert(slot, attempts);
             table.touch(slot);
         }
@@ -178,12 +181,12 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Ve
     let replica = &table[slot];
     let mut all = Vec::from_iter(replica.other_voters().filter_map(|id| {
         let core = replica.routes.to(id).filter(|&core| peers.hears(core, table))?;
-        let stays = replica.work.moving.is_none_or(|order| order.from != Some(core.node));
+        let stays = replica.work.current_move.is_none_or(|order| order.from != Some(core.node));
         Some(Successor {
             id,
             node: core.node,
             health: peers.health(core),
-            is_ready: stays && replica.is_level(id),
+            is_ready: stays && replica.is_follower_caught_up(id),
         })
     }));
 
@@ -197,7 +200,7 @@ pub(crate) fn successors(slot: usize, peers: &Peers, table: &ReplicaTable) -> Ve
 impl Replica {
     /// Whether a follower is close enough to take over. Under load it rarely has every committed entry at any given
     /// moment, but it catches up during the transfer.
-    pub(crate) fn is_level(&self, follower: ReplicaId) -> bool {
+    pub(crate) fn is_follower_caught_up(&self, follower: ReplicaId) -> bool {
         self.raft.matched(follower) >= self.raft.commit() || self.raft.is_ready(follower)
     }
 }

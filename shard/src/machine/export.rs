@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// A position in one of a manifest's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FilePlace {
+pub struct FilePosition {
     /// The file's position in the manifest.
     pub file: usize,
     /// The offset in the file.
@@ -29,8 +29,8 @@ pub trait Export: Send + Sync {
     ///
     /// # Errors
     /// The part does not exist, or the file is corrupt.
-    fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String>;
+    fn read(&self, place: FilePosition, len: u32) -> Result<Bytes, String>;
 
     /// The percentage of all file bytes that come before this position, for progress reports.
-    fn percent_before(&self, place: FilePlace) -> u8;
+    fn percent_before(&self, place: FilePosition) -> u8;
 }

@@ -22,7 +22,7 @@ pub trait StoreInternals {
     ///
     /// That requires a machine whose commands are [`WriteBatch`](crate::WriteBatch)es on its rows, and which has
     /// views, can split and accepts long results. A batch without conditions must never be `Pending`.
-    fn takes_transactions(&self) -> bool {
+    fn supports_transactions(&self) -> bool {
         false
     }
 
@@ -44,7 +44,7 @@ pub trait StoreInternals {
 
     /// Describes the corruption that was found in the machine's files, if any. A leader's snapshot then replaces
     /// the state.
-    fn damage(&self) -> Option<String> {
+    fn corruption(&self) -> Option<String> {
         None
     }
 
@@ -57,7 +57,7 @@ pub trait StoreInternals {
 
     /// A counter that increases whenever any machine of this node finds [corruption](Self::damage), or its
     /// [I/O errors](Self::io_error) begin or end. It saves polling every machine.
-    fn damage_count(&self) -> u64 {
+    fn corruption_count(&self) -> u64 {
         0
     }
 
@@ -68,7 +68,7 @@ pub trait StoreInternals {
     }
 
     /// Whether the machine is certain to be able to apply and flush this command although it is corrupt.
-    fn takes_despite_damage(&self, _payload: &[u8]) -> bool {
+    fn can_apply_despite_corruption(&self, _payload: &[u8]) -> bool {
         true
     }
 

@@ -246,7 +246,7 @@ impl StateMachine for MemoryStore {
 }
 
 impl StoreInternals for MemoryStore {
-    fn takes_transactions(&self) -> bool {
+    fn supports_transactions(&self) -> bool {
         true
     }
 

@@ -9,7 +9,7 @@
 //! and it *stages* the snapshots that it receives, which means writing them into new files before they are
 //! installed.
 
-use super::FilePlace;
+use super::FilePosition;
 use super::internals::{NoInternals, StoreInternals};
 use crate::descriptor::{Descriptor, KeyRange};
 use crate::ids::ShardId;
@@ -404,7 +404,7 @@ pub trait View: Send + Sync {
 
     /// Whether one of the files that the view reads was found to be corrupt.
     #[doc(hidden)]
-    fn is_damaged(&self) -> bool {
+    fn is_corrupt(&self) -> bool {
         false
     }
 }
@@ -427,13 +427,13 @@ pub trait Stage: Send {
     /// If the snapshot is a manifest, the job from [`Stage::finish`] returns [`JobDone::Done`] while files are
     /// missing. `finish` is called again after they have been staged.
     #[doc(hidden)]
-    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+    fn take_missing(&mut self) -> Vec<(FilePosition, u64)> {
         Vec::new()
     }
 
     /// Returns the job that stages the next chunks of the missing files.
     #[doc(hidden)]
-    fn take_file_chunks(&mut self, _chunks: Vec<(FilePlace, Bytes)>) -> Job {
+    fn take_file_chunks(&mut self, _chunks: Vec<(FilePosition, Bytes)>) -> Job {
         panic!("a stage that reports missing files must accept them")
     }
 }

@@ -9,7 +9,7 @@ pub enum Compacting {
     /// The machine must be flushed first.
     NeedsFlush,
     /// The compaction is running.
-    UnderWay,
+    InProgress,
     /// The compaction has finished, or the machine has no files.
     Done,
     /// The compaction failed for this reason.

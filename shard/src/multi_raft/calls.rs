@@ -72,7 +72,7 @@ impl MultiRaft {
     /// The time by which everything that the shard's replica has applied was visible to readers, if it knows that.
     #[doc(hidden)]
     pub fn published_by(&self, shard: ShardId) -> Option<Nanos> {
-        self.table.get(shard).map(|replica| replica.applied_by).filter(|&time| time < Nanos::MAX)
+        self.table.get(shard).map(|replica| replica.published_by).filter(|&time| time < Nanos::MAX)
     }
 
     /// The total size of all states, in memory and in files. It takes O(shards of this core).
@@ -508,7 +508,7 @@ impl MultiRaft {
     /// Makes the local replica forget its move, because the order was withdrawn.
     pub fn withdraw_move(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard) {
-            self.table[slot].work.moving = None;
+            self.table[slot].work.current_move = None;
         }
     }
 
@@ -599,7 +599,7 @@ impl MultiRaft {
     #[doc(hidden)]
     pub fn refuse_blocked(&mut self, is_late: impl FnMut(RequestId) -> bool) {
         if self.blocked_requests() > 0 {
-            self.transactions.refuse_late(is_late, &mut self.table, &mut self.outbox);
+            self.transactions.reject_past_deadline(is_late, &mut self.table, &mut self.outbox);
         }
     }
 

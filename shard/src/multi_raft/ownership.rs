@@ -39,11 +39,11 @@ impl MultiRaft {
 
     /// Destroys the shard's local replica if `owner` supersedes it, for example after a merge. `owner` must be a
     /// descriptor that some replica has applied.
-    pub fn maybe_give_way(&mut self, shard: ShardId, owner: &Descriptor) {
+    pub fn maybe_leave_if_superseded(&mut self, shard: ShardId, owner: &Descriptor) {
         if let Some(slot) = self.table.running(shard)
             && owner.supersedes(&self.table[slot].descriptor)
             && !self.table[slot].incoming.is_installing()
-            && !self.splits.awaits_copies(shard)
+            && !self.splits.awaits_rescued_shards(shard)
         {
             self.leave(slot, "another shard now owns its keys");
         }
@@ -86,16 +86,14 @@ impl MultiRaft {
         let me = self.leadership.peers.me().node;
         let slot = self.table.running(shard);
         match (order, slot) {
-            (RecoveryOrder::Found(descriptor), _) => {
+            (RecoveryOrder::CreateEmpty(descriptor), _) => {
                 if let Ok(descriptor) = Descriptor::decode(descriptor)
                     && descriptor.shard == shard
                 {
                     self.bootstrap_held(descriptor, machine());
                 }
             }
-            (_, Some(slot)) => {
-                order.carry_out(now, me, version_floor, &mut self.table[slot], &mut self.splits)
-            }
+            (_, Some(slot)) => order.execute(now, me, version_floor, &mut self.table[slot], &mut self.splits),
             (_, None) => {}
         }
         if let Some(slot) = slot {

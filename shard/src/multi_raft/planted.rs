@@ -9,13 +9,13 @@ use crate::{Answer, LeaderRequest, RequestId, ShardId};
 impl MultiRaft {
     /// Withholds turns from the replica until [`MultiRaft::resume_turns`], as if a long queue were ahead of it. The
     /// replica still accepts messages and requests.
-    pub fn put_off_turn(&mut self, shard: ShardId) {
+    pub fn defer_turn(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard) {
             self.table.defer_turn(slot);
         }
     }
 
-    /// Ends every [`MultiRaft::put_off_turn`].
+    /// Ends every [`MultiRaft::defer_turn`].
     pub fn resume_turns(&mut self) {
         self.table.resume_turns();
     }
@@ -24,7 +24,7 @@ impl MultiRaft {
     /// restarts.
     pub fn break_leader(&mut self, shard: ShardId) {
         if let Some(slot) = self.table.running(shard).filter(|&slot| self.table[slot].raft.is_leader()) {
-            self.table[slot].break_down("a test has broken it".to_owned());
+            self.table[slot].mark_broken("a test has broken it".to_owned());
             self.table.touch(slot);
         }
     }

@@ -42,7 +42,7 @@ use std::sync::Arc;
 const KEPT_ENTRIES_MAX: usize = 1024;
 
 /// Consecutive appends and acknowledgements in a frame, which are decoded one at a time.
-pub trait RaftRows {
+pub trait RaftMessages {
     /// The shards of the remaining messages.
     fn shards(&self) -> impl Iterator<Item = ShardId>;
 
@@ -127,11 +127,11 @@ impl MultiRaft {
 
     /// Handles messages from `peer`, and steps their steady replicas right away. The next call of
     /// [`MultiRaft::collect_into`] must get the same `out` and `sink`.
-    pub fn receive_rows(
+    pub fn receive_messages(
         &mut self,
         now: Nanos,
         peer: CoreAddr,
-        messages: &mut impl RaftRows,
+        messages: &mut impl RaftMessages,
         out: &mut Output,
         sink: &mut dyn Sink,
     ) {
@@ -195,7 +195,7 @@ impl MultiRaft {
         let may_take_fast_path = |&slot: &usize| {
             let replica = &self.table[slot];
             replica.is_steady
-                && replica.takes_part()
+                && replica.is_participating()
                 && !replica.awaits_repair()
                 && replica.routes.to(from) == Some(peer)
         };
@@ -262,7 +262,7 @@ impl MultiRaft {
     pub(super) fn is_steady(&self, slot: usize) -> bool {
         let replica = &self.table[slot];
         replica.is_steady
-            && replica.takes_part()
+            && replica.is_participating()
             && replica.raft.is_steady()
             && replica.incoming.is_idle()
             && !(replica.work.is_there() && replica.work.needs_general_step())
@@ -280,7 +280,7 @@ impl MultiRaft {
     /// The step of a steady replica that has no unreported write.
     pub(super) fn step_steady(&mut self, slot: usize, out: &mut Output, sink: &mut dyn Sink) {
         debug_assert!(
-            self.table[slot].takes_part(),
+            self.table[slot].is_participating(),
             "{}: a steady step while {:?}",
             self.table[slot].shard,
             self.table[slot].lifecycle

@@ -8,14 +8,14 @@ use super::MultiRaft;
 use crate::LeaderRequest;
 use crate::command::{CommandHead, Stamp, split_head};
 use crate::descriptor::Descriptor;
-use crate::group::{ADMIN_VERSION, Lifecycle, PendingRead, Reading, RequestedChange};
+use crate::group::{ADMIN_VERSION, Lifecycle, PendingRead, ReadKind, RequestedChange};
 use crate::ids::{NodeId, Route, ShardId};
 use crate::leadership::CoreHealth;
 use crate::machine::{JobDone, StateView};
 use crate::outbox::{DeferredRead, Waiter};
 use crate::ownership::MergeRequest;
 use crate::request::{Answer, BusyReason, Consistency, MemberChange, Query, Refusal, RequestId};
-use crate::split::Touched;
+use crate::split::SampledRequest;
 use crate::transaction::{STEP_VERSION, TransactionStep};
 use bytes::Bytes;
 use floe_raft::{EntryKind, Nanos, if_planted};
@@ -46,7 +46,7 @@ impl MultiRaft {
         shard: ShardId,
         command: Bytes,
     ) -> Result<(), Answer> {
-        let slot = self.begin_request(now, shard, Touched::Command(&command))?;
+        let slot = self.begin_request(now, shard, SampledRequest::Command(&command))?;
         // Any replica may answer a retry of an exactly-once write from its session table. A recorded result stays
         // valid, whoever leads the shard and wherever the keys have moved.
         let stamp = CommandHead::split(&command).and_then(|(head, _)| head.stamp);
@@ -72,9 +72,9 @@ impl MultiRaft {
         consistency: Consistency,
     ) -> Result<(), Answer> {
         let (Query::Get { key } | Query::Scan { start: key, .. }) = &query;
-        let slot = self.begin_request(now, shard, Touched::Read(key))?;
-        let reading = Reading::Query(query);
-        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
+        let slot = self.begin_request(now, shard, SampledRequest::Read(key))?;
+        let reading = ReadKind::Query(query);
+        self.begin_read(slot, PendingRead { id, kind: reading, range_epoch, consistency })?;
         self.open_request(slot);
         Ok(())
     }
@@ -89,9 +89,9 @@ impl MultiRaft {
         payload: Bytes,
         consistency: Consistency,
     ) -> Result<(), Answer> {
-        let slot = self.begin_request(now, shard, Touched::Read(&key))?;
-        let reading = Reading::Own { key, payload };
-        self.begin_read(slot, PendingRead { id, reading, range_epoch, consistency })?;
+        let slot = self.begin_request(now, shard, SampledRequest::Read(&key))?;
+        let reading = ReadKind::Custom { key, payload };
+        self.begin_read(slot, PendingRead { id, kind: reading, range_epoch, consistency })?;
         self.open_request(slot);
         Ok(())
     }
@@ -104,7 +104,7 @@ impl MultiRaft {
         shard: ShardId,
         to: NodeId,
     ) -> Result<(), Answer> {
-        let slot = self.begin_request(now, shard, Touched::NoKey)?;
+        let slot = self.begin_request(now, shard, SampledRequest::NoKey)?;
         let now = self.table.now();
         self.table[slot].request_leadership_transfer(now, id, to)?;
         self.table.watch(slot);
@@ -121,7 +121,7 @@ impl MultiRaft {
         changes: Vec<MemberChange>,
         force: bool,
     ) -> Result<(), Answer> {
-        let slot = self.begin_request(now, shard, Touched::NoKey)?;
+        let slot = self.begin_request(now, shard, SampledRequest::NoKey)?;
         let wait_until = self.table.now().saturating_add(self.table.config().raft.election_timeout_max_ns);
         let requested = RequestedChange { id: Some(id), changes, force, wait_until };
         self.placement.request_change(slot, requested, &mut self.table).map_err(Answer::Refused)?;
@@ -133,11 +133,17 @@ impl MultiRaft {
 impl MultiRaft {
     /// Finds the replica for a request, and samples the request for load-based splitting.
     #[inline]
-    fn begin_request(&mut self, now: Nanos, shard: ShardId, touched: Touched<'_>) -> Result<usize, Answer> {
+    fn begin_request(
+        &mut self,
+        now: Nanos,
+        shard: ShardId,
+        touched: SampledRequest<'_>,
+    ) -> Result<usize, Answer> {
         self.advance_clock(now);
         let slot = self.slot_for_request(shard)?;
         let replica = &self.table[slot];
-        if matches!(touched, Touched::Read(_)) && (!replica.is_fed() || replica.defers_to_others()) {
+        if matches!(touched, SampledRequest::Read(_)) && (!replica.has_state() || replica.defers_to_others())
+        {
             return Err(Answer::Refused(Refusal::AskAnother { shard }));
         }
         self.splits.finder.maybe_sample(replica, touched);
@@ -177,7 +183,7 @@ impl MultiRaft {
                 return Err(Answer::Refused(Refusal::Busy(reason)));
             }
             (LeaderRequest::Merge(_), _) => {}
-            _ => replica.check_takes_transactions().map_err(Answer::Refused)?,
+            _ => replica.check_supports_transactions().map_err(Answer::Refused)?,
         }
         replica.check_leads().map_err(Answer::Refused)?;
 
@@ -195,11 +201,11 @@ impl MultiRaft {
             return self.submit_write(now, id, shard, command.clone());
         }
 
-        let needs_confirming = request.needs_confirming();
+        let needs_confirming = request.needs_leadership_check();
         let _is_resolve =
             matches!(&*request, LeaderRequest::Cleanup(cleanup) if !cleanup.outcomes().0.is_empty());
-        let reading = Reading::Leader(request);
-        let read = PendingRead { id, reading, range_epoch, consistency: Consistency::Linearizable };
+        let reading = ReadKind::Leader(request);
+        let read = PendingRead { id, kind: reading, range_epoch, consistency: Consistency::Linearizable };
         if needs_confirming {
             self.begin_read(slot, read)?;
         } else if let Some(answer) = self.table[slot].serve(now, read, &mut self.outbox) {

@@ -3,7 +3,7 @@
 
 use super::MultiRaft;
 use crate::ids::ShardId;
-use crate::transaction::{Holding, TransactionId, ViewNote};
+use crate::transaction::{LockTableItem, TransactionId, ViewNote};
 
 #[doc(hidden)]
 impl MultiRaft {
@@ -22,7 +22,7 @@ impl MultiRaft {
     }
 
     /// Lists the parts, commit records and abort watermarks of the shard's local replica.
-    pub fn holdings(&self, shard: ShardId) -> Vec<(TransactionId, Holding)> {
+    pub fn holdings(&self, shard: ShardId) -> Vec<(TransactionId, LockTableItem)> {
         self.table.get(shard).map_or_else(Vec::new, |replica| replica.system.locks.holdings().collect())
     }
 }

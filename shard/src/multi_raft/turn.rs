@@ -17,7 +17,7 @@
 use super::MultiRaft;
 use super::replicas::NO_LONGER_A_MEMBER;
 use crate::check::CheckedState;
-use crate::group::{Applied, Fetching, Lifecycle, Replica};
+use crate::group::{ApplyOutcome, Fetching, Lifecycle, Replica};
 use crate::ids::ShardId;
 use crate::leadership::send_raft_message;
 use crate::outbox::{Event, TurnOutbox, Waiter};
@@ -158,7 +158,7 @@ impl MultiRaft {
             let is_queued = self.table.queue().contains(slot);
             let replica = &mut self.table[slot];
             if !is_queued
-                && replica.takes_part()
+                && replica.is_participating()
                 && let Some(message) = replica.raft.take_only_ack()
                 && let Some(addr) = replica.routes.to(message.to)
             {
@@ -194,8 +194,8 @@ impl MultiRaft {
         self.record_role(slot);
 
         // A replica that is booting, leaving or broken writes its own records, but its Raft group is not stepped.
-        if !self.table[slot].takes_part() {
-            if self.table[slot].work.merge.is_under_way() {
+        if !self.table[slot].is_participating() {
+            if self.table[slot].work.merge.is_in_progress() {
                 // Otherwise every heartbeat would schedule a turn for the merge, even after the replica is
                 // destroyed.
                 self.table[slot].work.merge = Default::default();
@@ -501,7 +501,7 @@ impl MultiRaft {
         let mut has_written = false;
         let mut prefetched_to = replica.applied.index;
         let membership_epoch_before = replica.descriptor.epoch.membership;
-        while replica.applied.index < replica.apply_to && replica.takes_part() {
+        while replica.applied.index < replica.apply_to && replica.is_participating() {
             if replica.applied.index == prefetched_to {
                 prefetched_to = replica.raft.prefetch_commands(prefetched_to + 1, replica.apply_to);
             }
@@ -512,7 +512,7 @@ impl MultiRaft {
             // Skipping an entry that this release does not understand would make the replica diverge, so it stops
             // instead.
             if let Some(why) = replica.reason_to_stop(entry) {
-                replica.break_down(why);
+                replica.mark_broken(why);
                 break;
             }
 
@@ -523,14 +523,14 @@ impl MultiRaft {
                 if !apply_split_or_ownership(entry, replica, &mut self.splits, outbox) {
                     break;
                 }
-                Applied::Nothing
+                ApplyOutcome::Nothing
             } else {
                 replica.apply_command(now, outbox)
             };
 
             // The command needs rows from the disk. It has changed nothing, and is applied again when the job is
             // done.
-            if let Applied::Awaits(job) = applied {
+            if let ApplyOutcome::NeedsRows(job) = applied {
                 let token = outbox.start_job(Waiter::Command(replica.shard, replica.id), job);
                 replica.work.fetching = Some(Fetching::Running(token));
                 break;
@@ -558,7 +558,7 @@ impl MultiRaft {
             replica.applied
         );
         // The new state is not published yet. `record_published` fills in the time in a later turn.
-        replica.applied_by = Nanos::MAX;
+        replica.published_by = Nanos::MAX;
         if replica.leads {
             self.turn.unpublished_shards.push(replica.shard);
         }

@@ -1,7 +1,7 @@
 //! The log entries of merges, recoveries and restores. They have kind `Admin` and version 4, and contain an rkyv
 //! archive of [`OwnershipEntry`].
 
-use crate::archive::unpack_behind;
+use crate::archive::decode_with_magic;
 use bytes::Bytes;
 use floe_raft::{Entry, EntryKind, Index};
 use rkyv::rancor::{Panic, ResultExt};
@@ -42,12 +42,12 @@ pub struct Release {
     pub version: u64,
     /// The shard keeps the first piece. The others are split off, because the keys between the pieces have a newer
     /// owner.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<ReleasedPiece>,
 }
 
 /// A range that a recovery gives to one shard.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct ReleasedPiece {
     /// The shard.
     pub shard: u64,
     /// Start and end of the range.
@@ -61,12 +61,14 @@ impl Release {
     /// descriptor `held`.
     pub fn descriptors(&self, held: &Descriptor) -> Option<Vec<Descriptor>> {
         let descriptors =
-            Vec::from_iter(self.pieces.iter().map(|Piece { shard, range: (start, end), .. }| Descriptor {
-                shard: ShardId(*shard),
-                range: KeyRange { start: start.clone(), end: end.clone() },
-                epoch: Epoch { range: self.range_epoch, ..held.epoch },
-                feature_level: if *shard == held.shard.0 { held.feature_level } else { 0 },
-                ..held.clone()
+            Vec::from_iter(self.pieces.iter().map(|ReleasedPiece { shard, range: (start, end), .. }| {
+                Descriptor {
+                    shard: ShardId(*shard),
+                    range: KeyRange { start: start.clone(), end: end.clone() },
+                    epoch: Epoch { range: self.range_epoch, ..held.epoch },
+                    feature_level: if *shard == held.shard.0 { held.feature_level } else { 0 },
+                    ..held.clone()
+                }
             }));
         let own = descriptors.first()?;
         // A shard keeps its first key for as long as it exists.
@@ -82,7 +84,7 @@ impl OwnershipEntry {
         if entry.kind != EntryKind::Admin || entry.version != OWNERSHIP_VERSION {
             return None;
         }
-        unpack_behind(b"", &entry.data)
+        decode_with_magic(b"", &entry.data)
     }
 
     pub(crate) fn encode(&self) -> Bytes {

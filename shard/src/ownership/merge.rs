@@ -38,7 +38,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Service;
 use crate::command::BATCH_BYTES_MAX;
 use crate::descriptor::Descriptor;
-use crate::group::{Context, SystemState};
+use crate::group::{ReplicaContext, SystemState};
 use crate::machine::{Dump, DumpHead};
 use crate::outbox::Waiter;
 use crate::request::{Answer, Refusal, RequestId};
@@ -76,7 +76,7 @@ pub struct Frozen {
 
 /// The result of the job that serializes the state. An error of kind `Interrupted` means that another replica may
 /// succeed.
-pub(crate) type Awaited = JobResult<io::Result<Bytes>>;
+pub(crate) type SerializedState = JobResult<io::Result<Bytes>>;
 
 /// The right leader's progress in a merge into its left neighbour.
 #[derive(Default)]
@@ -98,7 +98,7 @@ enum MergeState {
     /// No new attempt begins before this time.
     BackingOff(Nanos),
     /// A job is serializing the frozen state.
-    Sending(Awaited),
+    Sending(SerializedState),
     /// The frozen state will be sent at this time.
     SendDue(Nanos),
 }
@@ -108,7 +108,7 @@ struct Measurement {
     /// If set, writers are blocked, and the attempt is given up at this time.
     blocks_writers_until: Option<Nanos>,
     /// The job that is serializing the state, and the index of that state.
-    job: Option<(Index, Awaited)>,
+    job: Option<(Index, SerializedState)>,
 }
 
 enum MeasurementProgress {
@@ -120,13 +120,13 @@ enum MeasurementProgress {
 impl Merge {
     pub(crate) const IDLE: Self = Self(None);
 
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         self.0.is_some()
     }
 
     /// Whether commands have to wait for a freeze.
     #[inline]
-    pub(crate) fn holds_writers(&self) -> bool {
+    pub(crate) fn blocks_writers(&self) -> bool {
         let Some(MergeState::Measuring(_, measurement)) = self.0.as_deref() else { return false };
         measurement.blocks_writers_until.is_some()
     }
@@ -148,7 +148,7 @@ impl Merge {
     }
 
     /// Takes all steps that are due. Returns the request for which the caller must now propose `Freeze`.
-    pub(super) fn advance(&mut self, is_splitting: bool, cx: &mut Context<'_>) -> Option<RequestId> {
+    pub(super) fn advance(&mut self, is_splitting: bool, cx: &mut ReplicaContext<'_>) -> Option<RequestId> {
         let now = cx.now;
         let service = cx.system.ownership.service;
         let mut freeze = None;
@@ -208,7 +208,7 @@ impl Merge {
 
 impl Measurement {
     /// Evaluates a finished job, and starts the next one if necessary.
-    fn advance(&mut self, cx: &mut Context<'_>) -> Result<MeasurementProgress, Refusal> {
+    fn advance(&mut self, cx: &mut ReplicaContext<'_>) -> Result<MeasurementProgress, Refusal> {
         let is_stable = cx.applied == cx.raft.last_mark() && may_freeze(cx.system);
         if let Some((index, snapshot)) = self.job.take_if(|(_, snapshot)| snapshot.get().is_some()) {
             if let Some(Err(error)) = snapshot.get() {
@@ -259,7 +259,7 @@ pub(super) fn may_absorb(left: &Descriptor, system: &SystemState, start: &[u8], 
 }
 
 /// Starts a job that serializes the state into memory, and fails if that takes more than `bytes_max`.
-fn start_job(bytes_max: usize, cx: &mut Context<'_>) -> Awaited {
+fn start_job(bytes_max: usize, cx: &mut ReplicaContext<'_>) -> SerializedState {
     let head = DumpHead::at(cx.applied, cx.descriptor);
     let file = SnapshotFile::new(&head, &cx.system.encode(), cx.machine.dump());
     let (job, result) = job(move || {

@@ -48,7 +48,7 @@ pub struct ReplicaReport {
     /// The replica id and node of each voter in its newest membership, and of each outgoing voter if that is joint.
     pub voters: [Vec<(u64, u64)>; 2],
     /// Whether it may campaign.
-    pub may_stand: bool,
+    pub may_campaign: bool,
     /// Whether it is the leader. An idle leader stays leader even without a majority.
     pub leads: bool,
     /// Whether it holds a lease, and so serves reads without contacting other replicas.
@@ -106,7 +106,7 @@ pub struct ForcedQuorum {
 
 /// An order to create a new shard from some of a replica's rows.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Salvage {
+pub struct RescueRows {
     /// The replica.
     pub replica: u64,
     /// The replica first applies its log up to this index.
@@ -121,11 +121,11 @@ pub enum RecoveryOrder {
     /// The node's replica becomes the only voter, and the shard is held.
     ForceQuorum(ForcedQuorum),
     /// The node creates an empty, held shard with this encoded descriptor.
-    Found(Bytes),
+    CreateEmpty(Bytes),
     /// The node's replica, which is the leader, proposes this release.
     Release(Release),
     /// The node creates a held shard from rows of its replica.
-    Salvage(Salvage),
+    RescueRows(RescueRows),
 }
 
 impl OwnershipEntry {
@@ -191,7 +191,7 @@ impl ReplicaReport {
             last: (last.term, last.index),
             uncommitted: last.index - raft.commit(),
             voters: [&raft.membership().voters, &raft.membership().voters_outgoing].map(with_nodes),
-            may_stand: replica.is_fed() && raft.may_stand(),
+            may_campaign: replica.has_state() && raft.is_eligible_candidate(),
             leads: replica.is_leading(),
             has_lease: raft.lease().is_some_and(|lease| now < lease.until),
             is_settled: replica.is_leading() && replica.has_final_descriptor() && !replica.is_splitting(),
@@ -216,7 +216,7 @@ impl ReplicaReport {
 impl RecoveryOrder {
     /// Carries out the order on an existing replica. If that is not possible yet, the next plan will contain the
     /// order again.
-    pub(crate) fn carry_out(
+    pub(crate) fn execute(
         &self,
         now: Nanos,
         me: NodeId,
@@ -238,7 +238,7 @@ impl RecoveryOrder {
                 let entry = OwnershipEntry::Release(release.clone()).encode();
                 _ = replica.raft.propose(now, EntryKind::Admin, OWNERSHIP_VERSION, entry);
             }
-            Self::Salvage(order) if order.replica == id.get() && order.through <= last.index => {
+            Self::RescueRows(order) if order.replica == id.get() && order.through <= last.index => {
                 replica.raft.assume_committed(now, order.through);
                 if let Ok(descriptor) = Descriptor::decode(&order.descriptor)
                     && replica.applied.index >= order.through

@@ -11,7 +11,7 @@ use super::merge::{FreezeRequest, RETRY_LATER, may_absorb, may_freeze};
 use super::{MergeRequest, OWNERSHIP_VERSION, Ownership, OwnershipEntry, Release, Service};
 use crate::LeaderReply;
 use crate::activity::ActivityKind;
-use crate::group::{Context, Replica};
+use crate::group::{Replica, ReplicaContext};
 use crate::ids::ShardId;
 use crate::machine::BadPayload;
 use crate::outbox::TurnOutbox;
@@ -64,9 +64,9 @@ impl Replica {
         // After a forced quorum, the frozen state must not be sent before its versions have been raised.
         let is_frozen =
             self.system.ownership.service == Service::Frozen && !self.has_unapplied(OWNERSHIP_VERSION);
-        if self.work.merge.is_under_way() || is_frozen {
+        if self.work.merge.is_in_progress() || is_frozen {
             let is_splitting = self.is_splitting();
-            let (mut cx, work) = Context::of(self, now, outbox);
+            let (mut cx, work) = ReplicaContext::of(self, now, outbox);
             if let Some(id) = work.merge.advance(is_splitting, &mut cx) {
                 let entry = OwnershipEntry::Freeze(self.applied.index).encode();
                 if let Err(refusal) = self.propose(now, id, EntryKind::Admin, OWNERSHIP_VERSION, entry) {
@@ -74,7 +74,7 @@ impl Replica {
                 }
             }
         }
-        self.work.merge.is_under_way()
+        self.work.merge.is_in_progress()
     }
 }
 
@@ -98,7 +98,7 @@ impl OwnershipEntry {
             }
             Self::Absorb(range_epoch, snapshot) if replica.serves(range_epoch) => {
                 if let Err(why) = absorb(replica, at, &snapshot, outbox) {
-                    replica.break_down(format!("entry {at} merges two shards, but {why}"));
+                    replica.mark_broken(format!("entry {at} merges two shards, but {why}"));
                 }
             }
             Self::Hold(floor) => {
@@ -118,7 +118,7 @@ impl OwnershipEntry {
             _ => {}
         }
         splits.on_descriptor(&replica.descriptor);
-        replica.takes_part()
+        replica.is_participating()
     }
 }
 

@@ -98,7 +98,7 @@ pub(crate) fn order_move(order: Move, table: &mut ReplicaTable) {
     let now = table.now();
     let replica = &mut table[slot];
     if replica.raft.is_leader() && !order.is_over(&replica.descriptor) {
-        replica.work.moving = Some(order);
+        replica.work.current_move = Some(order);
         replica.raft.wake(now, now);
         table.watch(slot);
         table.touch(slot);
@@ -109,11 +109,11 @@ impl Placement {
     /// Takes the next step of the replica's move, if it is due.
     pub(super) fn advance_move(&self, slot: usize, peers: &Peers, table: &mut ReplicaTable) {
         let replica = &mut table[slot];
-        let Some(order) = replica.work.moving else { return };
+        let Some(order) = replica.work.current_move else { return };
         let step = match order.next_step(&replica.descriptor) {
             Some(step) if replica.is_leading() => step,
             _ => {
-                replica.work.moving = None;
+                replica.work.current_move = None;
                 return;
             }
         };

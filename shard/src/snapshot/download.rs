@@ -153,7 +153,7 @@ impl Download {
             return Some(DownloadEnd::Failed("a chunk could not be written to the store"));
         };
         let JobDone::Staged(body) = done else {
-            staging.files.add_lacking(staging.stage.take_lacking());
+            staging.files.add_lacking(staging.stage.take_missing());
             return None;
         };
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::machine::FilePlace;
+use crate::machine::FilePosition;
 
 /// The most unanswered pulls when the leader is near. It is small because appends share the connection and queue
 /// behind the chunks.
@@ -15,7 +15,7 @@ const UNANSWERED_MAX: usize = 3;
 const UNSTAGED_MAX: usize = 8;
 
 struct Pull {
-    position: FilePlace,
+    position: FilePosition,
     len: u64,
     data: Option<Bytes>,
 }
@@ -23,12 +23,12 @@ struct Pull {
 #[derive(Default)]
 pub(super) struct FilePulls {
     /// For each file, the first position that has not been pulled, and the file's length.
-    unpulled: VecDeque<(FilePlace, u64)>,
+    unpulled: VecDeque<(FilePosition, u64)>,
     pulled: VecDeque<Pull>,
 }
 
 impl FilePulls {
-    pub(super) fn add_lacking(&mut self, lacking: Vec<(FilePlace, u64)>) {
+    pub(super) fn add_lacking(&mut self, lacking: Vec<(FilePosition, u64)>) {
         self.unpulled.extend(lacking);
     }
 
@@ -37,7 +37,7 @@ impl FilePulls {
     }
 
     /// The next chunk to request, if the window has room.
-    pub(super) fn next_pull(&mut self, chunk_bytes: u64, extra_pulls: usize) -> Option<(FilePlace, u64)> {
+    pub(super) fn next_pull(&mut self, chunk_bytes: u64, extra_pulls: usize) -> Option<(FilePosition, u64)> {
         let extra_pulls = extra_pulls.min(WAITING_MAX - UNANSWERED_MAX);
         let unanswered = self.pulled.iter().filter(|pull| pull.data.is_none()).count();
         if unanswered >= UNANSWERED_MAX + extra_pulls || self.pulled.len() >= UNSTAGED_MAX + extra_pulls {
@@ -53,7 +53,7 @@ impl FilePulls {
     }
 
     /// Stores a chunk, or drops it if it was not requested. Returns false if it has the wrong length.
-    pub(super) fn on_chunk(&mut self, position: FilePlace, data: Bytes) -> bool {
+    pub(super) fn on_chunk(&mut self, position: FilePosition, data: Bytes) -> bool {
         let pull = self.pulled.iter_mut().find(|pull| pull.position == position);
         let Some(pull) = pull else { return true };
         let has_requested_len = data.len() as u64 == pull.len;
@@ -62,7 +62,7 @@ impl FilePulls {
     }
 
     /// Removes and returns the chunks that have arrived without a gap before them.
-    pub(super) fn take_ready(&mut self) -> Vec<(FilePlace, Bytes)> {
+    pub(super) fn take_ready(&mut self) -> Vec<(FilePosition, Bytes)> {
         let ready = std::iter::from_fn(|| self.pulled.pop_front_if(|pull| pull.data.is_some()));
         ready.filter_map(|pull| Some((pull.position, pull.data?))).collect()
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::ids::ShardId;
-use crate::machine::{Dump, Export, FilePlace};
+use crate::machine::{Dump, Export, FilePosition};
 use crate::outbox::{TurnOutbox, Waiter};
 
 /// The most pulls that may be queued. Further ones are dropped.
@@ -28,9 +28,9 @@ impl Dump for Manifest {
 
 pub(super) struct FileReads {
     export: Arc<dyn Export>,
-    waiting: VecDeque<(FilePlace, u32)>,
+    waiting: VecDeque<(FilePosition, u32)>,
     /// The running job's token, the position that it reads, and its result.
-    reading: Option<(u64, FilePlace, JobResult<Bytes>)>,
+    reading: Option<(u64, FilePosition, JobResult<Bytes>)>,
     pub(super) percent: u8,
     has_pulled: bool,
 }
@@ -45,7 +45,13 @@ impl FileReads {
         !self.has_pulled
     }
 
-    pub(super) fn on_pull(&mut self, shard: ShardId, position: FilePlace, len: u32, outbox: &mut TurnOutbox) {
+    pub(super) fn on_pull(
+        &mut self,
+        shard: ShardId,
+        position: FilePosition,
+        len: u32,
+        outbox: &mut TurnOutbox,
+    ) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back((position, len));
         }
@@ -61,7 +67,7 @@ impl FileReads {
         shard: ShardId,
         job: u64,
         outbox: &mut TurnOutbox,
-    ) -> Option<(FilePlace, Bytes)> {
+    ) -> Option<(FilePosition, Bytes)> {
         let (_, position, data) = self.reading.take_if(|(own, ..)| *own == job)?;
         if data.get().is_some() {
             self.maybe_read(shard, outbox);

@@ -142,7 +142,7 @@ impl SnapshotReceiver {
             return;
         }
         // The replica is already past this snapshot, so report the transfer as complete.
-        if !replica.raft.takes_snapshot_at(offer.mark.index) {
+        if !replica.raft.accepts_snapshot_at(offer.mark.index) {
             return offer.pull(replica, ChunkPosition::Snapshot(offer.len), 0, outbox);
         }
         if !replica.incoming.is_replaced_by(offer) {
@@ -293,7 +293,7 @@ impl SnapshotReceiver {
 
         if let Err(why) = replica.machine.restore(&body) {
             let hint = "does the sender use a different kind of store?";
-            replica.break_down(format!("the snapshot at {mark} cannot be restored: {why}; {hint}"));
+            replica.mark_broken(format!("the snapshot at {mark} cannot be restored: {why}; {hint}"));
             offer.report_failure(replica, "the state machine could not restore the snapshot", outbox);
             return None;
         }

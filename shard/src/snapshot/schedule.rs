@@ -160,12 +160,12 @@ impl SaveState {
     }
 
     /// Whether a snapshot is being saved or is queued.
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         self.is_queued || self.saving.is_some()
     }
 
     pub(crate) fn may_queue(&self, now: Nanos) -> bool {
-        !self.is_under_way() && self.not_before <= now
+        !self.is_in_progress() && self.not_before <= now
     }
 }
 
@@ -252,7 +252,7 @@ impl SnapshotSchedule {
 
     pub(super) fn request_for(&mut self, reason: SnapshotReason, slot: usize, replica: &mut Replica) {
         replica.save.needs_flush |= reason != SnapshotReason::PinsLog;
-        if !replica.save.is_under_way() {
+        if !replica.save.is_in_progress() {
             replica.save.is_queued = true;
             self.for_log.push(slot, reason == SnapshotReason::Picked);
         }
@@ -278,7 +278,7 @@ impl SnapshotSchedule {
         }
 
         let is_eligible = |replica: &Replica| {
-            replica.takes_part() && replica.may_change_base() && replica.save.may_queue(table.now())
+            replica.is_participating() && replica.may_change_base() && replica.save.may_queue(table.now())
         };
         let mut sum = 0;
         let mut largest = BinaryHeap::with_capacity(picks + 1);
@@ -471,7 +471,7 @@ impl Replica {
     /// Whether a snapshot may start. It may not once an incoming snapshot has a generation, because that one must
     /// stay the newest.
     fn may_snapshot(&self) -> bool {
-        self.takes_part()
+        self.is_participating()
             && !self.incoming.has_generation()
             && self.applied.index > 0
             // A state that was lost at startup is empty, and must not replace the files on the disk. Such a replica
@@ -560,7 +560,7 @@ impl Replica {
     /// Takes a checkpoint if that is enough and the machine offers one, and flushes otherwise. Also returns whether
     /// it took a checkpoint.
     fn flush(&mut self, head: &DumpHead, system: &Bytes) -> Option<(Box<dyn Dump>, bool)> {
-        if self.work.participant.bars_flush() {
+        if self.work.participant.blocks_flush() {
             return None;
         }
         let is_enough = self.save.reset_after && !self.save.needs_flush && !self.work.awaits_first_snapshot;

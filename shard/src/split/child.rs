@@ -85,7 +85,7 @@ impl Splits {
 
     /// The spare half of a replica without a state.
     pub(crate) fn spare_of(&self, replica: &Replica) -> Option<&SavedState> {
-        if replica.is_fed() {
+        if replica.has_state() {
             return None;
         }
         self.spares.get(&replica.shard).map(|spare| &spare.state)
@@ -101,7 +101,7 @@ impl Splits {
                 let machine = spare.machine.lock().expect("only this core locks it");
                 SavedState::cut(&**machine, &spare.system, spare.mark, (part, held(spare.system.ownership)))
             }
-            None if replica.is_fed() && replica.descriptor.range.covers(&part.range) => {
+            None if replica.has_state() && replica.descriptor.range.covers(&part.range) => {
                 SavedState::of(replica, replica.applied, (part, held(replica.system.ownership)))
             }
             _ => None,
@@ -115,7 +115,7 @@ impl Splits {
 
     /// Whether the shard's voter must stay because of shards that were rescued from its spare half. Destroying it
     /// would finish the split, and let the parent drop rows that they still read.
-    pub(crate) fn awaits_copies(&self, shard: ShardId) -> bool {
+    pub(crate) fn awaits_rescued_shards(&self, shard: ShardId) -> bool {
         self.spares.get(&shard).is_some_and(|spare| !spare.rescued.is_empty())
     }
 

@@ -12,7 +12,7 @@
 //! The key is then shortened to the shortest prefix that divides the shard equally well, because every node stores
 //! every boundary.
 
-use super::Touched;
+use super::SampledRequest;
 use crate::job::job;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -39,7 +39,7 @@ const HOTTEST_MAX: usize = 5;
 /// The approximate number of candidate keys from which the middle of a shard is chosen.
 const CANDIDATES: u64 = 4096;
 /// A machine without files is snapshotted as a whole, so its split size is the limit divided by this.
-pub const IN_MEMORY_PART: u64 = 8;
+pub const IN_MEMORY_SPLIT_DIVISOR: u64 = 8;
 
 /// The thresholds for automatic splits. A limit of 0 turns that kind of split off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl SplitLimits {
 
 /// The samples and results of one core in the current window.
 #[derive(Default)]
-pub(crate) struct Finder {
+pub(crate) struct SplitKeyFinder {
     limits: SplitLimits,
     /// One in this many requests is sampled. 0 turns sampling off.
     stride: u64,
@@ -93,7 +93,7 @@ struct SearchResult {
     job: Option<u64>,
 }
 
-impl Finder {
+impl SplitKeyFinder {
     pub(crate) fn key_for(&self, replica: &Replica) -> Option<&[u8]> {
         let result = self.result(replica)?;
         if !replica.raft.is_leader() {
@@ -111,7 +111,7 @@ impl Finder {
     }
 
     #[inline]
-    pub(crate) fn maybe_sample(&mut self, replica: &Replica, touched: Touched<'_>) {
+    pub(crate) fn maybe_sample(&mut self, replica: &Replica, touched: SampledRequest<'_>) {
         self.random = self.random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
         // The product fits into 64 bits with a probability of 1 in `stride`, which avoids a division.
         if self.stride > 0 && self.random.checked_mul(self.stride).is_some() && replica.raft.is_leader() {
@@ -119,7 +119,7 @@ impl Finder {
         }
     }
 
-    fn sample(&mut self, replica: &Replica, touched: Touched<'_>) {
+    fn sample(&mut self, replica: &Replica, touched: SampledRequest<'_>) {
         // Without splits by load, only the count is needed, for merges and for the list of hot shards.
         if self.limits.requests == 0 {
             self.samples.entry(replica.shard).or_default().count += 1;
@@ -127,15 +127,15 @@ impl Finder {
         }
 
         let span = match touched {
-            Touched::Command(command) if CommandHead::version_of(command) >= STEP_VERSION => {
+            SampledRequest::Command(command) if CommandHead::version_of(command) >= STEP_VERSION => {
                 split_head(command).and_then(|(_, payload)| {
-                    Some(TransactionStep::decode(payload)?.part()?.hull()?.to_range())
+                    Some(TransactionStep::decode(payload)?.part()?.covering_span()?.to_range())
                 })
             }
-            Touched::Command(command) => {
+            SampledRequest::Command(command) => {
                 split_head(command).and_then(|(_, payload)| replica.machine.span(payload))
             }
-            Touched::Read(key) => {
+            SampledRequest::Read(key) => {
                 Some(KeyRange { start: Bytes::copy_from_slice(key), end: [key, &[0][..]].concat().into() })
             }
             _ => None,
@@ -204,7 +204,7 @@ impl Finder {
         may_split: impl Fn(&KeyRange) -> bool,
         outbox: &mut TurnOutbox,
     ) {
-        let divisor = if replica.machine.has_files() { 1 } else { IN_MEMORY_PART };
+        let divisor = if replica.machine.has_files() { 1 } else { IN_MEMORY_SPLIT_DIVISOR };
         let split_bytes = self.limits.bytes / divisor;
         let is_due = replica.raft.is_leader()
             && replica.work.splitting.is_none()

@@ -128,7 +128,7 @@ pub(crate) fn advance_order(slot: usize, is_held: bool, table: &mut ReplicaTable
     }
 
     let may_wait = now < order.wait_until;
-    let is_busy_with_snapshot = replica.save.is_under_way() || replica.work.outgoing.has_transfers();
+    let is_busy_with_snapshot = replica.save.is_in_progress() || replica.work.outgoing.has_transfers();
     // The split must start from a settled descriptor, with no earlier split unfinished. Unlike the wait for
     // snapshots, this one has no time limit.
     let may_split = replica.work.splitting.is_none() && replica.has_final_descriptor();

@@ -83,7 +83,7 @@ impl Splits {
         if is_split_entry(entry) {
             self.apply(replica, entry, outbox);
         }
-        replica.takes_part()
+        replica.is_participating()
     }
 
     fn apply(&mut self, replica: &mut Replica, entry: &Entry, outbox: &mut TurnOutbox) {
@@ -106,7 +106,7 @@ impl Splits {
         let Mark { term, index } = entry.mark;
         let split = ActivityKind::Split { index, child: child.shard, boundary: child.range.start.clone() };
         self.divide(replica, entry.mark, vec![(parent, Ownership { end_epoch, ..whole }), (child, whole)]);
-        if replica.takes_part() {
+        if replica.is_participating() {
             outbox.report(replica.shard, term, split);
         }
     }
@@ -124,7 +124,7 @@ impl Splits {
         for child in parts {
             if self.split_off(replica, at, child).is_none() {
                 let why = "but this node's state machine lacks `split`: upgrade the application";
-                return replica.break_down(format!("entry {at} splits the shard, {why}"));
+                return replica.mark_broken(format!("entry {at} splits the shard, {why}"));
             }
         }
         replica.machine.shrink(&parent.range);

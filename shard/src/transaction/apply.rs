@@ -19,15 +19,15 @@ use super::leader_locks::LeaderLocks;
 use super::lock_monitor::TIMEOUT_MIN_NS;
 use super::lock_table::{CommitRecord, PreparedPart, StagedInfo, WitnessStatus};
 use super::part::{ArchivedPart, Change, Part, check_limits};
-use super::request::{Recovery, RecoveryKind};
+use super::request::{RecoveryKind, TransactionRecovery};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
 use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION_OF_0_6, TransactionId};
 use crate::archive::owned;
 use crate::changes::{record_write, separate_range_deletes};
-use crate::command::{COMMAND_HEAD_BYTES, Stamp, number};
+use crate::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
 use crate::descriptor::KeyRange;
-use crate::group::{Applied, Context};
+use crate::group::{ApplyOutcome, ReplicaContext};
 use crate::job::{JobResult, job};
 use crate::machine::{CommandResult, Job};
 use crate::outbox::Event;
@@ -64,14 +64,14 @@ pub(super) struct Applier<'a, 'b> {
     pub(super) entry: StepEntry,
     /// Receives the result of each addition as a little-endian `i64`, if the caller wants a reply.
     pub(super) sums: Option<&'a mut Vec<u8>>,
-    pub(super) cx: &'a mut Context<'b>,
+    pub(super) cx: &'a mut ReplicaContext<'b>,
     pub(super) leader: Option<&'a mut LeaderLocks>,
     pub(super) pending: &'a mut Option<PendingEvaluation>,
     /// A fatal error, after which the replica must stop.
     pub(super) failure: Option<String>,
 }
 
-/// What happened to a step. Only `Applied`, `Staged` and a rejected `CheckStatus` change replicated state.
+/// What happened to a step. Only `ApplyOutcome`, `Staged` and a rejected `CheckStatus` change replicated state.
 enum StepResult {
     /// The step took effect. For `CheckStatus`, the transaction has committed.
     Applied,
@@ -97,18 +97,20 @@ const TABLE_FULL: StepResult = StepResult::Rejected(Refusal::Busy(BusyReason::Lo
 impl StepResult {
     /// Converts to the form from which the replica builds the released [`Answer`]. Coordinators of all releases
     /// interpret these answers, so they must not change.
-    fn into_applied(self, version: u64) -> Applied {
+    fn into_applied(self, version: u64) -> ApplyOutcome {
         match self {
-            Self::Applied => Applied::Command(CommandResult::Written),
+            Self::Applied => ApplyOutcome::Command(CommandResult::Written),
             // A finished answer bypasses the session table, which must not report a write before it has committed.
-            Self::Staged => Applied::Answered(Box::new(Answer::Written { version })),
+            Self::Staged => ApplyOutcome::Answered(Box::new(Answer::Written { version })),
             // A cleanup has no conditions, so this cannot be mistaken for a real failed condition.
-            Self::Undecided => Applied::Command(CommandResult::ConditionFailed(0)),
-            Self::ConditionFailed(condition) => Applied::Command(CommandResult::ConditionFailed(condition)),
-            Self::OutOfRange => Applied::Command(CommandResult::OutOfRange),
-            Self::Blocked => Applied::Locked,
-            Self::Rejected(refusal) => Applied::Answered(Box::new(Answer::Refused(refusal))),
-            Self::NeedsRows(job) => Applied::Awaits(job),
+            Self::Undecided => ApplyOutcome::Command(CommandResult::ConditionFailed(0)),
+            Self::ConditionFailed(condition) => {
+                ApplyOutcome::Command(CommandResult::ConditionFailed(condition))
+            }
+            Self::OutOfRange => ApplyOutcome::Command(CommandResult::OutOfRange),
+            Self::Blocked => ApplyOutcome::Locked,
+            Self::Rejected(refusal) => ApplyOutcome::Answered(Box::new(Answer::Refused(refusal))),
+            Self::NeedsRows(job) => ApplyOutcome::NeedsRows(job),
         }
     }
 }
@@ -116,7 +118,7 @@ impl StepResult {
 impl Applier<'_, '_> {
     /// Applies a step that has passed the checks of the range epoch and the session table. Returns `None` if it
     /// exceeds a limit.
-    pub(super) fn apply(&mut self, step: &ArchivedTransactionStep) -> Option<Applied> {
+    pub(super) fn apply(&mut self, step: &ArchivedTransactionStep) -> Option<ApplyOutcome> {
         let mut changes = Vec::new();
         if let Some(part) = step.part() {
             changes = owned(&part.changes);
@@ -141,7 +143,7 @@ impl Applier<'_, '_> {
 
     /// Executes a step that is within the limits. `changes` are the writes of its part.
     fn execute(&mut self, step: &ArchivedTransactionStep, changes: Vec<Change>) -> StepResult {
-        if !step.lies_in(&self.cx.descriptor.range) {
+        if !step.is_within(&self.cx.descriptor.range) {
             return StepResult::OutOfRange;
         }
         if self.is_locked(step) {
@@ -159,10 +161,17 @@ impl Applier<'_, '_> {
                     Err(not_applied) => not_applied,
                 }
             }
-            ArchivedTransactionStep::Stage { id, primary, witness, hulls, time_to_live_ms, part } => {
+            ArchivedTransactionStep::Stage {
+                id,
+                primary,
+                witness,
+                covering_spans,
+                time_to_live_ms,
+                part,
+            } => {
                 // The primary's record names all parts, and every other one names only the primary.
                 let is_primary = witness[..] == primary[..];
-                let others = if is_primary { owned(hulls) } else { vec![Span::Key(owned(primary))] };
+                let others = if is_primary { owned(covering_spans) } else { vec![Span::Key(owned(primary))] };
                 let record = CommitRecord { key: owned(witness), others };
                 match self.evaluate_for_locking(part, changes, owned(primary), time_to_live_ms.into()) {
                     Ok(part) => self.stage(owned(id), part, record),
@@ -252,8 +261,14 @@ impl Applier<'_, '_> {
         if self.cx.raft.is_leader() {
             let CommitRecord { key, others: spans } = record.clone();
             let route = self.cx.descriptor.route();
-            let recovery =
-                Recovery { id, route, key, spans, kind: RecoveryKind::Record, timeout_ns: TIMEOUT_MIN_NS };
+            let recovery = TransactionRecovery {
+                id,
+                route,
+                key,
+                spans,
+                kind: RecoveryKind::Record,
+                timeout_ns: TIMEOUT_MIN_NS,
+            };
             self.cx.outbox.events.push(Event::Recover(recovery));
         }
         self.cx.system.locks.add_record(id, record);
@@ -406,7 +421,9 @@ impl Applier<'_, '_> {
                 return false;
             };
             if let (Change::Add(..), Some(sums)) = (&change, &mut self.sums) {
-                sums.extend(value.as_deref().and_then(number).expect("a sum is a number").to_le_bytes());
+                sums.extend(
+                    value.as_deref().and_then(parse_counter).expect("a sum is a number").to_le_bytes(),
+                );
             }
             *change = match value {
                 Some(value) => Change::Put(key, value),
@@ -460,7 +477,7 @@ impl Applier<'_, '_> {
 /// therefore merged first, so that each of the shard's bounds is used at most once.
 fn clip_range_deletes(changes: Vec<Change>, range: &KeyRange) -> Vec<Change> {
     let is_outside =
-        |change: &Change| matches!(change, Change::DeleteRange(..)) && !change.span().lies_in(range);
+        |change: &Change| matches!(change, Change::DeleteRange(..)) && !change.span().is_within(range);
     if !changes.iter().any(is_outside) {
         return changes;
     }

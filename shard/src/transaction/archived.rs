@@ -30,7 +30,9 @@ impl<'a> From<&'a Check> for CheckRef<'a> {
             Check::Absent(key) => Self::Absent(key),
             Check::Version(key, version) => Self::Version(key, *version),
             Check::Rows((start, end), count, newest) => Self::Rows((start, end), *count, *newest),
-            Check::Vouched(validated) => Self::LeaderValidated((&validated.range.0, &validated.range.1)),
+            Check::LeaderValidated(validated) => {
+                Self::LeaderValidated((&validated.range.0, &validated.range.1))
+            }
         }
     }
 }
@@ -44,7 +46,7 @@ impl<'a> From<&'a ArchivedCheck> for CheckRef<'a> {
             ArchivedCheck::Rows(range, count, newest) => {
                 Self::Rows((&range.0, &range.1), count.into(), newest.into())
             }
-            ArchivedCheck::Vouched(validated) => {
+            ArchivedCheck::LeaderValidated(validated) => {
                 Self::LeaderValidated((&validated.range.0, &validated.range.1))
             }
         }
@@ -89,9 +91,9 @@ impl ArchivedChange {
 
 impl ArchivedPart {
     /// Whether the range contains all keys of the part. An append's key is checked once it is known.
-    fn lies_in(&self, range: &KeyRange) -> bool {
-        self.changes.iter().all(|change| change.is_append() || change.span().lies_in(range))
-            && self.checks().all(|check| check.span().lies_in(range))
+    fn is_within(&self, range: &KeyRange) -> bool {
+        self.changes.iter().all(|change| change.is_append() || change.span().is_within(range))
+            && self.checks().all(|check| check.span().is_within(range))
     }
 
     pub(super) fn checks(&self) -> impl ExactSizeIterator<Item = CheckRef<'_>> + Clone {
@@ -101,7 +103,7 @@ impl ArchivedPart {
     /// The ranges that the leader validates, each with its position among the conditions.
     pub(super) fn validated_ranges(&self) -> impl Iterator<Item = (usize, &ArchivedLeaderValidatedRange)> {
         self.checks.iter().enumerate().filter_map(|(at, check)| match check {
-            ArchivedCheck::Vouched(range) => Some((at, &**range)),
+            ArchivedCheck::LeaderValidated(range) => Some((at, &**range)),
             _ => None,
         })
     }
@@ -159,7 +161,7 @@ impl ArchivedTransactionStep {
     }
 
     /// Whether a shard with this range owns all keys that the step needs.
-    pub(super) fn lies_in(&self, range: &KeyRange) -> bool {
+    pub(super) fn is_within(&self, range: &KeyRange) -> bool {
         let has_key = match self {
             Self::Commit { primary: key, .. }
             | Self::Stage { witness: key, .. }
@@ -168,7 +170,7 @@ impl ArchivedTransactionStep {
             ) => range.contains(key),
             Self::Prepare { .. } | Self::Cleanup(_) => true,
         };
-        has_key && self.part().is_none_or(|part| part.lies_in(range))
+        has_key && self.part().is_none_or(|part| part.is_within(range))
     }
 }
 

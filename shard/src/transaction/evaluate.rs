@@ -9,8 +9,8 @@ use super::archived::CheckRef;
 use super::mutation::{MUTATED_BYTES_MAX, Mutation};
 use super::part::{ArchivedPart, Change, Check, PART_BYTES_MAX, Part};
 use super::small_bytes::SmallBytes;
-use crate::command::number;
-use crate::group::Context;
+use crate::command::parse_counter;
+use crate::group::ReplicaContext;
 use crate::machine::{QueryResult, StateView};
 use crate::query::{Query, Versioned};
 use floe_raft::if_planted;
@@ -73,7 +73,7 @@ pub(super) fn evaluate_now(
     part: &ArchivedPart,
     changes: &[Change],
     no_ops: NoOpPolicy,
-    cx: &Context<'_>,
+    cx: &ReplicaContext<'_>,
 ) -> Option<Evaluation> {
     Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(part.checks(), changes, no_ops).ok()
 }
@@ -82,7 +82,7 @@ pub(super) fn evaluate_now(
 /// too many rows or disk access.
 pub(super) fn first_failing_check<'a>(
     checks: impl Iterator<Item = &'a Check>,
-    cx: &Context<'_>,
+    cx: &ReplicaContext<'_>,
 ) -> Option<usize> {
     match Evaluator::OnCore(cx, ON_CORE_ROWS_MAX).evaluate(checks.map(CheckRef::from), &[], NoOpPolicy::Skip)
     {
@@ -107,7 +107,7 @@ enum ReadError {
 
 enum Evaluator<'a, 'b> {
     /// Holds the number of rows that it may still read.
-    OnCore(&'a Context<'b>, u32),
+    OnCore(&'a ReplicaContext<'b>, u32),
     InJob(&'a StateView),
 }
 
@@ -274,7 +274,7 @@ impl Evaluator<'_, '_> {
 fn compute_value(change: &Change, before: Value, bytes_left: &mut usize) -> Option<Value> {
     match change {
         Change::Add(_, amount) => {
-            let sum = before.as_deref().map_or(Some(0), number)?.checked_add(*amount)?;
+            let sum = before.as_deref().map_or(Some(0), parse_counter)?.checked_add(*amount)?;
             Some(Some(sum.to_string().as_str().into()))
         }
         Change::Mutate(_, mutations) => {

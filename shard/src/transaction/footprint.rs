@@ -19,7 +19,7 @@ pub struct Footprint {
 impl Footprint {
     /// An upper estimate of the memory in this state that a newer state does not share. After a flush, that is all
     /// of it.
-    pub fn beyond(self, newer: Self) -> u64 {
+    pub fn bytes_not_shared_with(self, newer: Self) -> u64 {
         if newer.generation != self.generation {
             return self.bytes;
         }

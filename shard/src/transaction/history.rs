@@ -1,6 +1,6 @@
 //! [`History`] records by what time a leader had applied each version. From that, the leader computes the *age* of
 //! a read: how long its rows have been unchanged. Clients use ages to skip validation
-//! (`engine/core/src/transaction/read_validator.rs`).
+//! (`engine/core/src/transaction/client/read_validator.rs`).
 //!
 //! An age may be too low, which only costs a validation round, but must never be too high.
 //!

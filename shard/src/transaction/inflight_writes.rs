@@ -7,7 +7,7 @@
 use super::archived::Payload;
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
-use crate::group::Context;
+use crate::group::ReplicaContext;
 use floe_raft::{EntryKind, Index};
 use std::collections::VecDeque;
 
@@ -22,7 +22,7 @@ pub(super) struct InflightWrites {
 
 impl InflightWrites {
     /// Returns the index of an entry in flight that writes to the span.
-    pub(super) fn writer(&mut self, span: Span<&[u8]>, cx: &Context<'_>) -> Option<Index> {
+    pub(super) fn writer(&mut self, span: Span<&[u8]>, cx: &ReplicaContext<'_>) -> Option<Index> {
         self.drop_applied(cx.applied.index);
         for at in self.indexed_to.max(cx.applied.index) + 1..=cx.raft.last_mark().index {
             let entry = cx.raft.entry(at).expect("an entry stays in memory until it is applied");

@@ -44,7 +44,7 @@ use super::waiting::{Blocked, Blocker, Waiting};
 use crate::LeaderReply;
 use crate::archive::owned;
 use crate::command::CommandHead;
-use crate::group::Context;
+use crate::group::ReplicaContext;
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, BusyReason, Refusal, RequestId};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ pub(super) struct LeaderLocks {
 }
 
 impl LeaderLocks {
-    pub(super) fn new(cx: &Context<'_>) -> Self {
+    pub(super) fn new(cx: &ReplicaContext<'_>) -> Self {
         let mut locks =
             Self { term: cx.raft.term(), range_epoch: cx.descriptor.epoch.range, ..Self::default() };
         locks.claims = Claims::new(cx.now);
@@ -84,8 +84,8 @@ impl LeaderLocks {
         let version = cx.system.ownership.versioned(cx.applied).index;
         locks.history.last_delete = version;
         // The history may only use a time by which the applied state had been published.
-        if cx.applied_by <= cx.now {
-            locks.history.record(version, cx.applied_by);
+        if cx.published_by <= cx.now {
+            locks.history.record(version, cx.published_by);
         }
         locks
     }
@@ -122,7 +122,7 @@ impl LeaderLocks {
 
     /// Returns the reader's optimistic lock, creating one if it has none or if a write has broken it. An unchecked
     /// read has no reader, and gets a token that matches no lock.
-    pub(super) fn open_read(&mut self, reader: Option<u128>, cx: &mut Context<'_>) -> Token {
+    pub(super) fn open_read(&mut self, reader: Option<u128>, cx: &mut ReplicaContext<'_>) -> Token {
         let Some(reader) = reader else { return Token::default() };
         self.keep_history_until = (cx.now + HISTORY_NS).next_multiple_of(HISTORY_NS);
         if let Some(held) = self.optimistic.renew(cx.now, reader) {
@@ -140,7 +140,7 @@ impl LeaderLocks {
 
     /// Handles the end of a call: releases its claims, and sends back any of its own requests that are still
     /// waiting.
-    pub(super) fn on_left(&mut self, ticket: Ticket, cx: &mut Context<'_>) {
+    pub(super) fn on_left(&mut self, ticket: Ticket, cx: &mut ReplicaContext<'_>) {
         self.leave(ticket);
         self.claims.on_left(cx.now, ticket);
         self.send_back(self.waiting.with_ticket(ticket).collect(), cx);
@@ -170,7 +170,7 @@ impl LeaderLocks {
     }
 
     /// Defers a cleanup, and acts on the outcomes that it reports.
-    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut Context<'_>) {
+    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut ReplicaContext<'_>) {
         let (ids, commits) = cleanup.outcomes();
         for &id in ids {
             self.decisions.insert(cx.now, id, commits);
@@ -208,7 +208,7 @@ impl LeaderLocks {
         &self,
         position: ClaimPosition,
         spans: impl Iterator<Item = (&'a Span, Access)>,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Option<Blocker> {
         let ahead = |(span, access): (&'a Span, _)| {
             Some((self.claims.ahead_of(position, span.borrowed(), access)?, span))
@@ -224,7 +224,7 @@ impl LeaderLocks {
         &mut self,
         ticket: Ticket,
         spans: impl Iterator<Item = (&'a Span, Access)> + Clone,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Option<Blocker> {
         let holder = spans.clone().find_map(|(span, access)| {
             self.decisions.undecided_holder(&cx.system.locks, span.borrowed(), access)
@@ -259,7 +259,7 @@ impl LeaderLocks {
         &mut self,
         id: RequestId,
         claim: &Claim,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Option<Blocker> {
         let spans = claim.spans.iter().map(|(span, access)| (span, *access));
         let position = ClaimPosition::Ticket(claim.ticket);
@@ -282,13 +282,14 @@ impl LeaderLocks {
         }
 
         if blocker.is_none() {
-            cx.outbox.reply(id, LeaderReply::Turn { highest_ticket: cx.outbox.contention.highest_ticket });
+            cx.outbox
+                .reply(id, LeaderReply::ClaimGranted { highest_ticket: cx.outbox.contention.highest_ticket });
         }
         blocker
     }
 
     /// Returns the position of a read that the stored rows show to be outdated.
-    fn outdated_read(&self, reads: &[Check], cx: &Context<'_>) -> Option<usize> {
+    fn outdated_read(&self, reads: &[Check], cx: &ReplicaContext<'_>) -> Option<usize> {
         // A read may have come from a decided part, which the stored rows do not reflect yet.
         let is_stored = |read: &Check| !self.decisions.covers(&cx.system.locks, read.span().borrowed());
         let mut stored = reads.iter().enumerate().filter(|(_, read)| is_stored(read));
@@ -311,7 +312,7 @@ impl LeaderLocks {
         &mut self,
         id: RequestId,
         command: &[u8],
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Result<bool, Refusal> {
         // Fast path: nothing can block the command. Newer steps never take it, because they may contain ranges that
         // only this leader can validate.
@@ -382,7 +383,7 @@ impl LeaderLocks {
     fn is_range_unchanged(
         &mut self,
         ArchivedLeaderValidatedRange { range, shard, lock }: &ArchivedLeaderValidatedRange,
-        cx: &Context<'_>,
+        cx: &ReplicaContext<'_>,
     ) -> bool {
         let span = Span::Range(&range.0[..], &range.1[..]);
         if *shard != cx.descriptor.shard.0 || !self.optimistic.is_intact(owned(lock), span) {
@@ -394,7 +395,12 @@ impl LeaderLocks {
     }
 
     /// Returns what blocks a command: the nearest conflicting claim, or else the first lock, pause or reservation.
-    fn blocker_of(&self, command: Payload<'_>, position: ClaimPosition, cx: &Context<'_>) -> Option<Blocker> {
+    fn blocker_of(
+        &self,
+        command: Payload<'_>,
+        position: ClaimPosition,
+        cx: &ReplicaContext<'_>,
+    ) -> Option<Blocker> {
         let takes_locks = command.step().is_some_and(|step| step.locking_transaction().is_some());
         let mut nearest_claim = None;
         let mut other = None;
@@ -425,7 +431,7 @@ impl LeaderLocks {
     /// - The front of the queue, regularly. This also makes those calls renew their claims in other shards.
     /// - Some more behind each call that has expired. The number grows geometrically while nobody responds, so
     ///   three passes clear the longest queue.
-    pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn expire(&mut self, cx: &mut ReplicaContext<'_>) {
         self.optimistic.expire(cx.now);
         self.claims.forget_unused_positions(|id| self.waiting.has(id));
 
@@ -449,13 +455,13 @@ impl LeaderLocks {
     }
 
     /// Asks the callers to repeat these waiting reads.
-    fn send_back(&mut self, ids: Vec<RequestId>, cx: &mut Context<'_>) {
+    fn send_back(&mut self, ids: Vec<RequestId>, cx: &mut ReplicaContext<'_>) {
         for id in ids {
             if let Some(ticket) = self.waiting.take(id).and_then(|read| read.ticket()) {
                 self.claims.on_probed(ticket);
             }
             cx.outbox.callers.unblock(0);
-            cx.outbox.reply(id, LeaderReply::AskAgain);
+            cx.outbox.reply(id, LeaderReply::Resend);
         }
         self.restart_leases(cx.now);
     }
@@ -490,6 +496,6 @@ impl LeaderLocks {
 }
 
 /// The lowest version at which a command that is proposed now can be applied.
-fn next_version(cx: &Context<'_>) -> u64 {
+fn next_version(cx: &ReplicaContext<'_>) -> u64 {
     cx.system.ownership.versioned(cx.applied).index + 1
 }

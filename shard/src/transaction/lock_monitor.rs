@@ -9,11 +9,11 @@
 //! would delay the core in ending the snapshot.
 
 use super::Participant;
-use super::request::{Recovery, RecoveryKind};
+use super::request::{RecoveryKind, TransactionRecovery};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
 use super::step::TransactionId;
-use crate::group::Context;
+use crate::group::ReplicaContext;
 use crate::ids::ShardId;
 use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Refusal, RequestId};
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const MS: Nanos = 1_000_000;
 const CHECK_INTERVAL_NS: Nanos = 100 * MS;
-/// How long a [`Recovery`] may take before it is repeated. The time grows with the age of the part or record,
+/// How long a [`TransactionRecovery`] may take before it is repeated. The time grows with the age of the part or record,
 /// between these bounds.
 pub(super) const TIMEOUT_MIN_NS: Nanos = 1_000 * MS;
 const TIMEOUT_MAX_NS: Nanos = 4_000 * MS;
@@ -67,11 +67,11 @@ pub struct LockStats {
 #[derive(Clone, Copy)]
 struct Age {
     since: Nanos,
-    /// When a leader should request the next [`Recovery`].
+    /// When a leader should request the next [`TransactionRecovery`].
     due_at: Nanos,
 }
 
-/// A prepared part or a commit record, with what a [`Recovery`] needs to know about it.
+/// A prepared part or a commit record, with what a [`TransactionRecovery`] needs to know about it.
 struct Unfinished<'a> {
     id: TransactionId,
     kind: RecoveryKind,
@@ -108,7 +108,7 @@ impl LockMonitor {
     }
 
     /// Rejects the blocked requests whose deadline has passed.
-    pub(crate) fn refuse_late(
+    pub(crate) fn reject_past_deadline(
         &self,
         mut is_late: impl FnMut(RequestId) -> bool,
         table: &mut ReplicaTable,
@@ -153,7 +153,7 @@ impl LockMonitor {
         replica.with_participant(now, outbox, Participant::check_term);
         let monitored = self.by_slot.entry(slot).or_default();
         let is_due = now >= monitored.check_at;
-        if !replica.takes_part() || (is_due && !replica.has_transactions()) {
+        if !replica.is_participating() || (is_due && !replica.has_transactions()) {
             return self.forget(slot);
         }
         if is_due {
@@ -233,7 +233,7 @@ impl LockMonitor {
 
 impl MonitoredReplica {
     /// Updates the ages of parts and records. On a leader, requests recovery for those that have stayed too long.
-    fn check_ages(&mut self, participant: &mut Participant, cx: &mut Context<'_>) {
+    fn check_ages(&mut self, participant: &mut Participant, cx: &mut ReplicaContext<'_>) {
         if let Some(leader) = participant.leader() {
             leader.expire(cx);
         }
@@ -269,8 +269,14 @@ impl MonitoredReplica {
             if is_leading && now >= age.due_at {
                 let timeout_ns = (now - age.since).clamp(TIMEOUT_MIN_NS, TIMEOUT_MAX_NS);
                 let route = cx.descriptor.route();
-                let recovery =
-                    Recovery { id, route, key: key.clone(), spans: spans.to_vec(), kind, timeout_ns };
+                let recovery = TransactionRecovery {
+                    id,
+                    route,
+                    key: key.clone(),
+                    spans: spans.to_vec(),
+                    kind,
+                    timeout_ns,
+                };
                 cx.outbox.events.push(Event::Recover(recovery));
                 age.due_at = now + timeout_ns;
             }

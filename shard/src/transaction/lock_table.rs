@@ -38,7 +38,7 @@ use super::small_bytes::SmallBytes;
 use super::span::{Access, Span, span_of, visit_batch};
 use super::span_index::{AccessIndex, SpanIndex};
 use super::step::{TransactionId, witness_of};
-use crate::archive::unpack_behind;
+use crate::archive::decode_with_magic;
 use crate::descriptor::KeyRange;
 use crate::machine::{QueryResult, View};
 use crate::query::{Query, Versioned};
@@ -97,7 +97,7 @@ pub(super) enum WitnessStatus {
 /// What a shard holds for a transaction. The simulator checks this module's invariants across shards with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Holding {
+pub enum LockTableItem {
     /// A prepared or staged part.
     Part {
         /// The transaction's primary key.
@@ -182,15 +182,16 @@ impl LockTable {
         self.parts.keys().chain(self.records.keys()).copied()
     }
 
-    pub(crate) fn holdings(&self) -> impl Iterator<Item = (TransactionId, Holding)> {
+    pub(crate) fn holdings(&self) -> impl Iterator<Item = (TransactionId, LockTableItem)> {
         let parts = self.parts.iter().map(|(id, part)| {
             let witness = self.staged.get(id).map(|staged| staged.record.key.clone());
-            (*id, Holding::Part { primary: part.primary.clone(), witness })
+            (*id, LockTableItem::Part { primary: part.primary.clone(), witness })
         });
-        let records = self.records.iter().map(|(id, record)| (*id, Holding::Record(record.key.clone())));
+        let records =
+            self.records.iter().map(|(id, record)| (*id, LockTableItem::Record(record.key.clone())));
         let barred =
             self.watermarks.iter().map(|(&coordinator, &serial)| TransactionId { coordinator, serial });
-        parts.chain(records).chain(barred.map(|id| (id, Holding::Watermark)))
+        parts.chain(records).chain(barred.map(|id| (id, LockTableItem::Watermark)))
     }
 
     pub(crate) fn has(&self, id: TransactionId) -> bool {
@@ -421,8 +422,11 @@ impl LockTable {
 
     /// Returns `None` if the bytes are malformed or exceed the size limits.
     pub(crate) fn decode(bytes: &[u8], has_staged: bool) -> Option<Self> {
-        let (lists, staged) =
-            if has_staged { unpack_behind(b"", bytes)? } else { (unpack_behind(b"", bytes)?, Vec::new()) };
+        let (lists, staged) = if has_staged {
+            decode_with_magic(b"", bytes)?
+        } else {
+            (decode_with_magic(b"", bytes)?, Vec::new())
+        };
         let table = Self::from_lists(lists, staged);
         let is_consistent =
             table.has_staged() == has_staged && table.staged.keys().all(|id| table.parts.contains_key(id));
@@ -489,8 +493,8 @@ impl View for GuardedView {
         self.view_if_unlocked(span_of(query)).ok()?.read_now(query, range)
     }
 
-    fn is_damaged(&self) -> bool {
-        self.view.is_damaged()
+    fn is_corrupt(&self) -> bool {
+        self.view.is_corrupt()
     }
 
     fn is_outdated(&self) -> bool {

@@ -41,7 +41,7 @@ pub fn decode_mutating_batch(command: &[u8]) -> Option<Part> {
     let TransactionStep::Commit { primary, others, part, .. } = TransactionStep::decode(payload)? else {
         return None;
     };
-    let is_range = |check: &Check| matches!(check, Check::Rows(..) | Check::Vouched(_));
+    let is_range = |check: &Check| matches!(check, Check::Rows(..) | Check::LeaderValidated(_));
     let is_batch = others.is_empty()
         && part.first_key() == Some(&primary)
         && !part.has_appends()

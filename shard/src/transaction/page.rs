@@ -15,7 +15,7 @@ use super::step::TransactionId;
 use super::waiting::Blocker;
 use crate::LeaderReply;
 use crate::descriptor::KeyRange;
-use crate::group::Context;
+use crate::group::ReplicaContext;
 use crate::job::{JobResult, job};
 use crate::machine::{QueryResult, StateView};
 use crate::outbox::{TurnOutbox, Waiter};
@@ -35,7 +35,7 @@ pub(super) struct Requester {
 }
 
 /// A read that has its optimistic lock, and whose rows a background job is fetching.
-pub(crate) struct PageUnderWay {
+pub(crate) struct PageInFlight {
     requester: Requester,
     reads: Reads,
     lock: Token,
@@ -44,14 +44,14 @@ pub(crate) struct PageUnderWay {
 
 impl Reads {
     /// Rejects a request that is malformed, or whose spans are not all in this shard.
-    pub(super) fn check(&self, cx: &Context<'_>) -> Result<(), Refusal> {
+    pub(super) fn check(&self, cx: &ReplicaContext<'_>) -> Result<(), Refusal> {
         let are_keys = self.spans.iter().all(|(span, _)| matches!(span, Span::Key(_)));
         let spans_max = if are_keys { READ_KEYS_MAX } else { 1 };
         if !(1..=spans_max).contains(&self.spans.len()) {
             let reason = format!("a transaction reads one range or 1 to {READ_KEYS_MAX} keys at a time");
             return Err(Refusal::BadCommand { reason });
         }
-        if !self.spans.iter().all(|(span, _)| span.lies_in(&cx.descriptor.range)) {
+        if !self.spans.iter().all(|(span, _)| span.is_within(&cx.descriptor.range)) {
             return Err(cx.descriptor.out_of_range());
         }
         Ok(())
@@ -62,9 +62,9 @@ impl Reads {
     }
 
     /// Returns a part whose write lock this read has to wait for.
-    fn holder(&self, span: &Span, decisions: &Decisions, cx: &Context<'_>) -> Option<TransactionId> {
+    fn holder(&self, span: &Span, decisions: &Decisions, cx: &ReplicaContext<'_>) -> Option<TransactionId> {
         match span {
-            Span::Key(key) if self.takes_decided => match decisions.source_of(&cx.system.locks, key) {
+            Span::Key(key) if self.accepts_decided => match decisions.source_of(&cx.system.locks, key) {
                 RowSource::Locked(id) => Some(id),
                 RowSource::Store | RowSource::Part(_) => None,
             },
@@ -73,7 +73,7 @@ impl Reads {
     }
 
     /// Reads on the core. Returns `None` if that would need too many rows or disk access.
-    fn read_now(&self, decisions: &Decisions, cx: &Context<'_>) -> Option<Vec<Page>> {
+    fn read_now(&self, decisions: &Decisions, cx: &ReplicaContext<'_>) -> Option<Vec<Page>> {
         let limit = if self.limit == 0 { ON_CORE_ROWS_MAX } else { self.limit.min(ON_CORE_ROWS_MAX) };
         // A page that only the core's own limit has cut short is not what the client asked for.
         let is_complete = |found: &_| limit == self.limit || matches!(found, QueryResult::Rows(_, false));
@@ -127,7 +127,7 @@ impl Reads {
 }
 
 /// Reads a key that no undecided part has locked. Returns `None` if that would need disk access.
-fn row_now(key: &[u8], decisions: &Decisions, cx: &Context<'_>) -> Option<Option<Versioned>> {
+fn row_now(key: &[u8], decisions: &Decisions, cx: &ReplicaContext<'_>) -> Option<Option<Versioned>> {
     let RowSource::Part(value) = decisions.source_of(&cx.system.locks, key) else {
         return cx.machine.internals().row_now(key);
     };
@@ -184,7 +184,7 @@ pub(super) fn serve(
     requester: Requester,
     reads: &Reads,
     locks: &mut LeaderLocks,
-    cx: &mut Context<'_>,
+    cx: &mut ReplicaContext<'_>,
 ) -> Option<ReadWait> {
     // Try the scan first to learn what its page covers. A scan with a limit then does not wait for, or block,
     // writers further along the range.
@@ -227,7 +227,7 @@ pub(super) fn serve(
         let requested = reads.clone();
         let state = cx.view();
         let (job, pages) = job(move || requested.read(&state));
-        let waiter = Box::new(PageUnderWay { requester, reads: reads.clone(), lock, pages });
+        let waiter = Box::new(PageInFlight { requester, reads: reads.clone(), lock, pages });
         cx.outbox.start_job(Waiter::Page(cx.descriptor.shard, waiter), job);
     }
     None
@@ -240,7 +240,7 @@ fn claim_or_wait(
     spans: &[(Span, Access)],
     may_be_too_wide: bool,
     locks: &mut LeaderLocks,
-    cx: &mut Context<'_>,
+    cx: &mut ReplicaContext<'_>,
 ) -> Option<ReadWait> {
     let as_read = spans.iter().map(|(span, _)| (span, Access::Read));
     let holder =
@@ -268,7 +268,7 @@ fn claim_or_wait(
 
 /// Adds the age and the claim information to the pages, and releases the claims on the part of the range that they
 /// do not cover.
-fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Context<'_>) -> Pages {
+fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &ReplicaContext<'_>) -> Pages {
     debug_assert!(
         (1..=reads.spans.len()).contains(&pages.len()),
         "{} pages for {} spans",
@@ -288,7 +288,7 @@ fn annotate(pages: Vec<Page>, reads: &Reads, locks: &mut LeaderLocks, cx: &Conte
     let since = pages.iter().filter_map(decided_at).fold(since, u64::max);
     let claimed = if reads.ticket.is_none() { pages.iter().position(is_claimed) } else { None };
     Pages {
-        age_ns: cx.raft.surely_elapsed(cx.now.saturating_sub(since)),
+        age_ns: cx.raft.min_elapsed_on_other_clocks(cx.now.saturating_sub(since)),
         highest_ticket: cx.outbox.contention.highest_ticket,
         claimed: claimed.map(|at| u8::try_from(at).expect("a request has at most 256 spans")),
         pages,
@@ -303,9 +303,9 @@ fn reply(Requester { id, is_legacy }: Requester, lock: Token, mut found: Pages, 
     outbox.reply(id, reply);
 }
 
-impl PageUnderWay {
+impl PageInFlight {
     /// Completes the lock and the age after the job has finished, if the replica still has a leader's state.
-    pub(super) fn end(&self, locks: &mut LeaderLocks, cx: &Context<'_>) -> Option<Pages> {
+    pub(super) fn end(&self, locks: &mut LeaderLocks, cx: &ReplicaContext<'_>) -> Option<Pages> {
         if let Some(requested) = self.reads.range() {
             let covered = self.pages.get().map_or(requested, |pages| &pages[0].covered);
             locks.optimistic.end_page(self.requester.id, requested, self.lock, covered);
@@ -320,7 +320,7 @@ impl PageUnderWay {
             return outbox.answer(self.requester.id, Answer::Refused(Refusal::Unavailable { reason }));
         }
         let pages = annotated
-            .unwrap_or_else(|| Pages::undated(self.pages.get().expect("the job has succeeded").clone()));
+            .unwrap_or_else(|| Pages::without_age(self.pages.get().expect("the job has succeeded").clone()));
         reply(self.requester, self.lock, pages, outbox);
     }
 }

@@ -46,7 +46,7 @@ pub enum Check {
     Rows((SmallBytes, SmallBytes), u32, u64),
     /// A range that the leader validates: it proposes the entry only if nothing was written there
     /// since it was read. Replicas lock the range without reading it.
-    Vouched(Box<LeaderValidatedRange>),
+    LeaderValidated(Box<LeaderValidatedRange>),
 }
 
 const _: () = assert!(size_of::<ArchivedCheck>() == 32, "the archived layout is the log's format");
@@ -96,7 +96,9 @@ impl Check {
         match self {
             Self::Equals(key, _) | Self::Absent(key) | Self::Version(key, _) => Span::Key(key),
             Self::Rows((start, end), ..) => Span::Range(start, end),
-            Self::Vouched(validated_range) => Span::Range(&validated_range.range.0, &validated_range.range.1),
+            Self::LeaderValidated(validated_range) => {
+                Span::Range(&validated_range.range.0, &validated_range.range.1)
+            }
         }
     }
 
@@ -110,7 +112,7 @@ impl Check {
             Self::Equals(key, value) => Some(Condition::Equals { key, value }),
             Self::Absent(key) => Some(Condition::Absent { key }),
             Self::Version(key, version) => Some(Condition::Version { key, version: *version }),
-            Self::Rows(..) | Self::Vouched(_) => None,
+            Self::Rows(..) | Self::LeaderValidated(_) => None,
         }
     }
 }
@@ -233,7 +235,7 @@ impl Part {
     /// The ranges that the leaders have to validate.
     pub fn validated_ranges(&self) -> impl Iterator<Item = &LeaderValidatedRange> {
         self.checks.iter().filter_map(|check| match check {
-            Check::Vouched(range) => Some(&**range),
+            Check::LeaderValidated(range) => Some(&**range),
             _ => None,
         })
     }
@@ -250,7 +252,7 @@ impl Part {
     }
 
     /// The smallest span that contains all its keys, or `None` if the part is empty.
-    pub fn hull(&self) -> Option<Span> {
+    pub fn covering_span(&self) -> Option<Span> {
         covering_span(self.spans().map(|(span, _)| span))
     }
 

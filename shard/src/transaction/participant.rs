@@ -17,14 +17,14 @@ use super::apply::{Applier, PendingEvaluation, StepEntry};
 use super::claims::ClaimPosition;
 use super::history::ViewNote;
 use super::leader_locks::LeaderLocks;
-use super::page::{self, PageUnderWay, ReadWait, Requester};
+use super::page::{self, PageInFlight, ReadWait, Requester};
 use super::pauses::{Pause, PauseState};
 use super::request::{Pages, Reads, Ticket, Token};
 use super::span::{Access, Span, batch_deletes, span_of, visit_batch};
 use super::step::{ArchivedTransactionStep, Cleanup, TransactionId};
 use super::waiting::{Blocked, Blocker};
 use crate::changes::WaitPolicy;
-use crate::group::{Applied, Context, PendingRead, Reading};
+use crate::group::{ApplyOutcome, PendingRead, ReadKind, ReplicaContext};
 use crate::outbox::{Event, TurnOutbox};
 use crate::request::{Answer, Consistency, Refusal, RequestId};
 use crate::{LeaderReply, LeaderRequest};
@@ -46,7 +46,7 @@ impl Participant {
     pub(crate) const IDLE: Self = Self { leader: None, pending: None, flush_guard: Weak::new() };
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.leader.is_none() && self.pending.is_none() && !self.bars_flush()
+        self.leader.is_none() && self.pending.is_none() && !self.blocks_flush()
     }
 
     #[inline]
@@ -68,11 +68,11 @@ impl Participant {
         leader.history.note(now)
     }
 
-    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut Context<'_>) {
+    pub(super) fn defer(&mut self, id: RequestId, cleanup: Cleanup, cx: &mut ReplicaContext<'_>) {
         self.leader_locks(cx).defer(id, cleanup, cx);
     }
 
-    pub(crate) fn bars_flush(&self) -> bool {
+    pub(crate) fn blocks_flush(&self) -> bool {
         self.flush_guard.strong_count() > 0
     }
 
@@ -104,7 +104,12 @@ impl Participant {
 
     /// Renews a call's claims when a request with its ticket arrives. `command` is the request's id if it is a
     /// command.
-    pub(crate) fn on_ticket(&mut self, ticket: Ticket, command: Option<RequestId>, cx: &mut Context<'_>) {
+    pub(crate) fn on_ticket(
+        &mut self,
+        ticket: Ticket,
+        command: Option<RequestId>,
+        cx: &mut ReplicaContext<'_>,
+    ) {
         cx.outbox.contention.on_ticket(ticket);
         let claims = &mut self.leader_locks(cx).claims;
         claims.renew(cx.now, ticket);
@@ -125,7 +130,7 @@ impl Participant {
 
     /// Called when a background job has read a transaction's pages. Returns them with their age and claim
     /// information, or `None` if the job failed or the leader's state is gone.
-    pub(crate) fn end_page(&mut self, page: &PageUnderWay, cx: &mut Context<'_>) -> Option<Pages> {
+    pub(crate) fn end_page(&mut self, page: &PageInFlight, cx: &mut ReplicaContext<'_>) -> Option<Pages> {
         self.check_term(cx);
         page.end(self.leader.as_mut()?, cx)
     }
@@ -136,8 +141,8 @@ impl Participant {
         entry: StepEntry,
         sums: Option<&mut Vec<u8>>,
         step: &ArchivedTransactionStep,
-        cx: &mut Context<'_>,
-    ) -> (Option<Applied>, Option<String>) {
+        cx: &mut ReplicaContext<'_>,
+    ) -> (Option<ApplyOutcome>, Option<String>) {
         let leader = self.leader.as_deref_mut();
         let mut applier = Applier { entry, sums, cx, leader, pending: &mut self.pending, failure: None };
         (applier.apply(step), applier.failure)
@@ -149,7 +154,7 @@ impl Participant {
 
     /// Returns the state for the current term and range epoch, creating it if necessary. Only a leader may call
     /// this.
-    fn leader_locks(&mut self, cx: &mut Context<'_>) -> &mut LeaderLocks {
+    fn leader_locks(&mut self, cx: &mut ReplicaContext<'_>) -> &mut LeaderLocks {
         self.check_term(cx);
         let leader = self.leader.get_or_insert_with(|| Box::new(LeaderLocks::new(cx)));
         debug_assert_eq!(
@@ -161,7 +166,7 @@ impl Participant {
     }
 
     /// Drops the leader's state if its term or range epoch has ended, and rejects the requests that wait in it.
-    pub(crate) fn check_term(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn check_term(&mut self, cx: &mut ReplicaContext<'_>) {
         let Some(leader) = &mut self.leader else { return };
         let is_same_epoch = leader.range_epoch == cx.descriptor.epoch.range;
         let is_still_leading = leader.term == cx.raft.term() && cx.is_leading;
@@ -211,7 +216,7 @@ impl Participant {
         &mut self,
         id: RequestId,
         request: LeaderRequest,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Result<(), Refusal> {
         let leader = self.leader_locks(cx);
         let LeaderLocks { term, optimistic, waiting, pauses, .. } = leader;
@@ -251,18 +256,22 @@ impl Participant {
     }
 
     /// Decides whether a command may be proposed now. `Ok(false)` means that it is waiting or has been answered.
-    pub(crate) fn pass_command(
+    pub(crate) fn admit_command(
         &mut self,
         id: RequestId,
         command: &[u8],
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Result<bool, Refusal> {
         self.leader_locks(cx).admit_command(id, command, cx)
     }
 
     /// Serves a transaction's read or a claim, or queues it. The response is emitted as an event.
-    pub(crate) fn serve_in_line(&mut self, read: PendingRead, cx: &mut Context<'_>) -> Result<(), Refusal> {
-        let Reading::Leader(request) = &read.reading else { unreachable!("a plain read has no claims") };
+    pub(crate) fn serve_or_queue(
+        &mut self,
+        read: PendingRead,
+        cx: &mut ReplicaContext<'_>,
+    ) -> Result<(), Refusal> {
+        let ReadKind::Leader(request) = &read.kind else { unreachable!("a plain read has no claims") };
         let id = read.id;
         let leader = self.leader_locks(cx);
         let wait = match &**request {
@@ -299,10 +308,10 @@ impl Participant {
     ///
     /// A read must wait for a write lock because the transaction may already have committed at its primary, and
     /// been acknowledged.
-    pub(crate) fn pass_read(
+    pub(crate) fn admit_read(
         &mut self,
         read: PendingRead,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Result<Option<PendingRead>, Refusal> {
         // This read accepts arbitrarily stale data, so it may ignore locks.
         if read.consistency == Consistency::ANY_AGE {
@@ -311,17 +320,17 @@ impl Participant {
         if_planted!(Bug::FollowerIgnoresLocks if !cx.raft.is_leader() => return Ok(Some(read)));
 
         let is_locked = |span: &&Span| cx.system.locks.holder(span.borrowed(), Access::Read).is_some();
-        let span = match &read.reading {
-            Reading::Query(query) => span_of(query),
-            Reading::Own { key, .. } => Span::Key(&key[..]),
-            Reading::Leader(request)
+        let span = match &read.kind {
+            ReadKind::Query(query) => span_of(query),
+            ReadKind::Custom { key, .. } => Span::Key(&key[..]),
+            ReadKind::Leader(request)
                 if let LeaderRequest::Changes(request) = &**request
                     && request.wait_policy() == Some(WaitPolicy::Locks)
                     && let Some(locked) = request.spans().find(is_locked) =>
             {
                 locked.borrowed()
             }
-            Reading::Leader(_) => return Ok(Some(read)),
+            ReadKind::Leader(_) => return Ok(Some(read)),
         };
 
         let Some(holder) = cx.system.locks.holder(span, Access::Read) else { return Ok(Some(read)) };
@@ -345,7 +354,7 @@ impl Participant {
         &mut self,
         read: PendingRead,
         ReadWait { blocker, reserved }: ReadWait,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Result<(), Refusal> {
         let id = read.id;
         let request = Blocked::Read(read);
@@ -356,13 +365,13 @@ impl Participant {
     }
 
     /// Marks a part as having exceeded its time to live, so that the requests behind it stop reserving their keys.
-    pub(super) fn on_overdue(&mut self, id: TransactionId, cx: &mut Context<'_>) {
+    pub(super) fn on_overdue(&mut self, id: TransactionId, cx: &mut ReplicaContext<'_>) {
         self.leader_locks(cx).waiting.on_overdue(Blocker::Part(id));
     }
 
     /// Runs at the end of a leader's turn. Advances the pauses, and limits claims and optimistic locks to
     /// `bytes_max`.
-    pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut Context<'_>) {
+    pub(super) fn advance(&mut self, bytes_max: usize, cx: &mut ReplicaContext<'_>) {
         let Some(leader) = &mut self.leader else { return };
         for broken in leader.pauses.advance(&leader.waiting, &leader.decisions, &mut self.flush_guard, cx) {
             leader.waiting.free(Blocker::Pause(broken));

@@ -7,12 +7,12 @@
 //! A pause breaks at its time limit, when it meets an overdue lock, and when the leader's term or range epoch ends.
 
 use super::decisions::Decisions;
-use super::request::{Checkpoint, Resumed, Token};
+use super::request::{Checkpoint, PauseView, Token};
 use super::span::{Access, Span};
 use super::span_index::SpanIndex;
 use super::waiting::{Blocker, Waiting};
 use crate::LeaderReply;
-use crate::group::Context;
+use crate::group::ReplicaContext;
 use crate::machine::DumpHead;
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
@@ -34,7 +34,7 @@ pub(super) enum PauseState {
     /// The request `id` is waiting for the log to be applied up to `index`, and for write locks to be released.
     Settling { id: RequestId, index: Index, snapshot: u128, is_for_backup: bool },
     /// The view is taken, and the pause waits for `Resume`.
-    ViewTaken(Box<Resumed>),
+    ViewTaken(Box<PauseView>),
 }
 
 /// The pauses of one shard.
@@ -88,7 +88,7 @@ impl Pauses {
         waiting: &Waiting,
         decisions: &Decisions,
         guard: &mut Weak<()>,
-        cx: &mut Context<'_>,
+        cx: &mut ReplicaContext<'_>,
     ) -> Vec<Token> {
         let mut broken = Vec::new();
         for (&token, pause) in &mut self.by_token {
@@ -113,7 +113,7 @@ impl Pauses {
                 continue;
             }
             let checkpoint = is_for_backup.then(|| checkpoint(guard, cx));
-            let resumed = Resumed { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
+            let resumed = PauseView { snapshot, index: cx.applied.index, state: cx.view(), checkpoint };
             pause.state = PauseState::ViewTaken(resumed.into());
             cx.outbox.reply(id, LeaderReply::Paused(token));
         }
@@ -124,7 +124,7 @@ impl Pauses {
     }
 
     /// Removes a pause. Returns its view if the pause still existed and had taken one.
-    pub(super) fn end(&mut self, token: Token, outbox: &mut TurnOutbox) -> Option<Box<Resumed>> {
+    pub(super) fn end(&mut self, token: Token, outbox: &mut TurnOutbox) -> Option<Box<PauseView>> {
         let pause = self.by_token.remove(&token)?;
         for span in pause.spans.iter() {
             self.index.remove(span.borrowed(), token);
@@ -145,7 +145,7 @@ impl Pauses {
 }
 
 /// Copies the shard's state for a backup, in the same way as a split creates a child.
-fn checkpoint(guard: &mut Weak<()>, cx: &Context<'_>) -> Checkpoint {
+fn checkpoint(guard: &mut Weak<()>, cx: &ReplicaContext<'_>) -> Checkpoint {
     let machine = cx.machine.split(cx.descriptor.shard, &cx.descriptor.range);
     let machine = Mutex::new(machine.expect("a state machine with transactions supports splits"));
     let flush_guard = guard.upgrade().unwrap_or_default();

@@ -11,7 +11,7 @@ use super::step::{ArchivedTransactionStep, Cleanup, TransactionStep};
 use super::waiting::Blocked;
 use crate::archive::Aligned;
 use crate::command::CommandHead;
-use crate::group::{Applied, Context, Replica};
+use crate::group::{ApplyOutcome, Replica, ReplicaContext};
 use crate::outbox::TurnOutbox;
 use crate::request::{Answer, Refusal, RequestId};
 use floe_raft::{EntryKind, Nanos};
@@ -24,8 +24,8 @@ impl Replica {
         self.work.participant.has_leader_locks() || self.system.locks.bytes() > 0
     }
 
-    pub(crate) fn check_takes_transactions(&self) -> Result<(), Refusal> {
-        if self.machine.internals().takes_transactions() {
+    pub(crate) fn check_supports_transactions(&self) -> Result<(), Refusal> {
+        if self.machine.internals().supports_transactions() {
             return Ok(());
         }
         Err(Refusal::BadCommand { reason: "the state machine does not support transactions".into() })
@@ -36,9 +36,9 @@ impl Replica {
         &mut self,
         now: Nanos,
         outbox: &mut TurnOutbox,
-        call: impl FnOnce(&mut Participant, &mut Context<'_>) -> T,
+        call: impl FnOnce(&mut Participant, &mut ReplicaContext<'_>) -> T,
     ) -> T {
-        let (mut cx, work) = Context::of(self, now, outbox);
+        let (mut cx, work) = ReplicaContext::of(self, now, outbox);
         let mut fresh = Participant::IDLE;
         let participant = if work.is_there() { &mut work.participant } else { &mut fresh };
         let result = call(participant, &mut cx);
@@ -57,12 +57,12 @@ impl Replica {
         sums: Option<&mut Vec<u8>>,
         payload: &Aligned,
         outbox: &mut TurnOutbox,
-    ) -> Option<Applied> {
+    ) -> Option<ApplyOutcome> {
         let step = ArchivedTransactionStep::validate(payload)?;
         let (applied, failure) =
             self.with_participant(now, outbox, |participant, cx| participant.apply(entry, sums, step, cx));
         if let Some(why) = failure {
-            self.break_down(why);
+            self.mark_broken(why);
         }
         applied
     }
@@ -158,7 +158,7 @@ impl Replica {
 
     /// Records that views of everything applied so far were published before `now`.
     pub(crate) fn on_published(&mut self, now: Nanos) {
-        self.applied_by = now;
+        self.published_by = now;
         if self.work.participant.has_leader_locks() {
             self.work.participant.on_published(self.system.ownership.versioned(self.applied).index, now);
         }

@@ -53,7 +53,7 @@ pub struct Reads {
     pub begins_retry: bool,
     /// A key may be read from a committed part that is not written yet. Such a row has version 0. Release 0.4 has
     /// zeroed padding in place of this flag, so it neither sets nor reads it.
-    pub takes_decided: bool,
+    pub accepts_decided: bool,
 }
 
 const _: () = assert!(size_of::<ArchivedReads>() == 80, "the archived layout is part of the protocol");
@@ -74,7 +74,7 @@ pub struct Pages {
 
 impl Pages {
     /// Wraps pages without an age or claim information.
-    pub fn undated(pages: Vec<Page>) -> Self {
+    pub fn without_age(pages: Vec<Page>) -> Self {
         Self { pages, age_ns: 0, highest_ticket: 0, claimed: None }
     }
 }
@@ -110,7 +110,7 @@ impl Page {
 }
 
 /// The view from a pause that stayed unbroken until it was resumed.
-pub struct Resumed {
+pub struct PauseView {
     /// The id of the snapshot that it belongs to.
     pub snapshot: u128,
     /// The index of the last log entry that it includes.
@@ -134,7 +134,7 @@ pub struct Checkpoint {
 /// A leader's request to finish a transaction, which involves other shards. The node's `Resolver` carries it out.
 /// The leader repeats it after `timeout_ns` until the part or record is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovery {
+pub struct TransactionRecovery {
     pub id: TransactionId,
     /// The shard that has the part or record, at its current range epoch.
     pub route: Route,

@@ -53,7 +53,7 @@ impl<K: AsRef<[u8]>> Span<K> {
     }
 
     /// Whether the range contains the whole span.
-    pub fn lies_in(&self, range: &KeyRange) -> bool {
+    pub fn is_within(&self, range: &KeyRange) -> bool {
         range.contains(self.start()) && (range.end.is_empty() || !self.reaches(&range.end))
     }
 

@@ -20,7 +20,7 @@
 use super::part::{Change, Part};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
-use crate::archive::{SHORT_BYTES, unpack_behind};
+use crate::archive::{SHORT_BYTES, decode_with_magic};
 use crate::command::{CommandHead, Stamp};
 use bytes::Bytes;
 use floe_raft::if_planted;
@@ -55,7 +55,7 @@ pub enum TransactionStep {
     /// A step that follows a commit or an abort.
     Cleanup(Cleanup),
     /// Like `Prepare`, for a commit in one round. The transaction has committed if all its parts are staged.
-    /// `witness` is the key at which others ask about this part. Only the primary's entry has `hulls`, which contain
+    /// `witness` is the key at which others ask about this part. Only the primary's entry has `covering_spans`, which contain
     /// all parts, including its own.
     Stage {
         // The order of the fields keeps the archived type at its size.
@@ -63,7 +63,7 @@ pub enum TransactionStep {
         primary: SmallBytes,
         id: TransactionId,
         witness: SmallBytes,
-        hulls: Vec<Span>,
+        covering_spans: Vec<Span>,
         part: Part,
     },
 }
@@ -150,7 +150,8 @@ impl TransactionStep {
 
     /// Decodes the payload of a command. Returns `None` if it is malformed or exceeds a limit.
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        unpack_behind(b"", payload).filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
+        decode_with_magic(b"", payload)
+            .filter(|step: &Self| step.part().is_none_or(|part| part.check().is_ok()))
     }
 
     /// The conditions and writes, unless the step is a cleanup.

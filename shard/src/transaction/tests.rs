@@ -40,8 +40,8 @@ struct Leader {
     requests: u64,
     answers: BTreeMap<RequestId, Answer>,
     replies: Vec<LeaderReply>,
-    recoveries: Vec<Recovery>,
-    resumed: Vec<Resumed>,
+    recoveries: Vec<TransactionRecovery>,
+    resumed: Vec<PauseView>,
     flushes: usize,
 }
 
@@ -95,7 +95,7 @@ impl StateMachine for FileBackedStore {
 }
 
 impl StoreInternals for FileBackedStore {
-    fn takes_transactions(&self) -> bool {
+    fn supports_transactions(&self) -> bool {
         !self.rejects_transactions.load(Relaxed)
     }
     fn row_now(&self, key: &[u8]) -> Option<Option<Versioned>> {
@@ -256,7 +256,7 @@ fn waiting_scan_rejects_new_prepares_until_its_blocker_is_overdue() {
     leader.run_for(SECOND * 9 / 10);
     assert_eq!(leader.recoveries, []);
     leader.run_for(SECOND / 2);
-    assert!(matches!(leader.recoveries[..], [Recovery { kind: RecoveryKind::Part, .. }]));
+    assert!(matches!(leader.recoveries[..], [TransactionRecovery { kind: RecoveryKind::Part, .. }]));
     assert!(is_written(leader.call(prepare(3, put_part("b", 1)))));
     leader.abort(1);
     assert_eq!(leader.answer(waiting), None, "the woken scan must wait for the newer lock");

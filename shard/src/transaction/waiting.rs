@@ -11,7 +11,7 @@ use super::request::{Ticket, Token};
 use super::span::{Access, Span};
 use super::span_index::AccessIndex;
 use super::step::TransactionId;
-use crate::group::{PendingRead, Reading};
+use crate::group::{PendingRead, ReadKind};
 use crate::request::RequestId;
 use bytes::Bytes;
 use floe_raft::Index;
@@ -42,7 +42,7 @@ impl Blocked {
 
     pub(super) fn ticket(&self) -> Option<Ticket> {
         match self {
-            Self::Read(PendingRead { reading: Reading::Leader(request), .. }) => request.ticket(),
+            Self::Read(PendingRead { kind: ReadKind::Leader(request), .. }) => request.ticket(),
             _ => None,
         }
     }

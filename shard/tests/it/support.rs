@@ -430,7 +430,7 @@ fn follower_is_confirmed_with_support_of_the_core_that_responded() {
     let groups = vec![GroupBeatReply { shard: S1, from, to, term, read_round: 0, stamp }];
     let beat_reply = Some(BeatReply { boot_epoch: 1, groups });
     multi.receive(now + 1, second, PeerBatch { beat_reply, ..PeerBatch::default() });
-    let mut confirmed = multi.raft(S1).unwrap().confirmed();
+    let mut confirmed = multi.raft(S1).unwrap().confirmed_followers();
     assert_eq!(confirmed.find(|(id, _)| *id == from).map(|(_, support)| support.until()), Some(0));
 }
 

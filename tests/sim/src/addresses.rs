@@ -79,7 +79,7 @@ fn stranger_state(node: NodeId, founding: Founding) -> Arc<ClusterState> {
         can_merge: true,
         has_files: true,
         release: floe_core::placement::ClusterVersion::NEWEST,
-        finishes_alone: false,
+        finishes_upgrade_alone: false,
         policy,
         interval_ns: REPORT_EVERY_NS,
     };
@@ -194,10 +194,11 @@ impl Cluster {
         });
         let seeds = Vec::from_iter(oldest.map(|other| other.address.clone()));
         self.exchange_lost_nodes(node, &cluster_state, &seeds);
-        if cluster_state.why_lost().is_some() {
+        if cluster_state.lost_reason().is_some() {
             return;
         }
-        for address in cluster_state.whom_to_ask(pass, (!self.plan.is_listed_founder(id)).then_some(|| seeds))
+        for address in
+            cluster_state.gossip_targets(pass, (!self.plan.is_listed_founder(id)).then_some(|| seeds))
         {
             match self.endpoint_at(node, &address) {
                 Some(Endpoint::Node(other)) if self.accepts_clients(other) => {
@@ -235,7 +236,7 @@ impl Cluster {
     }
 
     fn exchange_with_stranger(&mut self, node: usize, cluster_state: &ClusterState) {
-        let knowledge = || (cluster_state.origin(), cluster_state.members(), cluster_state.show());
+        let knowledge = || (cluster_state.origin(), cluster_state.members(), cluster_state.outgoing_gossip());
         let before = knowledge();
         if before.0 == 0 {
             return;
@@ -263,7 +264,7 @@ impl Cluster {
 /// Sends one node's node infos and registry to the other, which responds with its own.
 fn exchange_node_infos(caller: &ClusterState, callee: &ClusterState) {
     for (from, to) in [(caller, callee), (callee, caller)] {
-        let (node_infos, copy) = from.show();
-        to.see(node_infos, copy);
+        let (node_infos, copy) = from.outgoing_gossip();
+        to.merge_gossip(node_infos, copy);
     }
 }

@@ -169,7 +169,7 @@ impl Disk {
     /// Whether the boot record says that the node has created its WAL.
     pub(crate) fn has_settled(&self) -> bool {
         let record = self.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
-        record.is_some_and(|record| record.settled && record.has_frames && !record.stage.is_open())
+        record.is_some_and(|record| record.settled && record.has_frames && !record.stage.is_undecided())
     }
 
     /// Returns the corrupted files that still exist.

@@ -19,7 +19,7 @@ use floe_core::seam::BackgroundTask;
 use floe_core::views::read_cell::ReadCells;
 use floe_directory::checkpoint_files::CheckpointFiles;
 use floe_directory::cluster_notes::{ClusterNotes, load_recovery};
-use floe_directory::notes::{self, COPY, NoteError};
+use floe_directory::notes::{self, NoteError, REGISTRY_COPY};
 use floe_directory::peers;
 use floe_directory::startup::{OpenDirectory, upgrade_store_formats};
 use floe_os::vfs::DataPath;
@@ -67,7 +67,7 @@ pub(crate) fn open(
     if incarnation == 1
         && let Some(registry) = &papers.registry
     {
-        notes::write(&root, COPY, &registry.encode())?;
+        notes::write(&root, REGISTRY_COPY, &registry.encode())?;
     }
 
     let reports = disk.machine_files.clone();
@@ -80,7 +80,7 @@ pub(crate) fn open(
             let mut store = RunningStore::open(&root, world, plan, &reports, random)?;
             let peers = peers::read(&root)?;
             open.check_machine(LSM_KIND)?;
-            let copy = notes::read(&root, COPY)?;
+            let copy = notes::read(&root, REGISTRY_COPY)?;
             let cluster_state = cluster_state_of(copy.clone());
             let stores =
                 store.background.stores().upgrade().expect("the background guard keeps the stores alive");
@@ -119,7 +119,7 @@ impl Node {
                 checkpoints.save(backup, number, checkpoint)
             }
             BackgroundTask::RemoveCheckpoint(number) => checkpoints.remove(number),
-            BackgroundTask::SaveCheckpointUse => checkpoints.save_use(),
+            BackgroundTask::SaveCheckpointUse => checkpoints.save_last_use_time(),
             other => return Some(other),
         }
         None
@@ -147,7 +147,7 @@ impl Node {
             directory.notes.maybe_save(state, &directory.root);
             disk.store_files.has_failed()
         });
-        if !has_failed && state.why_lost().is_none() {
+        if !has_failed && state.lost_reason().is_none() {
             self.papers.registry = state.registry();
         }
         true

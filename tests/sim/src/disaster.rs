@@ -279,8 +279,8 @@ impl Cluster {
         loop {
             let round = self.random.next_u64();
             let Some(surveys) = self.send_to_survivors(&RecoveryRequest::Survey(SurveyPage {
-                round,
-                carries_out: carries_out.take(),
+                survey_id: round,
+                plan_to_execute: carries_out.take(),
                 skipped: 0,
             }))?
             else {
@@ -301,7 +301,7 @@ impl Cluster {
                     self.rare_events.recovery_orders += plan.orders.len() as u64;
                     self.send_to_survivors(&RecoveryRequest::Store(plan))?;
                 }
-                RecoveryStep::CarryOut(number) => {
+                RecoveryStep::Execute(number) => {
                     carries_out = Some(number);
                     forced_term = u64::MAX;
                 }

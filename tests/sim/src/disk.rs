@@ -464,7 +464,7 @@ impl Disk {
             }
         };
         let serialized = if let DiskCall::Serialize { path, .. } = &call { Some(path.clone()) } else { None };
-        let done = self.with_data_directory(|_, executor| executor.carry_out(call))?;
+        let done = self.with_data_directory(|_, executor| executor.execute(call))?;
         if let (Some(path), DiskDone::Read(snapshot)) = (serialized, &done) {
             self.serialized.insert(path.clone(), snapshot.clone());
             self.serialized_since_start.push(path);

@@ -191,9 +191,8 @@ impl Cluster {
     /// The nodes that may get replicas.
     fn active_nodes(&self) -> Vec<u64> {
         let records = self.elastic.registry.iter().flat_map(|registry| &registry.nodes);
-        let active = records
-            .filter(|record| record.standing == MemberState::Active)
-            .map(|record| record.node_info.node);
+        let active =
+            records.filter(|record| record.state == MemberState::Active).map(|record| record.node_info.node);
         active.filter(|&node| !self.is_lost_node(NodeId(node))).collect()
     }
 
@@ -286,7 +285,7 @@ impl Cluster {
             if record.node_info.store > 0 && registry.owner_of(record.node_info.store) != Some(record) {
                 return Err(Violation::new("one number per store", format!("{:?}", registry.nodes)));
             }
-            if record.standing == MemberState::Gone
+            if record.state == MemberState::Gone
                 && self.plan.meta == MetaShardMode::Elastic
                 && !self.is_lost_node(id)
             {

@@ -567,7 +567,7 @@ impl Cluster {
             Fault::Network => self.restore_network(),
             Fault::Disk(node) => {
                 self.nodes[*node].disk.profile = self.plan.disk.clone();
-                self.nodes[*node].disk_space.set(Fill::Roomy, 0);
+                self.nodes[*node].disk_space.set(Fill::Sufficient, 0);
                 self.complete_held_disk_calls(*node);
             }
             Fault::SlowLinks(links) => self.network.slow_links.retain(|link, _| !links.contains(link)),
@@ -610,7 +610,7 @@ impl Cluster {
 
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.profile = self.plan.disk.clone();
-            self.nodes[node].disk_space.set(Fill::Roomy, 0);
+            self.nodes[node].disk_space.set(Fill::Sufficient, 0);
             self.nodes[node].disk.cancel_errors();
             self.complete_held_disk_calls(node);
             if self.nodes[node].disk.is_corrupted()

@@ -10,7 +10,7 @@ use crate::addresses::Endpoint;
 use crate::checker::Violation;
 use crate::cluster::{Cluster, index};
 use floe_core::protocol::hello::{Hello, HelloIdentity, RefusalCode};
-use floe_core::protocol::incarnations::{Objection, PeerIncarnations, judge_by_registry};
+use floe_core::protocol::incarnations::{HelloRejection, PeerIncarnations, check_against_registry};
 use floe_shard::{CoreAddr, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct IdentityFiles {
     /// The contents of `cluster.floe`: the node's copy of the registry.
     pub(crate) registry: Option<Arc<floe_core::placement::Registry>>,
     /// The contents of `recovery.floe`: the stored recovery plan.
-    pub(crate) recovery: Option<Arc<floe_core::placement::recovery::Plan>>,
+    pub(crate) recovery: Option<Arc<floe_core::placement::recovery::StoredPlan>>,
     boots: u64,
     /// How many directories the node had before this one.
     directory: u64,
@@ -86,21 +86,21 @@ impl Cluster {
         let store_uuid = papers.store(id);
         let own = HelloIdentity { cluster: 0xF10E, node: id, store_uuid, boot_epoch: papers.boots, cores: 1 };
         let origin = self.nodes[from].cluster_state().map_or(0, |cluster_state| cluster_state.origin());
-        papers.incarnations.introduce(Hello { origin, target, ..own.hello(0, 0) }, target)
+        papers.incarnations.with_start_numbers(Hello { origin, target, ..own.hello(0, 0) }, target)
     }
 
-    fn judge(&self, judge: usize, judged: usize) -> Result<(), Objection> {
+    fn judge(&self, judge: usize, judged: usize) -> Result<(), HelloRejection> {
         self.judge_hello(judge, self.hello(judged, judge))
     }
 
     /// Returns a node's verdict on a hello that it receives.
-    fn judge_hello(&self, judge: usize, peer: Hello) -> Result<(), Objection> {
+    fn judge_hello(&self, judge: usize, peer: Hello) -> Result<(), HelloRejection> {
         let own = self.hello_to(judge, peer.node);
         peer.check_meant_for(&own)?;
-        self.nodes[judge].papers.incarnations.judge(&own, &peer)?;
+        self.nodes[judge].papers.incarnations.check_peer(&own, &peer)?;
         let record =
             self.nodes[judge].cluster_state().and_then(|cluster_state| cluster_state.record_of(peer.node));
-        record.map_or(Ok(()), |record| judge_by_registry(&record, &peer))
+        record.map_or(Ok(()), |record| check_against_registry(&record, &peer))
     }
 
     /// Delivers a hello to a node for which it was not meant, and checks that the node rejects it with this code.
@@ -118,7 +118,7 @@ impl Cluster {
             Some(Endpoint::Node(other)) if other == index(peer) => return true,
             Some(Endpoint::Node(other)) => {
                 self.rare_events.strays += 1;
-                self.check_hello_is_rejected(other, self.hello_to(node, peer), RefusalCode::Misfit);
+                self.check_hello_is_rejected(other, self.hello_to(node, peer), RefusalCode::WrongTarget);
             }
             Some(Endpoint::Stranger) => self.handshake_with_stranger(node, peer),
             None => {}
@@ -129,7 +129,7 @@ impl Cluster {
     /// Tells a node's cluster state that it has rejected a peer's directory, if only the registry objects to it.
     fn report_directory_mismatch(&self, judge: usize, judged: usize) {
         let (own, peer) = (self.hello(judge, judged), self.hello(judged, judge));
-        if self.nodes[judge].papers.incarnations.judge(&own, &peer).is_ok()
+        if self.nodes[judge].papers.incarnations.check_peer(&own, &peer).is_ok()
             && let Some(cluster_state) = self.nodes[judge].cluster_state()
         {
             cluster_state.on_directory_mismatch(peer.node);
@@ -206,7 +206,7 @@ impl Cluster {
             // Simulated nodes also connect while they boot, when their node infos have no boot epoch yet.
             let peer = &self.nodes[index(peer.node)];
             if let Some(&epoch) = peer.boot_epoch.get(&peer.incarnation) {
-                cluster_state.on_start_of(peer.id, epoch);
+                cluster_state.record_boot_epoch(peer.id, epoch);
             }
         }
         true

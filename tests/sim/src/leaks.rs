@@ -115,7 +115,7 @@ fn orphaned_files_on(node: &Node) -> Vec<String> {
 /// Returns the directories of the old WAL streams that a node still needs because its bootstrap stage is undecided.
 fn old_streams(node: &Node) -> Vec<String> {
     let record = node.disk.content("node.floe").and_then(|bytes| BootRecord::decode(&bytes).ok());
-    let Some(record) = record.filter(|record| record.stage.is_open()) else { return Vec::new() };
+    let Some(record) = record.filter(|record| record.stage.is_undecided()) else { return Vec::new() };
     let streams = record.old_sets().iter().flat_map(StreamSet::ids);
     streams.map(|stream| format!("wal/{}/", stream_name(stream))).collect()
 }

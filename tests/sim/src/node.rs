@@ -218,7 +218,7 @@ impl Node {
             can_merge: true,
             has_files: true,
             release: plan.release_at(0),
-            finishes_alone: false,
+            finishes_upgrade_alone: false,
             policy,
             interval_ns: REPORT_EVERY_NS,
         })

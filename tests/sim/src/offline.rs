@@ -65,7 +65,7 @@ fn survey_wal(disk: &mut Disk) -> Result<Vec<Survey>, DiskError> {
     };
     disk.with_data_directory(|_, executor| {
         let mut read_only = |call: &DiskCall| {
-            executor.carry_out(match call {
+            executor.execute(match call {
                 DiskCall::List { dir } => DiskCall::List { dir: dir.clone() },
                 &DiskCall::Read { ref path, offset, len } => {
                     DiskCall::Read { path: path.clone(), offset, len }

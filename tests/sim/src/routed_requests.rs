@@ -10,7 +10,7 @@ use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event};
 use crate::transactions::TRANSACTION_CLIENTS;
 use floe_core::op::{Op, Reply};
-use floe_core::routing::once::Handle;
+use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::RoutedRequest;
 use floe_core::views::read_cell::ReadCells;
 use floe_shard::{CommandHead, UnknownReason};
@@ -24,7 +24,7 @@ const SESSIONS: u32 = 3;
 pub(crate) struct RoutedRequests {
     in_flight: BTreeMap<ClientId, InFlightRequest>,
     /// The client sessions, each with how far its clock is ahead.
-    sessions: BTreeMap<u32, (Arc<Handle>, u64)>,
+    sessions: BTreeMap<u32, (Arc<ClientSession>, u64)>,
 }
 
 struct InFlightRequest {
@@ -60,7 +60,7 @@ impl Cluster {
             wants_sum = self.plan.load.uses_counters;
             *command = CommandHead { wants_reply: wants_sum, ..head }.join(payload);
             let fresh = (
-                Handle::new(self.random.next_u64().into()),
+                ClientSession::new(self.random.next_u64().into()),
                 *self.random.pick(&[0, 0, 0, 100 * MS, 5 * SEC]),
             );
             let handle = self.routed_requests.sessions.entry(client % SESSIONS).or_insert(fresh.clone());
@@ -72,7 +72,7 @@ impl Cluster {
 
         let mut routed_request = RoutedRequest::new(call.request, routing_key, self.now() + call.timeout_ns);
         if let Some(write) = once {
-            routed_request.count_once(write);
+            routed_request.make_exactly_once(write);
         }
         self.routed_requests
             .in_flight
@@ -117,7 +117,7 @@ impl Cluster {
             _ => Reply::Unknown(UnknownReason::Disconnected),
         };
         let is_in_doubt = matches!(answer, Reply::Unknown(_));
-        match in_flight.routed_request.on_answer(self.now(), answer, &in_flight.cells.routing_table) {
+        match in_flight.routed_request.on_reply(self.now(), answer, &in_flight.cells.routing_table) {
             Ok(pause) => {
                 let late = if is_in_doubt { *self.random.pick(&[0, 0, 20 * MS, 400 * MS]) } else { 0 };
                 if is_in_doubt || self.nodes[in_flight.node].process.is_none() {

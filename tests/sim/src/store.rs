@@ -36,7 +36,7 @@ use checked::{CheckedStore, Models};
 use floe_checker::random::Random;
 use floe_core::worker::MachineFactory;
 use floe_os::pool::Pool;
-use floe_os::space::Needs;
+use floe_os::space::SpaceNeeds;
 use floe_os::vfs::DataPath;
 use floe_raft::Nanos;
 use floe_store::{BackgroundGuard, Compaction, Compression, LsmSettings, Stores};
@@ -80,7 +80,7 @@ impl StoreWorld {
 pub struct RunningStore {
     pub(crate) machines: MachineFactory,
     pub(crate) background: BackgroundGuard,
-    periodic_check: Box<dyn Fn() -> Needs>,
+    periodic_check: Box<dyn Fn() -> SpaceNeeds>,
     pools: Vec<Arc<Pool>>,
     random: Random,
 }
@@ -133,7 +133,7 @@ impl RunningStore {
     }
 
     pub(crate) fn compacted_bytes(&self) -> u64 {
-        self.background.figures().merged_bytes
+        self.background.metrics().compacted_bytes
     }
 }
 

@@ -87,7 +87,7 @@ impl Cluster {
         let Some(raft) = multi.raft(shard).filter(is_newest) else { return Ok(()) };
         let local = self.nodes[node].clock.local(self.queue.now());
         let counted = raft
-            .confirmed()
+            .confirmed_followers()
             .filter(|(id, support)| raft.membership().is_voter(*id) && local < support.until());
         for (id, _) in counted {
             // An older copy of a directory may have forgotten its promise, but its peers reject it.
@@ -197,6 +197,7 @@ impl Cluster {
             return false;
         };
         let states = self.states(shard);
-        raft.unsettled().next().is_none() && states.iter().all(|(_, state)| state.0 == raft.last_mark())
+        raft.unsettled_followers().next().is_none()
+            && states.iter().all(|(_, state)| state.0 == raft.last_mark())
     }
 }

@@ -205,7 +205,7 @@ fn founder_requests_an_unreachable_peers_address_from_other_members() -> Result<
     cluster.end_node(3, Crash::Process);
     cluster.run_for(SEC)?;
     let state = cluster.nodes[0].cluster_state().unwrap();
-    let mut asked = (0..4).flat_map(|pass| state.whom_to_ask(pass, None::<fn() -> Vec<String>>));
+    let mut asked = (0..4).flat_map(|pass| state.gossip_targets(pass, None::<fn() -> Vec<String>>));
     assert!(asked.any(|address| address == cluster.nodes[1].address));
     Ok(())
 }
@@ -265,12 +265,12 @@ fn node_announces_its_address_until_the_registry_has_it() -> Result<(), Violatio
     cluster.join();
     cluster.require_settled()?;
     let state = cluster.nodes[3].cluster_state().unwrap();
-    assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 0);
+    assert_eq!(state.gossip_targets(0, Some(Vec::new)).len(), 0);
     let mut registry = (*state.registry().unwrap()).clone();
     registry.version += 1;
     registry.nodes[3].node_info.address = "former".into();
-    state.offer(registry);
-    assert_eq!(state.whom_to_ask(0, Some(Vec::new)).len(), 3);
+    state.offer_registry(registry);
+    assert_eq!(state.gossip_targets(0, Some(Vec::new)).len(), 3);
     Ok(())
 }
 

@@ -60,7 +60,7 @@ impl Cluster {
         let version = registry.cluster_version();
         let is_member = registry
             .node(id.0)
-            .is_some_and(|record| !matches!(record.standing, MemberState::Evicted | MemberState::Gone));
+            .is_some_and(|record| !matches!(record.state, MemberState::Evicted | MemberState::Gone));
         if is_member && version > ClusterVersion::V0_4 {
             let detail = format!("the cluster version is {version}, but {id} runs release 0.4");
             return Err(Violation::new("cluster version", detail));

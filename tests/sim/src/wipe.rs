@@ -173,12 +173,8 @@ impl Cluster {
         let Some(&stage) = self.wipes.readmitting.get(&node) else { return };
         let id = self.nodes[node].id.0;
         let has_meta = self.plan.meta != MetaShardMode::Absent;
-        let standing = self
-            .elastic
-            .registry
-            .as_ref()
-            .and_then(|registry| registry.node(id))
-            .map(|record| record.standing);
+        let standing =
+            self.elastic.registry.as_ref().and_then(|registry| registry.node(id)).map(|record| record.state);
         let next = match stage {
             _ if !self.faults_enabled && (!has_meta || stage == ReadmissionStage::AddReplicas) => None,
             ReadmissionStage::Evict if self.request_evict_or_add(node, false) => Some(stage),

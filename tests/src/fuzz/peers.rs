@@ -15,7 +15,7 @@ pub fn run(bytes: &[u8]) {
     };
     assert_eq!(PeerIncarnations::decode(&peers.encode()).as_ref(), Ok(&peers), "it changed on its way");
     peers.begin(9);
-    if peers.judge(&peers.introduce(hello_of(1), NodeId(2)), &hello_of(2)).is_ok() {
+    if peers.check_peer(&peers.with_start_numbers(hello_of(1), NodeId(2)), &hello_of(2)).is_ok() {
         peers.record(&hello_of(2));
     }
     assert_eq!(PeerIncarnations::decode(&peers.encode()), Ok(peers), "the next start can't read it");

@@ -1,11 +1,11 @@
 //! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
 use super::{a_descriptor, aligned};
-use floe_core::op::{HeldView, HolderRequest, Line, Op, Transact};
+use floe_core::op::{HeldView, HolderRequest, Op, QueueEntry, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
 use floe_core::protocol::transaction::{
-    Failure, InLine, TransactionMessage, TransactionReply, TransactionRequest,
+    Failure, QueuedTransact, TransactionMessage, TransactionReply, TransactionRequest,
 };
 use floe_shard::transaction::{
     Access, Change, Check, Claim, Cleanup, LeaderValidatedRange, Page, Pages, Part, Reads, Span, Ticket,
@@ -31,7 +31,7 @@ pub fn run(bytes: &[u8]) {
             {
                 clip(span)
             }
-            TransactionMessage::Request(_, _, TransactionRequest::TransactInLine(both)) => commit(&both.0),
+            TransactionMessage::Request(_, _, TransactionRequest::TransactQueued(both)) => commit(&both.0),
             TransactionMessage::Request(_, _, request) => drop(Op::from(request.clone()).for_0_3()),
             _ => {}
         }
@@ -87,11 +87,13 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let ticket = Ticket { number: 1, call: 2 };
     let spans = vec![(span(), Access::Write)];
     let validated_range =
-        Check::Vouched(LeaderValidatedRange { range: (a(), long()), shard: 1, lock }.into());
+        Check::LeaderValidated(LeaderValidatedRange { range: (a(), long()), shard: 1, lock }.into());
     let vouched =
         Transact { batch: Part { checks: vec![validated_range], ..part() }, primary: a(), stamp: None };
     let requests = [
-        TransactionRequest::TransactInLine(InLine(vouched.into(), Line { ticket, is_joined: true }).into()),
+        TransactionRequest::TransactQueued(
+            QueuedTransact(vouched.into(), QueueEntry { ticket, has_joined: true }).into(),
+        ),
         leader(LeaderRequest::ReadMany(Reads { spans: spans.clone(), ..Reads::default() }.into())),
         leader(LeaderRequest::Claim(Claim { ticket, spans, reads: part().checks })),
         TransactionRequest::Transact(Transact { batch: part(), primary: a(), stamp: Some((1, 2, 3)) }.into()),
@@ -105,7 +107,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
     let page = Page { lock, covered: span(), rows: vec![(a(), 3, long())] };
     let view = HeldView { shard: 1, span: span(), index: 2, node: 3, number: 4 };
     let results = [
-        Ok(TransactionReply::Leader(LeaderReply::Pages(Pages::undated(vec![page.clone()])))),
+        Ok(TransactionReply::Leader(LeaderReply::Pages(Pages::without_age(vec![page.clone()])))),
         Ok(TransactionReply::Leader(LeaderReply::Page(page))),
         Ok(TransactionReply::Snapshot(7, vec![view])),
         Err(Failure::WrongEpoch(a_descriptor().encode())),
@@ -119,7 +121,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
             primary: a(),
             id,
             witness: a(),
-            hulls: vec![span()],
+            covering_spans: vec![span()],
             part: part(),
         },
         TransactionStep::Cleanup(Cleanup::Decide { id, primary: a(), commits: true }),

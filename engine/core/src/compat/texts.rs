@@ -5,11 +5,11 @@
 //! |---|---|---|
 //! | `NODE_STOPPED` | the node has stopped | [`decode_refusal`] |
 //! | `NEEDS_VERSION_0_5` | a write needs a newer cluster version | [`decode_refusal`] |
-//! | `GIVEN_UP` | a recovery has declared the node lost | [`is_about_lost_node`] |
+//! | `LOST_NODE_TEXT` | a recovery has declared the node lost | [`is_about_lost_node`] |
 //! | `UNSUPPORTED` | an older placement driver does not know the request | `v5::decode_reply` |
 
 use crate::op::{NODE_STOPPED, Reply};
-use crate::placement::recovery::GIVEN_UP;
+use crate::placement::recovery::LOST_NODE_TEXT;
 use floe_shard::Refusal;
 
 /// The reason for rejecting a write that releases before 0.5 cannot apply.
@@ -32,5 +32,5 @@ pub fn decode_refusal(reply: Reply) -> Reply {
 
 /// Whether the message of a failed handshake says that a recovery has declared the node lost.
 pub fn is_about_lost_node(message: &str) -> bool {
-    message.contains(GIVEN_UP)
+    message.contains(LOST_NODE_TEXT)
 }

@@ -13,7 +13,7 @@
 //! A farewell is a response with the id [`ALL_OTHERS`]. A node responds to an unknown key with its notice. The
 //! first release responds that there is no such shard.
 
-use crate::boot_record::Stage;
+use crate::boot_record::BootstrapStage;
 use crate::op::{MetaResult, Reply};
 use crate::placement;
 use crate::placement::{MetaReply, MetaRequest};
@@ -21,7 +21,7 @@ use crate::protocol::control::{
     CertificateInfo, ControlError, ControlMessage, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
 use bytes::Bytes;
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::peer::{ALL_OTHERS, PeerMessage};
 use floe_shard::request::{Answer, Consistency, Query, Refusal, Request, Versioned};
 use floe_shard::{NodeId, ShardId};
@@ -35,8 +35,12 @@ const BOOTSTRAP_ID: u64 = u64::MAX - 1;
 const RANGES_ID: u64 = u64::MAX - 3;
 /// The text with which an older placement driver rejects a request of a later release.
 const UNSUPPORTED: &str = "the meta shard's leader doesn't know this question: upgrade its node";
-const STAGE_NAMES: [(Stage, &str); 4] =
-    [(Stage::New, "new"), (Stage::Ready, "ready"), (Stage::Founded, "founded"), (Stage::Joined, "founded")];
+const STAGE_NAMES: [(BootstrapStage, &str); 4] = [
+    (BootstrapStage::New, "new"),
+    (BootstrapStage::Ready, "ready"),
+    (BootstrapStage::Bootstrapped, "founded"),
+    (BootstrapStage::Joined, "founded"),
+];
 
 const _: () = assert!(
     size_of::<Archived<Tune>>() == 12
@@ -52,9 +56,9 @@ pub fn encode(message: ControlMessage, origin: NodeId) -> Option<PeerMessage> {
             let (id, range_epoch, key) = match request {
                 ControlRequest::Notice => (id, 0, Bytes::new()),
                 ControlRequest::Tls => (id, 0, TLS.into()),
-                ControlRequest::Tune(tune) => (id, 0, pack_behind(TUNE, &tune)),
+                ControlRequest::Tune(tune) => (id, 0, encode_with_magic(TUNE, &tune)),
                 ControlRequest::Meta(request) => (id, META_EPOCH, placement::pack(&request)),
-                ControlRequest::Founding => (BOOTSTRAP_ID, 0, Bytes::new()),
+                ControlRequest::Bootstrap => (BOOTSTRAP_ID, 0, Bytes::new()),
                 ControlRequest::Ranges(after) => {
                     (RANGES_ID, META_EPOCH, placement::pack(&MetaRequest::Ranges(after)))
                 }
@@ -90,7 +94,7 @@ pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Optio
     match *message {
         PeerMessage::Request { id, remaining_ns, ref request, .. } => {
             let request = match decode_request(request)?.ok()? {
-                ControlRequest::Notice => ControlRequest::Founding,
+                ControlRequest::Notice => ControlRequest::Bootstrap,
                 request => request,
             };
             Some(ControlMessage::Request { id, remaining_ns, request })
@@ -98,7 +102,7 @@ pub fn decode(message: &PeerMessage, is_meta: impl FnOnce(u64) -> bool) -> Optio
         PeerMessage::Answer { id: ALL_OTHERS, .. } => Some(ControlMessage::Farewell),
         PeerMessage::Answer { id, ref answer } => {
             let request = match id {
-                BOOTSTRAP_ID => ControlRequest::Founding,
+                BOOTSTRAP_ID => ControlRequest::Bootstrap,
                 RANGES_ID => ControlRequest::Ranges(0),
                 _ if is_meta(id) => ControlRequest::Meta(MetaRequest::Status),
                 _ => return None,
@@ -122,7 +126,7 @@ pub fn decode_request(request: &Request) -> Option<Result<ControlRequest, Contro
             }),
         Request::Read { query: Query::Get { key }, .. } if key == TLS => Some(ControlRequest::Tls),
         Request::Read { query: Query::Get { key }, .. } if key.starts_with(TUNE) => {
-            unpack_behind(TUNE, key).map(ControlRequest::Tune)
+            decode_with_magic(TUNE, key).map(ControlRequest::Tune)
         }
         _ => Some(ControlRequest::Notice),
     };
@@ -135,10 +139,10 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
     let meta = |reply: Result<MetaReply, String>| value(1, placement::pack(&reply));
     match reply {
         Ok(ControlReply::Notice(Some(Notice { waits, text }))) => value(1 + u64::from(waits), text.into()),
-        Ok(ControlReply::Tls(Some((status, _)))) => value(1, pack_behind(TLS, &status)),
-        Ok(ControlReply::Tune(settings)) => value(1, pack_behind(TUNE, &settings)),
+        Ok(ControlReply::Tls(Some((status, _)))) => value(1, encode_with_magic(TLS, &status)),
+        Ok(ControlReply::Tune(settings)) => value(1, encode_with_magic(TUNE, &settings)),
         Ok(ControlReply::Meta(reply)) => meta(Ok(reply)),
-        Ok(ControlReply::Founding(stage, digest)) => {
+        Ok(ControlReply::Bootstrap(stage, digest)) => {
             let name = STAGE_NAMES.iter().find(|(known, _)| *known == stage).map_or("", |(_, name)| name);
             value(digest.unwrap_or(0), name.into())
         }
@@ -159,9 +163,9 @@ pub fn encode_reply(reply: Result<ControlReply, ControlError>) -> Answer {
 pub fn decode_reply(request: &ControlRequest, answer: &Answer) -> Result<ControlReply, ControlError> {
     let found = match (request, answer) {
         (_, Answer::Value(found)) => found.as_ref(),
-        (ControlRequest::Founding, Answer::Refused(Refusal::NoSuchShard { .. })) => {
+        (ControlRequest::Bootstrap, Answer::Refused(Refusal::NoSuchShard { .. })) => {
             // The first release bootstraps the cluster at its first start.
-            return Ok(ControlReply::Founding(Stage::Founded, None));
+            return Ok(ControlReply::Bootstrap(BootstrapStage::Bootstrapped, None));
         }
         (ControlRequest::Meta(_), _) | (_, Answer::Refused(Refusal::Denied { .. })) => {
             return Reply::from(answer.clone()).into_meta().map(ControlReply::Meta);
@@ -175,12 +179,12 @@ pub fn decode_reply(request: &ControlRequest, answer: &Answer) -> Result<Control
             text: String::from_utf8_lossy(value).into_owned(),
         }))),
         ControlRequest::Tls => {
-            Some(ControlReply::Tls(unpack_behind(TLS, value).zip(Some(Default::default()))))
+            Some(ControlReply::Tls(decode_with_magic(TLS, value).zip(Some(Default::default()))))
         }
-        ControlRequest::Tune(_) => unpack_behind(TUNE, value).map(ControlReply::Tune),
-        ControlRequest::Founding => {
+        ControlRequest::Tune(_) => decode_with_magic(TUNE, value).map(ControlReply::Tune),
+        ControlRequest::Bootstrap => {
             let stage = STAGE_NAMES.iter().find(|(_, name)| name.as_bytes() == value);
-            stage.map(|(stage, _)| ControlReply::Founding(*stage, found.map(|found| found.version)))
+            stage.map(|(stage, _)| ControlReply::Bootstrap(*stage, found.map(|found| found.version)))
         }
         ControlRequest::Ranges(_) => match placement::unpack::<Result<MetaReply, String>>(value) {
             Some(Ok(MetaReply::Ranges(total, descriptors))) => Some(ControlReply::Ranges(total, descriptors)),

@@ -8,7 +8,7 @@ use super::tasks::Sweep;
 use super::{ExpiryTask, SWEEPS_MAX, WINDOW_MAX};
 use crate::metrics::{CoreMetrics, add};
 use crate::op::{Op, Reply};
-use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
+use floe_shard::changes::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::{LeaderReply, LeaderRequest, Refusal, RequestId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +22,7 @@ pub(crate) struct LeaderSweeps {
 }
 
 impl LeaderSweeps {
-    pub fn is_asked_by(op: &Op) -> bool {
+    pub fn is_sweep_request(op: &Op) -> bool {
         let Op::Leader(_, request) = op else { return false };
         matches!(**request, LeaderRequest::Changes(ChangesRequest::Sweep { .. }))
     }
@@ -58,7 +58,7 @@ impl LeaderSweeps {
             add(&metrics.ttl_deleted_rows, sweep.deleted.swap(0, Relaxed));
             let reply = match rest {
                 Some(rest) => {
-                    let found = Found::Swept { rest: rest.clone() };
+                    let found = ChangesFound::Swept { rest: rest.clone() };
                     Reply::Leader(
                         LeaderReply::Changes(ChangesReply { origin: 0, version: 0, found }.into()).into(),
                     )

@@ -11,12 +11,12 @@
 use super::WINDOW_MAX;
 use super::tasks::{Sweep, changes_of};
 use crate::op::{Op, Reply};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use floe_os::environment::len_limit;
 use floe_raft::{Nanos, if_planted};
-use floe_shard::changes::{ChangesRequest, Found};
+use floe_shard::changes::{ChangesFound, ChangesRequest};
 use floe_shard::transaction::{SmallBytes, Span};
 use floe_shard::{Descriptor, KeyRange, LeaderRequest, Refusal, Route, WriteBatch};
 use std::collections::VecDeque;
@@ -138,16 +138,16 @@ impl Slice<'_> {
         debug_assert!(self.ready.is_empty(), "{} batches of the previous page are unsent", self.ready.len());
         let port = self.port;
         let through = self.sweep.upgrade()?.through.load(Relaxed);
-        let deadline = port.now() + UNAWAITED_NS;
+        let deadline = port.now() + BACKGROUND_TIMEOUT_NS;
         let span = Span::from(range.clone());
         let send = |shard: &Descriptor| {
             let mut own = span.clip(&shard.range).expect("the shard contains the first key");
             if_planted!(Bug::MarkKeptByShard => own.end = shard.range.end.clone());
             let request = ChangesRequest::Expired { span: own.into(), through };
-            port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+            port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
         };
         let (route, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
-        let Found::Page(page) = changes_of(reply).ok()?.found else { return None };
+        let ChangesFound::Page(page) = changes_of(reply).ok()?.found else { return None };
         for rows in page.rows.chunks(batch_rows) {
             let rows = rows.iter().map(|(key, version, _)| (key.clone(), *version)).collect();
             self.ready.push_back(DeleteBatch { route, rows });
@@ -169,7 +169,8 @@ impl Slice<'_> {
         let command = floe_shard::encode(&deletes, batch.route.range_epoch).ok()?;
         let bytes = command.len();
         let sent_at = self.port.now();
-        let reply = self.port.send(Op::Write { shard: batch.route.shard, command }, sent_at + UNAWAITED_NS);
+        let reply =
+            self.port.send(Op::Write { shard: batch.route.shard, command }, sent_at + BACKGROUND_TIMEOUT_NS);
         let rows = batch.rows.len();
         self.in_flight.push_back(SentBatch { range: batch.range(), rows, bytes, sent_at, reply });
         self.ready.pop_front();
@@ -194,7 +195,7 @@ impl Slice<'_> {
                 self.retries.push(UnreadRange { range, batch_rows: rows });
                 // Writers that overload the shard retry, so the sweep must retry too, or it would fall behind them.
                 let is_busy = matches!(failure, Reply::Refused(Refusal::Busy(_)));
-                if !is_busy && !failure.is_of_routing() {
+                if !is_busy && !failure.is_routing_failure() {
                     return None;
                 }
                 self.backoff.wait(self.port, self.ends_at).await.ok()?;

@@ -6,9 +6,9 @@
 
 use super::sweep::sweep_slice;
 use crate::op::{Outcome, Reply};
-use crate::routing::port::{MS, Port, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use crate::routing::routing_table::Position;
-use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
+use floe_shard::changes::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::transaction::Span;
 use floe_shard::{Descriptor, KeyRange, LeaderReply, LeaderRequest, Route};
 use std::sync::atomic::Ordering::Relaxed;
@@ -80,7 +80,11 @@ impl ExpiryTask {
 }
 
 pub(super) fn changes_of(reply: Reply) -> Outcome<ChangesReply> {
-    if let LeaderReply::Changes(reply) = reply.of_leader()? { Ok(*reply) } else { Err(Reply::MISFIT) }
+    if let LeaderReply::Changes(reply) = reply.into_leader_reply()? {
+        Ok(*reply)
+    } else {
+        Err(Reply::MISMATCHED)
+    }
 }
 
 async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u64)> {
@@ -88,7 +92,7 @@ async fn last_writes(port: &dyn Port, shards: &[(Route, Span)]) -> Vec<(Span, u6
     for shards in shards.chunks(SURVEY_REQUESTS_MAX) {
         let deadline = port.now() + 1000 * MS;
         let send = |(route, _): &(Route, Span)| {
-            port.ask_leader(*route, LeaderRequest::Changes(ChangesRequest::LastWrite), deadline)
+            port.send_to_leader(*route, LeaderRequest::Changes(ChangesRequest::LastWrite), deadline)
         };
         let replies = Vec::from_iter(shards.iter().map(send));
         for (reply, (_, span)) in replies.into_iter().zip(shards) {
@@ -131,16 +135,16 @@ async fn request_slice(port: &dyn Port, range: &KeyRange, sweep: &Weak<Sweep>) -
     let through = sweep.upgrade()?.through.load(Relaxed);
     let window = sweep.upgrade()?.window.load(Relaxed) as u32;
     // The slice's last batch may be sent after its time is up, and may then take until its own deadline.
-    let deadline = port.now() + 2 * UNAWAITED_NS;
+    let deadline = port.now() + 2 * BACKGROUND_TIMEOUT_NS;
     let span = Span::from(range.clone());
     let mut requested = range.clone();
     let send = |shard: &Descriptor| {
         requested = span.clip(&shard.range).expect("the shard contains the first key");
         let request = ChangesRequest::Sweep { span: requested.clone().into(), through, window };
-        port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+        port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
     };
     let (_, reply) = port.route(&Position::At(range.start.clone()), deadline, send).await.ok()?;
-    let Found::Swept { rest } = changes_of(reply).ok()?.found else { return None };
+    let ChangesFound::Swept { rest } = changes_of(reply).ok()?.found else { return None };
     let start = match rest {
         Some(rest) => rest.clip(&requested)?.start,
         None if requested.end == range.end => return Some(None),

@@ -18,12 +18,12 @@ pub struct Transact {
 /// A transaction's place in the queue for contended keys. It accompanies the commit, whose conditions are the
 /// transaction's reads.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct QueueEntry {
     /// The call's ticket. Its claims remain after a failed commit, until the caller leaves the queue.
     pub ticket: Ticket,
     /// Whether the call has already joined the queue. If not, the ticket is used only after the commit has been
     /// rejected.
-    pub is_joined: bool,
+    pub has_joined: bool,
 }
 
 /// A request to a node about the views that it holds.

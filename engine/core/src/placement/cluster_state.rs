@@ -12,7 +12,7 @@ use super::recovery::NodeRecovery;
 use super::registry::{MemberState, NodeRecord, Policy, Registry, Transactions};
 use super::status::ClusterStatus;
 use super::version::{self, ClusterFeature, ClusterVersion, Releases, VersionError};
-use crate::boot_record::{BootRecord, Founding, Stage};
+use crate::boot_record::{BootRecord, BootstrapStage, Founding};
 use bytes::Bytes;
 use floe_raft::{Nanos, ReplicaId, if_planted};
 use floe_shard::{Descriptor, NodeId, ShardId};
@@ -42,7 +42,7 @@ pub struct ClusterStateSetup {
     /// The node's release. It is always the newest one, except in the simulator.
     pub release: ClusterVersion,
     /// The setting `finish_upgrade_alone`.
-    pub finishes_alone: bool,
+    pub finishes_upgrade_alone: bool,
     /// The cluster's initial settings, used if this node becomes the first placement driver.
     pub policy: Policy,
     /// The time between two reports. While something is moving, reports are ten times as frequent.
@@ -66,7 +66,7 @@ pub struct LockedState {
     pub status: Option<(Nanos, ClusterStatus)>,
     pub placement_term: u64,
     /// A caller is waiting for the placement driver's next reply, so the next report should be sent now.
-    pub wants_news: bool,
+    pub is_report_requested: bool,
     /// The descriptor with which to bootstrap the meta shard. The first shard's core posts it for the meta shard's
     /// core.
     pub founders: Option<Descriptor>,
@@ -108,11 +108,11 @@ pub struct LockedState {
 
 impl LockedState {
     /// The nodes that run a release without splits and without a meta shard.
-    pub fn older(&self) -> impl Iterator<Item = NodeId> {
-        self.releases.keys().copied().filter(|node| self.is_older(*node))
+    pub fn first_release_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.releases.keys().copied().filter(|node| self.runs_first_release(*node))
     }
 
-    pub fn is_older(&self, node: NodeId) -> bool {
+    pub fn runs_first_release(&self, node: NodeId) -> bool {
         self.release_of(node) == ClusterVersion::V0_1
     }
 
@@ -151,7 +151,7 @@ impl ClusterState {
     /// Fills in what is known only once the boot record has been read.
     pub(crate) fn on_boot(&self, record: &BootRecord) {
         self.locked().may_be_from_older_release =
-            record.settled && !record.knew_splits || record.stage == Stage::Joined;
+            record.settled && !record.knew_splits || record.stage == BootstrapStage::Joined;
         self.locked().knew_versions = record.knew_versions;
         let node_info = &mut self.locked().node_info;
         node_info.store = record.store_uuid;
@@ -192,8 +192,8 @@ impl ClusterState {
     }
 
     /// Fails if a node of this release is too old for the cluster version.
-    pub fn check_takes(&self, release: ClusterVersion) -> Result<(), VersionError> {
-        self.registry().map_or(Ok(()), |registry| registry.check_takes(release))
+    pub fn check_accepts_release(&self, release: ClusterVersion) -> Result<(), VersionError> {
+        self.registry().map_or(Ok(()), |registry| registry.check_accepts_release(release))
     }
 
     /// The releases of all other nodes that may get a replica, as far as this process has learned them from
@@ -201,7 +201,8 @@ impl ClusterState {
     pub(crate) fn releases(&self) -> Releases {
         let locked = self.locked();
         let mut nodes = BTreeSet::from_iter(self.setup.listed.keys().chain(&locked.connected).copied());
-        for NodeRecord { node_info, standing } in locked.registry.iter().flat_map(|registry| &registry.nodes)
+        for NodeRecord { node_info, state: standing } in
+            locked.registry.iter().flat_map(|registry| &registry.nodes)
         {
             let node = NodeId(node_info.node);
             // An evicted node still counts while it is connected, because it can be admitted again without another
@@ -220,7 +221,7 @@ impl ClusterState {
 
     /// Records that a peer with this boot epoch has passed all handshake checks. Its node info from any other boot
     /// epoch is dropped, because that may have come from a copy of its directory.
-    pub fn on_start_of(&self, node: NodeId, boot_epoch: u64) {
+    pub fn record_boot_epoch(&self, node: NodeId, boot_epoch: u64) {
         let mut locked = self.locked();
         locked.boot_epochs.insert(node.0, boot_epoch);
         locked.gossiped.retain(|_, node_info| node_info.node != node.0 || node_info.boot_epoch == boot_epoch);
@@ -253,7 +254,7 @@ impl ClusterState {
         let registry = locked.registry.as_deref();
         let is_out = |node: &NodeId| {
             let record = registry.and_then(|registry| registry.node(node.0));
-            record.is_some_and(|record| record.standing == MemberState::Evicted)
+            record.is_some_and(|record| record.state == MemberState::Evicted)
         };
         let is_current = |node: &NodeId| {
             locked.release_of(*node).has(ClusterFeature::Splits)
@@ -261,7 +262,7 @@ impl ClusterState {
         };
         let others = members.into_keys().filter(|node| node.0 != locked.node_info.node && !is_out(node));
         others
-            .map(|node| (node, locked.is_older(node)))
+            .map(|node| (node, locked.runs_first_release(node)))
             .filter(|(node, is_older)| *is_older || !is_current(node))
             .collect()
     }
@@ -279,9 +280,9 @@ impl ClusterState {
 
     /// Explains why this node is cut off from its cluster, if it is: it has been drained or declared lost, or it
     /// can reach neither a peer nor the meta shard.
-    pub fn isolation(&self, now: Nanos) -> Option<String> {
+    pub fn isolation_reason(&self, now: Nanos) -> Option<String> {
         let NodeInfo { node, address, .. } = self.locked().node_info.clone();
-        if let Some(why) = self.why_lost() {
+        if let Some(why) = self.lost_reason() {
             return Some(why);
         }
         if self.is_gone(NodeId(node)) {
@@ -301,7 +302,7 @@ impl ClusterState {
     /// A machine that has lost its directory joins as a new node, and has no way to learn its old number. So while
     /// a node is new or empty, it points out any earlier node that still has replicas and that it has never been
     /// connected to.
-    pub fn unmet_predecessor(&self) -> Option<String> {
+    pub fn replaced_node_warning(&self) -> Option<String> {
         let locked = self.locked();
         let me = locked.node_info.node;
         let is_new = locked.node_info.boot_epoch == 1;
@@ -333,7 +334,7 @@ impl ClusterState {
     }
 
     /// Time until the next report.
-    pub(crate) fn pause_ns(&self) -> Nanos {
+    pub(crate) fn report_interval_ns(&self) -> Nanos {
         let locked = self.locked();
         let is_settled = locked.status.as_ref().is_none_or(|(_, status)| status.is_settled);
         let is_idle = is_settled && locked.registry.as_ref().is_some_and(|registry| !registry.is_busy());
@@ -341,7 +342,7 @@ impl ClusterState {
     }
 
     /// Adopts a committed registry if it belongs to this node's cluster and is newer than the current copy.
-    pub fn offer(&self, offered: Registry) {
+    pub fn offer_registry(&self, offered: Registry) {
         let mut locked = self.locked();
         let is_wanted = match &locked.registry {
             Some(known) => {
@@ -371,7 +372,7 @@ impl ClusterState {
 
     /// The addresses and the registry that this node gossips, so that nodes can find each other without the meta
     /// shard. Its own node info comes last.
-    pub fn show(&self) -> (Vec<NodeInfo>, Option<Registry>) {
+    pub fn outgoing_gossip(&self) -> (Vec<NodeInfo>, Option<Registry>) {
         let locked = self.locked();
         let node_infos = if locked.is_older_copy {
             Vec::new()
@@ -386,9 +387,9 @@ impl ClusterState {
     /// A node info may come from a copy of a directory, which can have any boot epoch. Therefore only a node's
     /// statement about itself is trusted, and the most recently received one wins. It is ignored if the node is
     /// currently connected with a different boot epoch.
-    pub fn see(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
+    pub fn merge_gossip(&self, mut node_infos: Vec<NodeInfo>, copy: Option<Registry>) {
         if let Some(copy) = copy {
-            self.offer(copy);
+            self.offer_registry(copy);
         }
         let Some(registry) = self.registry() else { return };
         let is_member = |node_info: &NodeInfo| {
@@ -411,7 +412,11 @@ impl ClusterState {
 
     /// The addresses to gossip with in this round. `seeds` resolves the addresses at which the node joins, if it
     /// has any.
-    pub fn whom_to_ask(&self, round: usize, seeds: Option<impl FnOnce() -> Vec<String>>) -> BTreeSet<String> {
+    pub fn gossip_targets(
+        &self,
+        round: usize,
+        seeds: Option<impl FnOnce() -> Vec<String>>,
+    ) -> BTreeSet<String> {
         let setup = &self.setup;
         let connected = self.locked().connected.clone();
         let address_hints = std::mem::take(&mut self.locked().address_hints);
@@ -447,7 +452,8 @@ impl ClusterState {
         let locked = self.locked();
         let mut members = self.setup.listed.clone();
         members.entry(NodeId(locked.node_info.node)).or_insert_with(|| locked.node_info.address.clone());
-        for NodeRecord { node_info, standing } in locked.registry.iter().flat_map(|registry| &registry.nodes)
+        for NodeRecord { node_info, state: standing } in
+            locked.registry.iter().flat_map(|registry| &registry.nodes)
         {
             let newest = locked.gossiped.get(&node_info.node).filter(|gossiped| {
                 gossiped.store == node_info.store && gossiped.boot_epoch > node_info.boot_epoch
@@ -467,7 +473,7 @@ impl ClusterState {
     pub fn record_of(&self, node: NodeId) -> Option<NodeRecord> {
         let record = self.registry()?.node(node.0)?.clone();
         Some(if self.locked().recovery.bars(node) {
-            NodeRecord { standing: MemberState::Gone, ..record }
+            NodeRecord { state: MemberState::Gone, ..record }
         } else {
             record
         })
@@ -495,7 +501,7 @@ impl ClusterState {
             } else {
                 NodeInfo { node: node.0, address, ..NodeInfo::default() }
             };
-            NodeRecord { node_info, standing: MemberState::Active }
+            NodeRecord { node_info, state: MemberState::Active }
         };
 
         // A cluster that an earlier release may have created keeps its behavior: no automatic splits or merges, and
@@ -526,7 +532,7 @@ impl ClusterState {
             can_split: with_splits.keys().map(|node| (node.0, self.setup.can_split)).collect(),
             ..Registry::empty(policy)
         };
-        registry.maybe_raise(&self.releases(), self.setup.finishes_alone);
+        registry.maybe_raise(&self.releases(), self.setup.finishes_upgrade_alone);
         registry
     }
 }

@@ -28,7 +28,7 @@
 //! All times in this module are counted in report intervals.
 
 use super::directory::{Directory, Listing};
-use super::slowness::{Times, slow_nodes};
+use super::slowness::{NodeLatencies, slow_nodes};
 use super::sweep::SLICE;
 use super::{MemberState, Registry};
 use floe_os::environment::len_limit;
@@ -65,7 +65,7 @@ pub struct Load {
     pub(crate) cores: u16,
     /// Whether all its cores accept writes and leaderships.
     pub(crate) is_fit: bool,
-    pub(crate) times: Times,
+    pub(crate) times: NodeLatencies,
     pub(crate) requests_per_second: u32,
     /// The busiest shards of each core, with their requests per second.
     pub(crate) busiest: Vec<(u64, u32)>,
@@ -155,7 +155,7 @@ impl Leaders {
         directory: &Directory,
     ) -> Vec<(u64, u64)> {
         let Some(record) = registry.node(load.node) else { return Vec::new() };
-        self.on_load_report(now, load, record.standing == MemberState::Active);
+        self.on_load_report(now, load, record.state == MemberState::Active);
 
         // The work that covers all nodes is done once per interval, for whichever report comes first.
         if std::mem::replace(&mut self.reviewed_at, now) < now {

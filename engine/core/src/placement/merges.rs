@@ -274,7 +274,7 @@ impl Merges {
 impl MergeContext<'_> {
     /// The size at which a shard of this state machine splits.
     fn split_size(&self, split_bytes: u64) -> u64 {
-        split_bytes / if self.has_files { 1 } else { floe_shard::IN_MEMORY_PART }
+        split_bytes / if self.has_files { 1 } else { floe_shard::IN_MEMORY_SPLIT_DIVISOR }
     }
 }
 

@@ -14,7 +14,7 @@ use super::status::{ClusterStatus, Explanation, MoveStatus, StuckOrder};
 use super::ttl::Rule;
 use crate::features::{Feature, ProtocolVersion};
 use bytes::Bytes;
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::transaction::Span;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -91,7 +91,7 @@ pub enum MetaRequest {
     Plan,
     /// Gossip between two nodes: the sender's node infos and its copy of the registry. The receiver replies with
     /// its own.
-    Swap(Vec<NodeInfo>, Option<Registry>),
+    Gossip(Vec<NodeInfo>, Option<Registry>),
     /// Unconditionally requests shard boundaries at these keys. The reply is sent once they exist. Operators use it
     /// only with older releases.
     Split(Vec<Vec<u8>>),
@@ -127,7 +127,7 @@ pub enum MetaRequest {
 impl MetaRequest {
     /// Whether the request may be sent to a node that speaks this protocol version. A node with protocol 6 closes
     /// the connection when it gets an unknown request, whereas earlier ones reject the request.
-    pub fn fits(&self, protocol: ProtocolVersion) -> bool {
+    pub fn is_supported_by(&self, protocol: ProtocolVersion) -> bool {
         protocol.has(match self {
             Self::AutomaticAmong(_) | Self::MakeAutomatic(_) => Feature::AutomaticBoundaries,
             Self::Load(_) => Feature::LoadReports,
@@ -184,7 +184,7 @@ pub enum Change {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum MetaReply {
     /// The reply to a report.
-    Heard {
+    ReportAccepted {
         /// The placement driver's term. When it changes, the node must report all its shards again.
         term: u64,
         /// The registry, if it is newer than the node's copy.
@@ -208,8 +208,8 @@ pub enum MetaReply {
     Ranges(u64, Vec<Vec<u8>>),
     /// The request must be evaluated again shortly. This never leaves the placement driver's core.
     NotYet,
-    /// The reply to [`MetaRequest::Swap`].
-    Swap(Vec<NodeInfo>, Option<Registry>),
+    /// The reply to [`MetaRequest::Gossip`].
+    Gossip(Vec<NodeInfo>, Option<Registry>),
     /// A reply to [`MetaRequest::ChangeAt`] or [`MetaRequest::SplitAt`]: nothing was changed, because the registry
     /// has this version.
     Version(u64),
@@ -227,12 +227,12 @@ pub enum MetaReply {
 }
 
 pub fn pack(value: &impl for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Panic>>) -> Bytes {
-    pack_behind(MAGIC, value)
+    encode_with_magic(MAGIC, value)
 }
 
 pub fn unpack<T: Archive>(bytes: &[u8]) -> Option<T>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Failure>> + Deserialize<T, HighDeserializer<Failure>>,
 {
-    unpack_behind(MAGIC, bytes)
+    decode_with_magic(MAGIC, bytes)
 }

@@ -157,7 +157,7 @@ impl PlacementDriver {
             MetaRequest::AutomaticAmong(keys) => draft.automatic_among(keys, &self.directory),
             MetaRequest::MakeAutomatic(keys) => draft.make_automatic(keys, &mut self.directory),
             MetaRequest::Stuck => MetaReply::Stuck(self.stalls.stuck(now, self.interval_ns)),
-            MetaRequest::Swap(..)
+            MetaRequest::Gossip(..)
             | MetaRequest::Ranges(_)
             | MetaRequest::RecordVersions(_)
             | MetaRequest::Ttls
@@ -328,7 +328,7 @@ impl PlacementDriver {
         let registry = (draft.version > report.known).then(|| draft.clone());
         let NodeInfo { node, store, boot_epoch, .. } = report.node_info;
         let record = draft.node_mut(node)?;
-        if record.has_other_store(store) || record.has_later_start(store, boot_epoch) {
+        if record.has_other_store(store) || record.has_later_boot_epoch(store, boot_epoch) {
             return Err(NodeError::WrongDirectory(node).into());
         }
         record.node_info = check_node_info(&report.node_info)?;
@@ -360,7 +360,7 @@ impl PlacementDriver {
             Some((at, status)) if now < at + pause => status.clone(),
             _ => self.tick_placement(now, draft),
         };
-        Ok(MetaReply::Heard { term: self.term, registry, status: status.into(), newer })
+        Ok(MetaReply::ReportAccepted { term: self.term, registry, status: status.into(), newer })
     }
 
     /// Does the periodic planning: removes finished orders, updates the states of nodes that are leaving, and
@@ -402,7 +402,7 @@ impl PlacementDriver {
             let node = record.node_info.node;
             let is_empty = !hosts.contains(&node) && draft.moves.iter().all(|record| record.to != Some(node));
             let has_deleted_replicas = !self.is_reporting(now, node) || self.stats_of(node).replicas == 0;
-            record.standing = match record.standing {
+            record.state = match record.state {
                 MemberState::Draining if is_empty && has_deleted_replicas => MemberState::Gone,
                 MemberState::Evicting if is_empty => MemberState::Evicted,
                 // The node was given a replica manually, so its directory id must be enforced again.
@@ -471,7 +471,7 @@ impl PlacementDriver {
             {
                 let NodeHealth { state, room, .. } = self.health(now, draft, to);
                 let is_full = state == NodeState::Up && room == 0 && record.shard > 0;
-                let is_leaving = draft.node(to).is_none_or(|target| target.standing != MemberState::Active);
+                let is_leaving = draft.node(to).is_none_or(|target| target.state != MemberState::Active);
                 if state == NodeState::Dead || is_full || is_leaving {
                     record.is_given_up = true;
                     record.reason = format!("abandoned because node {to} cannot accept the replica");
@@ -632,7 +632,7 @@ impl PlacementDriver {
 
         draft.nodes.push(NodeRecord {
             node_info: NodeInfo { node, ..check_node_info(node_info)? },
-            standing: MemberState::Active,
+            state: MemberState::Active,
         });
         draft.numbers_to_skip = 0;
         // Assume that its state machine can split, until its first report says otherwise.
@@ -665,9 +665,9 @@ fn check_node_info(node_info: &NodeInfo) -> Result<NodeInfo, NodeError> {
 
 fn set_member_state(draft: &mut Registry, node: u64, wanted: MemberState) -> Result<(), NodeError> {
     let has_others =
-        draft.nodes.iter().any(|other| other.node_info.node != node && other.standing == MemberState::Active);
+        draft.nodes.iter().any(|other| other.node_info.node != node && other.state == MemberState::Active);
     let record = draft.node_mut(node)?;
-    match (record.standing, wanted) {
+    match (record.state, wanted) {
         (MemberState::Gone, MemberState::Draining) | (MemberState::Evicted, MemberState::Evicting) => {}
         (MemberState::Gone, _) => return Err(NodeError::Gone(node)),
         (_, MemberState::Draining | MemberState::Evicting) if !has_others => {
@@ -675,10 +675,10 @@ fn set_member_state(draft: &mut Registry, node: u64, wanted: MemberState) -> Res
         }
         // Unbind the number, so that the next data directory that reports under it gets it.
         (MemberState::Evicted, _) => {
-            record.standing = wanted;
+            record.state = wanted;
             record.node_info.store = 0;
         }
-        _ => record.standing = wanted,
+        _ => record.state = wanted,
     }
     Ok(())
 }

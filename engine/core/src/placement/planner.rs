@@ -271,9 +271,8 @@ impl<'a> Planner<'a> {
             let pinned = self.pin(shard).and_then(|pin| pin.replication);
             return pinned.unwrap_or(self.registry.policy.replication) as usize;
         }
-        let is_usable = |host: &&Host| {
-            host.record.standing == MemberState::Active && host.health.state != NodeState::Dead
-        };
+        let is_usable =
+            |host: &&Host| host.record.state == MemberState::Active && host.health.state != NodeState::Dead;
         if self.hosts.values().filter(is_usable).count() >= 5 { 5 } else { 3 }
     }
 
@@ -325,7 +324,7 @@ impl<'a> Planner<'a> {
     }
 
     fn drain(&self, shard: &Listing) -> Need {
-        let is_leaving = |host: &&Host| match host.record.standing {
+        let is_leaving = |host: &&Host| match host.record.state {
             MemberState::Active => false,
             MemberState::Evicting | MemberState::Evicted => shard.is_meta(),
             MemberState::Draining | MemberState::Gone => true,
@@ -441,7 +440,7 @@ impl Host<'_> {
     }
 
     fn state(&self) -> NodeState {
-        match self.record.standing {
+        match self.record.state {
             MemberState::Active => self.health.state,
             MemberState::Evicting | MemberState::Evicted => NodeState::Evicted,
             MemberState::Draining => NodeState::Draining,

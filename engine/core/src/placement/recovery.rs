@@ -60,7 +60,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::registry::{Balance, MemberState, Registry, Transactions};
 
 pub use assessment::{LostShard, RecoveryPlan};
-pub use losses::{GIVEN_UP, Losses, given_up};
+pub use losses::{LOST_NODE_TEXT, Losses, lost_node_message};
 pub(crate) use node::NodeRecovery;
 pub use recoverer::{Recoverer, RecoveryOptions, RecoveryStep};
 
@@ -87,7 +87,7 @@ pub enum RecoveryError {
 
 /// The plan that every survivor stores in `recovery.floe`. Its archived layout is an on-disk format.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct StoredPlan {
     /// Increases with each plan, including from one recovery to the next. A plan that forces quorums or releases
     /// shards uses the floor of row versions as its number, which is how later recoveries learn of that floor.
     pub number: u64,
@@ -106,7 +106,7 @@ pub struct Plan {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryRequest {
     /// Makes a plan durable, and bars its lost nodes.
-    Store(Box<Plan>),
+    Store(Box<StoredPlan>),
     /// Asks for a page of a survey.
     Survey(SurveyPage),
 }
@@ -115,9 +115,9 @@ pub enum RecoveryRequest {
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SurveyPage {
     /// A number that no earlier survey has used.
-    pub round: u64,
+    pub survey_id: u64,
     /// The number of the plan that the cores should execute before they report.
-    pub carries_out: Option<u64>,
+    pub plan_to_execute: Option<u64>,
     /// The number of replicas on earlier pages.
     pub skipped: u64,
 }
@@ -145,14 +145,14 @@ pub struct Survey {
     /// The nodes that any of its cores is connected to.
     pub connected: Vec<u64>,
     /// Its plan.
-    pub plan: Plan,
+    pub plan: StoredPlan,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
     /// Shards whose replicas it has destroyed, each with the lowest replica id that it would still accept.
     pub tombstones: Vec<(u64, u64)>,
 }
 
-impl Plan {
+impl StoredPlan {
     /// The identity of the plan's cluster, if the plan contains a copy of the registry.
     pub fn origin(&self) -> Option<u128> {
         self.registry.as_ref().map(|(copy, _)| copy.origin)
@@ -180,7 +180,7 @@ impl Plan {
 
         next.next_shard = next.next_shard.max(self.next_shard);
         for record in next.nodes.iter_mut().filter(|record| self.lost.contains(&record.node_info.node)) {
-            record.standing = MemberState::Gone;
+            record.state = MemberState::Gone;
         }
         if next == *stored {
             return None;

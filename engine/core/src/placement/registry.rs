@@ -19,10 +19,10 @@ use super::merges::MergeError;
 use super::meta_request::{NodeInfo, pack, unpack};
 use super::range_pin::RangePin;
 use super::version::{ClusterFeature, ClusterVersion};
-use crate::boot_record::{FIRST_SHARDS_MAX, Founding};
+use crate::boot_record::{Founding, INITIAL_SHARDS_MAX};
 use bytes::Bytes;
 use floe_raft::Nanos;
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::{Descriptor, Move, NodeId, ReplicaRole, ShardId, Split};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,17 +164,17 @@ pub struct NodeRecord {
     /// The node's latest description of itself. A founder that has not reported yet has the directory id 0.
     pub node_info: NodeInfo,
     /// The node's membership state.
-    pub standing: MemberState,
+    pub state: MemberState,
 }
 
 impl NodeRecord {
     /// Whether the node's number is bound to a data directory other than `store`.
     pub fn has_other_store(&self, store: u128) -> bool {
-        ![0, store].contains(&self.node_info.store) && self.standing != MemberState::Evicted
+        ![0, store].contains(&self.node_info.store) && self.state != MemberState::Evicted
     }
 
     /// Whether this data directory is known to have been started with a higher boot epoch than the given one.
-    pub fn has_later_start(&self, store: u128, boot_epoch: u64) -> bool {
+    pub fn has_later_boot_epoch(&self, store: u128, boot_epoch: u64) -> bool {
         self.node_info.store == store && self.node_info.boot_epoch > boot_epoch
     }
 }
@@ -323,20 +323,20 @@ impl Registry {
     /// newer cluster version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         unpack(bytes)
-            .or_else(|| unpack_behind(MAGIC_WITH_TRANSACTIONS, bytes))
+            .or_else(|| decode_with_magic(MAGIC_WITH_TRANSACTIONS, bytes))
             .or_else(|| {
-                unpack_behind(MAGIC_WITH_VERSION, bytes)
+                decode_with_magic(MAGIC_WITH_VERSION, bytes)
                     .filter(|registry: &Self| registry.finished <= ClusterVersion::NEWEST)
             })
-            .or_else(|| unpack_behind::<compat::FirstRegistry>(b"floemet1", bytes).map(Self::from))
+            .or_else(|| decode_with_magic::<compat::FirstRegistry>(b"floemet1", bytes).map(Self::from))
     }
 
     /// Encodes the registry, with the magic for its cluster version.
     pub fn encode(&self) -> Bytes {
         match self.cluster_version() {
             ClusterVersion::V0_2 => pack(self),
-            ClusterVersion::V0_3 => pack_behind(MAGIC_WITH_TRANSACTIONS, self),
-            _ => pack_behind(MAGIC_WITH_VERSION, self),
+            ClusterVersion::V0_3 => encode_with_magic(MAGIC_WITH_TRANSACTIONS, self),
+            _ => encode_with_magic(MAGIC_WITH_VERSION, self),
         }
     }
 
@@ -367,7 +367,7 @@ impl Registry {
 
     /// The nodes that are not gone.
     pub fn members(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.iter().filter(|record| record.standing != MemberState::Gone)
+        self.nodes.iter().filter(|record| record.state != MemberState::Gone)
     }
 
     /// The moves in progress.
@@ -412,15 +412,15 @@ impl Registry {
     /// Whether any move, split, drain or eviction is in progress.
     pub(super) fn is_busy(&self) -> bool {
         let is_leaving =
-            |record: &NodeRecord| matches!(record.standing, MemberState::Evicting | MemberState::Draining);
+            |record: &NodeRecord| matches!(record.state, MemberState::Evicting | MemberState::Draining);
         !self.moves.is_empty() || self.splits_pending() > 0 || self.nodes.iter().any(is_leaving)
     }
 
     /// The cluster's bootstrap settings, or `None` if they are invalid.
     pub fn founding(&self) -> Option<Founding> {
         let (ref members, shards, replication) = self.founding;
-        let is_valid =
-            (1..=FIRST_SHARDS_MAX).contains(&shards) && (1..=members.len()).contains(&(replication as usize));
+        let is_valid = (1..=INITIAL_SHARDS_MAX).contains(&shards)
+            && (1..=members.len()).contains(&(replication as usize));
         is_valid.then(|| Founding {
             members: members.iter().copied().map(NodeId).collect(),
             shards,

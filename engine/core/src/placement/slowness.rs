@@ -12,12 +12,12 @@ pub const SLOW_NS: Nanos = 20_000_000;
 
 /// A node's typical latencies. The archived layout is part of protocol 7.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Times {
+pub struct NodeLatencies {
     round_trip_ns: Option<Nanos>,
     log_write_ns: Option<Nanos>,
 }
 
-impl Times {
+impl NodeLatencies {
     /// Takes the median of each kind of sample, for example over a node's links and over its cores. For an even
     /// number of samples it takes the lower middle one.
     pub fn of(round_trips: impl Iterator<Item = Nanos>, log_writes: impl Iterator<Item = Nanos>) -> Self {
@@ -34,13 +34,13 @@ pub struct Slowness {
     pub node: u64,
     pub what: &'static str,
     pub own_ns: Nanos,
-    pub usual_ns: Nanos,
+    pub median_ns: Nanos,
 }
 
 /// Returns the slow nodes, slowest first.
-pub fn slow_nodes(nodes: &BTreeMap<u64, Times>) -> Vec<Slowness> {
+pub fn slow_nodes(nodes: &BTreeMap<u64, NodeLatencies>) -> Vec<Slowness> {
     let all = || nodes.values();
-    let usual = Times::of(
+    let usual = NodeLatencies::of(
         all().filter_map(|times| times.round_trip_ns),
         all().filter_map(|times| times.log_write_ns),
     );
@@ -49,7 +49,7 @@ pub fn slow_nodes(nodes: &BTreeMap<u64, Times>) -> Vec<Slowness> {
             let own_ns = own?;
             let usual_ns = usual?;
             let is_slow = own_ns > SLOW_NS.max(usual_ns.saturating_mul(SLOW_FACTOR));
-            is_slow.then_some(Slowness { node, what, own_ns, usual_ns })
+            is_slow.then_some(Slowness { node, what, own_ns, median_ns: usual_ns })
         };
         check("round trips", own.round_trip_ns, usual.round_trip_ns).or(check(
             "WAL writes",

@@ -61,7 +61,7 @@ pub(crate) enum SplitError {
 impl Registry {
     /// Fails unless every node's state machine is known to support splits.
     pub(super) fn check_all_can_split(&self) -> Result<(), SplitError> {
-        for record in self.members().filter(|record| record.standing != MemberState::Evicted) {
+        for record in self.members().filter(|record| record.state != MemberState::Evicted) {
             let node = record.node_info.node;
             let Some(&can_split) = self.can_split.get(&node) else {
                 return Err(SplitError::NodeNotReported(node));

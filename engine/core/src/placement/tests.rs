@@ -8,7 +8,7 @@ mod versions;
 mod zones;
 
 use super::*;
-use crate::boot_record::{self, BootRecord, Founding, Stage};
+use crate::boot_record::{self, BootRecord, BootstrapStage, Founding};
 use floe_shard::{Descriptor, KEY_BYTES_MAX, NodeId, ReplicaPlace, ReplicaRole, ShardId, pre_split};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ fn setup(shards: u32) -> ClusterStateSetup {
         can_merge: true,
         has_files: true,
         release: ClusterVersion::NEWEST,
-        finishes_alone: false,
+        finishes_upgrade_alone: false,
         policy,
         interval_ns: SECOND,
     }
@@ -248,7 +248,7 @@ fn shards_of_different_sizes_are_balanced_and_then_stop_moving() {
 #[test]
 fn session_expiry_needs_support_of_every_node_that_can_get_a_replica() {
     let mut registry = TestCluster::new(1, &["", "", ""]).registry;
-    registry.node_mut(4).unwrap().standing = super::registry::MemberState::Gone;
+    registry.node_mut(4).unwrap().state = super::registry::MemberState::Gone;
     let cluster_state = ClusterState::new(setup(1), Some(registry));
     cluster_state.on_hello(NodeId(2), ClusterVersion::V0_3);
     assert!(!cluster_state.all_know_expiry(), "node 3 has not connected yet");
@@ -359,7 +359,7 @@ fn wire_format_is_unchanged_and_corrupt_requests_do_not_panic() {
     cluster.registry.policy.merge_after_seconds = 0;
     status.policy.merge_after_seconds = 0;
     status.version = ClusterVersion::UNKNOWN;
-    let heard = MetaReply::Heard {
+    let heard = MetaReply::ReportAccepted {
         term: 1,
 
         registry: Some(Registry { transactions: Transactions::Off, ..cluster.registry.clone() }),
@@ -463,7 +463,7 @@ fn no_op_change_still_invalidates_delayed_older_changes() {
         matches!(request_change(seen, Change::Admit(2)), Ok(MetaReply::Changed(_))),
         "a duplicate succeeds, because its change is in effect"
     );
-    assert_eq!(cluster.registry.nodes[1].standing, MemberState::Active);
+    assert_eq!(cluster.registry.nodes[1].state, MemberState::Active);
 }
 
 #[test]
@@ -575,7 +575,8 @@ fn no_split_pin_is_rejected_while_its_range_is_being_split() {
 #[test]
 fn automatic_splits_start_disabled_only_on_directory_of_earlier_release() {
     for (knew_splits, split_bytes) in [(true, 512 * MIB), (false, 0)] {
-        let record = BootRecord { stage: Stage::Founded, knew_splits, ..boot_record::tests::record() };
+        let record =
+            BootRecord { stage: BootstrapStage::Bootstrapped, knew_splits, ..boot_record::tests::record() };
         let cluster_state = ClusterState::new(setup(1), None);
         cluster_state.on_boot(&BootRecord::decode(&record.encode()).unwrap());
         assert_eq!(cluster_state.first_registry().policy.split_bytes, split_bytes);

@@ -6,7 +6,7 @@ use crate::key_text::escape;
 use bytes::Bytes;
 use floe_raft::Nanos;
 use floe_shard::KeyRange;
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::transaction::Span;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -73,7 +73,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    pub fn shown(&self, overdue_ns: Nanos) -> TtlRule {
+    pub fn to_ttl_rule(&self, overdue_ns: Nanos) -> TtlRule {
         TtlRule {
             range: self.span.to_range(),
             ttl: Duration::from_nanos(self.ttl_ns),
@@ -97,11 +97,11 @@ pub struct Rules {
 
 impl Rules {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        unpack_behind(MAGIC, bytes)
+        decode_with_magic(MAGIC, bytes)
     }
 
     pub fn encode(&self) -> Bytes {
-        pack_behind(MAGIC, self)
+        encode_with_magic(MAGIC, self)
     }
 
     /// Returns the next version of the rules, in which the range has this TTL, or no TTL for `None`.
@@ -120,7 +120,7 @@ impl Rules {
             return Err(TtlError::EmptyRange);
         }
         if let Some(other) = next.all.iter().find(|other| other.span.overlaps(span)) {
-            return Err(TtlError::Overlaps(other.shown(0).into()));
+            return Err(TtlError::Overlaps(other.to_ttl_rule(0).into()));
         }
 
         if let Some(ttl_ns) = ttl_ns {

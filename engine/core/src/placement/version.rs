@@ -306,7 +306,7 @@ impl Registry {
     }
 
     /// Fails if a node of this release is too old for the cluster version.
-    pub(crate) fn check_takes(&self, release: ClusterVersion) -> Result<(), VersionError> {
+    pub(crate) fn check_accepts_release(&self, release: ClusterVersion) -> Result<(), VersionError> {
         match self.cluster_version() {
             version if version <= release.max(ClusterVersion::V0_2) => Ok(()),
             ClusterVersion::V0_3 => Err(VersionError::TooOldForTransactions),

@@ -62,7 +62,7 @@ mod wire;
 pub(crate) use archive::{decode_archive, encode_archive};
 pub use decode::client::{ClientBatch, ClientMessage, decode_client_batch};
 pub use decode::peer::decode;
-pub(crate) use decode::peer::{Part, read_parts};
+pub(crate) use decode::peer::{BatchPart, read_parts};
 pub use decode::{busy_reason, unknown_reason};
 pub use encode::{Encoder, encode, encode_for_peer};
 pub use floe_wal::COPY_BYTES_MAX;

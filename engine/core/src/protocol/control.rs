@@ -5,9 +5,9 @@
 //!
 //! A new request needs changes in four files:
 //!
-//! 1. A variant here, and an arm in `fits` that names its protocol [`Feature`].
+//! 1. A variant here, and an arm in `is_supported_by` that names its protocol [`Feature`].
 //! 2. An arm in `transport/gateway/control.rs`, which checks who may ask and replies to clients.
-//! 3. An arm in `worker/inbox.rs`, which replies to other nodes' cores.
+//! 3. An arm in `worker/peers/inbox.rs`, which replies to other nodes' cores.
 //! 4. A method in `client/remote/connector.rs`.
 
 pub mod check;
@@ -22,7 +22,7 @@ pub use tls::{CertificateInfo, TrustInfo};
 
 use self::check::{CheckReply, CheckStep};
 use self::listing::{Listing, Lookup};
-use crate::boot_record::Stage;
+use crate::boot_record::BootstrapStage;
 use crate::error::ClusterError;
 use crate::features::{Feature, ProtocolVersion};
 use crate::placement::recovery::{Losses, RecoveryReply, RecoveryRequest};
@@ -48,7 +48,7 @@ pub enum ControlRequest {
     /// A request about the cluster. The node forwards most of these to the placement driver.
     Meta(MetaRequest),
     /// Between cores: asks how far the node has come in bootstrapping the cluster.
-    Founding,
+    Bootstrap,
     /// Between cores: asks for the descriptors that the node's routing table has learned, skipping this many.
     Ranges(u64),
     /// Asks which keys have remained locked in the shards that the node leads.
@@ -68,7 +68,7 @@ pub enum ControlRequest {
     /// Asks on which keys transactions are queuing.
     ContendedKeys,
     /// Asks for the node's counters and load.
-    Figures,
+    Metrics,
     /// Has the node record the directory id of a peer that is being readmitted, if it has forgotten that id.
     RecordStore {
         /// The peer's number.
@@ -81,16 +81,16 @@ pub enum ControlRequest {
 }
 
 impl ControlRequest {
-    /// Whether the request may be sent to a node that speaks this protocol version. See [`MetaRequest::fits`].
-    pub fn fits(&self, protocol: ProtocolVersion) -> bool {
+    /// Whether the request may be sent to a node that speaks this protocol version. See [`MetaRequest::is_supported_by`].
+    pub fn is_supported_by(&self, protocol: ProtocolVersion) -> bool {
         protocol.has(match self {
-            Self::Meta(request) => return request.fits(protocol),
+            Self::Meta(request) => return request.is_supported_by(protocol),
             Self::Checkpoints => Feature::CheckpointStatus,
             Self::Losses(_) => Feature::LostNodes,
             Self::Check(..) => Feature::ConsistencyChecks,
             Self::Compact(_) => Feature::ManualCompaction,
             Self::ContendedKeys => Feature::ContendedKeys,
-            Self::Figures => Feature::NodeMetrics,
+            Self::Metrics => Feature::NodeMetrics,
             Self::RecordStore { .. } => Feature::Readmissions,
             _ => return true,
         })
@@ -112,7 +112,7 @@ pub enum ControlReply {
     /// The reply of the placement driver, or of the node itself.
     Meta(MetaReply),
     /// The node's stage, and a checksum of its bootstrap settings. The first release sends no checksum.
-    Founding(Stage, Option<u64>),
+    Bootstrap(BootstrapStage, Option<u64>),
     /// The total number of descriptors that the sender has now been given, and the new ones in encoded form.
     Ranges(u64, Vec<Vec<u8>>),
     /// The locked keys, or only some of them if there are many.
@@ -128,11 +128,11 @@ pub enum ControlReply {
     /// The node's progress in the check.
     Check(CheckReply),
     /// The node's progress in the compaction.
-    Compact(Compacted),
+    Compact(CompactionProgress),
     /// The keys, most contended first.
     ContendedKeys(Vec<ContendedKey>),
     /// The node's counters and the load of its cores.
-    Figures(Box<figures::NodeFigures>),
+    Metrics(Box<figures::NodeFigures>),
     /// The id is durable, or will be recorded when the peer connects.
     RecordStore,
 }
@@ -228,7 +228,7 @@ pub struct CompactOrder {
 
 /// A node's progress with a [`CompactOrder`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compacted {
+pub struct CompactionProgress {
     pub replicas: u64,
     /// The first few failures.
     pub failures: Vec<String>,
@@ -241,7 +241,7 @@ pub struct Tune {
     /// The name and the new value of each setting.
     pub changes: Vec<(String, String)>,
     /// Whether this is a dry run, in which the node only validates the changes.
-    pub is_trial: bool,
+    pub is_dry_run: bool,
 }
 
 /// One setting of a running node.

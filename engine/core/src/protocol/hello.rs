@@ -59,7 +59,7 @@
 use crate::features::{Feature, ProtocolVersion};
 use crate::placement::ClusterVersion;
 use crate::protocol::codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, checksum, is_sealed};
-use crate::protocol::incarnations::Objection;
+use crate::protocol::incarnations::HelloRejection;
 use floe_raft::if_planted;
 use floe_shard::NodeId;
 
@@ -160,7 +160,7 @@ pub enum RefusalCode {
     /// The node that sends the refusal runs on an older copy of its own directory.
     OwnOlderCopy = 12,
     /// Another node or core was expected at the other end.
-    Misfit = 13,
+    WrongTarget = 13,
     /// The sender connected without TLS, or its certificate does not match the identity that it claims.
     Tls = 14,
 }
@@ -180,7 +180,7 @@ impl RefusalCode {
             10 => Self::OtherStore,
             11 => Self::OlderCopy,
             12 => Self::OwnOlderCopy,
-            13 => Self::Misfit,
+            13 => Self::WrongTarget,
             14 => Self::Tls,
             _ => return None,
         })
@@ -193,7 +193,7 @@ pub enum HelloReply {
     /// The connection is accepted, and frames may follow. The hello is that of the replying node.
     Accepted(Hello),
     /// Requests the postscript that the hello has offered. Another reply follows after that.
-    GoOn,
+    SendPostscript,
     /// The connection is rejected, and will be closed.
     Refused {
         /// The reason.
@@ -290,7 +290,7 @@ impl Hello {
     ///
     /// # Errors
     /// The sender has reached the wrong cluster or the wrong node.
-    pub fn check_meant_for(&self, own: &Self) -> Result<(), Objection> {
+    pub fn check_meant_for(&self, own: &Self) -> Result<(), HelloRejection> {
         let are_origins_known = self.origin != 0 && own.origin != 0;
         let mut is_other_cluster = are_origins_known && self.origin != own.origin;
         if_planted!(Bug::OriginNotChecked if is_other_cluster => is_other_cluster = false);
@@ -305,7 +305,7 @@ impl Hello {
         if names_target && self.target != own.node {
             if_planted!(Bug::IdentityByAddress => return Ok(()));
             let text = format!("{} answers at this address instead of {}", own.node, self.target);
-            return Err((RefusalCode::Misfit, text));
+            return Err((RefusalCode::WrongTarget, text));
         }
         Ok(())
     }
@@ -426,7 +426,7 @@ impl HelloReply {
                 out[TEXT_AT..TEXT_AT + 16].copy_from_slice(&hello.origin.to_le_bytes());
                 out[TEXT_AT + 16..TEXT_AT + 24].copy_from_slice(&hello.recovered_at.to_le_bytes());
             }
-            Self::GoOn => out[8..10].copy_from_slice(&CODE_SEND_POSTSCRIPT.to_le_bytes()),
+            Self::SendPostscript => out[8..10].copy_from_slice(&CODE_SEND_POSTSCRIPT.to_le_bytes()),
             Self::Refused { code, text } => {
                 let text = &text.as_bytes()[..text.floor_char_boundary(TEXT_LEN)];
                 out[8..10].copy_from_slice(&(*code as u16).to_le_bytes());
@@ -451,7 +451,7 @@ impl HelloReply {
             return Ok(Self::Accepted(Hello { origin, recovered_at, ..hello }));
         }
         if code == CODE_SEND_POSTSCRIPT {
-            return Ok(Self::GoOn);
+            return Ok(Self::SendPostscript);
         }
         let code = RefusalCode::from_u16(code).ok_or(HelloError::Field("refusal code"))?;
         let len = usize::from(u16::from_le_bytes(field(bytes, 10)));

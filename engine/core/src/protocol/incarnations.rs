@@ -93,7 +93,7 @@ pub enum IncarnationsError {
 }
 
 /// Why a connection is rejected. The text has at most 160 bytes, so that it fits into a reply.
-pub type Objection = (RefusalCode, String);
+pub type HelloRejection = (RefusalCode, String);
 
 impl PeerIncarnations {
     /// Records the number of this node's current start. It **must** be durable before any hello contains it.
@@ -117,7 +117,7 @@ impl PeerIncarnations {
 
     /// Adds two numbers to a hello for `peer`: that of this node's current start, and that of the peer's latest
     /// known start.
-    pub fn introduce(&self, hello: Hello, peer: NodeId) -> Hello {
+    pub fn with_start_numbers(&self, hello: Hello, peer: NodeId) -> Hello {
         let known = self.peers.get(&peer).map_or(0, |peer| peer.start);
         Hello { start: self.starts.last().copied().unwrap_or(0), known, ..hello }
     }
@@ -126,11 +126,11 @@ impl PeerIncarnations {
     ///
     /// # Errors
     /// Either node has a copied, replaced or outdated directory.
-    pub fn judge(&self, own: &Hello, peer: &Hello) -> Result<(), Objection> {
+    pub fn check_peer(&self, own: &Hello, peer: &Hello) -> Result<(), HelloRejection> {
         let node = peer.node;
         let store = peer.store_uuid;
         if self.is_older_copy {
-            return Err(self.verdict(own.node));
+            return Err(self.older_copy_rejection(own.node));
         }
 
         let other_owner = self.peers.iter().find(|(owner, known)| known.store == store && **owner != node);
@@ -191,7 +191,7 @@ impl PeerIncarnations {
     }
 
     /// Records that this node runs on an older copy of its directory.
-    pub fn give_up(&mut self) {
+    pub fn mark_as_older_copy(&mut self) {
         self.is_older_copy = true;
         self.is_certain = true;
     }
@@ -202,7 +202,7 @@ impl PeerIncarnations {
     }
 
     /// The objection with which the node `own` reports that it is an older copy.
-    pub fn verdict(&self, own: NodeId) -> Objection {
+    pub fn older_copy_rejection(&self, own: NodeId) -> HelloRejection {
         if self.is_certain || !self.is_older_copy {
             return own_copy(own);
         }
@@ -284,22 +284,22 @@ impl PeerIncarnations {
 ///
 /// # Errors
 /// The peer is gone, or has a replaced or outdated directory.
-pub fn judge_by_registry(record: &NodeRecord, peer: &Hello) -> Result<(), Objection> {
+pub fn check_against_registry(record: &NodeRecord, peer: &Hello) -> Result<(), HelloRejection> {
     let Hello { node, store_uuid, boot_epoch, .. } = *peer;
-    if record.standing == MemberState::Gone {
+    if record.state == MemberState::Gone {
         let text = format!("{node} was drained, or given up as lost. To rejoin, it needs an empty directory");
         return Err((RefusalCode::UnknownNode, text));
     }
     if record.has_other_store(store_uuid) {
         return Err(other_store(node));
     }
-    if record.has_later_start(store_uuid, boot_epoch) {
+    if record.has_later_boot_epoch(store_uuid, boot_epoch) {
         return Err(older_copy(RefusalCode::OlderCopy, node));
     }
     Ok(())
 }
 
-fn other_store(node: NodeId) -> Objection {
+fn other_store(node: NodeId) -> HelloRejection {
     let number = node.0;
     let text = format!(
         "{node} has a different data directory and forgot its votes. Restore the old one; if it is lost, run \
@@ -308,11 +308,11 @@ fn other_store(node: NodeId) -> Objection {
     (RefusalCode::OtherStore, text)
 }
 
-fn own_copy(own: NodeId) -> Objection {
+fn own_copy(own: NodeId) -> HelloRejection {
     older_copy(RefusalCode::OwnOlderCopy, own)
 }
 
-fn older_copy(code: RefusalCode, node: NodeId) -> Objection {
+fn older_copy(code: RefusalCode, node: NodeId) -> HelloRejection {
     let number = node.0;
     let text = format!(
         "{node} runs on an older copy of its directory and forgot votes. Run `floe evict {number}`, empty its \
@@ -352,7 +352,7 @@ mod tests {
                 boot_epoch: self.boots,
                 cores: 1,
             };
-            self.incarnations.introduce(own.hello(0, 0), NodeId(to.id))
+            self.incarnations.with_start_numbers(own.hello(0, 0), NodeId(to.id))
         }
     }
 
@@ -362,8 +362,8 @@ mod tests {
         let from_one = one.hello(other);
         let from_other = other.hello(one);
         let verdicts = [
-            one.incarnations.judge(&from_one, &from_other),
-            other.incarnations.judge(&from_other, &from_one),
+            one.incarnations.check_peer(&from_one, &from_other),
+            other.incarnations.check_peer(&from_other, &from_one),
         ];
         for (verdict, (judge, judged)) in verdicts.into_iter().zip([(one.id, other.id), (other.id, one.id)]) {
             match verdict {
@@ -412,7 +412,7 @@ mod tests {
         for node in [&mut first, &mut second, &mut third] {
             node.start(node.id as u32);
         }
-        second.incarnations.give_up();
+        second.incarnations.mark_as_older_copy();
         second.incarnations = PeerIncarnations::decode(&second.incarnations.encode()).unwrap();
         second.start(22);
         assert_eq!([connect(&mut first, &mut second), connect(&mut second, &mut third)], [Some(2); 2]);
@@ -430,7 +430,7 @@ mod tests {
             second.start(number);
             // The peer receives the hello, but the connection breaks before the peer records it.
             let hello = first.hello(&second);
-            assert_eq!(second.incarnations.judge(&second.hello(&first), &hello), Ok(()));
+            assert_eq!(second.incarnations.check_peer(&second.hello(&first), &hello), Ok(()));
             second.incarnations.record(&hello);
         }
         assert_eq!(connect(&mut first, &mut second), None);

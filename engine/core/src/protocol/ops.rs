@@ -5,7 +5,7 @@
 //! older node ignores the marker and sends the values too.
 
 use super::control::{ControlMessage, ControlReply, ControlRequest};
-use super::transaction::{InLine, TransactionMessage, TransactionRequest, result_of};
+use super::transaction::{QueuedTransact, TransactionMessage, TransactionRequest, result_of};
 use crate::features::{Feature, ProtocolVersion};
 use crate::op::{Op, OpClass, Reply};
 use floe_raft::Nanos;
@@ -44,7 +44,7 @@ impl Message {
                 transaction(TransactionRequest::Leader((route.shard.0, route.range_epoch), request))
             }
             Op::Transact(transact, Some(queue_entry)) => {
-                transaction(TransactionRequest::TransactInLine(InLine(transact, queue_entry).into()))
+                transaction(TransactionRequest::TransactQueued(QueuedTransact(transact, queue_entry).into()))
             }
             Op::Transact(transact, None) => transaction(TransactionRequest::Transact(transact)),
             Op::Snapshot { spans, backup } => transaction(TransactionRequest::Snapshot { spans, backup }),
@@ -99,7 +99,7 @@ fn answer_of(reply: Reply) -> Answer {
         Reply::Refused(refusal) => Answer::Refused(refusal),
         Reply::Unknown(reason) => Answer::Unknown(reason),
         Reply::Leader(_) | Reply::View(_) | Reply::Snapshot(_) | Reply::Checkpoints(_) | Reply::Meta(_) => {
-            answer_of(Reply::MISFIT)
+            answer_of(Reply::MISMATCHED)
         }
     }
 }
@@ -129,7 +129,7 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, peer: ProtocolVersion) -> R
         {
             UnsupportedOp::ExtendedCommand(node)
         }
-        Op::Meta(request) if !request.fits(peer) => UnsupportedOp::UnfinishedUpgrade(node),
+        Op::Meta(request) if !request.is_supported_by(peer) => UnsupportedOp::UnfinishedUpgrade(node),
         Op::Transact(transact, _) if !peer.has(Feature::Mutations) && transact.batch.is_of_0_5() => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }

@@ -4,7 +4,7 @@
 //! `Prepare` and `Commit` have no message here. They are commands, and are sent as ordinary writes unless they have
 //! a ticket.
 
-use crate::op::{HeldView, HolderRequest, Line, OP_BYTES, Op, Reply, Transact};
+use crate::op::{HeldView, HolderRequest, OP_BYTES, Op, QueueEntry, Reply, Transact};
 use crate::protocol::codec::{busy_reason, unknown_reason};
 use crate::protocol::control::ControlMessage;
 use bytes::Bytes;
@@ -24,7 +24,7 @@ const FRAME_BYTES: usize = 1 << 20;
 /// The fixed overhead that is charged for a message, in addition to its keys and values.
 const MESSAGE_BYTES: usize = 128;
 
-pub const FOR_NODES: &str = "only a node may send the steps of a commit or of a snapshot";
+pub const NODES_ONLY_REASON: &str = "only a node may send the steps of a commit or of a snapshot";
 
 /// A request that belongs to a transaction or a snapshot.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -39,12 +39,12 @@ pub enum TransactionRequest {
     /// A request about the views that this node holds.
     Holder(u64, HolderRequest),
     /// `Transact` with a ticket. Since protocol 7.
-    TransactInLine(Box<InLine>),
+    TransactQueued(Box<QueuedTransact>),
 }
 
 /// A transaction's commit and its ticket.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct InLine(#[rkyv(with = Unshare)] pub Arc<Transact>, pub Line);
+pub struct QueuedTransact(#[rkyv(with = Unshare)] pub Arc<Transact>, pub QueueEntry);
 
 /// The reply to a successful [`TransactionRequest`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl From<TransactionRequest> for Op {
     fn from(request: TransactionRequest) -> Self {
         match request {
             TransactionRequest::Transact(transact) => Self::Transact(transact, None),
-            TransactionRequest::TransactInLine(both) => Self::Transact(both.0, Some(both.1)),
+            TransactionRequest::TransactQueued(both) => Self::Transact(both.0, Some(both.1)),
             TransactionRequest::Snapshot { spans, backup } => Self::Snapshot { spans, backup },
             TransactionRequest::Leader((shard, range_epoch), request) => {
                 Self::Leader(Route { shard: ShardId(shard), range_epoch }, request)
@@ -168,7 +168,7 @@ pub(super) fn result_of(reply: Reply) -> TransactionResult {
         Reply::Checkpoints(all) => Ok(TransactionReply::Checkpoints(all)),
         Reply::Refused(refusal) => Err(refusal.into()),
         Reply::Unknown(reason) => Err(Failure::Unknown(reason as u8)),
-        Reply::Value(_) | Reply::Rows { .. } | Reply::Meta(_) => result_of(Reply::MISFIT),
+        Reply::Value(_) | Reply::Rows { .. } | Reply::Meta(_) => result_of(Reply::MISMATCHED),
     }
 }
 
@@ -188,9 +188,9 @@ impl From<TransactionResult> for Reply {
 
 /// Rejects a client's command if it is an internal step of a commit. Otherwise a client could abort a part of
 /// someone else's transaction.
-pub fn refuse_step(command: &[u8]) -> Result<(), Refusal> {
+pub fn reject_internal_step(command: &[u8]) -> Result<(), Refusal> {
     match CommandHead::version_of(command) {
-        STEP_VERSION.. => Err(Refusal::BadCommand { reason: FOR_NODES.into() }),
+        STEP_VERSION.. => Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() }),
         _ => Ok(()),
     }
 }

@@ -15,7 +15,7 @@ const IN_FLIGHT_MAX: usize = 1024;
 
 /// A client session, which numbers the exactly-once writes of one client and its clones.
 #[derive(Debug)]
-pub struct Handle {
+pub struct ClientSession {
     id: u128,
     numbers: Mutex<SequenceNumbers>,
 }
@@ -29,7 +29,7 @@ struct SequenceNumbers {
 /// A write in flight. Shards keep its result at least until this is dropped, within their limits on sessions.
 #[derive(Debug)]
 pub struct OpenWrite {
-    handle: Arc<Handle>,
+    handle: Arc<ClientSession>,
     pub(crate) stamp: Stamp,
 }
 
@@ -46,7 +46,7 @@ impl SequenceNumbers {
     }
 }
 
-impl Handle {
+impl ClientSession {
     /// Creates a client session. `id` must be random.
     pub fn new(id: u128) -> Arc<Self> {
         Arc::new(Self { id, numbers: Mutex::default() })

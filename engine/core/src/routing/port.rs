@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 pub const MS: Nanos = 1_000_000;
 /// The timeout of a request whose response nobody waits for.
-pub const UNAWAITED_NS: Nanos = 5_000 * MS;
+pub const BACKGROUND_TIMEOUT_NS: Nanos = 5_000 * MS;
 
 /// The environment of async code. A request is sent immediately, without waiting to be polled, and is answered by
 /// its deadline.
@@ -19,7 +19,7 @@ pub trait Port: Send + Sync {
     /// The monotonic time to which deadlines refer.
     fn now(&self) -> Nanos;
     /// The wall-clock time, which is used to number exactly-once writes.
-    fn wall(&self) -> u64;
+    fn wall_clock(&self) -> u64;
     /// A random number.
     fn random(&self) -> u64;
     /// Returns a future that completes after this long.
@@ -63,7 +63,7 @@ impl dyn Port + '_ {
         }
     }
 
-    pub fn ask_leader(&self, route: Route, request: LeaderRequest, deadline: Nanos) -> Wait {
+    pub fn send_to_leader(&self, route: Route, request: LeaderRequest, deadline: Nanos) -> Wait {
         self.send(Op::Leader(route, request.into()), deadline)
     }
 
@@ -73,7 +73,7 @@ impl dyn Port + '_ {
         match failure {
             Reply::Refused(Refusal::WrongEpoch { descriptor }) => self.routing_table().learn([&*descriptor]),
             Reply::Refused(Refusal::NoSuchShard { .. }) => drop(self.look_up(position.clone(), deadline)),
-            failure if failure.is_of_routing() => {}
+            failure if failure.is_routing_failure() => {}
             failure => return Err(failure),
         }
         Ok(())

@@ -81,7 +81,7 @@ impl RoutedRequest {
     }
 
     /// Makes the write exactly-once.
-    pub fn count_once(&mut self, write: OpenWrite) {
+    pub fn make_exactly_once(&mut self, write: OpenWrite) {
         debug_assert!(self.once.is_none(), "the write already has a stamp: {:?}", self.once);
         change_head(&mut self.request, |head| head.stamp = Some(write.stamp));
         self.once = Some(Box::new(ExactlyOnce { write, timeout_ns: TIMEOUT_NS, doubt: None }));
@@ -99,7 +99,7 @@ impl RoutedRequest {
     ///
     /// # Errors
     /// The call is over, and the error is the reply for its caller.
-    pub fn on_answer(
+    pub fn on_reply(
         &mut self,
         now: Nanos,
         reply: Reply,
@@ -136,7 +136,7 @@ impl RoutedRequest {
                 change_head(&mut self.request, |head| head.stamp = Some(once.write.stamp));
             }
             (Reply::Refused(refusal), Some(once)) if once.should_retry(&refusal) => final_rejection = refusal,
-            (reply, _) => return Err(self.end_with(reply)),
+            (reply, _) => return Err(self.final_reply(reply)),
         }
 
         let pause = self.pause_ns;
@@ -144,7 +144,7 @@ impl RoutedRequest {
         if now + pause < self.deadline {
             Ok(pause)
         } else {
-            Err(self.end_with(Reply::Refused(final_rejection)))
+            Err(self.final_reply(Reply::Refused(final_rejection)))
         }
     }
 
@@ -158,7 +158,7 @@ impl RoutedRequest {
         let owner = self
             .owner(&map)
             .unwrap_or(Err(*refusal))
-            .map_err(|refusal| self.end_with(Reply::Refused(refusal)))?;
+            .map_err(|refusal| self.final_reply(Reply::Refused(refusal)))?;
         self.is_unrouted &= owner.epoch.range == 0;
         change_head(&mut self.request, |head| head.range_epoch = owner.epoch.range);
         match &mut self.request {
@@ -193,7 +193,7 @@ impl RoutedRequest {
     }
 
     /// Continues after the ranges at [`RoutedRequest::position_in_gap`] have been looked up. The result is that of
-    /// [`RoutedRequest::on_answer`].
+    /// [`RoutedRequest::on_reply`].
     pub fn on_lookup(&mut self, now: Nanos, routing_table: &RoutingTable) -> Result<Nanos, Reply> {
         // A caller that only found a gap could not know the shard's end, so use the end that was just looked up.
         if self.is_unrouted
@@ -202,7 +202,7 @@ impl RoutedRequest {
         {
             *end = entry.range.end.clone();
         }
-        self.on_answer(
+        self.on_reply(
             now,
             Reply::Refused(Refusal::NoSuchShard { shard: self.request.shard() }),
             routing_table,
@@ -221,7 +221,7 @@ impl RoutedRequest {
 
     /// The reply for the caller if no retry follows this response. A refusal becomes an unknown outcome if an
     /// earlier copy is in doubt.
-    pub fn end_with(&self, reply: Reply) -> Reply {
+    pub fn final_reply(&self, reply: Reply) -> Reply {
         match (reply, self.once.as_ref().and_then(|once| once.doubt)) {
             (Reply::Refused(_), Some(doubt)) => Reply::Unknown(doubt),
             (reply, _) => reply,
@@ -257,7 +257,7 @@ impl RoutedRequest {
     fn span(&self) -> Option<KeyRange> {
         let Op::Write { command, .. } = &self.request else { return None };
         match decode_mutating_batch(command) {
-            Some(batch) => Some(batch.hull()?.to_range()),
+            Some(batch) => Some(batch.covering_span()?.to_range()),
             None => with_batch(CommandHead::split(command)?.1, |batch| batch.span()).ok(),
         }
     }

@@ -1,6 +1,6 @@
 //! [`RoutingTable`] is the cached map from keys to shards by which a node or a remote client routes requests.
 //!
-//! A node's table learns of splits from its own replicas, from refusals, and from other nodes (`worker/splits.rs`).
+//! A node's table learns of splits from its own replicas, from refusals, and from other nodes (`worker/cluster/splits.rs`).
 //! A remote client's table starts out empty, and learns the ranges that its calls need.
 //!
 //! A table always covers every key. A newer descriptor takes its keys from the entries that had them, and what
@@ -33,7 +33,7 @@ pub enum Position {
 }
 
 impl Position {
-    pub fn lies_in(&self, range: &KeyRange) -> bool {
+    pub fn is_within(&self, range: &KeyRange) -> bool {
         match self {
             Self::At(key) => range.contains(key),
             Self::Below(end) if end.is_empty() => range.end.is_empty(),
@@ -99,11 +99,11 @@ impl RoutingTable {
     }
 
     /// Requests a refresh from the node's peers, because a shard is not serving and may have a successor.
-    pub fn doubt(&self) {
+    pub fn request_refresh(&self) {
         self.needs_refresh.store(true, Relaxed);
     }
 
-    pub fn take_doubt(&self) -> bool {
+    pub fn take_refresh_request(&self) -> bool {
         self.needs_refresh.swap(false, Relaxed)
     }
 

@@ -1,7 +1,7 @@
 //! Helpers that both clients and coordinators use: for the ranges and views of a snapshot, and for stamping a command.
 
 use crate::op::{HeldView, HolderRequest, Op};
-use crate::routing::port::{Port, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
 use bytes::Bytes;
 use floe_shard::{CommandHead, KEY_BYTES_MAX, KeyRange, NodeId, Stamp};
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ pub(super) fn release_views(port: &dyn Port, snapshot: u128, views: &[HeldView],
         } else {
             HolderRequest::Release(snapshot)
         };
-        port.send(Op::Holder(node, request), port.now() + UNAWAITED_NS);
+        port.send(Op::Holder(node, request), port.now() + BACKGROUND_TIMEOUT_NS);
     }
 }
 

@@ -35,7 +35,7 @@ use self::resolver::Resolver;
 use self::snapshot_batcher::SnapshotBatcher;
 use self::staging::{StagingPolicy, can_be_staged};
 use crate::metrics::CoreMetrics;
-use crate::op::{Line, Op, Outcome, Reply, Transact};
+use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
 use crate::placement::{ClusterFeature, ClusterVersion};
 use crate::routing::port::{Backoff, Port};
 use floe_raft::{Nanos, if_planted};
@@ -167,14 +167,16 @@ impl Coordinator {
     }
 
     /// Commits a batch. Retries until it succeeds, fails for a reason that a retry cannot fix, or times out.
-    async fn commit(&self, transact: &Transact, queue_entry: Option<Line>, deadline: Nanos) -> Outcome {
-        transact.batch.check().map_err(|error| Reply::bad(error.to_string()))?;
+    async fn commit(&self, transact: &Transact, queue_entry: Option<QueueEntry>, deadline: Nanos) -> Outcome {
+        transact.batch.check().map_err(|error| Reply::bad_command(error.to_string()))?;
         check_primary_key(transact)?;
 
         // The first attempt uses a ticket only if the call has already queued.
-        let mut ticket = queue_entry.filter(|entry| entry.is_joined).map(|entry| entry.ticket);
+        let mut ticket = queue_entry.filter(|entry| entry.has_joined).map(|entry| entry.ticket);
         if ticket.is_none() && transact.batch.validated_ranges().next().is_some() {
-            return Err(Reply::bad("a transaction with leader-validated ranges needs a ticket".into()));
+            return Err(Reply::bad_command(
+                "a transaction with leader-validated ranges needs a ticket".into(),
+            ));
         }
 
         let mut backoff = Backoff::default();
@@ -299,7 +301,7 @@ fn check_primary_key(Transact { batch, primary, .. }: &Transact) -> Outcome<()> 
     if is_in_batch {
         Ok(())
     } else {
-        Err(Reply::bad("the primary key is not one of the batch's keys".into()))
+        Err(Reply::bad_command("the primary key is not one of the batch's keys".into()))
     }
 }
 
@@ -307,7 +309,7 @@ fn check_primary_key(Transact { batch, primary, .. }: &Transact) -> Outcome<()> 
 mod tests {
     use super::attempt::BUSY_TRIES;
     use super::*;
-    use crate::routing::port::UNAWAITED_NS;
+    use crate::routing::port::BACKGROUND_TIMEOUT_NS;
     use crate::routing::routing_table::{Position, RoutingTable};
     use crate::routing::slot::Wait;
     use crate::routing::task::block_on;
@@ -336,7 +338,7 @@ mod tests {
         fn now(&self) -> Nanos {
             0
         }
-        fn wall(&self) -> u64 {
+        fn wall_clock(&self) -> u64 {
             0
         }
         fn random(&self) -> u64 {
@@ -366,7 +368,11 @@ mod tests {
         let batch = (&*WriteBatch::new().put("a", "").put(&[0xF0], "")).into();
         let transact = Transact { batch, primary: "a".into(), stamp: None };
         let result = block_on(
-            Coordinator::new(port.clone(), 1, 1, Arc::default()).commit(&transact, None, UNAWAITED_NS),
+            Coordinator::new(port.clone(), 1, 1, Arc::default()).commit(
+                &transact,
+                None,
+                BACKGROUND_TIMEOUT_NS,
+            ),
             0,
         );
         let sent = Vec::from_iter(port.steps.lock().iter().map(|step| match step {

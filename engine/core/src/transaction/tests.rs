@@ -56,7 +56,7 @@ impl Port for EmptyShards {
     fn now(&self) -> Nanos {
         *self.now.lock()
     }
-    fn wall(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         0
     }
     fn random(&self) -> u64 {
@@ -81,9 +81,9 @@ impl Port for EmptyShards {
         let reply = match &*request {
             LeaderRequest::ReadMany(reads) => {
                 let page = Page::new(reads.spans[0].0.clone(), false, QueryResult::Value(None));
-                LeaderReply::Pages(Pages { age_ns: Nanos::MAX, ..Pages::undated(vec![page]) })
+                LeaderReply::Pages(Pages { age_ns: Nanos::MAX, ..Pages::without_age(vec![page]) })
             }
-            LeaderRequest::Claim(_) => LeaderReply::Turn { highest_ticket: 0 },
+            LeaderRequest::Claim(_) => LeaderReply::ClaimGranted { highest_ticket: 0 },
             _ => LeaderReply::Done,
         };
         ready(Reply::Leader(reply.into()))

@@ -180,7 +180,7 @@ impl ChecksumScan {
         let (rows, has_more) = match view.read(&query, range) {
             Ok(QueryResult::Rows(rows, has_more)) => (rows, has_more),
             Ok(QueryResult::Value(_)) => return Some(Contents::Opaque),
-            Err(reason) if view.is_damaged() => return Some(Contents::Unreadable(reason)),
+            Err(reason) if view.is_corrupt() => return Some(Contents::Unreadable(reason)),
             // Any other error may be transient, and must not get the replica replaced.
             Err(_) => return Some(Contents::Opaque),
         };

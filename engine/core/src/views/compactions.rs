@@ -13,7 +13,7 @@ use floe_shard::{Compacting, Descriptor, KeyRange, MultiRaft, ShardId};
 use parking_lot::Mutex;
 
 use super::MaintenanceError;
-use crate::protocol::control::{CompactOrder, Compacted};
+use crate::protocol::control::{CompactOrder, CompactionProgress};
 
 pub(super) const ORDERS_MAX: usize = 16;
 /// An order is abandoned after this long without a request. Compactions that have already started continue.
@@ -36,7 +36,7 @@ struct RunningOrder {
     used_at: Nanos,
     /// The position of each core that has not finished.
     unfinished_cores: BTreeMap<u16, CoreProgress>,
-    progress: Compacted,
+    progress: CompactionProgress,
 }
 
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Compactions {
         now: Nanos,
         cores: u16,
         CompactOrder { id, start, end }: CompactOrder,
-    ) -> Result<Compacted, MaintenanceError> {
+    ) -> Result<CompactionProgress, MaintenanceError> {
         let mut orders = self.orders.lock();
         if orders.len() >= ORDERS_MAX && !orders.contains_key(&id) {
             return Err(MaintenanceError::TooManyCompactions);
@@ -62,10 +62,11 @@ impl Compactions {
             range: KeyRange { start: start.into(), end: end.into() },
             used_at: now,
             unfinished_cores: (0..cores).map(|core| (core, CoreProgress::default())).collect(),
-            progress: Compacted::default(),
+            progress: CompactionProgress::default(),
         });
         order.used_at = now;
-        let reply = Compacted { is_done: order.unfinished_cores.is_empty(), ..order.progress.clone() };
+        let reply =
+            CompactionProgress { is_done: order.unfinished_cores.is_empty(), ..order.progress.clone() };
         if reply.is_done {
             orders.remove(&id);
         }
@@ -74,7 +75,7 @@ impl Compactions {
     }
 
     /// Advances all orders on one core. Each core calls this regularly.
-    pub fn carry_out(&self, now: Nanos, core: u16, multi: &mut MultiRaft) {
+    pub fn advance(&self, now: Nanos, core: u16, multi: &mut MultiRaft) {
         if self.has_any.load(Relaxed) {
             let mut orders = self.orders.lock();
             orders.retain(|_, order| now < order.used_at + UNUSED_NS);
@@ -103,7 +104,7 @@ impl RunningOrder {
                     _ => None,
                 };
                 match multi.compact(shard, &mut up_to) {
-                    Compacting::NeedsFlush | Compacting::UnderWay => {
+                    Compacting::NeedsFlush | Compacting::InProgress => {
                         position.current = up_to.map(|index| (shard, index));
                         return;
                     }

@@ -143,7 +143,7 @@ impl Snapshots {
                 continue;
             };
             self.charged -= held.charge;
-            held.charge = held.footprint.beyond(next);
+            held.charge = held.footprint.bytes_not_shared_with(next);
             self.charged += held.charge;
             newer.insert(held.shard, held.footprint);
         }

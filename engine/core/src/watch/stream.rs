@@ -23,7 +23,7 @@ use crate::transaction::Caller;
 use bytes::{Buf, Bytes};
 use floe_raft::Nanos;
 use floe_shard::changes::{
-    ChangesReply, Found, PARKED_NS_MAX, Records, SHORT_REPLY_BYTES, WaitPolicy, Written,
+    ChangeRecords, ChangesFound, ChangesReply, PARKED_NS_MAX, RecordedChange, SHORT_REPLY_BYTES, WaitPolicy,
 };
 use floe_shard::transaction::{Page, Span};
 use floe_shard::{BusyReason, KeyRange, LeaderReply, LeaderRequest, Refusal, Row, Versioned};
@@ -175,7 +175,7 @@ impl WatchStream {
     /// lets the feed continue.
     pub(super) fn next_buffered(&mut self) -> Option<Item> {
         let batch = self.batch.as_mut()?;
-        let mut rest = Records(&batch.records);
+        let mut rest = ChangeRecords(&batch.records);
         let own = |bytes| batch.records.slice_ref(bytes);
         let Some((version, record)) = rest.next() else {
             let PollResponse { feed, range, through, .. } = self.batch.take()?;
@@ -186,9 +186,9 @@ impl WatchStream {
             return None;
         };
         let changes = Vec::from_iter(record.map(|change| match change {
-            Written::Put(key, value) => Change::Put { key: own(key), value: own(value) },
-            Written::Delete(Span::Key(key)) => Change::Delete { key: own(key) },
-            Written::Delete(Span::Range(start, end)) => {
+            RecordedChange::Put(key, value) => Change::Put { key: own(key), value: own(value) },
+            RecordedChange::Delete(Span::Key(key)) => Change::Delete { key: own(key) },
+            RecordedChange::Delete(Span::Range(start, end)) => {
                 Change::DeleteRange { range: KeyRange { start: own(start), end: own(end) } }
             }
         }));
@@ -297,7 +297,7 @@ impl WatchStream {
         let (range, request) = feed.request(&self.cursor, self.with_rows, wait_policy);
         let deadline = self.caller.deadline().saturating_add(if is_long_poll { PARKED_NS_MAX } else { 0 });
         let wait = if is_known_shard {
-            port.ask_leader(shard.route(), LeaderRequest::Changes(request), deadline)
+            port.send_to_leader(shard.route(), LeaderRequest::Changes(request), deadline)
         } else {
             port.look_up(Position::At(id.start.clone()), self.caller.deadline())
         };
@@ -345,7 +345,7 @@ impl WatchStream {
             }
             (Awaited::Reply { feed, range, is_long_poll }, reply) => {
                 self.large_in_flight -= usize::from(!is_long_poll);
-                match reply.outcome().map(Reply::of_leader) {
+                match reply.outcome().map(Reply::into_leader_reply) {
                     Ok(Ok(LeaderReply::Changes(reply))) => self.on_reply(feed, range, *reply),
                     // The shard has just started recording, its leader's tenure has ended, or a range lookup has
                     // completed. In each case the request should simply be sent again.
@@ -371,15 +371,15 @@ impl WatchStream {
             return self.fail(ReadError::Refused(reason.into()));
         }
         if !is_valid_response(&found, &requested) {
-            return self.on_failure(id, false, Reply::MISFIT);
+            return self.on_failure(id, false, Reply::MISMATCHED);
         }
         let with_rows = self.with_rows;
         let feed = self.feeds.get_mut(&id.start).filter(|feed| feed.number == id.number)?;
         self.cursor.origin = origin;
         feed.failing = None;
-        feed.polls_next = matches!(found, Found::Page(_));
+        feed.polls_next = matches!(found, ChangesFound::Page(_));
         let (range, version, event) = match found {
-            Found::Page(Page { covered, rows, .. }) => {
+            ChangesFound::Page(Page { covered, rows, .. }) => {
                 let range = covered.to_range();
                 feed.load_from = range.end.clone();
                 let rows = rows.into_iter().map(|(key, version, value)| Row {
@@ -389,17 +389,17 @@ impl WatchStream {
                 let event = with_rows.then(|| Event::Rows { range: range.clone(), rows: rows.collect() });
                 (range, Some(version), event.or(feed.pending_gap.take().map(|range| Event::Gap { range })))
             }
-            Found::Gap(span) if with_rows => {
+            ChangesFound::Gap(span) if with_rows => {
                 (span.to_range(), None, Some(Event::Gap { range: span.to_range() }))
             }
-            Found::Gap(span) => {
+            ChangesFound::Gap(span) => {
                 feed.pending_gap = Some(span.to_range());
                 self.queue(id);
                 return None;
             }
             found => {
                 let (records, has_more) = match found {
-                    Found::Records { records, has_more } => (records, has_more),
+                    ChangesFound::Records { records, has_more } => (records, has_more),
                     _ => (Bytes::new(), false),
                 };
                 feed.is_fresh |= !has_more && requested == feed.range;
@@ -468,15 +468,15 @@ impl WatchStream {
 }
 
 /// Whether a correct node could have sent this response.
-fn is_valid_response(found: &Found, requested: &KeyRange) -> bool {
+fn is_valid_response(found: &ChangesFound, requested: &KeyRange) -> bool {
     match found {
-        Found::Nothing => true,
-        Found::Swept { .. } => false,
-        Found::Gap(span) | Found::Page(Page { covered: span, .. }) => {
-            span.overlaps(span) && span.lies_in(requested)
+        ChangesFound::Nothing => true,
+        ChangesFound::Swept { .. } => false,
+        ChangesFound::Gap(span) | ChangesFound::Page(Page { covered: span, .. }) => {
+            span.overlaps(span) && span.is_within(requested)
         }
-        Found::Records { records, .. } => {
-            let mut rest = Records(records);
+        ChangesFound::Records { records, .. } => {
+            let mut rest = ChangeRecords(records);
             rest.all(|(_, mut record)| record.by_ref().count() > 0 && record.0.is_empty())
                 && rest.0.is_empty()
         }

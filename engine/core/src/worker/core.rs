@@ -316,7 +316,7 @@ impl Core {
 
         if now >= self.housekeeping_at {
             // A lost node that is already shutting down finishes that instead, because a caller is waiting for it.
-            if let Some(why) = cx.config.cluster_state.as_ref().and_then(|state| state.why_lost())
+            if let Some(why) = cx.config.cluster_state.as_ref().and_then(|state| state.lost_reason())
                 && self.stopping.is_none()
             {
                 ownership::leave_as_lost(&mut self.router, cx);
@@ -385,7 +385,7 @@ impl Core {
     /// Tells the replicas whether the WAL's disk is stalled, and logs when it becomes stuck or recovers.
     fn watch_disk(&mut self, now: Nanos) {
         let CoreAddr { node: NodeId(node), core } = self.shared.config.me;
-        match self.disk_watch.turn(now, self.shared.wal.waiting_since(), self.shared.wal.answers()) {
+        match self.disk_watch.turn(now, self.shared.wal.waiting_since(), self.shared.wal.completed_calls()) {
             None => {}
             Some(DiskChange::Stuck) => {
                 add(&self.shared.config.metrics.wal_stuck, 1);
@@ -535,7 +535,7 @@ impl Core {
         }
         repairs::tick_repairs(cx);
         checks::tick_checks(cx);
-        cx.config.cells.compactions.carry_out(now, cx.config.me.core, cx.multi);
+        cx.config.cells.compactions.advance(now, cx.config.me.core, cx.multi);
 
         // Only the cores in tests have no cluster state, and they are never rolled back.
         let version = cx.config.cluster_state.as_ref().map(|state| state.cluster_version());

@@ -87,7 +87,7 @@ impl Router {
     pub(crate) fn close(&mut self, cx: &mut Context) {
         self.is_closed = true;
         self.release_delayed(Nanos::MAX, cx);
-        for id in self.ids_where(|pending| pending.op.parks()) {
+        for id in self.ids_where(|pending| pending.op.is_long_poll()) {
             self.finish(id, Reply::Refused(Refusal::NotLeader { leader: None }), cx);
         }
     }
@@ -230,7 +230,11 @@ impl Router {
             }
             Op::Meta(_) => driver_host::read_registry(cx.now, id, multi),
             Op::Leader(..) | Op::Holder(..) | Op::Transact(..) | Op::Snapshot { .. } => {
-                return self.finish(id, Reply::bad("this core does not serve this request".into()), cx);
+                return self.finish(
+                    id,
+                    Reply::bad_command("this core does not serve this request".into()),
+                    cx,
+                );
             }
         };
         if let Err(answer) = submitted {
@@ -318,7 +322,7 @@ impl Router {
         }
 
         match answer {
-            Reply::Leader(_) if from.is_none() && LeaderSweeps::is_asked_by(&pending.op) => {
+            Reply::Leader(_) if from.is_none() && LeaderSweeps::is_sweep_request(&pending.op) => {
                 self.start_sweep(id, cx)
             }
             // The linearizable read has confirmed that this core leads the meta shard.
@@ -443,7 +447,11 @@ impl Router {
         // A node of the first release has no meta shard.
         let is_too_old = |node: &NodeId| {
             shard == ShardId::META
-                && cx.config.cluster_state.as_ref().is_some_and(|state| state.locked().is_older(*node))
+                && cx
+                    .config
+                    .cluster_state
+                    .as_ref()
+                    .is_some_and(|state| state.locked().runs_first_release(*node))
         };
         // Use only nodes that have sent something. A node that rejects this one also appears connected for a
         // moment, and a request sent there would have an unknown outcome.
@@ -531,7 +539,7 @@ impl Router {
     /// ends with `answer`.
     fn retry_or_finish(&mut self, id: RequestId, answer: Reply, cx: &mut Context) {
         let Some(pending) = self.requests.get(id) else { return };
-        let mut is_safe_to_repeat = !pending.op.changes_something();
+        let mut is_safe_to_repeat = !pending.op.has_side_effects();
         if_planted!(Planted::DoubleForward if !is_safe_to_repeat => is_safe_to_repeat = true);
         if is_safe_to_repeat && pending.origin.is_local() {
             self.park(id);
@@ -601,7 +609,7 @@ impl Router {
             // still waiting for a lock, is guaranteed not to have been applied.
             let was_blocked = cx.multi.withdraw(pending.op.shard(), id);
             let may_be_applied =
-                !was_blocked && pending.place != RequestState::Parked && pending.op.changes_something();
+                !was_blocked && pending.place != RequestState::Parked && pending.op.has_side_effects();
             let answer = if may_be_applied {
                 Reply::Unknown(UnknownReason::DeadlinePassed)
             } else {
@@ -620,7 +628,7 @@ impl Router {
         let ids: Vec<_> = self.requests.iter().map(|(id, _)| id).collect();
         for id in ids {
             let Some(pending) = self.requests.remove(id) else { continue };
-            let answer = if pending.op.changes_something() && pending.place != RequestState::Parked {
+            let answer = if pending.op.has_side_effects() && pending.place != RequestState::Parked {
                 Reply::Unknown(UnknownReason::ShuttingDown)
             } else {
                 Reply::Refused(Refusal::Unavailable { reason: "the node is shutting down".into() })

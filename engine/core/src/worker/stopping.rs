@@ -51,7 +51,7 @@ impl WalTrim {
     /// Continues to trim. Returns false once that is finished or abandoned.
     fn advance(&mut self, cx: &mut Context) -> bool {
         // Trimming replaces the spare segments, which a node with a full disk needs for its next start.
-        let has_room = cx.config.disk.fill() == Fill::Roomy && !cx.wal.is_tight();
+        let has_room = cx.config.disk.fill() == Fill::Sufficient && !cx.wal.is_tight();
         let is_stalled = cx.wal.waiting_since().is_some_and(|since| cx.now > since + TRIM_STALL_NS);
         if cx.now >= self.give_up_at || !has_room || is_stalled {
             return false;

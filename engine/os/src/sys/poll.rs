@@ -37,7 +37,7 @@ impl Interest {
     }
 }
 
-/// An eventfd that wakes a waiting thread: it is readable from [`EventFd::ring`] until [`EventFd::silence`].
+/// An eventfd that wakes a waiting thread: it is readable from [`EventFd::ring`] until [`EventFd::reset`].
 pub struct EventFd(File);
 
 impl EventFd {
@@ -51,7 +51,7 @@ impl EventFd {
     }
 
     /// Resets the eventfd after it was rung. Blocks if it has not been rung.
-    pub fn silence(&self) {
+    pub fn reset(&self) {
         // If this fails, the only effect is one more wakeup.
         let _ = (&self.0).read(&mut [0; 8]);
     }
@@ -103,7 +103,7 @@ pub struct Ready {
     pub is_readable: bool,
     pub is_writable: bool,
     /// The connection has ended in both directions.
-    pub is_over: bool,
+    pub is_hung_up: bool,
 }
 
 impl Epoll {
@@ -139,7 +139,7 @@ impl Epoll {
             token: data.u64(),
             is_readable: flags.contains(EventFlags::IN),
             is_writable: flags.contains(EventFlags::OUT),
-            is_over: flags.intersects(EventFlags::HUP | EventFlags::ERR),
+            is_hung_up: flags.intersects(EventFlags::HUP | EventFlags::ERR),
         })
     }
 }

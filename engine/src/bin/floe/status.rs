@@ -123,7 +123,8 @@ pub fn ask_nodes(cluster: &Cluster, limit: Duration) -> Result<(MapInfo, Vec<Nod
             let contended =
                 status.as_ref().ok().and_then(|_| connector.ask_contended_keys(&address, limit).ok());
             let locked = status.as_ref().ok().and_then(|_| connector.ask_locked_keys(&address, limit).ok());
-            let figures = status.as_ref().ok().and_then(|_| connector.ask_figures(&address, limit).ok()?);
+            let figures =
+                status.as_ref().ok().and_then(|_| connector.ask_load_metrics(&address, limit).ok()?);
             let release = status.as_ref().ok().and_then(|_| connector.ask_release(&address, limit).ok());
             Node {
                 id,

@@ -77,7 +77,7 @@ impl Call {
     pub(super) fn changes_something(&self) -> bool {
         match self {
             Self::Plain(call) => matches!(call.request, PlainRequest::Write { .. }),
-            Self::Op(request, _) => request.changes_something(),
+            Self::Op(request, _) => request.has_side_effects(),
         }
     }
 

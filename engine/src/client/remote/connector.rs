@@ -14,7 +14,7 @@ use floe_core::protocol::codec::{Info, MapInfo, NodeStatus};
 use floe_core::protocol::control::check::{CheckReply, CheckStep};
 use floe_core::protocol::control::figures::NodeFigures;
 use floe_core::protocol::control::{
-    CompactOrder, Compacted, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
+    CompactOrder, CompactionProgress, ControlError, ControlReply, ControlRequest, Notice, SettingStatus, Tune,
 };
 use floe_core::protocol::transaction::{ContendedKey, HeldCheckpoints, LockedKey};
 use floe_shard::NodeId;
@@ -139,9 +139,13 @@ impl Connector {
 
     /// Asks one node for its load metrics. Returns `None` for a node of an older release.
     #[doc(hidden)]
-    pub fn ask_figures(&self, endpoint: &str, limit: Duration) -> Result<Option<NodeFigures>, ConnectError> {
-        match self.ask_node(endpoint, ControlRequest::Figures, limit)? {
-            Ok(ControlReply::Figures(figures)) => Ok(Some(*figures)),
+    pub fn ask_load_metrics(
+        &self,
+        endpoint: &str,
+        limit: Duration,
+    ) -> Result<Option<NodeFigures>, ConnectError> {
+        match self.ask_node(endpoint, ControlRequest::Metrics, limit)? {
+            Ok(ControlReply::Metrics(figures)) => Ok(Some(*figures)),
             Err(ControlError::Unsupported) => Ok(None),
             _ => Err(no_answer(endpoint)),
         }
@@ -307,7 +311,7 @@ impl Connector {
         endpoint: &str,
         order: CompactOrder,
         limit: Duration,
-    ) -> Result<Compacted, ClusterError> {
+    ) -> Result<CompactionProgress, ClusterError> {
         match self.ask_node(endpoint, ControlRequest::Compact(order), limit).map_err(unanswered)?? {
             ControlReply::Compact(reply) => Ok(reply),
             _ => Err(mismatched_response()),
@@ -359,7 +363,7 @@ impl Connector {
 
 fn tune(changes: &[(&str, &str)], is_trial: bool) -> ControlRequest {
     let changes = changes.iter().map(|&(name, value)| (name.into(), value.into())).collect();
-    ControlRequest::Tune(Tune { changes, is_trial })
+    ControlRequest::Tune(Tune { changes, is_dry_run: is_trial })
 }
 
 fn settings_in(reply: Result<ControlReply, ControlError>) -> Result<Vec<SettingStatus>, ClusterError> {

@@ -6,7 +6,7 @@ use crate::session::frames::FrameError;
 use crate::tls::TlsError;
 use crate::transport::{DialError, RefusalCode, is_closed_by_peer};
 use floe_core::compat::texts::is_about_lost_node;
-use floe_core::placement::recovery::given_up;
+use floe_core::placement::recovery::lost_node_message;
 use floe_shard::{BadDescriptor, NodeId};
 use std::io;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) enum LinkError {
     OriginUnknown(u64),
     #[error("node {0} answers at its address")]
     WrongNode(u64),
-    #[error("{}", given_up(*.0))]
+    #[error("{}", lost_node_message(*.0))]
     Lost(NodeId),
 
     // A request has failed.

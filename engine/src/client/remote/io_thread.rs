@@ -320,7 +320,7 @@ impl IoThread {
         now: Nanos,
     ) -> Result<(), LinkError> {
         let (socket, cipher) = channel.into_parts()?;
-        sys::watch_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true))?;
+        sys::configure_connection(socket.as_fd()).and_then(|()| socket.set_nonblocking(true))?;
         let mut table = self.inner.table.lock();
         if table.cluster != 0 && table.cluster != hello.cluster {
             return Err(LinkError::OtherClusterChosen(hello.node));
@@ -424,7 +424,7 @@ impl IoThread {
         });
         self.inner.table.lock().is_asleep = false;
         if readable.pop() == Some(true) {
-            self.inner.event_fd.silence();
+            self.inner.event_fd.reset();
         }
         self.connections()
             .zip(readable)

@@ -92,7 +92,7 @@ impl BlockingConnection {
         request: ControlRequest,
     ) -> Result<Result<ControlReply, ControlError>, LinkError> {
         let remaining_ns = self.limit.as_nanos().try_into().unwrap_or(u64::MAX);
-        if !request.fits(self.hello.protocol()) {
+        if !request.is_supported_by(self.hello.protocol()) {
             return Ok(Err(ControlError::Unsupported));
         }
         let message = ControlMessage::Request { id: 1, remaining_ns, request: request.clone() };

@@ -67,7 +67,7 @@ impl Lookups {
     /// time linear in the number of waiting calls.
     pub(super) fn on_page(&mut self, span: &KeyRange) -> Vec<Arc<Slot>> {
         let mut done = Vec::new();
-        for waiter in self.take(|waiter| waiter.position.lies_in(span)) {
+        for waiter in self.take(|waiter| waiter.position.is_within(span)) {
             if waiter.is_sweep && !span.end.is_empty() {
                 self.push(Waiter { position: Position::At(span.end.clone()), ..waiter });
             } else {

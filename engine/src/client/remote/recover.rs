@@ -89,7 +89,7 @@ impl Connector {
                         run.ask(address, &request).map_err(unreachable_survivor(node))?;
                     }
                 }
-                RecoveryStep::CarryOut(number) => carries_out = Some(number),
+                RecoveryStep::Execute(number) => carries_out = Some(number),
                 RecoveryStep::Wait(reason) => {
                     why = reason;
                     sleep(SURVEY_AGAIN_AFTER);
@@ -199,8 +199,11 @@ impl<'a> RecoveryRun<'a> {
         let round = clock::random();
         let mut replicas = Vec::new();
         loop {
-            let request =
-                RecoveryRequest::Survey(SurveyPage { round, carries_out, skipped: replicas.len() as u64 });
+            let request = RecoveryRequest::Survey(SurveyPage {
+                survey_id: round,
+                plan_to_execute: carries_out,
+                skipped: replicas.len() as u64,
+            });
             let RecoveryReply::Survey(mut page, is_last) =
                 self.ask(&address, &request).map_err(unreachable_survivor(node))?
             else {

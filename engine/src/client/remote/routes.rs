@@ -630,7 +630,7 @@ impl RequestTable {
         map: &ShardMap,
     ) -> Result<Vec<CallResult>, LinkError> {
         if let PageState::Awaited(position) = std::mem::take(&mut self.links[link_id].page) {
-            if !position.lies_in(span) {
+            if !position.is_within(span) {
                 return Err(LinkError::WrongRanges);
             }
             if position.entry_in(map).is_some_and(|entry| entry.epoch.range == 0) {

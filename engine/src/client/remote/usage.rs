@@ -40,7 +40,7 @@ impl Usage {
     #[inline]
     fn tally_of(&mut self, call: &Call) -> &mut Tally {
         match call {
-            Call::Op(op, _) if op.parks() => &mut self.polls,
+            Call::Op(op, _) if op.is_long_poll() => &mut self.polls,
             _ => &mut self.requests,
         }
     }
@@ -98,7 +98,7 @@ mod tests {
     fn fill(usage: &mut Usage, op: &Op) -> usize {
         let call = Call::Op(Box::new(op.clone()), Slot::new());
         let mut admitted = 0;
-        while usage.check_room(op.size(), op.parks(), Tally::default()).is_ok() {
+        while usage.check_room(op.size(), op.is_long_poll(), Tally::default()).is_ok() {
             usage.add(&call);
             admitted += 1;
         }

@@ -61,21 +61,21 @@ impl Gateway {
     pub(super) fn intercept(&self, meta_request: &MetaRequest, sender: Option<NodeId>) -> Option<MetaResult> {
         let cluster_state = &self.shared.cluster_state;
         match meta_request {
-            MetaRequest::Swap(node_infos, copy) => {
+            MetaRequest::Gossip(node_infos, copy) => {
                 // A node that was drained gets a reply that tells it so, but its information is no longer trusted.
                 if sender.is_none_or(|node| !cluster_state.is_gone(node)) {
-                    cluster_state.see(node_infos.clone(), copy.clone());
+                    cluster_state.merge_gossip(node_infos.clone(), copy.clone());
                 }
-                let (node_infos, copy) = cluster_state.show();
-                Some(Ok(MetaReply::Swap(node_infos, copy)))
+                let (node_infos, copy) = cluster_state.outgoing_gossip();
+                Some(Ok(MetaReply::Gossip(node_infos, copy)))
             }
             MetaRequest::Report(_) | MetaRequest::Load(_) => {
                 Some(Err(ControlError::Refused("only nodes report".into())))
             }
             _ => {
                 let locked = cluster_state.locked();
-                let lacks_meta_shard =
-                    locked.registry.is_none() && locked.older().any(|node| locked.connected.contains(&node));
+                let lacks_meta_shard = locked.registry.is_none()
+                    && locked.first_release_nodes().any(|node| locked.connected.contains(&node));
                 lacks_meta_shard.then_some(Err(ControlError::NoMetaShard))
             }
         }
@@ -87,7 +87,7 @@ impl Gateway {
         let cluster_state = &self.shared.cluster_state;
         let is_member = |node| !cluster_state.is_gone(node);
         if permit.is_none_or(|permit| permit.node().is_some_and(is_member) || permit.check_admin().is_ok()) {
-            cluster_state.hear_losses(losses);
+            cluster_state.merge_losses(losses);
         }
         cluster_state.losses()
     }
@@ -120,8 +120,8 @@ impl Gateway {
                 }
                 _ => return Err(ForgetError::MetaShardUnavailable),
             };
-            cluster_state.offer(registry);
-            if cluster_state.record_of(node).is_some_and(|record| record.standing == MemberState::Evicted) {
+            cluster_state.offer_registry(registry);
+            if cluster_state.record_of(node).is_some_and(|record| record.state == MemberState::Evicted) {
                 return Ok(());
             }
             if clock::now() + 2 * RETRY_INTERVAL.as_nanos() as Nanos >= deadline {
@@ -143,7 +143,7 @@ impl Gateway {
         let node = self.node.0;
         let is_newcomer = !cluster_state.setup.founding.members.contains(&self.node)
             && self.metrics.iter().all(|core| core.leaders.lock().is_empty());
-        let standing = cluster_state.record_of(self.node)?.standing;
+        let standing = cluster_state.record_of(self.node)?.state;
         let text = match (standing, cluster_state.registry()?.policy.balance) {
             (MemberState::Gone, _) => {
                 format!("node {node} was drained and is no longer a member: stop it permanently")

@@ -65,7 +65,7 @@ impl ClientContext {
             return done(Err(ControlError::Denied(reason.to_string())));
         }
         if let ControlRequest::Meta(MetaRequest::Change(Change::Join(..))) = request
-            && let Err(why) = gateway.shared.cluster_state.check_takes(self.release)
+            && let Err(why) = gateway.shared.cluster_state.check_accepts_release(self.release)
         {
             return done(Err(ControlError::refused(why)));
         }
@@ -96,7 +96,7 @@ impl ClientContext {
             ControlRequest::Losses(losses) => {
                 Ok(ControlReply::Losses(gateway.compare_losses(*losses, permit).into()))
             }
-            ControlRequest::Figures => Ok(ControlReply::Figures(gateway.figures().into())),
+            ControlRequest::Metrics => Ok(ControlReply::Metrics(gateway.figures().into())),
             ControlRequest::Absent => Ok(ControlReply::Absent(gateway.absent())),
             ControlRequest::Check(id, step) => {
                 let cells = gateway.shared.cells.clone();
@@ -128,7 +128,7 @@ impl ClientContext {
                     return gateway.ask(Op::Meta(request.into()), deadline, slot);
                 }
             },
-            ControlRequest::Founding | ControlRequest::Ranges(_) => {
+            ControlRequest::Bootstrap | ControlRequest::Ranges(_) => {
                 Err(ControlError::refused(PermitError::NotACore))
             }
         };
@@ -147,7 +147,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), PermitError> {
         | ControlRequest::Losses(_)
         | ControlRequest::LockedKeys
         | ControlRequest::ContendedKeys
-        | ControlRequest::Figures => Ok(()),
+        | ControlRequest::Metrics => Ok(()),
         // A node may run checks, because it scrubs the shards that it leads.
         ControlRequest::Check(..) if permit.node().is_some() => Ok(()),
         ControlRequest::Check(..)
@@ -156,7 +156,7 @@ fn check(permit: &Permit, request: &ControlRequest) -> Result<(), PermitError> {
         | ControlRequest::Recover(_)
         | ControlRequest::Tune(_) => permit.check_admin(),
         ControlRequest::Meta(request) => permit.check_meta(request),
-        ControlRequest::Founding | ControlRequest::Ranges(_) => Err(PermitError::NotACore),
+        ControlRequest::Bootstrap | ControlRequest::Ranges(_) => Err(PermitError::NotACore),
     }
 }
 

@@ -25,7 +25,10 @@ impl Gateway {
             (ProblemKind::FilesLost, self.dir.loss().map(needs_restart)),
             (ProblemKind::CoreStopped, self.stopped_cores(now)),
             (ProblemKind::NotAMember, self.notice().filter(|notice| notice.waits).map(|notice| notice.text)),
-            (ProblemKind::Isolated, cluster.isolation(now).or_else(|| cluster.unmet_predecessor())),
+            (
+                ProblemKind::Isolated,
+                cluster.isolation_reason(now).or_else(|| cluster.replaced_node_warning()),
+            ),
             (
                 ProblemKind::Certificate,
                 self.keyring.as_ref().and_then(|keyring| keyring.status().refused).map(no_tls),
@@ -35,7 +38,7 @@ impl Gateway {
         ];
         let mut problems =
             Vec::from_iter(found.into_iter().filter_map(|(kind, text)| Some(Problem::new(kind, text?))));
-        problems.extend(health::of_file_calls(now, self.dir.monitor()));
+        problems.extend(health::file_call_problems(now, self.dir.monitor()));
 
         let stalled: u64 = self.metrics.iter().map(|core| core.replicas_standing.load(Relaxed)).sum();
         if stalled > 0 {

@@ -193,7 +193,7 @@ impl Permit {
             Some(known) if known.epoch.range >= range_epoch => Ok(known.range.clone()),
             _ if self.role.allows(right, &KeyRange::all()) => Ok(KeyRange::all()),
             _ => {
-                table.doubt();
+                table.request_refresh();
                 Err(Refusal::NotLeader { leader: None })
             }
         }
@@ -227,13 +227,13 @@ impl Permit {
             MetaRequest::Split(keys) | MetaRequest::SplitAt(_, keys) => {
                 keys.iter().try_for_each(|key| self.check_key(Right::Admin, key))
             }
-            MetaRequest::Swap(..) if self.node().is_some() => Ok(()),
+            MetaRequest::Gossip(..) if self.node().is_some() => Ok(()),
             MetaRequest::Change(Change::Join(node_info, _))
                 if self.node() == Some(NodeId(node_info.node)) =>
             {
                 Ok(())
             }
-            MetaRequest::Swap(..)
+            MetaRequest::Gossip(..)
             | MetaRequest::Report(_)
             | MetaRequest::Load(_)
             | MetaRequest::Ranges(_)
@@ -332,7 +332,7 @@ mod tests {
             shard.range = KeyRange { start: "b/".into(), end: end.into() };
             shard.epoch.range += 1;
             assert_eq!(check(&shard), Err(Refusal::NotLeader { leader: None }));
-            assert!(table.take_doubt());
+            assert!(table.take_refresh_request());
             table.learn([&shard]);
             assert!(matches!(
                 (check(&shard), is_allowed),

@@ -14,8 +14,8 @@ use floe_core::compat::v5;
 use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::{HolderRequest, Op, OpClass, Reply};
 use floe_core::protocol::codec::{ClientBatch, ClientMessage, Info, PlainRequest, encode_info};
-use floe_core::protocol::transaction::{FOR_NODES, refuse_step};
-use floe_core::routing::port::UNAWAITED_NS;
+use floe_core::protocol::transaction::{NODES_ONLY_REASON, reject_internal_step};
+use floe_core::routing::port::BACKGROUND_TIMEOUT_NS;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_core::routing::slot::Slot;
@@ -217,12 +217,14 @@ impl ClientContext {
     fn admit(&mut self, id: u64, mut request: Op, deadline: Nanos) -> Result<AdmittedRequest, Refusal> {
         // Reject the requests that only nodes may send.
         match &request {
-            Op::Write { command, .. } if decode_mutating_batch(command).is_none() => refuse_step(command)?,
+            Op::Write { command, .. } if decode_mutating_batch(command).is_none() => {
+                reject_internal_step(command)?
+            }
             Op::Holder(_, HolderRequest::Share(..)) => {
-                return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
+                return Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() });
             }
             Op::Leader(_, request) if !is_allowed_for_clients(request) => {
-                return Err(Refusal::BadCommand { reason: FOR_NODES.into() });
+                return Err(Refusal::BadCommand { reason: NODES_ONLY_REASON.into() });
             }
             _ => {}
         }
@@ -297,7 +299,7 @@ impl Gateway {
         }
         _ = self.send(
             held_views::release(shard, range_epoch, view),
-            clock::now() + UNAWAITED_NS,
+            clock::now() + BACKGROUND_TIMEOUT_NS,
             Slot::new(),
         );
     }

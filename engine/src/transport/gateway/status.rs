@@ -22,7 +22,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 impl Gateway {
     /// Returns a notice for the operator, such as why the node's peers exclude it or why it has no replicas.
     pub(crate) fn notice(&self) -> Option<Notice> {
-        let describe = |why| format!("node {} takes no part: {why}", self.node.0);
+        let describe = |why| format!("node {} is excluded from the cluster: {why}", self.node.0);
         let excluded = self.stores.exclusion(self.node).map(|why| Notice::new(true, describe(why)));
         excluded.or_else(|| self.cluster_notice()).or_else(|| metrics::notice(&self.metrics))
     }

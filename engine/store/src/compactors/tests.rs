@@ -121,7 +121,7 @@ fn failed_compactions_are_counted_and_defer_their_tree_once() {
     charge.set(1 << 60);
     assert_eq!([(); 2].map(|()| stores.compactors.step(&tree_handle)), [false; 2]);
     assert_eq!(
-        (background.figures().merges_failed, stores.compactors.queue.state.lock().deferred.len()),
+        (background.metrics().compactions_failed, stores.compactors.queue.state.lock().deferred.len()),
         (2, 1)
     );
 }

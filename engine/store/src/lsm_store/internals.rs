@@ -17,7 +17,7 @@ use crate::tree::ReadTier;
 use crate::view::LsmView;
 
 impl StoreInternals for LsmStore {
-    fn takes_transactions(&self) -> bool {
+    fn supports_transactions(&self) -> bool {
         true
     }
 
@@ -45,7 +45,7 @@ impl StoreInternals for LsmStore {
         self.is_frozen = true;
     }
 
-    fn damage(&self) -> Option<String> {
+    fn corruption(&self) -> Option<String> {
         self.tree_handle.corruption().or_else(|| self.origin.as_ref()?.corruption()).map(String::from)
     }
 
@@ -55,7 +55,7 @@ impl StoreInternals for LsmStore {
         at_open.or_else(|| trees.find_map(|tree_handle| self.stores.io_error(tree_handle))).map(String::from)
     }
 
-    fn damage_count(&self) -> u64 {
+    fn corruption_count(&self) -> u64 {
         self.stores.health_changes()
     }
 
@@ -63,7 +63,7 @@ impl StoreInternals for LsmStore {
         with_keys_read(command, |keys| self.preread_job(keys))
     }
 
-    fn takes_despite_damage(&self, payload: &[u8]) -> bool {
+    fn can_apply_despite_corruption(&self, payload: &[u8]) -> bool {
         // A malformed payload is rejected by `check` instead.
         !self.is_flush_stalled() && with_batch(payload, |batch| batch.is_blind()).unwrap_or(true)
     }
@@ -110,7 +110,7 @@ impl StoreInternals for LsmStore {
         self.stores.compact(&self.tree_handle);
         match is_done {
             Ok(true) => Compacting::Done,
-            Ok(false) => Compacting::UnderWay,
+            Ok(false) => Compacting::InProgress,
             Err(error) => Compacting::Failed(error.into()),
         }
     }

@@ -169,7 +169,7 @@ fn fail_at(fails_at: u64, format: Format, prepare: fn(&mut FlushedStore), step: 
     // Complete SSTables stay until the next table list is written, because the list that failed may refer to them.
     assert!(has_tables || files(&node) == before, "{when}: {outcome:?} leaves {:?}", files(&node));
     drop(view);
-    if flushed.store.damage().is_none() {
+    if flushed.store.corruption().is_none() {
         flushed.survive_crashes(&node, durable, step, &when);
         // The next flush retries any removal that has failed.
         flushed.flush(*flushed.rows.keys().last().unwrap()).unwrap();

@@ -35,14 +35,14 @@ fn failed_reads_are_reported_until_they_clear_and_are_not_corruption() {
         let (store, stores) = reopen(dir.path(), &snapshot);
         let view = store.view().unwrap();
         let Some(read) = watch(|| view.get(b"key"), |call| call.is_read.then_some(errno)) else { return };
-        assert_eq!((store.io_error(), store.damage()), (Some(read.unwrap_err()), None), "error {errno}");
+        assert_eq!((store.io_error(), store.corruption()), (Some(read.unwrap_err()), None), "error {errno}");
 
         // As long as the whole disk fails, no file is considered corrupt.
         watch(|| probe(&stores, 1..100), |_| Some(errno));
-        assert_eq!((store.io_error().is_some(), store.damage()), (true, None), "error {errno}");
+        assert_eq!((store.io_error().is_some(), store.corruption()), (true, None), "error {errno}");
 
         probe(&stores, 100..101);
-        assert_eq!((store.io_error(), store.damage()), (None, None), "error {errno}");
+        assert_eq!((store.io_error(), store.corruption()), (None, None), "error {errno}");
         assert!(view.get(b"key").unwrap().is_some());
     }
 }
@@ -56,9 +56,9 @@ fn persistently_unreadable_sector_on_working_disk_is_corruption() {
     let Some(read) = watch(|| view.get(b"key"), fail_reads) else { return };
     assert!(read.is_err());
     watch(|| probe(&stores, 1..10), fail_reads);
-    assert_eq!(store.damage(), None);
+    assert_eq!(store.corruption(), None);
     watch(|| probe(&stores, 10..40), fail_reads);
-    assert!(store.damage().unwrap().contains("tables/0 is damaged"));
+    assert!(store.corruption().unwrap().contains("tables/0 is corrupt"));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn failed_flush_is_reported_as_io_error_unless_disk_is_full() {
         let Some(flushed) = watch(|| flush.write(&mut Vec::new()), fail_writes) else { return };
         assert!(flushed.is_err());
         watch(|| probe(&stores, 1..2), fail_writes);
-        assert_eq!((store.io_error().is_some(), store.damage()), (is_reported, None), "error {errno}");
+        assert_eq!((store.io_error().is_some(), store.corruption()), (is_reported, None), "error {errno}");
         probe(&stores, 2..3);
         assert_eq!(store.io_error(), None);
     }
@@ -111,7 +111,7 @@ fn failure_to_stage_snapshot_is_reported_as_io_error_of_replica() {
     let fail_writes = |call: &Call| call.is_change.then_some(libc::EROFS);
     let Some(received) = watch(|| staged(stage, &head(1), &rows, 50), fail_writes) else { return };
     follower.unstage();
-    assert_eq!((follower.io_error(), follower.damage()), (Some(received.unwrap_err()), None));
+    assert_eq!((follower.io_error(), follower.corruption()), (Some(received.unwrap_err()), None));
 
     probe(&stores, 1..2);
     assert_eq!(follower.io_error(), None);
@@ -129,5 +129,5 @@ fn failure_to_create_table_for_snapshot_is_reported_as_io_error() {
     stage.take(rows.slice(..cut))().unwrap();
     let fail_creating = |call: &Call| call.creates.then_some(libc::EROFS);
     let Some(received) = watch(stage.take(rows.slice(cut..)), fail_creating) else { return };
-    assert_eq!((follower.io_error(), follower.damage()), (Some(received.unwrap_err()), None));
+    assert_eq!((follower.io_error(), follower.corruption()), (Some(received.unwrap_err()), None));
 }

@@ -87,7 +87,7 @@ fn flush_of_range_delete_over_corrupt_block_succeeds_on_retry() {
     apply(&mut store, 4, &payload(WriteBatch::new().delete_range(key(1), key(4)).put(key(599), "last")));
     assert!(store.flush(&head(4)).unwrap().write(&mut Vec::new()).is_err());
     store.flush_ended();
-    assert!(store.damage().is_some());
+    assert!(store.corruption().is_some());
 
     saved(store.flush(&head(4)).unwrap());
     store.flush_ended();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use floe_shard::{Compacting, Export, FilePlace};
+use floe_shard::{Compacting, Export, FilePosition};
 use tempfile::TempDir;
 
 use super::file_calls::{Call, watch};
@@ -82,7 +82,7 @@ impl Node {
             if let JobDone::Staged(body) = stage.finish(&offer.head)()? {
                 return Ok(Some(body));
             }
-            for (mut place, end) in stage.take_lacking() {
+            for (mut place, end) in stage.take_missing() {
                 while place.offset < end {
                     let len @ 1.. = CHUNK.min(end - place.offset).min(*budget) else { return Ok(None) };
                     stage.take_file_chunks(vec![(place, offer.export.read(place, len as u32)?)])()?;
@@ -194,7 +194,7 @@ fn transferred_shard_equals_source_for_random_memtable_contents() {
                 let mut next = Node::empty();
                 let Manifest { tree, unflushed } = offer.decoded();
                 let read = |offset, len| {
-                    offer.export.read(FilePlace { file: tree.tables.len(), offset }, len).unwrap()
+                    offer.export.read(FilePosition { file: tree.tables.len(), offset }, len).unwrap()
                 };
                 let bytewise = Bytes::from_iter((0..unflushed.len.min(3000)).flat_map(|at| read(at, 1)));
                 assert!(bytewise == read(0, bytewise.len() as u32), "at {index}");
@@ -239,7 +239,7 @@ fn mismatched_manifest_and_out_of_bounds_pull_are_rejected() {
         assert!(
             offer
                 .export
-                .read(FilePlace { file, offset }, 1)
+                .read(FilePosition { file, offset }, 1)
                 .unwrap_err()
                 .contains("outside the offered files")
         );

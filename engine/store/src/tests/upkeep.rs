@@ -47,7 +47,7 @@ fn manual_compaction_leaves_one_run_and_compresses_old_tables() {
     for (index, is_compressed) in [(10_000, false), (10_001, true)] {
         assert_eq!(store.compact(index), Compacting::NeedsFlush);
         saved(store.flush(&head(index)).unwrap());
-        assert_eq!(store.compact(index), Compacting::UnderWay);
+        assert_eq!(store.compact(index), Compacting::InProgress);
         while store.compact_now() {}
         let size = store.current_view().tables.unwrap().size;
         assert_eq!((store.compact(index), store.table_runs(), size.keys), (Compacting::Done, 1, 10_000));

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use floe_os::environment;
 use floe_os::vfs::{DataPath, OpenOptions};
 use floe_raft::if_planted;
-use floe_shard::{FilePlace, ShardId};
+use floe_shard::{FilePosition, ShardId};
 use parking_lot::Mutex;
 
 use super::manifest::{ChecksummedFile, Content, Manifest};
@@ -119,7 +119,7 @@ impl Download {
 
     /// Deletes staged files that are not in the manifest, and returns the resume position and length of each
     /// incomplete file. Fails if the disk has no room for what all running transfers still need.
-    pub(crate) fn missing_parts(&mut self) -> io::Result<Vec<(FilePlace, u64)>> {
+    pub(crate) fn missing_parts(&mut self) -> io::Result<Vec<(FilePosition, u64)>> {
         let wanted = BTreeSet::from_iter(
             self.manifest.files().flat_map(|file| [self.path_of(file), self.partial_path_of(file)]),
         );
@@ -146,7 +146,7 @@ impl Download {
             }
             // A file is verified when its last byte arrives, so that byte is always pulled.
             let offset = self.partial_path_of(content).stat().map_or(0, |part| part.len).min(content.len - 1);
-            missing_parts.push((FilePlace { file, offset }, content.len));
+            missing_parts.push((FilePosition { file, offset }, content.len));
         }
 
         // The unflushed rows count twice, because they are written again as an SSTable.
@@ -177,7 +177,7 @@ impl Download {
 
     /// Writes the next chunk of the [missing parts](Self::missing_parts), under the same rate limit as other SSTable
     /// writes.
-    pub(crate) fn write(&mut self, place: FilePlace, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, place: FilePosition, bytes: &[u8]) -> io::Result<()> {
         let content = self.manifest.files().nth(place.file).expect("only files in the manifest are pulled");
         let part = self.partial_path_of(content);
         let mut open = match self.open.take() {

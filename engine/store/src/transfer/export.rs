@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use floe_raft::if_planted;
-use floe_shard::{Export, FilePlace, KeyRange};
+use floe_shard::{Export, FilePosition, KeyRange};
 use parking_lot::Mutex;
 
 use super::manifest::{ChecksummedFile, Manifest, TableFile};
@@ -74,7 +74,13 @@ impl TreeExport {
         Some(Self { tree_handle, stores, in_memory, offered: OnceLock::new(), open: Mutex::default() })
     }
 
-    fn read_table(&self, tables: &Tables, table: TableFile, place: FilePlace, len: u32) -> io::Result<Bytes> {
+    fn read_table(
+        &self,
+        tables: &Tables,
+        table: TableFile,
+        place: FilePosition,
+        len: u32,
+    ) -> io::Result<Bytes> {
         let ends_at_place =
             |(file, open): &mut (usize, ChecksummedFile)| *file == place.file && open.len == place.offset;
         let known = self.open.lock().extract_if(.., ends_at_place).next();
@@ -121,7 +127,7 @@ impl Export for TreeExport {
         Ok(())
     }
 
-    fn read(&self, place: FilePlace, len: u32) -> Result<Bytes, String> {
+    fn read(&self, place: FilePosition, len: u32) -> Result<Bytes, String> {
         let OfferedFiles { manifest, tables, unflushed } =
             self.offered.get().expect("the manifest is written before any file is read");
         if manifest.files().nth(place.file).is_none_or(|file| place.offset + u64::from(len) > file.len) {
@@ -135,7 +141,7 @@ impl Export for TreeExport {
             .map_err(|error| format!("{}: {error}", tables.path_of(table.number)))
     }
 
-    fn percent_before(&self, place: FilePlace) -> u8 {
+    fn percent_before(&self, place: FilePosition) -> u8 {
         let lens = || {
             self.offered.get().into_iter().flat_map(|offered| offered.manifest.files()).map(|file| file.len)
         };

@@ -11,7 +11,7 @@
 use crate::format::FileSpan;
 use crate::tree::read_at;
 use floe_os::vfs::File;
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use std::io;
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -61,12 +61,12 @@ impl Manifest {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        pack_behind(MANIFEST_MAGIC, self).into()
+        encode_with_magic(MANIFEST_MAGIC, self).into()
     }
 
     /// Returns `None` if the bytes are not a manifest, or if a file is empty or has 1 TiB or more.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let manifest: Self = unpack_behind(MANIFEST_MAGIC, bytes)?;
+        let manifest: Self = decode_with_magic(MANIFEST_MAGIC, bytes)?;
         let has_valid_lengths = manifest.files().all(|file| (1..1 << 40).contains(&file.len));
         has_valid_lengths.then_some(manifest)
     }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use floe_os::environment;
 use floe_os::vfs::DataPath;
 use floe_raft::if_planted;
-use floe_shard::{DumpHead, FilePlace, Job, JobDone, KeyRange, Stage, encode_dump};
+use floe_shard::{DumpHead, FilePosition, Job, JobDone, KeyRange, Stage, encode_dump};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,7 +122,7 @@ enum ReceivedBody {
     /// Rows that have not been ingested yet.
     Rows(RowReader),
     /// A manifest's download, and the parts of its files that are still missing.
-    Tables(Box<Download>, Vec<(FilePlace, u64)>),
+    Tables(Box<Download>, Vec<(FilePosition, u64)>),
 }
 
 impl ReceivedBody {
@@ -219,7 +219,7 @@ impl Stage for Staging {
         })
     }
 
-    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+    fn take_missing(&mut self) -> Vec<(FilePosition, u64)> {
         if let ReceivedBody::Tables(_, missing_parts) = &mut *self.body.lock() {
             std::mem::take(missing_parts)
         } else {
@@ -227,7 +227,7 @@ impl Stage for Staging {
         }
     }
 
-    fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
+    fn take_file_chunks(&mut self, chunks: Vec<(FilePosition, Bytes)>) -> Job {
         let body = self.body.clone();
         self.tree.job(move |_| {
             let ReceivedBody::Tables(download, _) = &mut *body.lock() else {

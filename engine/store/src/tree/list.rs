@@ -23,7 +23,7 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use floe_raft::{Index, if_planted};
-use floe_shard::archive::{pack_behind, unpack_behind};
+use floe_shard::archive::{decode_with_magic, encode_with_magic};
 use floe_shard::{DumpHead, KeyRange};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -274,14 +274,14 @@ fn encode(runs: &[Run], head: Option<FlushRecord>) -> Bytes {
     };
     let tables = tables_of(runs).iter().map(|table| table.listed()).collect();
     let runs = runs.iter().map(|run| run.iter().map(listed).collect()).collect();
-    pack_behind(MAGIC, &ListContent { tables, runs, head })
+    encode_with_magic(MAGIC, &ListContent { tables, runs, head })
 }
 
 fn decode(folder: &Arc<TreeFolder>, bytes: &[u8]) -> Result<(Option<FlushRecord>, Vec<Run>), StoreError> {
     let path = pair::path_of(&folder.path, 0);
     let unknown =
         || StoreError::corrupt_at(&path, 0, "it is not a table list in a format that this release knows");
-    let ListContent { tables, runs, head } = unpack_behind(MAGIC, bytes).ok_or_else(unknown)?;
+    let ListContent { tables, runs, head } = decode_with_magic(MAGIC, bytes).ok_or_else(unknown)?;
     let tables = Vec::from_iter(tables.into_iter().map(|listed| Arc::new(Table::new(folder, listed))));
     let extent = |ListedExtent { table, part }| {
         let table = &tables[tables.binary_search_by_key(&table, |table| table.number).ok()?];
@@ -338,7 +338,7 @@ pub(super) fn check_writable(dir: &DataPath) -> io::Result<()> {
 pub fn tables_of_tree(dir: &Path) -> Option<Vec<u64>> {
     let dir = &DataPath::open_root(dir).ok()?;
     Some(match find_pair(dir).ok()? {
-        Some(found) => unpack_behind::<ListContent>(MAGIC, &found.content)?
+        Some(found) => decode_with_magic::<ListContent>(MAGIC, &found.content)?
             .tables
             .iter()
             .map(|table| table.number)

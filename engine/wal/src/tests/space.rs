@@ -252,7 +252,7 @@ fn writer_waits_on_full_disk_and_resumes_when_space_returns() {
 fn new_segments_have_minimum_size_on_nearly_full_disk() {
     let longest = |is_disk_nearly_full| {
         let mut node = Node::boot(Disk::default(), config);
-        node.wal.save_room(is_disk_nearly_full);
+        node.wal.set_disk_nearly_full(is_disk_nearly_full);
         write_entries(&mut node, 300, u64::MAX);
         let recovered = recover(&mut node.disk).expect("the log is intact");
         recovered.segments.used.iter().map(|file| file.bytes).max()

@@ -215,7 +215,7 @@ impl Wal {
         let open = self.open.get_or_insert_with(|| {
             self.seq_next += 1;
             let seq = self.seq_next - 1;
-            let body = Gather::expecting(self.last_copied_bytes);
+            let body = Gather::with_expected_len(self.last_copied_bytes);
             OpenFrame { seq, body, ..OpenFrame::default() }
         });
         open.body_bytes += len;

@@ -36,7 +36,7 @@ fn in_flight_append_invalidates_scan_of_its_prefix() {
     let range = (SmallBytes::from("q"), SmallBytes::from("r"));
     let lock = leader.read(None, Span::Range(range.0.clone(), range.1.clone())).unwrap().pages[0].lock;
     leader.submit(write(commit(append_part("q"))));
-    let scanned = Check::Vouched(LeaderValidatedRange { range, shard: SHARD.0, lock }.into());
+    let scanned = Check::LeaderValidated(LeaderValidatedRange { range, shard: SHARD.0, lock }.into());
     let command = commit(Part { checks: vec![scanned], ..put_part("a", 1) });
     assert_eq!(
         leader.send(LeaderRequest::Propose(ticket(1), command)),
@@ -87,7 +87,7 @@ fn version_6_append_neither_waits_for_consumer_nor_invalidates_its_scan() {
     leader.submit(precise_append());
     let Span::Range(start, end) = head.covered else { panic!("a scan covers a range") };
     let scanned = LeaderValidatedRange { range: (start, end), shard: SHARD.0, lock: head.lock };
-    let consume = commit(Part { checks: vec![Check::Vouched(scanned.into())], ..put_part("a", 1) });
+    let consume = commit(Part { checks: vec![Check::LeaderValidated(scanned.into())], ..put_part("a", 1) });
     assert!(is_written(leader.request_leader(LeaderRequest::Propose(ticket(1), consume))));
 }
 

@@ -63,7 +63,7 @@ fn queued_claims_of_dead_client_expire_together() {
     }
     let waiting = leader.submit(put("a", ""));
     leader.run_for(SECOND * 9 / 10);
-    assert_eq!((leader.answer(waiting), &leader.replies), (None, &vec![LeaderReply::AskAgain; 48]));
+    assert_eq!((leader.answer(waiting), &leader.replies), (None, &vec![LeaderReply::Resend; 48]));
     leader.run_for(SECOND * 3 / 10);
     assert!(is_written(leader.answer(waiting)));
 }
@@ -96,7 +96,7 @@ fn leader_validated_range_has_version_4_and_conflicts_with_in_flight_put() {
         let mut leader = Leader::new();
         let lock = leader.read(None, all()).unwrap().pages[0].lock;
         let validated_range = LeaderValidatedRange { range: ("".into(), "".into()), shard: SHARD.0, lock };
-        let part = Part { checks: vec![Check::Vouched(validated_range.into())], ..put_part("a", 1) };
+        let part = Part { checks: vec![Check::LeaderValidated(validated_range.into())], ..put_part("a", 1) };
         let command = TransactionStep::Commit { id: id(1, 1), primary: "a".into(), others: Vec::new(), part }
             .encode(1, None);
         assert_eq!(CommandHead::version_of(&command), 4);
@@ -210,7 +210,7 @@ fn conflict_positions_in_replies_are_compatible_with_release_0_4() {
     for claimed in [None, Some(7)] {
         let old =
             OldPages { pages: Vec::new(), age_ns: 0, highest_ticket: 0, are_claimed: claimed.is_some() };
-        let new = Pages { claimed, ..Pages::undated(Vec::new()) };
+        let new = Pages { claimed, ..Pages::without_age(Vec::new()) };
         assert_eq!(
             rkyv::from_bytes::<OldPages, Error>(&rkyv::to_bytes::<Error>(&new).unwrap()).unwrap(),
             old

@@ -75,7 +75,7 @@ impl Contenders {
         for _ in 0..20 * count {
             for (id, reply) in self.turn(5 * MS) {
                 let number = self.reads.remove(&id).unwrap();
-                if reply == LeaderReply::AskAgain {
+                if reply == LeaderReply::Resend {
                     self.read(number);
                 } else {
                     self.submit(LeaderRequest::Propose(ticket(number), encode_put(1, b"hot", b"").unwrap()));
@@ -169,7 +169,7 @@ fn full_queue_rejects_highest_ticket_and_readmits_probed_call() {
     let [.., beyond] = [(); 4].map(|()| contenders.join());
     assert_eq!(contenders.turn(0).len(), 1);
     assert_eq!(contenders.leader.answers.remove(&beyond), Some(BUSY));
-    assert!(contenders.turn(400 * MS).iter().map(|(_, reply)| reply).eq([&LeaderReply::AskAgain; 2]));
+    assert!(contenders.turn(400 * MS).iter().map(|(_, reply)| reply).eq([&LeaderReply::Resend; 2]));
 
     // New calls fill the queue before call 2 has resent its read.
     let [_, last] = [(); 2].map(|()| contenders.join());

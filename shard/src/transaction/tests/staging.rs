@@ -16,7 +16,7 @@ fn stage(number: u64, key: &'static str, stamp: Option<Stamp>) -> Request {
         primary: "p".into(),
         id: id(1, number),
         witness: key.into(),
-        hulls: covering_spans,
+        covering_spans: covering_spans,
         part: put_part(key, 1),
     };
     write(step.encode(1, stamp))
@@ -48,7 +48,7 @@ fn check_status_finds_staged_part_and_its_receipt_only_at_witness_key() {
     assert!(is_written(leader.status(1, "a")));
     assert_eq!(leader.status(1, "b"), ABORTED);
     leader.run_for(2 * SECOND);
-    let Recovery { kind, spans, .. } = &leader.recoveries[0];
+    let TransactionRecovery { kind, spans, .. } = &leader.recoveries[0];
     assert_eq!((*kind, &spans[..]), (RecoveryKind::Record, &[Span::Key("p".into())][..]));
 }
 
@@ -64,7 +64,7 @@ fn overdue_staged_primary_lists_all_parts_and_only_first_decide_counts() {
         let mut leader = Leader::with_shortcuts();
         leader.call(stage(1, "p", None));
         leader.run_for(SECOND * 3 / 2);
-        let [Recovery { kind, spans, .. }] = &leader.recoveries[..] else {
+        let [TransactionRecovery { kind, spans, .. }] = &leader.recoveries[..] else {
             panic!("{:?}", leader.recoveries)
         };
         assert_eq!((*kind, spans.len()), (RecoveryKind::StagedPrimary, 2));

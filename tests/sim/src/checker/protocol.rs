@@ -11,7 +11,7 @@
 
 use super::Violation;
 use floe_shard::ownership::Service;
-use floe_shard::transaction::{Holding, SmallBytes, Span, TransactionId};
+use floe_shard::transaction::{LockTableItem, SmallBytes, Span, TransactionId};
 use floe_shard::{Descriptor, MultiRaft, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,7 +22,7 @@ struct ShardState {
     descriptor: Descriptor,
     service: Service,
     /// The parts and records.
-    holdings: Vec<(TransactionId, Holding)>,
+    holdings: Vec<(TransactionId, LockTableItem)>,
     watermarks: Vec<TransactionId>,
 }
 
@@ -58,7 +58,7 @@ impl ProtocolChecker {
         self.shards.values().any(|shard| shard.service == Service::Frozen)
     }
 
-    fn holdings(&self) -> impl Iterator<Item = &(TransactionId, Holding)> {
+    fn holdings(&self) -> impl Iterator<Item = &(TransactionId, LockTableItem)> {
         self.shards.values().flat_map(|shard| &shard.holdings)
     }
 
@@ -83,7 +83,7 @@ impl ProtocolChecker {
         };
         if self.shards.get(&shard).is_none_or(|known| known.version < version) {
             let mut holdings = multi.holdings(shard);
-            let watermarks = holdings.extract_if(.., |(_, holding)| *holding == Holding::Watermark);
+            let watermarks = holdings.extract_if(.., |(_, holding)| *holding == LockTableItem::Watermark);
             let watermarks = Vec::from_iter(watermarks.map(|(id, _)| id));
             self.watermarks.extend(watermarks.iter().map(|id| (*id, descriptor.range.clone().into())));
             let descriptor = descriptor.clone();
@@ -119,8 +119,10 @@ impl ProtocolChecker {
     fn record_transactions(&mut self) {
         for (id, holding) in self.shards.values().flat_map(|shard| &shard.holdings) {
             match (holding, self.transactions.get_mut(id)) {
-                (Holding::Record(key), Some(transaction)) => _ = transaction.records.insert(key.clone()),
-                (Holding::Part { primary, .. }, None) => {
+                (LockTableItem::Record(key), Some(transaction)) => {
+                    _ = transaction.records.insert(key.clone())
+                }
+                (LockTableItem::Part { primary, .. }, None) => {
                     self.transactions.insert(
                         *id,
                         TransactionRecord { primary: primary.clone(), records: BTreeSet::new() },
@@ -155,10 +157,11 @@ impl ProtocolChecker {
 
     fn check_records(&self) -> Option<&'static str> {
         self.holdings().find_map(|(id, holding)| {
-            let Holding::Part { witness, .. } = holding else { return None };
+            let LockTableItem::Part { witness, .. } = holding else { return None };
             let TransactionRecord { primary, records } = &self.transactions[id];
-            let is_gone =
-                |key: &SmallBytes| !self.holdings().any(|held| *held == (*id, Holding::Record(key.clone())));
+            let is_gone = |key: &SmallBytes| {
+                !self.holdings().any(|held| *held == (*id, LockTableItem::Record(key.clone())))
+            };
             if records.contains(primary) && is_gone(primary) {
                 return Some("part outlives record");
             }

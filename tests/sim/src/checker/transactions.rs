@@ -22,7 +22,7 @@ use super::Violation;
 use bytes::Bytes;
 use floe_raft::Index;
 use floe_shard::KeyRange;
-use floe_shard::command::number;
+use floe_shard::command::parse_counter;
 use floe_shard::transaction::{Change, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,8 @@ pub type Reads = Vec<(KeyRange, Rows)>;
 
 /// The number of the write that a value names.
 pub fn writer_of(value: &[u8]) -> Option<usize> {
-    number(value.strip_prefix(WRITER_PREFIX.as_bytes())?.trim_ascii_end()).map(|number| number as usize)
+    parse_counter(value.strip_prefix(WRITER_PREFIX.as_bytes())?.trim_ascii_end())
+        .map(|number| number as usize)
 }
 
 #[derive(Debug, Default)]
@@ -104,8 +105,9 @@ pub fn apply(change: Change, state: &mut Rows) {
         Change::Delete(key) => drop(state.remove(&*key)),
         Change::DeleteRange(start, end) => state.retain(|key, _| **key < *start || **key >= *end),
         Change::Add(key, amount) => {
-            let before =
-                state.get(&*key).map_or(0, |value| number(value).expect("nothing is put into a counter"));
+            let before = state
+                .get(&*key)
+                .map_or(0, |value| parse_counter(value).expect("nothing is put into a counter"));
             state.insert(key.to_bytes(), (before + amount).to_string().into());
         }
         Change::Mutate(key, mutations) => {

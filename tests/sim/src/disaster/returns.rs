@@ -31,13 +31,13 @@ impl Cluster {
 
     pub(crate) fn accepts_clients(&self, node: usize) -> bool {
         self.nodes[node].is_started()
-            && self.nodes[node].cluster_state().is_some_and(|state| state.why_lost().is_none())
+            && self.nodes[node].cluster_state().is_some_and(|state| state.lost_reason().is_none())
     }
 
     /// Exchanges a node's list of lost nodes with others, at the addresses that the production `ClusterState`
     /// chooses.
     pub(crate) fn exchange_lost_nodes(&self, node: usize, own: &ClusterState, seeds: &[String]) {
-        let named = own.whom_to_compare_with(&BTreeSet::new());
+        let named = own.peers_to_compare_losses_with(&BTreeSet::new());
         let has_seeds = !named.is_empty() && !self.plan.is_listed_founder(self.nodes[node].id);
         let seeds = if has_seeds { seeds } else { &[] };
         for address in named.values().chain(seeds) {
@@ -45,8 +45,8 @@ impl Cluster {
                 && self.accepts_clients(other)
                 && let Some(other) = self.nodes[other].cluster_state()
             {
-                other.hear_losses(own.losses());
-                own.hear_losses(other.losses());
+                other.merge_losses(own.losses());
+                own.merge_losses(other.losses());
             }
         }
     }

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use floe_core::placement::recovery::Plan;
+use floe_core::placement::recovery::StoredPlan;
 use floe_shard::ownership::{RecoveryOrder, Service};
 use floe_shard::{ShardId, StateView};
 
@@ -27,20 +27,20 @@ pub(crate) struct Rollbacks {
 
 impl Rollbacks {
     /// Records the orders of a plan that is about to be stored.
-    pub(super) fn on_plan(&mut self, plan: &Plan) {
+    pub(super) fn on_plan(&mut self, plan: &StoredPlan) {
         for (_, shard, order) in &plan.orders {
             match order {
                 RecoveryOrder::ForceQuorum(_) => {
                     self.held.insert(ShardId(*shard));
                     self.floors.insert(ShardId(*shard), plan.number);
                 }
-                RecoveryOrder::Salvage(_) => _ = self.held.insert(ShardId(*shard)),
+                RecoveryOrder::RescueRows(_) => _ = self.held.insert(ShardId(*shard)),
                 RecoveryOrder::Release(release) => {
                     for piece in &release.pieces {
                         self.releases.insert((ShardId(piece.shard), release.range_epoch), release.version);
                     }
                 }
-                RecoveryOrder::Found(_) => {}
+                RecoveryOrder::CreateEmpty(_) => {}
             }
         }
     }

@@ -87,7 +87,7 @@ impl Cluster {
                 Some(format!("{shard} has the wrong replicas:\n{}\n{unsettled:?}", self.describe(shard)))
             }
             None if self.elastic.is_joining => Some("a join has not finished".into()),
-            None if records.any(|record| record.standing == MemberState::Draining) => {
+            None if records.any(|record| record.state == MemberState::Draining) => {
                 Some("a drain has not finished".into())
             }
             None => unsettled.or_else(|| self.find_wrong_address()),

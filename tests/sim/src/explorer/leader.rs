@@ -16,7 +16,7 @@ use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
 use floe_shard::changes::WatchLimits;
 use floe_shard::output::{DumpSave, Output, PersistToken};
-use floe_shard::transaction::Resumed;
+use floe_shard::transaction::PauseView;
 use floe_shard::{
     CoreAddr, Descriptor, Event, Half, Job, MultiRaft, NodeId, Refusal, RequestId, Route, ShardConfig,
     ShardId, Split, SplitEvent, StateMachine, open_dump_with,
@@ -193,7 +193,7 @@ impl Leader {
         }
         let map = self.cells.routing_table.map();
         if let Some(owner) = self.descriptor().and_then(|own| map.locate(&own.range.start)) {
-            self.multi.maybe_give_way(self.shard, owner);
+            self.multi.maybe_leave_if_superseded(self.shard, owner);
         }
         self.multi.tick(now);
         self.output.turned.clear();
@@ -277,7 +277,7 @@ impl Leader {
         turn.tasks.extend((!recoveries.is_empty()).then_some(Task::Recover(recoveries)));
     }
 
-    fn hold_view(&self, now: Nanos, Resumed { snapshot, index, state, .. }: Resumed) -> Reply {
+    fn hold_view(&self, now: Nanos, PauseView { snapshot, index, state, .. }: PauseView) -> Reply {
         let views = &self.cells.views;
         let span = state.range.clone().into();
         let number = views.hold_for_snapshot(now, snapshot, self.shard, state, Default::default());

@@ -13,7 +13,7 @@ use crate::transactions::{expiry, workload};
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_shard::ownership::Frozen;
-use floe_shard::transaction::Recovery;
+use floe_shard::transaction::TransactionRecovery;
 use floe_shard::{Descriptor, ShardId, Split};
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ const TRIES: u32 = 25;
 /// A background task of a node.
 #[derive(Clone)]
 pub(super) enum Task {
-    Recover(Vec<Recovery>),
+    Recover(Vec<TransactionRecovery>),
     /// Starts to merge these neighbors.
     Freeze(Box<[Descriptor; 2]>),
     Absorb(Box<Frozen>),

@@ -140,7 +140,7 @@ impl Port for ExplorerPort {
         self.clock.local(self.mailbox.now.load(Relaxed))
     }
 
-    fn wall(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         self.now()
     }
 

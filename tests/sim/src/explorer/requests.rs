@@ -52,7 +52,7 @@ pub(super) struct Requests {
 impl Requests {
     /// Whether any request is open, apart from the polls that a watch may have left behind.
     pub fn has_open(&self) -> bool {
-        self.open.values().any(|request| !request.op.parks())
+        self.open.values().any(|request| !request.op.is_long_poll())
     }
 
     pub fn take_slots(&mut self) -> Vec<Arc<Slot>> {
@@ -124,7 +124,7 @@ impl Explorer {
             }
             Message::Deadline(id) => {
                 let Some(request) = self.requests.open.get(&id) else { return };
-                let reply = if request.is_in_flight && request.op.changes_something() {
+                let reply = if request.is_in_flight && request.op.has_side_effects() {
                     Reply::Unknown(UnknownReason::DeadlinePassed)
                 } else {
                     Reply::Refused(Refusal::DeadlinePassed)
@@ -138,7 +138,7 @@ impl Explorer {
         let Some(request) = self.requests.open.get_mut(&id) else { return };
         let table = &self.nodes[request.node].cells.routing_table;
         let is_from_leader = matches!(request.target(), Target::Shard(_));
-        if is_from_leader && reply.is_of_routing() {
+        if is_from_leader && reply.is_routing_failure() {
             if let Reply::Refused(Refusal::WrongEpoch { descriptor }) = &reply {
                 table.learn([&**descriptor]);
             }
@@ -152,7 +152,7 @@ impl Explorer {
                 is_from_leader && table.map().get(shard).is_some()
             }
             Reply::Refused(Refusal::NotLeader { .. } | Refusal::AskAnother { .. }) => is_from_leader,
-            Reply::Unknown(_) => !request.op.changes_something(),
+            Reply::Unknown(_) => !request.op.has_side_effects(),
             _ => false,
         };
         if !retries {

@@ -37,7 +37,7 @@ impl Cluster {
                 // The disk is full, and its cores either are told so or find out from errors. Or it is only low on
                 // space.
                 let (fill, is_full) =
-                    *self.random.pick(&[(Fill::Roomy, true), (Fill::Short, false), (Fill::Full, true)]);
+                    *self.random.pick(&[(Fill::Sufficient, true), (Fill::Short, false), (Fill::Full, true)]);
                 disk.profile.full = is_full;
                 disk.profile.overwrites_wait = is_full && self.random.percent(25);
                 self.nodes[node].disk_space.set(fill, 0);

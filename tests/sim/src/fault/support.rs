@@ -58,7 +58,7 @@ impl Cluster {
 
     /// Withholds turns from a node's replica of a shard for a while.
     pub fn starve_replica(&mut self, node: usize, shard: ShardId, duration_ns: Nanos) {
-        self.for_each_multi_raft(node, |multi| multi.put_off_turn(shard));
+        self.for_each_multi_raft(node, |multi| multi.defer_turn(shard));
         self.queue.after(duration_ns, Event::EndFault(Fault::StarveReplica(node)));
     }
 

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use floe_shard::{Dump, Export, FilePlace};
+use floe_shard::{Dump, Export, FilePosition};
 
 const MAGIC: &[u8] = b"SHELFMAN";
 
@@ -30,12 +30,12 @@ impl Export for Exported {
         Ok(())
     }
 
-    fn read(&self, FilePlace { file, offset }: FilePlace, len: u32) -> Result<Bytes, String> {
+    fn read(&self, FilePosition { file, offset }: FilePosition, len: u32) -> Result<Bytes, String> {
         let part = self.0.get(file).and_then(|file| file.get(offset as usize..)?.get(..len as usize));
         part.map(Bytes::copy_from_slice).ok_or_else(|| "no file has this part".into())
     }
 
-    fn percent_before(&self, place: FilePlace) -> u8 {
+    fn percent_before(&self, place: FilePosition) -> u8 {
         (place.file * 100 / self.0.len()) as u8
     }
 }

@@ -450,7 +450,7 @@ impl StateMachine for ModelStore {
 }
 
 impl StoreInternals for ModelStore {
-    fn takes_transactions(&self) -> bool {
+    fn supports_transactions(&self) -> bool {
         true
     }
 

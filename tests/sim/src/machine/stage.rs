@@ -5,7 +5,7 @@ use super::export::open_manifest;
 use super::files::{Flushed, OpenedFiles};
 use super::shelf::{TreeRef, decode_full_snapshot};
 use bytes::Bytes;
-use floe_shard::{DumpHead, FilePlace, Job, JobDone, ShardId, Stage};
+use floe_shard::{DumpHead, FilePosition, Job, JobDone, ShardId, Stage};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -17,7 +17,7 @@ pub(super) struct Staged {
     /// The part of the snapshot that has been received.
     body: Mutex<Vec<u8>>,
     shard: ShardId,
-    lacking: Mutex<Vec<(FilePlace, u64)>>,
+    lacking: Mutex<Vec<(FilePosition, u64)>>,
 }
 
 impl Staged {
@@ -58,14 +58,14 @@ impl Staged {
             for (file, &[sum, len]) in manifest.iter().enumerate() {
                 let received = staged.entry(sum).or_default();
                 let offset = received.len() as u64;
-                lacking.extend((offset < len).then_some((FilePlace { file, offset }, len)));
+                lacking.extend((offset < len).then_some((FilePosition { file, offset }, len)));
                 whole.extend_from_slice(received);
             }
             lacking.is_empty().then_some(whole)
         })?
     }
 
-    fn take_chunk(&self, FilePlace { file, offset }: FilePlace, bytes: &[u8]) {
+    fn take_chunk(&self, FilePosition { file, offset }: FilePosition, bytes: &[u8]) {
         let [sum, _] = open_manifest(&self.body()).expect("only a manifest lacks files")[file];
         self.files.with_staged(self.shard, |staged| {
             // Ignore a late chunk from an abandoned transfer.
@@ -106,11 +106,11 @@ impl Stage for Staging {
         Box::new(move || Ok(staged.take(&part)))
     }
 
-    fn take_lacking(&mut self) -> Vec<(FilePlace, u64)> {
+    fn take_missing(&mut self) -> Vec<(FilePosition, u64)> {
         std::mem::take(&mut self.0.lacking.lock().expect("the lock is not poisoned"))
     }
 
-    fn take_file_chunks(&mut self, chunks: Vec<(FilePlace, Bytes)>) -> Job {
+    fn take_file_chunks(&mut self, chunks: Vec<(FilePosition, Bytes)>) -> Job {
         let staged = self.0.clone();
         Box::new(move || {
             for (place, bytes) in chunks.iter() {

@@ -26,7 +26,7 @@ use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::views::read_cell::ReadCells;
 use floe_raft::Nanos;
-use floe_shard::transaction::{Recovery, RecoveryKind, STEP_VERSION, TransactionStep};
+use floe_shard::transaction::{RecoveryKind, STEP_VERSION, TransactionRecovery, TransactionStep};
 use floe_shard::{CommandHead, Refusal, Route, UnknownReason};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -172,7 +172,7 @@ fn maybe_delay_commit(cluster: &mut Cluster, world: &TransactionWorld, node: usi
         id.serial.1 -= 1;
         // Only the recovery of a record uses the route.
         let route = Route { shard: request.shard(), range_epoch: 0 };
-        let late = Recovery {
+        let late = TransactionRecovery {
             id,
             route,
             key: primary,
@@ -265,7 +265,7 @@ impl Port for SimPort {
     }
 
     /// Returns a wall clock that is skewed differently on each node.
-    fn wall(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         self.now() + self.node as u64 * 100 * MS
     }
 

@@ -191,7 +191,7 @@ impl WorldState {
             (Some(CommitScript::LatePrimary), true) => RequestFate::Late(1_500 * MS),
             (Some(CommitScript::SilentPart), false) => RequestFate::Unanswered(1_600 * MS),
             (Some(CommitScript::SplitParts), _) => {
-                let span = part.hull().expect("a part has keys");
+                let span = part.covering_span().expect("a part has keys");
                 self.jobs.push((100 * MS, Box::new(move |cluster| cluster.split_within(&span))));
                 RequestFate::Normal
             }

@@ -8,7 +8,7 @@ use crate::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::error::{CommitOutcome, TransactError};
 use floe_core::op::{HeldView, HolderRequest, Op, Reply};
-use floe_core::routing::once::Handle;
+use floe_core::routing::once::ClientSession;
 use floe_core::routing::slot::{Slot, Wait};
 use floe_core::routing::task::spawn;
 use floe_core::scan_options::ScanOptions;
@@ -274,7 +274,7 @@ impl dyn ClientPort {
     }
 
     pub(crate) fn caller(self: &Arc<Self>) -> Caller {
-        let once = (self.below(2) == 0).then(|| Handle::new(self.random().into()));
+        let once = (self.below(2) == 0).then(|| ClientSession::new(self.random().into()));
         let timeout_ns = [300 * MS, 300 * MS, 3 * SEC][self.below(3) as usize];
         let rechecked_rows_max = if self.below(3) == 0 { 0 } else { RECHECKED_ROWS_MAX };
         Caller { port: self.clone(), timeout_ns, once, rechecked_rows_max }

@@ -4,7 +4,7 @@
 //! The tests cover both sending and receiving it, with one real core and a mock peer.
 
 use floe_checker::random::Random;
-use floe_core::boot_record::{Founding, Stage};
+use floe_core::boot_record::{BootstrapStage, Founding};
 use floe_core::features::{Feature, ProtocolVersion};
 use floe_core::op::Reply;
 use floe_core::protocol::codec;
@@ -139,8 +139,8 @@ impl Core {
         );
         match ControlMessage::decode(&body).unwrap() {
             ControlMessage::Farewell => return vec![farewell()],
-            ControlMessage::Request { id, request: ControlRequest::Founding, .. } => self.receive_control(
-                &ControlMessage::Reply(id, Ok(ControlReply::Founding(Stage::Founded, None))),
+            ControlMessage::Request { id, request: ControlRequest::Bootstrap, .. } => self.receive_control(
+                &ControlMessage::Reply(id, Ok(ControlReply::Bootstrap(BootstrapStage::Bootstrapped, None))),
             ),
             other => panic!("{other:?}"),
         }

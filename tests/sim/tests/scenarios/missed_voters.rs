@@ -44,7 +44,7 @@ fn change_until(cluster: &mut Cluster, change: &Change, standing: MemberState) -
         cluster.run_for(SEC)?;
         let record =
             cluster.node(0).cluster_state().and_then(|cluster_state| cluster_state.record_of(NodeId(3)));
-        if record.is_some_and(|record| record.standing == standing) {
+        if record.is_some_and(|record| record.state == standing) {
             return Ok(());
         }
     }

@@ -3,7 +3,7 @@
 use crate::fixture::{small, temp_dir};
 use floe::{ADDITIONS_MAX, Bytes, Config, Engine, NodeId, ShardId, WriteBatch, WriteError, WriteOutcome};
 use floe_core::op::{Op, Reply};
-use floe_core::routing::once::Handle;
+use floe_core::routing::once::ClientSession;
 use floe_core::routing::routed_request::{RoutedRequest, RoutingKey};
 use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::{CommandHead, Refusal, Split, UnknownReason, encode, pre_split};
@@ -43,16 +43,16 @@ fn routed_request(batch: &WriteBatch) -> RoutedRequest {
 #[test]
 fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
     let routing_table = RoutingTable::default();
-    let handle = Handle::new(7);
+    let handle = ClientSession::new(7);
     let mut routed_request = routed_request(WriteBatch::new().add("a", 1));
-    routed_request.count_once(handle.open(10).unwrap());
+    routed_request.make_exactly_once(handle.open(10).unwrap());
     let forgotten = |horizon| Reply::Refused(Refusal::Forgotten { horizon });
-    routed_request.on_answer(0, forgotten(500), &routing_table).unwrap();
+    routed_request.on_reply(0, forgotten(500), &routing_table).unwrap();
     let (Op::Write { command, .. }, _) = routed_request.copy(|| 0) else { panic!() };
     assert_eq!(CommandHead::split(&command).unwrap().0.stamp.unwrap().number, 501);
     let doubt = Reply::Unknown(UnknownReason::Disconnected);
-    routed_request.on_answer(0, doubt.clone(), &routing_table).unwrap();
-    assert_eq!(routed_request.on_answer(0, forgotten(900), &routing_table), Err(doubt));
+    routed_request.on_reply(0, doubt.clone(), &routing_table).unwrap();
+    assert_eq!(routed_request.on_reply(0, forgotten(900), &routing_table), Err(doubt));
     assert_eq!(
         Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(),
         1023,
@@ -74,7 +74,7 @@ fn a_delete_up_to_the_end_of_a_shard_is_not_cut_short_by_a_split() {
     {
         let mut routed_request = routed_request(WriteBatch::new().delete_range(start, ""));
         let refusal = Refusal::WrongEpoch { descriptor: Box::new(halves[0].clone()) };
-        assert_eq!(routed_request.on_answer(0, Reply::Refused(refusal), &routing_table), Ok(0));
+        assert_eq!(routed_request.on_reply(0, Reply::Refused(refusal), &routing_table), Ok(0));
         assert_eq!(
             routed_request.reroute(&routing_table).map(|()| routed_request.copy(|| 0).0.shard()),
             routed

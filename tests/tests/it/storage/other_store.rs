@@ -117,7 +117,7 @@ fn another_state_machine_is_named_and_nothing_is_lost() {
         }
         for (store, name) in stores() {
             let error = refusal(Engine::open(config(dir.path(), &store)));
-            assert!(error.contains("own state machine") && error.contains(name), "{error}");
+            assert!(error.contains("custom state machine") && error.contains(name), "{error}");
         }
         open(dir.path(), "").expect("it may stay without a name").shutdown();
         open(dir.path(), "counter").expect("it may be given one").shutdown();

@@ -251,17 +251,17 @@ fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
     first.client().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);
     let node_infos =
-        |files: &Tls, shown: Vec<NodeInfo>| match ask(&first, files, &MetaRequest::Swap(shown, None)) {
-            Ok(ControlReply::Meta(MetaReply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+        |files: &Tls, shown: Vec<NodeInfo>| match ask(&first, files, &MetaRequest::Gossip(shown, None)) {
+            Ok(ControlReply::Meta(MetaReply::Gossip(node_infos, Some(registry)))) => (node_infos, registry),
             other => panic!("{other:?}"),
         };
     let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {
-        registry.nodes[2].standing == floe_core::placement::MemberState::Gone
+        registry.nodes[2].state == floe_core::placement::MemberState::Gone
     };
     let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
     let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
     let is_denied = |answer| matches!(answer, Err(ControlError::Denied(_)));
-    assert!(is_denied(ask(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
+    assert!(is_denied(ask(&first, &admin, &MetaRequest::Gossip(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
         let join = Change::Join(NodeInfo { node, store: 77, ..NodeInfo::default() }, String::new());
         assert!(is_denied(ask(&first, files, &MetaRequest::Change(join))));

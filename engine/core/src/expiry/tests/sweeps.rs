@@ -10,7 +10,7 @@ use crate::routing::slot::{Slot, Wait};
 use crate::routing::task::spawn;
 use bytes::Bytes;
 use floe_raft::{Mark, Nanos};
-use floe_shard::changes::{ChangesReply, ChangesRequest, Found};
+use floe_shard::changes::{ChangesFound, ChangesReply, ChangesRequest};
 use floe_shard::transaction::{Page, Span, Token};
 use floe_shard::{
     BusyReason, CommandResult, KeyRange, LeaderReply, LeaderRequest, MemoryStore, NodeId, Query, QueryResult,
@@ -93,7 +93,7 @@ impl Port for Shard {
     fn now(&self) -> Nanos {
         self.state.lock().now
     }
-    fn wall(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         0
     }
     fn random(&self) -> u64 {
@@ -120,7 +120,7 @@ impl Port for Shard {
                 let LeaderRequest::Changes(ChangesRequest::Expired { span, through }) = &*request else {
                     panic!("{request:?}")
                 };
-                let found = Found::Page(state.page(span, PAGE_ROWS, *through));
+                let found = ChangesFound::Page(state.page(span, PAGE_ROWS, *through));
                 let reply = LeaderReply::Changes(ChangesReply { origin: 1, version: 0, found }.into());
                 ready(Reply::Leader(reply.into()))
             }

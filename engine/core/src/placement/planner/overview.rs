@@ -54,7 +54,7 @@ impl Planner<'_> {
         PlanningInputs {
             policy: self.registry.policy.clone(),
             pins: self.registry.pins.clone(),
-            nodes: self.hosts.values().map(|host| (host.record.standing, host.health.state)).collect(),
+            nodes: self.hosts.values().map(|host| (host.record.state, host.health.state)).collect(),
             directory_version: self.directory.version(),
         }
     }

@@ -81,7 +81,7 @@ impl Planner<'_> {
 
     fn waiting_node(&self, host: &Host) -> Option<WaitingOrder> {
         let node = host.node();
-        let (what, undo) = match host.record.standing {
+        let (what, undo) = match host.record.state {
             MemberState::Draining => ("drain", format!("floe drain {node} --cancel")),
             MemberState::Evicting => ("eviction", format!("floe admit {node}")),
             MemberState::Active | MemberState::Evicted | MemberState::Gone => return None,
@@ -90,7 +90,7 @@ impl Planner<'_> {
         let remaining = &holding.shards;
         let hindrance = |&shard: &u64| self.need(self.directory.get(shard)?, Concern::Drain)?.err();
         let why = match self.directory.first_gap() {
-            _ if host.record.standing == MemberState::Evicting && holding.replicas() > 0 => {
+            _ if host.record.state == MemberState::Evicting && holding.replicas() > 0 => {
                 format!("it is still a member of some shards: run `floe evict {node}` again")
             }
             // One slice is enough. As the other shards leave, those that cannot eventually come first.

@@ -20,7 +20,7 @@ use floe_raft::{Nanos, if_planted};
 use floe_shard::Descriptor;
 use floe_shard::ownership::ReplicaReport;
 
-use super::Plan;
+use super::StoredPlan;
 use crate::placement::registry::Registry;
 
 /// A recovery skips at least this many shard ids.
@@ -50,7 +50,7 @@ impl Floors {
     }
 
     /// The floors for the next plan, given the highest numbers of the surviving replicas and the stored plan.
-    pub fn after(survivors: Self, registry: &Registry, stored: &Plan, wall: Nanos) -> Self {
+    pub fn after(survivors: Self, registry: &Registry, stored: &StoredPlan, wall: Nanos) -> Self {
         let highest_shard = survivors.shard.max(registry.next_shard).max(stored.next_shard);
         let shard = skip_ahead(highest_shard.max(survivors.epoch / EPOCHS_PER_SHARD_ID), SHARDS_AHEAD);
         let mut version = skip_ahead(survivors.version.max(stored.number), VERSIONS_AHEAD).max(wall / 1000);
@@ -65,7 +65,7 @@ fn skip_ahead(highest: u64, ahead: u64) -> u64 {
     (highest + ahead).next_multiple_of(ahead)
 }
 
-impl Plan {
+impl StoredPlan {
     /// The floor to which a recovery has raised row versions, if this plan records one.
     pub(crate) fn version_floor(&self) -> Option<u64> {
         (self.number >= VERSIONS_AHEAD).then_some(self.number)

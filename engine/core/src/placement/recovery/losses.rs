@@ -14,10 +14,10 @@ use floe_shard::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::floors::VERSIONS_AHEAD;
-use super::{NodeRecovery, Plan};
+use super::{NodeRecovery, StoredPlan};
 use crate::placement::{ClusterState, MemberState, Registry};
 
-pub const GIVEN_UP: &str = "was given up as lost by a recovery";
+pub const LOST_NODE_TEXT: &str = "was given up as lost by a recovery";
 
 /// The nodes that a cluster's recoveries have declared lost. The archived layout is used on the wire and in
 /// `lost.floe`.
@@ -45,7 +45,7 @@ impl Losses {
     }
 
     /// Adds the lost nodes of a plan that this node has stored.
-    pub(super) fn add(&mut self, plan: &Plan, wall: Nanos) {
+    pub(super) fn add(&mut self, plan: &StoredPlan, wall: Nanos) {
         if plan.lost.iter().any(|node| !self.nodes.contains(node)) {
             self.nodes.extend(&plan.lost);
             self.recovered_at = wall.max(self.recovered_at.saturating_add(1));
@@ -54,8 +54,8 @@ impl Losses {
 }
 
 /// The message about a lost node. It is short enough for the reply to a hello.
-pub fn given_up(NodeId(node): NodeId) -> String {
-    format!("node {node} {GIVEN_UP}. To rejoin, it needs an empty directory")
+pub fn lost_node_message(NodeId(node): NodeId) -> String {
+    format!("node {node} {LOST_NODE_TEXT}. To rejoin, it needs an empty directory")
 }
 
 impl NodeRecovery {
@@ -63,7 +63,7 @@ impl NodeRecovery {
     /// because lost nodes that keep serving increment theirs too. So a registry that lists a barred node as a
     /// member again is rejected.
     pub fn admits(&self, known: &Registry, offered: &Registry) -> bool {
-        let is_gone = |node| known.node(node).is_some_and(|record| record.standing == MemberState::Gone);
+        let is_gone = |node| known.node(node).is_some_and(|record| record.state == MemberState::Gone);
         !offered
             .members()
             .any(|record| self.bars(NodeId(record.node_info.node)) && is_gone(record.node_info.node))
@@ -88,28 +88,28 @@ impl ClusterState {
     }
 
     /// Merges a list that comes from this node's cluster.
-    pub fn hear_losses(&self, losses: Losses) {
+    pub fn merge_losses(&self, losses: Losses) {
         let recovery = &mut self.locked().recovery;
         recovery.losses.keep_later(losses);
         recovery.is_lost |= recovery.losses.nodes.contains(&self.setup.node_info.node);
     }
 
     /// If this node knows that it is lost, the message that says why it no longer serves.
-    pub fn why_lost(&self) -> Option<String> {
+    pub fn lost_reason(&self) -> Option<String> {
         let is_lost = self.locked().recovery.is_lost;
         if_planted!(Bug::LostNodeServesOn if is_lost => return None);
-        is_lost.then(|| given_up(NodeId(self.setup.node_info.node)))
+        is_lost.then(|| lost_node_message(NodeId(self.setup.node_info.node)))
     }
 
     /// Whether a node was drained or is lost.
     pub fn is_gone(&self, node: NodeId) -> bool {
-        self.record_of(node).is_some_and(|record| record.standing == MemberState::Gone)
+        self.record_of(node).is_some_and(|record| record.state == MemberState::Gone)
     }
 
     /// The nodes whose lists may differ from this node's, with their addresses. A member that is not connected may
     /// have been through a recovery without this node. If there has possibly been a recovery, the other members and
     /// the lost nodes are also included until they are known to `agree`.
-    pub fn whom_to_compare_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
+    pub fn peers_to_compare_losses_with(&self, agree: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
         let mut members = self.members();
         let locked = self.locked();
         let Some(registry) = locked.registry.as_deref() else { return BTreeMap::new() };

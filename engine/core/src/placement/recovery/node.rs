@@ -10,7 +10,7 @@ use std::sync::Arc;
 use floe_raft::{Nanos, if_planted};
 use floe_shard::NodeId;
 
-use super::{Losses, Plan, RecoveryError, RecoveryReply, RecoveryRequest, Survey, SurveyPage};
+use super::{Losses, RecoveryError, RecoveryReply, RecoveryRequest, StoredPlan, Survey, SurveyPage};
 use crate::placement::ClusterState;
 
 /// A page ends with the replica that brings it to about this size.
@@ -20,8 +20,8 @@ const PAGE_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub struct NodeRecovery {
     /// The newest durable plan.
-    pub stored: Option<Arc<Plan>>,
-    unsaved: Option<Arc<Plan>>,
+    pub stored: Option<Arc<StoredPlan>>,
+    unsaved: Option<Arc<StoredPlan>>,
     survey: Option<SurveyInProgress>,
     pub(super) losses: Losses,
     /// This node knows that it is lost.
@@ -46,20 +46,20 @@ impl NodeRecovery {
     }
 
     /// If a survey is waiting for this core, returns its round and the plan that the core must execute first.
-    pub fn work_for(&self, core: u16) -> Option<(u64, Option<Arc<Plan>>)> {
+    pub fn work_for(&self, core: u16) -> Option<(u64, Option<Arc<StoredPlan>>)> {
         let request = self.survey.as_ref().filter(|survey| !survey.cores_done.contains(&core))?.request;
         // The request names a plan only after all survivors have stored it.
-        let may_execute = |plan: &Arc<Plan>| {
-            let is_requested = request.carries_out == Some(plan.number);
+        let may_execute = |plan: &Arc<StoredPlan>| {
+            let is_requested = request.plan_to_execute == Some(plan.number);
             if_planted!(Bug::PlanNotAwaited if !is_requested => return true);
             is_requested
         };
-        Some((request.round, self.stored.clone().filter(may_execute)))
+        Some((request.survey_id, self.stored.clone().filter(may_execute)))
     }
 
     /// Adds a core's part to the survey of this round.
     pub fn add(&mut self, round: u64, core: u16, part: Survey) {
-        let Some(survey) = self.survey.as_mut().filter(|survey| survey.request.round == round) else {
+        let Some(survey) = self.survey.as_mut().filter(|survey| survey.request.survey_id == round) else {
             return;
         };
         let is_first_part = survey.cores_done.insert(core);
@@ -101,7 +101,7 @@ impl ClusterState {
         let members = self.members();
         let mut locked = self.locked();
         let Some(survey) =
-            locked.recovery.survey.as_ref().filter(|survey| survey.request.round == page.round)
+            locked.recovery.survey.as_ref().filter(|survey| survey.request.survey_id == page.survey_id)
         else {
             // A later page of a survey that this node does not have: another process has replaced it.
             if page.skipped > 0 {
@@ -146,13 +146,13 @@ impl ClusterState {
     }
 
     /// The plan that is waiting to be made durable.
-    pub fn unsaved_plan(&self) -> Option<Arc<Plan>> {
+    pub fn unsaved_plan(&self) -> Option<Arc<StoredPlan>> {
         self.locked().recovery.unsaved.clone()
     }
 
     /// Records that a plan is durable. `wall` is the current wall-clock time if the plan was just saved, and 0 if
     /// it was found at startup.
-    pub fn on_plan_saved(&self, plan: Arc<Plan>, wall: Nanos) {
+    pub fn on_plan_saved(&self, plan: Arc<StoredPlan>, wall: Nanos) {
         let recovery = &mut self.locked().recovery;
         recovery.losses.add(&plan, wall);
         recovery.stored = Some(plan);

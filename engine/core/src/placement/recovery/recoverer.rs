@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use floe_raft::{Nanos, ReplicaId};
-use floe_shard::ownership::{ForcedQuorum, Piece, RecoveryOrder, Release, Salvage, Service};
+use floe_shard::ownership::{ForcedQuorum, RecoveryOrder, Release, ReleasedPiece, RescueRows, Service};
 use floe_shard::{Descriptor, Epoch, KeyRange, NodeId, ReplicaPlace, ReplicaRole, ShardId};
 
 use super::assessment::RecoveryPlan;
 use super::floors::{Floors, VERSIONS_AHEAD};
 use super::report::{RecoveryReport, SurvivingShard};
 use super::stale_copy::StaleCopy;
-use super::{Plan, RecoveryError, Survey};
+use super::{RecoveryError, StoredPlan, Survey};
 use crate::placement::registry::{MemberState, Registry};
 
 /// No more orders are added to a plan once it has about this size.
@@ -42,9 +42,9 @@ impl RecoveryOptions {
 #[derive(Debug)]
 pub enum RecoveryStep {
     /// Store this plan on every survivor.
-    Store(Box<Plan>),
+    Store(Box<StoredPlan>),
     /// With the next survey, have the survivors execute the plan with this number.
-    CarryOut(u64),
+    Execute(u64),
     /// Wait, for this reason.
     Wait(String),
     /// The recovery is complete.
@@ -59,7 +59,7 @@ pub struct Recoverer {
     began_at: Nanos,
     executed_plan: u64,
     /// The plan that the previous survey led to. The next survey must confirm it.
-    unconfirmed_plan: Option<Plan>,
+    unconfirmed_plan: Option<StoredPlan>,
     /// The version floor of this run's last orders, if they forced quorums. The releases that follow use the same
     /// floor, because skipping twice would move versions needlessly far ahead of the clock.
     forced_floor: Option<u64>,
@@ -87,7 +87,7 @@ impl Recoverer {
         let registry = newest_registry(surveys).ok();
         let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
         for (node, address) in surveys.iter().flat_map(|survey| &survey.members) {
-            let standing = registry.and_then(|newest| newest.node(*node)).map(|record| record.standing);
+            let standing = registry.and_then(|newest| newest.node(*node)).map(|record| record.state);
             let is_out =
                 lost.contains(node) || matches!(standing, Some(MemberState::Evicted | MemberState::Gone));
             if !is_out && surveys.iter().all(|survey| survey.node != *node) {
@@ -142,7 +142,7 @@ impl Recoverer {
             )));
         }
 
-        let mut plan = Plan {
+        let mut plan = StoredPlan {
             number: stored.number + 1,
             lost: lost.into_iter().collect(),
             orders: Vec::new(),
@@ -160,7 +160,7 @@ impl Recoverer {
         // Every survivor has stored these orders, so they may be executed.
         if !stored.orders.is_empty() {
             self.executed_plan = stored.number;
-            return Ok(RecoveryStep::CarryOut(stored.number));
+            return Ok(RecoveryStep::Execute(stored.number));
         }
 
         // All survivors now have the same plan without orders, so it is safe to make new ones.
@@ -191,8 +191,8 @@ impl Recoverer {
     /// make further orders or finish, if anything.
     fn add_orders(
         &self,
-        plan: &mut Plan,
-        stored: &Plan,
+        plan: &mut StoredPlan,
+        stored: &StoredPlan,
         registry: &Registry,
         surveys: &[Survey],
     ) -> Result<Option<String>, RecoveryError> {
@@ -223,14 +223,19 @@ impl Recoverer {
 struct OrderBuilder<'a> {
     report: &'a RecoveryReport<'a>,
     registry: &'a Registry,
-    plan: &'a mut Plan,
+    plan: &'a mut StoredPlan,
     bytes: usize,
     /// Its `shard` is the id that the next new shard gets.
     floors: Floors,
 }
 
 impl<'a> OrderBuilder<'a> {
-    fn new(report: &'a RecoveryReport, registry: &'a Registry, plan: &'a mut Plan, wall: Nanos) -> Self {
+    fn new(
+        report: &'a RecoveryReport,
+        registry: &'a Registry,
+        plan: &'a mut StoredPlan,
+        wall: Nanos,
+    ) -> Self {
         let floors = Floors::after(report.highest, registry, plan, wall);
         Self { report, registry, plan, bytes: 0, floors }
     }
@@ -328,8 +333,8 @@ impl<'a> OrderBuilder<'a> {
             if through == lowest_index {
                 let id = self.next_shard_id();
                 let new = self.single_voter_descriptor(node, id, range.clone(), self.floors.epoch);
-                let rescue = Salvage { replica: report.replica, through, descriptor: new.encode() };
-                self.add(node, ShardId(shard), range, RecoveryOrder::Salvage(rescue));
+                let rescue = RescueRows { replica: report.replica, through, descriptor: new.encode() };
+                self.add(node, ShardId(shard), range, RecoveryOrder::RescueRows(rescue));
             }
         }
     }
@@ -337,7 +342,7 @@ impl<'a> OrderBuilder<'a> {
     /// Orders the creation of an empty shard.
     fn create_empty(&mut self, node: u64, shard: u64, range: KeyRange, range_epoch: u64) {
         let descriptor = self.single_voter_descriptor(node, shard, range, range_epoch);
-        self.add(node, descriptor.shard, &descriptor.range, RecoveryOrder::Found(descriptor.encode()));
+        self.add(node, descriptor.shard, &descriptor.range, RecoveryOrder::CreateEmpty(descriptor.encode()));
     }
 
     /// The descriptor of a new shard with one voter.
@@ -373,7 +378,7 @@ impl<'a> OrderBuilder<'a> {
         for KeyRange { start, end } in shard.pieces.iter().cloned() {
             let end_epoch = self.end_epoch_at(&end);
             let id = if start == own_range.start { own_id.0 } else { self.next_shard_id() };
-            pieces.push(Piece { shard: id, range: (start, end), end_epoch });
+            pieces.push(ReleasedPiece { shard: id, range: (start, end), end_epoch });
         }
         let release = Release {
             held_epoch: epoch.range,

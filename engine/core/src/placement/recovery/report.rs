@@ -275,7 +275,7 @@ impl<'a> SurvivingShard<'a> {
                 let votes = half.iter().filter(|voter| votes_for(candidate, **voter)).count();
                 half.is_empty() || votes > half.len() / 2
             };
-            candidate.may_stand && candidate.voters.iter().all(wins)
+            candidate.may_campaign && candidate.voters.iter().all(wins)
         });
 
         // As in an election, the last entry's term counts for more than the length of the log.

@@ -33,7 +33,7 @@ fn sole_leader(
         last: (1, 9),
         uncommitted: 0,
         voters: [vec![(1, 1)], Vec::new()],
-        may_stand: true,
+        may_campaign: true,
         leads: true,
         has_lease: true,
         is_settled: true,
@@ -52,7 +52,7 @@ fn without_majority(report: ReplicaReport) -> ReplicaReport {
 fn survey(mut replicas: Vec<ReplicaReport>) -> Survey {
     replicas.push(sole_leader(0, ["", ""], 1, Service::Serving));
     let registry = Registry::empty(Policy::new(Balance::Full, 3));
-    let plan = Plan { number: 1, lost: vec![2, 3], ..Plan::default() };
+    let plan = StoredPlan { number: 1, lost: vec![2, 3], ..StoredPlan::default() };
     Survey { node: 1, registry: Some(registry), plan, replicas, ..Survey::default() }
 }
 
@@ -169,7 +169,7 @@ fn split(index: u64, range_epoch: u64, key: &'static str) -> PendingSplit {
 /// Returns the key ranges that the plan rescues, each with the log index at which its rows are copied.
 fn rescued(surveys: &[Survey]) -> String {
     let text = |order| {
-        let RecoveryOrder::Salvage(rescue) = order else { return None };
+        let RecoveryOrder::RescueRows(rescue) = order else { return None };
         let KeyRange { start, end } = Descriptor::decode(&rescue.descriptor).unwrap().range;
         Some(format!("{}..{} at {}", start.escape_ascii(), end.escape_ascii(), rescue.through))
     };
@@ -254,7 +254,7 @@ fn lost_child_is_rescued_before_left_neighbor_applies_merge() {
 }
 
 /// Returns the plan that results from one survey, at the given wall-clock time.
-fn plan_for(survey: &Survey, wall: u64) -> Plan {
+fn plan_for(survey: &Survey, wall: u64) -> StoredPlan {
     let surveys = std::slice::from_ref(survey);
     let mut recoverer = Recoverer::new(RecoveryOptions::lost([2, 3]), wall);
     recoverer.next(surveys).unwrap();
@@ -264,7 +264,7 @@ fn plan_for(survey: &Survey, wall: u64) -> Plan {
     *plan
 }
 
-fn release_in(plan: &Plan) -> &floe_shard::ownership::Release {
+fn release_in(plan: &StoredPlan) -> &floe_shard::ownership::Release {
     let [(.., RecoveryOrder::Release(release))] = &plan.orders[..] else { panic!("{:?}", plan.orders) };
     release
 }
@@ -274,7 +274,7 @@ fn second_recovery_skips_past_floors_of_stored_plan() {
     let mut survey = survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]);
     let first = plan_for(&survey, 0);
     // The replicas look as they did before the first recovery, so its plan is the only evidence of it.
-    survey.plan = Plan { number: first.number + 1, orders: Vec::new(), ..first.clone() };
+    survey.plan = StoredPlan { number: first.number + 1, orders: Vec::new(), ..first.clone() };
     let second = plan_for(&survey, 0);
     assert!(release_in(&second).version >= release_in(&first).version + 1_000_000_000_000);
     assert!(release_in(&second).range_epoch >= release_in(&first).range_epoch + 1_000_000);
@@ -310,7 +310,7 @@ fn release_reuses_version_floor_of_forced_quorum() {
     let forced = next_plan(survey(vec![without_majority(sole_leader(1, ["", ""], 1, Service::Serving))]));
     assert_eq!(forced.version_floor(), Some(WALL_NS / 1000));
 
-    let plan = Plan { number: forced.number + 1, orders: Vec::new(), ..forced };
+    let plan = StoredPlan { number: forced.number + 1, orders: Vec::new(), ..forced };
     let released = next_plan(Survey { plan, ..survey(vec![sole_leader(1, ["", ""], 1, Service::Held)]) });
     let [(.., RecoveryOrder::Release(release))] = &released.orders[..] else { panic!("{released:?}") };
     assert_eq!(release.version, WALL_NS / 1000);

@@ -20,11 +20,17 @@ fn finish_upgrade_needs_all_nodes_up_on_newest_release() {
     }
     cluster.silent.clear();
     assert!(cluster.run(5).version < ClusterVersion::NEWEST);
-    assert_eq!(cluster.registry.check_takes(ClusterVersion::V0_3), Ok(()));
+    assert_eq!(cluster.registry.check_accepts_release(ClusterVersion::V0_3), Ok(()));
     cluster.change(Change::FinishUpgrade).unwrap();
     let stored = Registry::decode(&cluster.registry.encode()).unwrap();
     assert_eq!((stored.cluster_version(), stored.transactions), (ClusterVersion::NEWEST, Transactions::On));
-    assert!(stored.check_takes(ClusterVersion::V0_3).unwrap_err().to_string().contains("runs release 0.3"));
+    assert!(
+        stored
+            .check_accepts_release(ClusterVersion::V0_3)
+            .unwrap_err()
+            .to_string()
+            .contains("runs release 0.3")
+    );
 }
 
 #[test]

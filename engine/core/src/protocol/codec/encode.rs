@@ -26,7 +26,7 @@ use std::time::Duration;
 /// exceed the message's term. The receiver rejects any other terms.
 pub fn encode(batch: &PeerBatch) -> OutFrame {
     let rows = batch.messages.len();
-    let mut encoder = Encoder { payloads: Gather::expecting(rows * ROW_BYTES), ..Encoder::default() };
+    let mut encoder = Encoder { payloads: Gather::with_expected_len(rows * ROW_BYTES), ..Encoder::default() };
     encoder.meta.messages.reserve_exact(rows);
     encoder.push_batch(batch);
     encoder.finish()
@@ -265,7 +265,7 @@ impl Encoder {
             }
             self.meta.clear();
         }
-        self.payloads.move_behind(head, &mut self.finished_frames.parts);
+        self.payloads.drain_into_parts(head, &mut self.finished_frames.parts);
         self.planned_bytes = 0;
         self.short_rows = 0;
     }

@@ -8,7 +8,7 @@ use floe_shard::{Answer, Consistency, NodeId, PeerMessage, Query, Refusal, Reque
 use rkyv::util::AlignedVec;
 
 fn tune() -> ControlRequest {
-    ControlRequest::Tune(Tune { changes: vec![("leases".into(), "off".into())], is_trial: true })
+    ControlRequest::Tune(Tune { changes: vec![("leases".into(), "off".into())], is_dry_run: true })
 }
 
 type Outcome = Result<ControlReply, ControlError>;
@@ -25,7 +25,7 @@ fn exchanges() -> Vec<(ControlRequest, Outcome)> {
         (tune(), Ok(ControlReply::Tune(Ok(Vec::new())))),
         (tune(), Ok(ControlReply::Tune(Err("no such setting".into())))),
         (tune(), Err(ControlError::Denied("no admin".into()))),
-        (join(), Ok(ControlReply::Meta(MetaReply::Swap(vec![node_info.clone()], None)))),
+        (join(), Ok(ControlReply::Meta(MetaReply::Gossip(vec![node_info.clone()], None)))),
         (join(), Err(ControlError::Refused("another kind".into()))),
         (join(), Err(ControlError::Unsupported)),
         (join(), Err(ControlError::NoMetaShard)),
@@ -80,19 +80,19 @@ fn bootstrap_messages_match_the_encoding_of_older_nodes() {
     let query = Query::Get { key: "".into() };
     let read = Request::Read { shard: ShardId(0), range_epoch: 0, query, consistency: Consistency::ANY_AGE };
     let original = PeerMessage::Request { id, origin: NodeId(1), remaining_ns: 2, request: read };
-    assert_eq!(v5::encode(request(ControlRequest::Founding), NodeId(1)).as_ref(), Some(&original));
-    let founding = ControlMessage::Request { id, remaining_ns: 2, request: ControlRequest::Founding };
+    assert_eq!(v5::encode(request(ControlRequest::Bootstrap), NodeId(1)).as_ref(), Some(&original));
+    let founding = ControlMessage::Request { id, remaining_ns: 2, request: ControlRequest::Bootstrap };
     assert_eq!(v5::decode(&original, |_| false), Some(founding));
-    let reply = |stage, digest| ControlMessage::Reply(id, Ok(ControlReply::Founding(stage, digest)));
+    let reply = |stage, digest| ControlMessage::Reply(id, Ok(ControlReply::Bootstrap(stage, digest)));
     let response = PeerMessage::Answer {
         id,
         answer: Answer::Value(Some(Versioned { version: 7, value: "founded".into() })),
     };
-    assert_eq!(v5::encode(reply(Stage::Joined, Some(7)), NodeId(1)).as_ref(), Some(&response));
-    assert_eq!(v5::decode(&response, |_| false), Some(reply(Stage::Founded, Some(7))));
+    assert_eq!(v5::encode(reply(BootstrapStage::Joined, Some(7)), NodeId(1)).as_ref(), Some(&response));
+    assert_eq!(v5::decode(&response, |_| false), Some(reply(BootstrapStage::Bootstrapped, Some(7))));
     let first_release =
         PeerMessage::Answer { id, answer: Answer::Refused(Refusal::NoSuchShard { shard: ShardId(0) }) };
-    assert_eq!(v5::decode(&first_release, |_| false), Some(reply(Stage::Founded, None)));
+    assert_eq!(v5::decode(&first_release, |_| false), Some(reply(BootstrapStage::Bootstrapped, None)));
 }
 
 #[test]

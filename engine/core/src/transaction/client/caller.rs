@@ -10,8 +10,8 @@
 //! - If the primary's part is staged, the probe waits for its lock, and then one of the two cases applies.
 
 use crate::error::{CommitOutcome, WriteError, failure};
-use crate::op::{Line, Op, Outcome, Reply, Transact};
-use crate::routing::once::Handle;
+use crate::op::{Op, Outcome, QueueEntry, Reply, Transact};
+use crate::routing::once::ClientSession;
 use crate::routing::port::{Backoff, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::{Slot, Wait};
@@ -39,7 +39,7 @@ pub struct Caller {
     /// The timeout of each call.
     pub timeout_ns: Nanos,
     /// The client session, if writes are exactly-once.
-    pub once: Option<Arc<Handle>>,
+    pub once: Option<Arc<ClientSession>>,
     /// The maximum number of scanned rows that the replicas read again at commit time, normally
     /// [`RECHECKED_ROWS_MAX`].
     pub rechecked_rows_max: usize,
@@ -52,7 +52,7 @@ impl Caller {
 
     /// Sends a request, and retries while its node finds no leader. That rejection guarantees that it had no
     /// effect.
-    pub async fn ask(&self, request: &Op, deadline: Nanos) -> Outcome {
+    pub async fn send_with_retries(&self, request: &Op, deadline: Nanos) -> Outcome {
         let mut backoff = Backoff::default();
         loop {
             match self.port.send(request.clone(), deadline).await.outcome() {
@@ -76,7 +76,7 @@ impl Caller {
     pub(super) async fn commit(
         &self,
         transact: &mut Arc<Transact>,
-        queue_entry: Option<Line>,
+        queue_entry: Option<QueueEntry>,
         deadline: Nanos,
     ) -> Outcome {
         if transact.batch.size() > LOCKED_PART_BYTES_MAX && !transact.batch.has_appends() {
@@ -87,7 +87,7 @@ impl Caller {
             Some(session) => {
                 Box::pin(self.commit_exactly_once(session, transact, queue_entry, deadline)).await
             }
-            None => self.ask(&Op::Transact(transact.clone(), queue_entry), deadline).await,
+            None => self.send_with_retries(&Op::Transact(transact.clone(), queue_entry), deadline).await,
         }
     }
 
@@ -118,9 +118,9 @@ impl Caller {
     /// write.
     async fn commit_exactly_once(
         &self,
-        session: &Arc<Handle>,
+        session: &Arc<ClientSession>,
         transact: &mut Arc<Transact>,
-        mut queue_entry: Option<Line>,
+        mut queue_entry: Option<QueueEntry>,
         deadline: Nanos,
     ) -> Outcome {
         let mut backoff = Backoff::default();
@@ -128,11 +128,11 @@ impl Caller {
         let mut horizon = 0;
         loop {
             let write =
-                session.open(self.port.wall().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
+                session.open(self.port.wall_clock().max(horizon)).ok_or(Reply::busy(BusyReason::Requests))?;
             Arc::make_mut(transact).stamp =
                 Some((write.stamp.handle, write.stamp.number, write.stamp.lowest_open));
             let until = deadline.min(self.port.now().saturating_add(attempt_timeout_ns));
-            match self.ask(&Op::Transact(transact.clone(), queue_entry), until).await {
+            match self.send_with_retries(&Op::Transact(transact.clone(), queue_entry), until).await {
                 Err(doubt @ Reply::Unknown(_)) => {
                     // A batch without writes can safely run twice.
                     let mut needs_probe = !transact.batch.changes.is_empty();
@@ -150,7 +150,7 @@ impl Caller {
             }
             // The previous copy may have left claims, which must not block the next one.
             if let Some(queue_entry) = queue_entry.as_mut() {
-                queue_entry.is_joined = true;
+                queue_entry.has_joined = true;
             }
             attempt_timeout_ns = attempt_timeout_ns.saturating_mul(2);
             backoff.wait(&*self.port, deadline).await?;

@@ -22,7 +22,7 @@ use super::conflict::Conflict;
 use super::reader::Reader;
 use super::reread::reread_scans;
 use crate::error::{TransactError, WriteError};
-use crate::op::{Line, Reply, Transact};
+use crate::op::{QueueEntry, Reply, Transact};
 use crate::routing::task::block_on;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
@@ -171,7 +171,7 @@ impl Transaction {
         &self,
         mut batch: Part,
         primary: SmallBytes,
-    ) -> Result<(Arc<Transact>, Line), TransactError> {
+    ) -> Result<(Arc<Transact>, QueueEntry), TransactError> {
         let Reader { caller, state: read_state, .. } = &*self.shared.reader;
         let mut read_state = read_state.lock();
         // This commit would most likely fail. Retrying with a ticket right away saves the shards from preparing

@@ -6,8 +6,8 @@
 //! leaders (`shard/src/transaction/claims.rs`), and this module tracks which shards have them, in order to renew
 //! and release them.
 
-use crate::op::Line;
-use crate::routing::port::{MS, Port, UNAWAITED_NS};
+use crate::op::QueueEntry;
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, MS, Port};
 use floe_raft::{Nanos, if_planted};
 use floe_shard::transaction::{Access, Change, Part, SmallBytes, Span, Ticket};
 use floe_shard::{Descriptor, LeaderRequest, Route, ShardMap};
@@ -73,9 +73,9 @@ impl QueuePosition {
 
     /// Returns the ticket information that accompanies the commit. A batch with leader-validated ranges always uses
     /// its ticket, because the coordinator requires that.
-    pub(super) fn queue_entry(&mut self, batch: &Part, port: &dyn Port) -> Line {
+    pub(super) fn queue_entry(&mut self, batch: &Part, port: &dyn Port) -> QueueEntry {
         let is_joined = self.has_ticket() || batch.validated_ranges().next().is_some();
-        Line { is_joined, ticket: self.join(port) }
+        QueueEntry { has_joined: is_joined, ticket: self.join(port) }
     }
 
     /// Updates the set of claimed shards. A successful commit releases the claims in its shards, and a failed one
@@ -132,7 +132,7 @@ impl QueuePosition {
     pub(super) fn leave(self, port: &dyn Port) {
         let Some(ticket) = self.ticket else { return };
         for route in self.claimed {
-            port.ask_leader(route, LeaderRequest::Leave(ticket), port.now() + UNAWAITED_NS);
+            port.send_to_leader(route, LeaderRequest::Leave(ticket), port.now() + BACKGROUND_TIMEOUT_NS);
         }
     }
 }

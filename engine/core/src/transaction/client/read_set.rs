@@ -124,7 +124,7 @@ impl ReadSet {
             (Span::Key(key), ReadSummary { value: Some(value), .. }) => Check::Equals(key, value),
             (Span::Key(key), ReadSummary { newest: Some(version), .. }) => Check::Version(key, version),
             (Span::Key(key), _) => Check::Absent(key),
-            (Span::Range(start, end), _) if is_leader_validated => Check::Vouched(
+            (Span::Range(start, end), _) if is_leader_validated => Check::LeaderValidated(
                 LeaderValidatedRange { range: (start, end), shard: route.shard.0, lock }.into(),
             ),
             (Span::Range(start, end), ReadSummary { rows, newest, .. }) => {

@@ -28,7 +28,7 @@ use super::read_validator::{LockId, ReadValidator, UNLOCKED};
 use super::reread::reread;
 use crate::error::{TransactError, read_failure};
 use crate::op::Reply;
-use crate::routing::port::{Backoff, DatedRow, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, DatedRow};
 use crate::routing::routing_table::Position;
 use crate::routing::slot::Wait;
 use crate::routing::task::{Promise, spawn, yield_now};
@@ -204,7 +204,7 @@ impl Reader {
     /// Describes a read that needs no versions, so that it can be served from decided parts.
     fn options_for_values(&self) -> Reads {
         let is_small = self.state.lock().reads.bytes() < len_limit(DECIDED_READ_BYTES_MAX);
-        Reads { takes_decided: is_small, ..Reads::default() }
+        Reads { accepts_decided: is_small, ..Reads::default() }
     }
 
     /// Reads a key from a published view on this thread, without taking a lock. Returns `None` if the leader has to be
@@ -280,16 +280,16 @@ impl Reader {
             }
 
             for SentRead { route, wanted: mut requested, sent_at, reply } in sent {
-                let pages = match reply.await.of_leader() {
+                let pages = match reply.await.into_leader_reply() {
                     // The leader is checking that this client is alive. The repeated request keeps its ticket.
-                    Ok(LeaderReply::AskAgain) => Vec::new(),
+                    Ok(LeaderReply::Resend) => Vec::new(),
                     Ok(reply) => {
                         // A node that responds in the format of release 0.3 reads only one key per request.
                         if let LeaderReply::Page(_) = reply {
                             keys_max = 1;
                         }
                         self.accept(reply, route, &requested, sent_at, options.reverse, mode)
-                            .ok_or_else(|| read_failure(Reply::MISFIT))?
+                            .ok_or_else(|| read_failure(Reply::MISMATCHED))?
                     }
                     // A node rejects reads while large responses pile up, and those may be this read's own.
                     Err(Reply::Refused(Refusal::Busy(_))) if request_count > 1 => {
@@ -334,7 +334,7 @@ impl Reader {
         let map = port.routing_table().map();
         let shard = shard_of(&map, last, options.reverse).filter(|shard| shard.epoch.range > 0)?;
         let in_shard =
-            wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.lies_in(&shard.range)).count();
+            wanted.iter().rev().take(keys_max).take_while(|(span, _)| span.is_within(&shard.range)).count();
         // A range that extends beyond the shard is sent alone, clipped to the shard.
         let needs_clipping = in_shard == 0;
         let route = shard.route();
@@ -368,7 +368,7 @@ impl Reader {
         let sent_at = state.read_validator.tick(port.now());
         drop(state);
         self.maybe_renew();
-        let reply = port.ask_leader(route, LeaderRequest::ReadMany(reads.into()), deadline);
+        let reply = port.send_to_leader(route, LeaderRequest::ReadMany(reads.into()), deadline);
         Some(SentRead { route, wanted, sent_at, reply })
     }
 
@@ -388,7 +388,7 @@ impl Reader {
         state.queue_position.leader_supports_claims = matches!(reply, LeaderReply::Pages(_));
         let Pages { pages, mut age_ns, highest_ticket, claimed } = match reply {
             LeaderReply::Pages(found) => found,
-            LeaderReply::Page(page) => Pages::undated(vec![page]),
+            LeaderReply::Page(page) => Pages::without_age(vec![page]),
             _ => return None,
         };
 
@@ -493,19 +493,19 @@ impl Reader {
         let port = &*self.caller.port;
         let reader = self.id;
         let send_validate = |id @ (route, lock)| {
-            (id, port.ask_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
+            (id, port.send_to_leader(route, LeaderRequest::Validate { reader, lock }, deadline))
         };
         // No leader can confirm the reads from views, so they are repeated like those whose lock is gone.
         let mut lost = Vec::from_iter(locks.extract_if(.., |id| *id == UNLOCKED));
         if_planted!(Bug::UnlockedReadValidated if !lost.is_empty() => lost.clear());
         let in_flight = Vec::from_iter(locks.into_iter().map(send_validate));
         for (id, reply) in in_flight {
-            match reply.await.of_leader() {
+            match reply.await.into_leader_reply() {
                 Ok(LeaderReply::Done) => {}
                 Ok(LeaderReply::Broken { .. }) => lost.push(id),
                 // A lock does not survive a change of leader or of range, so there is no point in rerouting.
-                Err(failure) if failure.is_of_routing() => lost.push(id),
-                other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT)).into()),
+                Err(failure) if failure.is_routing_failure() => lost.push(id),
+                other => return Err(read_failure(other.err().unwrap_or(Reply::MISMATCHED)).into()),
             }
         }
         Ok(lost)
@@ -522,7 +522,7 @@ impl Reader {
         }
         drop(state);
         for (route, request) in renewals {
-            port.ask_leader(route, request, port.now() + UNAWAITED_NS);
+            port.send_to_leader(route, request, port.now() + BACKGROUND_TIMEOUT_NS);
         }
     }
 
@@ -539,7 +539,7 @@ impl Drop for Reader {
         let reader = self.id;
         self.take_queue_position().leave(port);
         for route in self.state.get_mut().read_validator.locked_shards() {
-            port.ask_leader(route, LeaderRequest::Release { reader }, port.now() + UNAWAITED_NS);
+            port.send_to_leader(route, LeaderRequest::Release { reader }, port.now() + BACKGROUND_TIMEOUT_NS);
         }
     }
 }
@@ -564,7 +564,7 @@ fn covers_start_of(Page { covered, rows, .. }: &Page, requested: &Span, reverse:
             // A span overlaps itself only if it is not empty.
             let has_keys = covered.overlaps(covered);
             let starts_at_edge = if reverse { end == last } else { start == first };
-            has_keys && starts_at_edge && covered.lies_in(&requested.to_range())
+            has_keys && starts_at_edge && covered.is_within(&requested.to_range())
         }
         _ => covered == requested,
     };

@@ -53,9 +53,9 @@ impl Caller {
     async fn take_snapshot(self, ranges: Vec<KeyRange>) -> Result<Arc<Views>, ReadError> {
         let ranges = normalized(ranges).map_err(|error| ReadError::Refused(error.to_string()))?;
         let request = Op::Snapshot { spans: ranges.iter().cloned().map(Span::from).collect(), backup: None };
-        let (id, held) = match self.ask(&request, self.deadline()).await {
+        let (id, held) = match self.send_with_retries(&request, self.deadline()).await {
             Ok(Reply::Snapshot(snapshot)) => *snapshot,
-            other => return Err(read_failure(other.err().unwrap_or(Reply::MISFIT))),
+            other => return Err(read_failure(other.err().unwrap_or(Reply::MISMATCHED))),
         };
         let views = Arc::new(Views { ranges, held, lease: Some((id, self.port)) });
         spawn(renew(Arc::downgrade(&views)));
@@ -92,7 +92,7 @@ impl Views {
     }
 
     /// Returns the shard and the view in which a scan of this range starts.
-    pub fn first_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
+    pub fn first_view_of(&self, range: &KeyRange, reverse: bool) -> Result<(Descriptor, ViewId), ReadError> {
         if !self.ranges.iter().any(|own| own.covers(range)) {
             let start = escape(&range.start);
             let end = escape(&range.end);
@@ -130,7 +130,7 @@ impl Views {
         deadline: Nanos,
     ) -> Result<impl Future<Output = Result<Page, ReadError>> + use<>, ReadError> {
         let Reads { limit, reverse, is_keys_only, .. } = *options;
-        let (Descriptor { shard, range, .. }, view) = self.first_of(&span.to_range(), reverse)?;
+        let (Descriptor { shard, range, .. }, view) = self.first_view_of(&span.to_range(), reverse)?;
         let requested = span.clip(&range).ok_or(ReadError::from_unknown(UnknownReason::BadAnswer))?;
         let KeyRange { start, end } = requested.clone();
         // An odd size requests resume markers, which let a page end early in a long run of deleted rows.

@@ -10,7 +10,7 @@ use crate::error::{TransactError, WriteError};
 use crate::key_text::escape;
 use bytes::Bytes;
 use floe_os::environment::len_limit;
-use floe_shard::command::number;
+use floe_shard::command::parse_counter;
 use floe_shard::transaction::{
     Append, Change, Check, MUTATED_BYTES_MAX, Mutation, RANGE_DELETES_MAX, Reads, SmallBytes, Span,
     TRANSACTION_BYTES_MAX,
@@ -450,6 +450,7 @@ fn too_large(key: &[u8]) -> TransactError {
 }
 
 fn sum(key: &SmallBytes, value: Option<SmallBytes>, amount: i64) -> Result<SmallBytes, TransactError> {
-    let sum = value.map_or(Some(0), |value| number(&value)).and_then(|before| before.checked_add(amount));
+    let sum =
+        value.map_or(Some(0), |value| parse_counter(&value)).and_then(|before| before.checked_add(amount));
     sum.map(|sum| sum.to_string().as_str().into()).ok_or_else(|| TransactError::NotACounter(key.to_bytes()))
 }

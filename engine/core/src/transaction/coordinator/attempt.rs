@@ -167,7 +167,7 @@ impl Attempt<'_> {
     fn send_prepare(&self, route: Route, planned: PlannedPart, deadline: Nanos) -> SentPrepare {
         let Self { id, time_to_live_ms, .. } = *self;
         let PlannedPart { part, conditions } = planned;
-        let span = part.hull();
+        let span = part.covering_span();
         let primary = self.transact.primary.clone();
         let step = TransactionStep::Prepare { id, primary, time_to_live_ms, part };
         let command = self.encode(&step, route, None);
@@ -218,7 +218,8 @@ impl Attempt<'_> {
     /// primary comes first in both.
     fn send_stages(&self, plan: CommitPlan) -> (Vec<SentStage>, Vec<Span>) {
         let Self { id, time_to_live_ms, .. } = *self;
-        let spans = Vec::from_iter(plan.parts().map(|part| part.hull().expect("every part has a key")));
+        let spans =
+            Vec::from_iter(plan.parts().map(|part| part.covering_span().expect("every part has a key")));
         let mut sent = Vec::with_capacity(spans.len());
         for (at, (route, PlannedPart { part, conditions })) in plan.into_parts().enumerate() {
             debug_assert!(!part.has_appends(), "{id:?} has appends, and must not be staged");
@@ -231,8 +232,14 @@ impl Attempt<'_> {
 
             let primary = self.transact.primary.clone();
             let witness = witness_of(&spans[at], &primary);
-            let step =
-                TransactionStep::Stage { time_to_live_ms, primary, id, witness, hulls: recorded_spans, part };
+            let step = TransactionStep::Stage {
+                time_to_live_ms,
+                primary,
+                id,
+                witness,
+                covering_spans: recorded_spans,
+                part,
+            };
             let reply = self.write(route, self.encode(&step, route, stamp), deadline);
             sent.push(SentStage { reply, route, conditions });
         }
@@ -366,7 +373,9 @@ impl Attempt<'_> {
     /// of later calls do not block it.
     fn write(&self, route: Route, command: Bytes, deadline: Nanos) -> Wait {
         match self.ticket {
-            Some(ticket) => self.port.ask_leader(route, LeaderRequest::Propose(ticket, command), deadline),
+            Some(ticket) => {
+                self.port.send_to_leader(route, LeaderRequest::Propose(ticket, command), deadline)
+            }
             None => self.port.send(Op::Write { shard: route.shard, command }, deadline),
         }
     }

@@ -7,7 +7,7 @@
 use super::plan::{CommitPlan, ConditionMap};
 use crate::op::{Op, Outcome, Reply};
 use crate::placement::{ClusterFeature, ClusterVersion};
-use crate::routing::port::{Port, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
 use crate::routing::slot::Wait;
 use floe_os::environment::len_limit;
 use floe_raft::Nanos;
@@ -84,10 +84,10 @@ impl<'a> CommitClaims<'a> {
         let all = poll_fn(|context| {
             let mut at = 0;
             while let Some(SentClaim { reply, request, conditions }) = in_flight.get_mut(at) {
-                match Pin::new(&mut *reply).poll(context).map(Reply::of_leader)? {
+                match Pin::new(&mut *reply).poll(context).map(Reply::into_leader_reply)? {
                     Poll::Pending => at += 1,
-                    Poll::Ready(LeaderReply::AskAgain) => *reply = self.port.send(request.clone(), deadline),
-                    Poll::Ready(LeaderReply::Turn { highest_ticket }) => {
+                    Poll::Ready(LeaderReply::Resend) => *reply = self.port.send(request.clone(), deadline),
+                    Poll::Ready(LeaderReply::ClaimGranted { highest_ticket }) => {
                         self.port.observe_ticket(highest_ticket);
                         in_flight.swap_remove(at);
                     }
@@ -140,7 +140,11 @@ impl<'a> CommitClaims<'a> {
 impl Drop for CommitClaims<'_> {
     fn drop(&mut self) {
         for &(route, ticket) in &self.to_release {
-            self.port.ask_leader(route, LeaderRequest::Leave(ticket), self.port.now() + UNAWAITED_NS);
+            self.port.send_to_leader(
+                route,
+                LeaderRequest::Leave(ticket),
+                self.port.now() + BACKGROUND_TIMEOUT_NS,
+            );
         }
     }
 }

@@ -25,7 +25,7 @@ impl ConditionMap {
     pub(super) fn translate(&self, result: Outcome) -> Outcome {
         match result? {
             Reply::ConditionFailed { condition } => {
-                Ok(Reply::ConditionFailed { condition: self.get(condition).ok_or(Reply::MISFIT)? })
+                Ok(Reply::ConditionFailed { condition: self.get(condition).ok_or(Reply::MISMATCHED)? })
             }
             Reply::Leader(reply) if let LeaderReply::Broken { read } = *reply => {
                 Ok(self.outdated_read_reply(read))
@@ -76,7 +76,7 @@ impl CommitPlan {
             let planned = plan.part_for(shard)?;
             // A shard has split inside a range that was read. Report a conflict, so that the transaction reads it
             // again.
-            if !check.span().lies_in(&shard.range) {
+            if !check.span().is_within(&shard.range) {
                 return Err(Reply::ConditionFailed { condition: position });
             }
             planned.part.checks.push(check.clone());
@@ -95,7 +95,7 @@ impl CommitPlan {
             planned.part.changes.push(change);
             if bytes > TRANSACTION_BYTES_MAX {
                 let error = CommandError::TransactionTooLarge(bytes);
-                return Err(Reply::bad(format!("after dividing it among its shards: {error}")));
+                return Err(Reply::bad_command(format!("after dividing it among its shards: {error}")));
             }
             Ok(())
         };
@@ -103,7 +103,7 @@ impl CommitPlan {
             if let Change::Append(append) = change {
                 // A client of release 0.5 names the highest key, and sends its probes there.
                 if append.routing_key() != *primary && append.highest_key() != *primary {
-                    return Err(Reply::bad("an append's routing key must be the primary key".into()));
+                    return Err(Reply::bad_command("an append's routing key must be the primary key".into()));
                 }
                 add(owner(primary), change.clone())?;
             } else if let Span::Key(key) = change.span() {
@@ -140,7 +140,7 @@ impl CommitPlan {
             return Ok(());
         }
         let exempt = if batch.has_appends() { "the shard of the appends" } else { "one shard" };
-        Err(Reply::bad(format!(
+        Err(Reply::bad_command(format!(
             "{bytes} bytes in one shard; only {exempt} may receive more than {LOCKED_PART_BYTES_MAX} bytes"
         )))
     }

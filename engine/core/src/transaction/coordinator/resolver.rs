@@ -2,8 +2,8 @@
 //! commit records removed.
 //!
 //! It works for the node's coordinator, which aborts failed attempts and finishes staged ones, and for the node's shard
-//! leaders, which emit a `Recovery` for each new commit record and each overdue part. All its requests are idempotent
-//! and best effort, because a leader repeats its `Recovery` for as long as the part or record exists.
+//! leaders, which emit a `TransactionRecovery` for each new commit record and each overdue part. All its requests are idempotent
+//! and best effort, because a leader repeats its `TransactionRecovery` for as long as the part or record exists.
 //!
 //! Invariants:
 //!
@@ -20,11 +20,13 @@ mod planted;
 use super::silent_shards::SilentShards;
 use crate::op::{Outcome, Reply};
 use crate::placement::{ClusterFeature, KnownVersion};
-use crate::routing::port::{Backoff, MS, Port, UNAWAITED_NS};
+use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Backoff, MS, Port};
 use crate::routing::routing_table::Position;
 use crate::routing::task::{Promise, spawn};
 use floe_raft::{Nanos, if_planted};
-use floe_shard::transaction::{Cleanup, Recovery, RecoveryKind, SmallBytes, Span, TransactionId, witness_of};
+use floe_shard::transaction::{
+    Cleanup, RecoveryKind, SmallBytes, Span, TransactionId, TransactionRecovery, witness_of,
+};
 use floe_shard::{Descriptor, LeaderRequest, Refusal, Route};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,14 +82,14 @@ impl Resolver {
     /// Starts to discard the parts of a transaction that is guaranteed not to have committed.
     pub(super) fn abort(self: &Arc<Self>, id: TransactionId, spans: Vec<Span>) {
         let this = Arc::clone(self);
-        let deadline = self.port.now() + UNAWAITED_NS;
+        let deadline = self.port.now() + BACKGROUND_TIMEOUT_NS;
         spawn(async move { drop(this.resolve(parts_of(id, spans).collect(), false, deadline).await) });
     }
 
     /// Starts to abort a staged transaction whose outcome is unknown. That fails if its primary has already decided.
     pub(super) fn try_abort(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, spans: Vec<Span>) {
         let this = Arc::clone(self);
-        let deadline = self.port.now() + UNAWAITED_NS;
+        let deadline = self.port.now() + BACKGROUND_TIMEOUT_NS;
         spawn(async move {
             if this.decide(id, &primary, false, deadline).await == Decision::Settled {
                 this.abort(id, spans);
@@ -98,7 +100,7 @@ impl Resolver {
     /// Starts to write the staged parts of a transaction that has committed, and then to remove their records.
     pub(super) fn commit(self: &Arc<Self>, id: TransactionId, primary: SmallBytes, spans: Vec<Span>) {
         let this = Arc::clone(self);
-        let deadline = self.port.now() + UNAWAITED_NS;
+        let deadline = self.port.now() + BACKGROUND_TIMEOUT_NS;
         let records =
             Vec::from_iter(spans.iter().map(|span| (self.route_of(&witness_of(span, &primary)), id)));
         if_planted!(Bug::ReceiptForgottenEarly => self.forget_receipts_early(&records));
@@ -113,12 +115,12 @@ impl Resolver {
 
     /// Starts the recoveries that a core's leaders have requested in one turn. Committed transactions are resolved
     /// together, so that they share requests.
-    pub fn recover(self: &Arc<Self>, recoveries: Vec<Recovery>) {
+    pub fn recover(self: &Arc<Self>, recoveries: Vec<TransactionRecovery>) {
         let now = self.port.now();
         let mut records = Vec::new();
         let mut parts = Vec::new();
         let mut deadline = 0;
-        for Recovery { id, route, key, spans, kind, timeout_ns } in recoveries {
+        for TransactionRecovery { id, route, key, spans, kind, timeout_ns } in recoveries {
             match kind {
                 RecoveryKind::Record => {
                     records.push((route, id, key));
@@ -267,7 +269,7 @@ impl Resolver {
         let port = &*self.port;
         let position = Position::At(key.to_bytes());
         let request = LeaderRequest::Cleanup(cleanup);
-        let send = |shard: &Descriptor| port.ask_leader(shard.route(), request.clone(), deadline);
+        let send = |shard: &Descriptor| port.send_to_leader(shard.route(), request.clone(), deadline);
         let (_, reply) = port.route(&position, deadline, send).await?;
         Ok(reply)
     }
@@ -297,7 +299,7 @@ impl Resolver {
                     assert!(commits, "`CommitAll` would write {} parts that must be discarded", group.len());
                     Cleanup::CommitAll(group.iter().map(|(_, (id, _))| *id).collect())
                 };
-                let reply = self.port.ask_leader(route, LeaderRequest::Cleanup(cleanup), deadline);
+                let reply = self.port.send_to_leader(route, LeaderRequest::Cleanup(cleanup), deadline);
                 sent.push((reply, group));
             }
             for (reply, group) in sent {
@@ -322,7 +324,7 @@ impl Resolver {
         let mut routed = Vec::with_capacity(parts.len());
         for (id, span) in parts {
             if let Some(shard) = map.locate(span.start())
-                && span.lies_in(&shard.range)
+                && span.is_within(&shard.range)
             {
                 routed.push((shard.route(), (id, span)));
                 continue;
@@ -357,12 +359,12 @@ impl Resolver {
         let finished = std::mem::take(&mut *self.finished.lock());
         debug_assert!(!finished.is_empty(), "only the call that has started a batch of records may take it");
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
-        let deadline = self.port.now() + UNAWAITED_NS;
+        let deadline = self.port.now() + BACKGROUND_TIMEOUT_NS;
         for (route, id) in finished {
             by_shard.entry(route).or_default().push(id);
         }
         for (route, ids) in by_shard {
-            self.port.ask_leader(route, LeaderRequest::Cleanup(Cleanup::Forget(ids)), deadline);
+            self.port.send_to_leader(route, LeaderRequest::Cleanup(Cleanup::Forget(ids)), deadline);
         }
     }
 }

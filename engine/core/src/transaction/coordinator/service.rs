@@ -18,7 +18,7 @@ use crate::routing::port::{Backoff, Port};
 use crate::seam::StartReport;
 use floe_raft::Nanos;
 use floe_shard::Refusal;
-use floe_shard::transaction::{Recovery, with_precise_mutations};
+use floe_shard::transaction::{TransactionRecovery, with_precise_mutations};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -48,7 +48,7 @@ impl Service {
     }
 
     /// Whether the op needs neither the coordinator nor any check, and may be sent directly to its core.
-    pub fn passes(&self, op: &Op) -> bool {
+    pub fn may_bypass(&self, op: &Op) -> bool {
         self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && self.coordinator.is_upgraded()
     }
 
@@ -59,7 +59,7 @@ impl Service {
     }
 
     /// Starts the recoveries that a core's leaders have requested.
-    pub fn recover(&self, recoveries: Vec<Recovery>) {
+    pub fn recover(&self, recoveries: Vec<TransactionRecovery>) {
         self.refresh_cluster_version();
         self.coordinator.resolver.recover(recoveries);
     }
@@ -136,7 +136,7 @@ impl Service {
     /// own copy of the registry is not enough, because it may be outdated, or missing in a new cluster.
     async fn await_enabled(&self, deadline: Nanos) -> Outcome<()> {
         let state = || self.cluster_state.registry().map(|registry| registry.transactions);
-        self.cluster_state.check_machine().map_err(|error| Reply::bad(error.to_string()))?;
+        self.cluster_state.check_machine().map_err(|error| Reply::bad_command(error.to_string()))?;
         let mut backoff = Backoff::default();
         while state() != Some(Transactions::On) {
             self.cluster_state.check_none_is_outdated().map_err(|error| disabled(error.to_string()))?;
@@ -148,7 +148,7 @@ impl Service {
                     self.coordinator.on_cluster_version(registry.cluster_version());
                     break;
                 }
-                Ok(_) => return Err(Reply::MISFIT),
+                Ok(_) => return Err(Reply::MISMATCHED),
                 Err(ControlError::Refused(reason)) if state() == Some(Transactions::Off) => {
                     return Err(disabled(reason));
                 }
@@ -185,7 +185,7 @@ mod tests {
         fn now(&self) -> Nanos {
             0
         }
-        fn wall(&self) -> u64 {
+        fn wall_clock(&self) -> u64 {
             0
         }
         fn random(&self) -> u64 {
@@ -228,7 +228,7 @@ mod tests {
             can_merge: true,
             has_files: false,
             release: ClusterVersion::NEWEST,
-            finishes_alone: false,
+            finishes_upgrade_alone: false,
             policy: Policy::new(Balance::Off, 1),
             interval_ns: 1,
         };

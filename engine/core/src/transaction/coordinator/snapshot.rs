@@ -56,7 +56,7 @@ pub(super) async fn take(
     deadline: Nanos,
 ) -> Outcome {
     let ranges = normalized(spans.iter().map(Span::to_range).collect())
-        .map_err(|error| Reply::bad(error.to_string()))?;
+        .map_err(|error| Reply::bad_command(error.to_string()))?;
     let mut backoff = Backoff::default();
     let mut limit_factor = 1_u64;
     let mut sender = WindowedSender { port, window: len_limit(WINDOW_MAX) };
@@ -78,7 +78,7 @@ pub(super) async fn take(
             let first_ns = PAUSE_NS.max(network_ns) + per_shard_ns * shards.len() as u64;
             let limit_ns = first_ns.saturating_mul(limit_factor).min(PAUSE_NS_MAX.max(2 * first_ns));
             match attempt(&mut sender, shards, id, backup.is_some(), limit_ns).await {
-                Err(failure) if failure.is_of_routing() => {}
+                Err(failure) if failure.is_routing_failure() => {}
                 Err(Reply::Refused(Refusal::Locked { .. } | Refusal::DeadlinePassed)) => {
                     limit_factor = limit_factor.saturating_mul(2)
                 }
@@ -109,7 +109,7 @@ fn shards_of(port: &dyn Port, ranges: &[KeyRange]) -> Outcome<SnapshotShards> {
         }
     }
     if bytes > VIEWS_BYTES_MAX {
-        return Err(Reply::bad(format!(
+        return Err(Reply::bad_command(format!(
             "the snapshot's list of shards has {bytes} bytes; at most {VIEWS_BYTES_MAX}"
         )));
     }
@@ -137,7 +137,7 @@ impl WindowedSender<'_> {
             let count = self.window.min(requests.len());
             debug_assert!(count > 0, "the window is closed with {} requests left", requests.len());
             let sent = Vec::from_iter(requests.drain(..count).map(|(route, request)| {
-                (route, self.port.ask_leader(route, request.clone(), deadline), request)
+                (route, self.port.send_to_leader(route, request.clone(), deadline), request)
             }));
             let mut rejected = Vec::new();
             for (route, result, request) in sent {
@@ -205,9 +205,9 @@ async fn attempt(
     let mut failure = None;
     let pause = |(route, spans)| (route, LeaderRequest::Pause { spans, limit_ns, snapshot, is_for_backup });
     let take = |route, result: Outcome| {
-        match result.and_then(Reply::of_leader) {
+        match result.and_then(Reply::into_leader_reply) {
             Ok(LeaderReply::Paused(pause)) => paused.push((route, pause)),
-            result => failure = Some(result.err().unwrap_or(Reply::MISFIT)),
+            result => failure = Some(result.err().unwrap_or(Reply::MISMATCHED)),
         }
         Ok(())
     };
@@ -218,7 +218,8 @@ async fn attempt(
     let keeps_view = failure.is_none();
     let until = port.now() + 2 * limit_ns;
     let mut views = Vec::new();
-    let resume = |(route, pause)| port.ask_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
+    let resume =
+        |(route, pause)| port.send_to_leader(route, LeaderRequest::Resume { pause, keeps_view }, until);
     for result in Vec::from_iter(paused.into_iter().map(resume)) {
         match result.await.outcome() {
             Ok(Reply::View(view)) => views.push(*view),

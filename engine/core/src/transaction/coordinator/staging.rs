@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::op::Op;
     use crate::placement::ClusterVersion;
-    use crate::routing::port::{Port, UNAWAITED_NS};
+    use crate::routing::port::{BACKGROUND_TIMEOUT_NS, Port};
     use crate::routing::routing_table::{Position, RoutingTable};
     use crate::routing::slot::Wait;
     use crate::routing::task::block_on;
@@ -177,7 +177,7 @@ mod tests {
         fn now(&self) -> Nanos {
             self.now.load(Relaxed)
         }
-        fn wall(&self) -> u64 {
+        fn wall_clock(&self) -> u64 {
             0
         }
         fn random(&self) -> u64 {
@@ -196,7 +196,7 @@ mod tests {
             let Some(command) = op.command() else {
                 let is_claim =
                     matches!(&op, Op::Leader(_, request) if matches!(**request, LeaderRequest::Claim(_)));
-                let turn = Reply::Leader(LeaderReply::Turn { highest_ticket: 0 }.into());
+                let turn = Reply::Leader(LeaderReply::ClaimGranted { highest_ticket: 0 }.into());
                 return ready(if is_claim { turn } else { Reply::Done });
             };
             let step = TransactionStep::decode(CommandHead::split(command).unwrap().1).unwrap();
@@ -230,7 +230,7 @@ mod tests {
         let batch =
             (&*WriteBatch::new().if_absent("order").put("order", "").add(counter, 1).put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "order".into(), stamp: None }.into(), None);
-        let outcome = block_on(coordinator.serve(op, shards.now() + UNAWAITED_NS), 0);
+        let outcome = block_on(coordinator.serve(op, shards.now() + BACKGROUND_TIMEOUT_NS), 0);
         assert_eq!(outcome, Some(Ok(Reply::Done)));
         std::mem::take(&mut shards.steps.lock())
     }
@@ -257,7 +257,7 @@ mod tests {
         node.shards.replies.lock().extend([Reply::Done, no_leader.clone()]);
         let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
         let op = Op::Transact(Transact { batch, primary: "k".into(), stamp: None }.into(), None);
-        assert_eq!(block_on(node.coordinator.serve(op, UNAWAITED_NS), 0), Some(Err(no_leader)));
+        assert_eq!(block_on(node.coordinator.serve(op, BACKGROUND_TIMEOUT_NS), 0), Some(Err(no_leader)));
         assert_eq!(commit(&node, "c", &[]), "SSPC", "the first two steps are those of the failed call");
     }
 
@@ -270,7 +270,7 @@ mod tests {
             shards.replies.lock().extend([SILENCE, LOCKED]);
             let batch = (&*WriteBatch::new().if_absent("k").put("k", "").put(&[0xF0], "")).into();
             let op = Op::Transact(Transact { batch, primary: "k".into(), stamp }.into(), None);
-            block_on(coordinator.serve(op, UNAWAITED_NS), 0)
+            block_on(coordinator.serve(op, BACKGROUND_TIMEOUT_NS), 0)
         };
         assert_eq!(commit(Some((1, 1, 1))), Some(Err(SILENCE)));
         assert_eq!(*shards.steps.lock(), "SS");

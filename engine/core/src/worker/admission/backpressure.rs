@@ -65,8 +65,8 @@ pub(crate) fn refuse_proposals(
         None
     };
     multi.refuse_proposals(reason);
-    multi.refuse_growth(disk > Fill::Roomy);
-    wal.save_room(disk > Fill::Roomy);
+    multi.refuse_growth(disk > Fill::Sufficient);
+    wal.set_disk_nearly_full(disk > Fill::Sufficient);
 }
 
 /// Logs when the core becomes too unhealthy to lead, and when it recovers.
@@ -138,7 +138,7 @@ impl Backpressure {
         wal: &mut Wal,
         multi: &mut MultiRaft,
     ) {
-        let is_disk_low = config.disk.fill() > Fill::Roomy;
+        let is_disk_low = config.disk.fill() > Fill::Sufficient;
         if now >= self.pass_at
             && let Some((shard, bytes)) = multi.take_out_of_room()
         {

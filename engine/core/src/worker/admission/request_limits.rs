@@ -18,13 +18,13 @@ pub(crate) fn exceeded_by(op: &Op, in_flight: usize, poll_bytes: usize, cx: &Con
         Op::Meta(_) => META_HEADROOM,
         // Requests that release locks or pauses are bounded by the number of those. Long polls have their own limit
         // below.
-        op if op.frees() || op.parks() => usize::MAX,
+        op if op.releases_locks() || op.is_long_poll() => usize::MAX,
         _ => 0,
     };
     if in_flight.saturating_sub(headroom) >= cx.config.requests_max {
         return Some(BusyReason::Requests);
     }
-    if op.parks() && poll_bytes >= POLL_BYTES_MAX / usize::from(cx.config.cores) {
+    if op.is_long_poll() && poll_bytes >= POLL_BYTES_MAX / usize::from(cx.config.cores) {
         return Some(BusyReason::Requests);
     }
     if cx.wal.queued_bytes() > cx.config.wal.queued_bytes_max && op.command().is_some() {

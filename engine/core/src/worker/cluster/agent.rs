@@ -98,7 +98,7 @@ impl Agent {
             return;
         }
         if let Some(reply) = router.take_report_reply() {
-            let is_accepted = matches!(reply, Ok(MetaReply::Heard { .. }));
+            let is_accepted = matches!(reply, Ok(MetaReply::ReportAccepted { .. }));
             self.on_reply(reply, cluster_state, cx);
             if is_accepted {
                 self.maybe_report_load(cluster_state, router, cx);
@@ -133,7 +133,7 @@ impl Agent {
             cx.multi.prefer_leaders(locked.preferred.extract_if(.., |shard, _| cx.config.owns(*shard)));
         }
         let registry = locked.registry.clone();
-        let has_first_release_peer = locked.older().any(|node| cx.connections.reaches(node));
+        let has_first_release_peer = locked.first_release_nodes().any(|node| cx.connections.reaches(node));
         drop(locked);
 
         for (_, descriptor) in &newer {
@@ -182,7 +182,7 @@ impl Agent {
         }
 
         let pause_for = |shards: u64| {
-            (cluster_state.pause_ns() * (1 + shards / 2048)).min(cluster_state.setup.interval_ns)
+            (cluster_state.report_interval_ns() * (1 + shards / 2048)).min(cluster_state.setup.interval_ns)
         };
         if self.unscanned.is_empty() {
             if self.last_scan.is_some_and(|(at, shards)| cx.now < at + pause_for(shards)) {
@@ -206,7 +206,7 @@ impl Agent {
         let replicas = cx.multi.replica_count() as u64;
         // A shard without a leader may have been merged away, so have the routing table checked against the peers.
         if !self.leaderless.is_empty() {
-            cx.config.cells.routing_table.doubt();
+            cx.config.cells.routing_table.request_refresh();
         }
         if cx.now >= self.check_missed_at {
             self.check_missed_at = cx.now + pause_for(replicas) / 2;
@@ -242,7 +242,7 @@ impl Agent {
             };
             // A split needs disk space before it frees any, so do not ask for one while the disk is nearly full.
             let split_at = match glance.split_at {
-                Some(key) if cx.config.disk.fill() == Fill::Roomy => Some(key.to_vec()),
+                Some(key) if cx.config.disk.fill() == Fill::Sufficient => Some(key.to_vec()),
                 _ => None,
             };
             let is_news = match glance.leads_in {
@@ -268,12 +268,12 @@ impl Agent {
     /// Sends the node's report, if it is due and none is in flight.
     fn maybe_report(&mut self, cluster_state: &ClusterState, router: &mut Router, cx: &mut Context) {
         if cluster_state.registry().is_some_and(|registry| registry.splits().next().is_some()) {
-            self.report_at = self.report_at.min(cx.now + cluster_state.pause_ns());
+            self.report_at = self.report_at.min(cx.now + cluster_state.report_interval_ns());
         }
         if self.report_in_flight.is_some() {
             return;
         }
-        let is_requested = std::mem::take(&mut cluster_state.locked().wants_news);
+        let is_requested = std::mem::take(&mut cluster_state.locked().is_report_requested);
         if !is_requested && cx.now < self.report_at {
             return;
         }
@@ -323,7 +323,7 @@ impl Agent {
     fn on_reply(&mut self, reply: MetaResult, cluster_state: &ClusterState, cx: &mut Context) {
         debug_assert!(self.report_in_flight.is_some(), "a reply arrived although no report is in flight");
         let shards = self.report_in_flight.take().unwrap_or_default();
-        if let Ok(MetaReply::Heard { term, status, .. }) = &reply {
+        if let Ok(MetaReply::ReportAccepted { term, status, .. }) = &reply {
             let interval_ns = cluster_state.setup.interval_ns;
             self.cluster_log.on_status(cx.config.me.node, cx.now, interval_ns, *term, status);
         }
@@ -346,7 +346,7 @@ impl Agent {
             );
         }
 
-        let Ok(MetaReply::Heard { term, registry, status, newer }) = reply else {
+        let Ok(MetaReply::ReportAccepted { term, registry, status, newer }) = reply else {
             // The report failed. Queue its news again, unless something newer has been posted meanwhile.
             for (shard, report) in shards {
                 locked.unreported.entry(shard).or_insert(report);
@@ -373,9 +373,9 @@ impl Agent {
         locked.newer.extend(newer);
         drop(locked);
         if let Some(registry) = registry {
-            cluster_state.offer(registry);
+            cluster_state.offer_registry(registry);
         }
-        self.report_at = if has_more { cx.now } else { cx.now + cluster_state.pause_ns() };
+        self.report_at = if has_more { cx.now } else { cx.now + cluster_state.report_interval_ns() };
     }
 }
 

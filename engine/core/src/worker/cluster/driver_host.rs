@@ -88,7 +88,7 @@ impl DriverHost {
                 Ok(found) => found?,
                 Err(why) => return Some(Err(why.into())),
             };
-        cluster_state.offer(registry.clone());
+        cluster_state.offer_registry(registry.clone());
         if let MetaRequest::RecordVersions(floor) = *meta_request {
             return record_versions(cx.now, floor, (registry, version), may_write.then_some(multi))
                 .transpose();
@@ -204,7 +204,7 @@ fn start_driver(
         driver.load_kept(&row.key);
     }
     driver.has_files = setup.has_files;
-    driver.finishes_alone = setup.finishes_alone;
+    driver.finishes_alone = setup.finishes_upgrade_alone;
     Ok((driver, ExpiryHost::new(now, state)?))
 }
 

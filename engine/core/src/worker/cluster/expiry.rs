@@ -62,7 +62,7 @@ impl ExpiryHost {
         };
         let metrics = &cx.config.metrics;
         let mut start = |task| cx.effects.tasks.push(BackgroundTask::Expiry(task));
-        add(&metrics.ttl_deleted_rows, self.expiry.follow_tasks(cx.now, sweeper, &mut start));
+        add(&metrics.ttl_deleted_rows, self.expiry.poll_tasks(cx.now, sweeper, &mut start));
         let overdue_ns = self.expiry.rules.all.iter().map(|rule| self.expiry.overdue_ns(cx.now, rule)).max();
         set(&metrics.ttl_overdue_seconds, overdue_ns.unwrap_or(0) / 1_000_000_000);
 

@@ -16,7 +16,7 @@ use crate::seam::DisconnectReason;
 pub(crate) fn destroy_if_superseded(shard: ShardId, cx: &mut Context) {
     let map = cx.config.cells.routing_table.map();
     if let Some(owner) = cx.multi.descriptor(shard).and_then(|own| map.locate(&own.range.start)) {
-        cx.multi.maybe_give_way(shard, owner);
+        cx.multi.maybe_leave_if_superseded(shard, owner);
     }
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn successor_of(
     }
     let successor = table.map().successor(shard).cloned().map(Box::new);
     if successor.is_none() && has_merges {
-        table.doubt();
+        table.request_refresh();
     }
     successor.map(|descriptor| Reply::Refused(Refusal::WrongEpoch { descriptor }))
 }
@@ -48,7 +48,7 @@ pub(crate) fn disconnect_if_barred(peer: CoreAddr, cx: &mut Context) -> bool {
     let is_barred =
         cx.config.cluster_state.as_ref().is_some_and(|state| state.locked().recovery.bars(peer.node));
     if is_barred {
-        cx.effects.disconnects.push((peer, DisconnectReason::Barred));
+        cx.effects.disconnects.push((peer, DisconnectReason::DeclaredLost));
     }
     is_barred
 }
@@ -58,7 +58,7 @@ pub(crate) fn leave_as_lost(router: &mut Router, cx: &mut Context) {
     cx.config.cells.close(cx.multi.shards());
     cx.config.metrics.change_leaders().clear();
     router.answer_all(cx);
-    cx.effects.disconnects.extend(cx.connections.peers().map(|peer| (peer, DisconnectReason::Barred)));
+    cx.effects.disconnects.extend(cx.connections.peers().map(|peer| (peer, DisconnectReason::DeclaredLost)));
 }
 
 /// If a survey is waiting for this core, executes the core's recovery orders and reports its replicas.
@@ -75,9 +75,9 @@ pub(crate) fn maybe_survey(cluster_state: &ClusterState, cx: &mut Context) {
             // The order itself is not logged, because it contains keys.
             let step = match order {
                 RecoveryOrder::ForceQuorum(_) => "force a quorum",
-                RecoveryOrder::Found(_) => "recreate empty",
+                RecoveryOrder::CreateEmpty(_) => "recreate empty",
                 RecoveryOrder::Release(_) => "resume serving",
-                RecoveryOrder::Salvage(_) => "rescue rows",
+                RecoveryOrder::RescueRows(_) => "rescue rows",
             };
             throttled!(WARN, "recovering a shard at an operator's request", node = me.0, shard, step);
             cx.multi.recover(cx.now, ShardId(*shard), order, version_floor, || {

@@ -126,12 +126,17 @@ impl RangePoller {
         let shards = cluster_state.locked().status.as_ref().map_or(0, |(_, status)| status.shards);
         let known = routing_table.map().len() as u64;
         let may_miss_a_merge = has_merges && (known > shards || cx.now >= self.poll_at);
-        if !routing_table.take_doubt() && !routing_table.has_gaps() && known >= shards && !may_miss_a_merge {
+        if !routing_table.take_refresh_request()
+            && !routing_table.has_gaps()
+            && known >= shards
+            && !may_miss_a_merge
+        {
             return;
         }
         self.poll_at = cx.now + POLL_INTERVALS_MAX * cluster_state.setup.interval_ns;
-        let peers =
-            Vec::from_iter(cx.connections.nodes().filter(|node| !cluster_state.locked().is_older(*node)));
+        let peers = Vec::from_iter(
+            cx.connections.nodes().filter(|node| !cluster_state.locked().runs_first_release(*node)),
+        );
         for node in peers {
             let Some(core) = cx.connections.cores_of(node).map(|cores| ShardId::META.core(cores)) else {
                 continue;

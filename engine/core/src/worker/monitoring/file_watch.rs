@@ -41,7 +41,7 @@ impl FileWatch {
         let node = cx.config.me.node.0;
         // All cores see the same calls, so one of them logs.
         let should_log = cx.config.me.core == 0;
-        let problems = health::of_file_calls(cx.now, &cx.config.file_calls);
+        let problems = health::file_call_problems(cx.now, &cx.config.file_calls);
         self.state = match (problems.first(), self.state) {
             (None, FileHealth::Healthy | FileHealth::Suspect) => FileHealth::Healthy,
             (Some(_), FileHealth::Healthy) => FileHealth::Suspect,
@@ -50,10 +50,11 @@ impl FileWatch {
                     throttled!(ERROR, "file calls hang or keep failing", node, reason = problem.text);
                 }
                 cx.multi.probe_wal(cx.now);
-                FileHealth::Impaired { wal_completions: cx.wal.answers() }
+                FileHealth::Impaired { wal_completions: cx.wal.completed_calls() }
             }
             (Some(_), FileHealth::Impaired { wal_completions }) => {
-                let wal_works = cx.wal.answers() > wal_completions || cx.wal.waiting_since().is_none();
+                let wal_works =
+                    cx.wal.completed_calls() > wal_completions || cx.wal.waiting_since().is_none();
                 cx.multi.set_files_impaired(wal_works && !is_wal_stalled);
                 self.state
             }

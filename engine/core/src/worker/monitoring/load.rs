@@ -2,7 +2,7 @@
 //! leader balancer.
 
 use crate::placement::Load;
-use crate::placement::slowness::Times;
+use crate::placement::slowness::NodeLatencies;
 use crate::protocol::control::figures::CoreLoad;
 use crate::worker::context::Context;
 use floe_raft::Nanos;
@@ -54,7 +54,7 @@ impl LoadWatch {
             hot_shards: cx.multi.hottest().iter().map(|(shard, rate)| (shard.0, *rate)).collect(),
         };
         let liveness = cx.multi.liveness();
-        let is_fit = liveness.takes_hand_overs && liveness.health == CoreHealth::Fit;
+        let is_fit = liveness.accepts_transfers && liveness.health == CoreHealth::Fit;
         cx.config.node_budgets.loads.lock().insert(cx.config.me.core, (load.clone(), is_fit));
         *metrics.load.lock() = load;
         *self = Self { busy_ns, requests, ..Self::new(cx.now) };
@@ -75,7 +75,10 @@ pub(crate) fn node_report(boot_epoch: u64, cx: &Context) -> Load {
         boot_epoch,
         cores: cx.config.cores,
         is_fit: core_loads.values().all(|(_, is_fit)| *is_fit),
-        times: Times::of(round_trips.iter().map(|(_, ns)| *ns), cores().filter_map(|load| load.log_write_ns)),
+        times: NodeLatencies::of(
+            round_trips.iter().map(|(_, ns)| *ns),
+            cores().filter_map(|load| load.log_write_ns),
+        ),
         requests_per_second: rate(cores().map(|load| load.requests_per_second).sum()),
         busiest: cores()
             .flat_map(|load| &load.hot_shards)

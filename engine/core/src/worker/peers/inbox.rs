@@ -4,9 +4,9 @@ use crate::compat::v5;
 use crate::features::Feature;
 use crate::metrics::add;
 use crate::op::{MetaResult, Op, OpClass};
-use crate::protocol::codec::{self, Part};
+use crate::protocol::codec::{self, BatchPart};
 use crate::protocol::control::{ControlError, ControlMessage, ControlReply, ControlRequest};
-use crate::protocol::transaction::{TransactionMessage, refuse_step};
+use crate::protocol::transaction::{TransactionMessage, reject_internal_step};
 use crate::worker::cluster::agent::Agent;
 use crate::worker::context::Context;
 use crate::worker::replicas::sink::EncodingSink;
@@ -39,10 +39,10 @@ impl Inbox<'_> {
 
         cx.connections.record_received(from);
         let read = codec::read_parts(&body, |part| match part {
-            Part::Messages(mut batch) => self.on_batch(from, &mut batch, cx),
-            Part::ShortRows(rows) => {
+            BatchPart::Messages(mut batch) => self.on_batch(from, &mut batch, cx),
+            BatchPart::ShortRows(rows) => {
                 let sink = &mut EncodingSink { wal: cx.wal, outbox: cx.outbox };
-                cx.multi.receive_rows(cx.now, from, rows, output, sink);
+                cx.multi.receive_messages(cx.now, from, rows, output, sink);
             }
         });
         receive(from, read, cx);
@@ -68,7 +68,7 @@ impl Inbox<'_> {
                 // An older node forwards whatever its clients send without checking it, so reject internal commit
                 // steps here.
                 PeerMessage::Request { id, request: Request::Write { command, .. }, .. }
-                    if lacks_control_frames && let Err(refusal) = refuse_step(&command) =>
+                    if lacks_control_frames && let Err(refusal) = reject_internal_step(&command) =>
                 {
                     cx.outbox.send(from, PeerMessage::Answer { id, answer: Answer::Refused(refusal) });
                 }
@@ -110,7 +110,7 @@ impl Inbox<'_> {
                     ControlRequest::Meta(request) => {
                         return self.admit(from, id, remaining_ns, Op::Meta(Arc::new(request)), cx);
                     }
-                    ControlRequest::Founding => Ok(self.bootstrap.reply()),
+                    ControlRequest::Bootstrap => Ok(self.bootstrap.reply()),
                     ControlRequest::Ranges(after) => match cx.config.cells.routing_table.since(after) {
                         news if news.is_empty() => return,
                         news => Ok(ControlReply::Ranges(after + news.len() as u64, news)),
@@ -122,7 +122,7 @@ impl Inbox<'_> {
                     | ControlRequest::Checkpoints
                     | ControlRequest::LockedKeys
                     | ControlRequest::ContendedKeys
-                    | ControlRequest::Figures
+                    | ControlRequest::Metrics
                     | ControlRequest::RecordStore { .. }
                     | ControlRequest::Absent
                     | ControlRequest::Check(..)
@@ -144,7 +144,7 @@ impl Inbox<'_> {
                     MetaResult::Err(error).into(),
                     cx,
                 ),
-                Ok(ControlReply::Founding(stage, digest)) => {
+                Ok(ControlReply::Bootstrap(stage, digest)) => {
                     self.bootstrap.record_stage(from.node, stage, digest)
                 }
                 Ok(ControlReply::Ranges(position, descriptors)) => {

@@ -62,7 +62,7 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
     }
     let shard = op.shard();
     let views = &cx.config.cells.views;
-    if op.changes_something() || cx.multi.is_last_resort(shard) {
+    if op.has_side_effects() || cx.multi.is_last_resort(shard) {
         return None;
     }
     let defers = cx.multi.defers_to_others(shard);
@@ -70,7 +70,7 @@ pub(crate) fn redirect_failed_read(op: &Op, answer: &Reply, cx: &Context) -> Opt
         return defers.then_some(Reply::Refused(Refusal::AskAnother { shard }));
     };
     let has_io_errors = defers && !cx.multi.is_damaged(shard);
-    let is_view_corrupt = views.get(cx.now, view)?.view.is_damaged();
+    let is_view_corrupt = views.get(cx.now, view)?.view.is_corrupt();
     if !is_view_corrupt && !has_io_errors {
         return None;
     }

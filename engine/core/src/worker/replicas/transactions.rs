@@ -13,7 +13,7 @@ use crate::worker::routing::requests::Pending;
 use floe_os::environment::len_limit;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
-use floe_shard::transaction::Resumed;
+use floe_shard::transaction::PauseView;
 use floe_shard::{BusyReason, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -27,9 +27,9 @@ const SNAPSHOTS_EVERY_NS: Nanos = 250 * MS;
 
 /// Holds a shard's state for a snapshot, in memory or as a backup's checkpoint, and returns the reply that names
 /// it.
-pub(crate) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> Outcome {
+pub(crate) fn hold_view(shard: ShardId, resumed: PauseView, cx: &mut Context) -> Outcome {
     let views = &cx.config.cells.views;
-    let Resumed { snapshot, index, state, checkpoint } = resumed;
+    let PauseView { snapshot, index, state, checkpoint } = resumed;
     let span = state.range.clone().into();
     let number = match checkpoint {
         None => {
@@ -37,7 +37,7 @@ pub(crate) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
             let number = views.hold_for_snapshot(cx.now, snapshot, shard, state, footprint);
             number.ok_or(Reply::busy(BusyReason::Views))?
         }
-        Some(_) if cx.config.disk.fill() > Fill::Roomy => {
+        Some(_) if cx.config.disk.fill() > Fill::Sufficient => {
             return Err(Reply::busy(BusyReason::DiskFull));
         }
         Some(checkpoint) => {
@@ -45,7 +45,7 @@ pub(crate) fn hold_view(shard: ShardId, resumed: Resumed, cx: &mut Context) -> O
             views
                 .checkpoints
                 .begin(cx.now, snapshot, number)
-                .map_err(|error| Reply::bad(error.to_string()))?;
+                .map_err(|error| Reply::bad_command(error.to_string()))?;
             cx.effects.tasks.push(BackgroundTask::SaveCheckpoint(snapshot, number, Box::new(checkpoint)));
             number
         }
@@ -71,7 +71,7 @@ pub(crate) fn tick_transactions(router: &Router, cx: &mut Context) {
     }
 
     for (number, state) in
-        config.cells.views.checkpoints.take_dropped(cx.now, config.disk.fill() > Fill::Roomy)
+        config.cells.views.checkpoints.take_dropped(cx.now, config.disk.fill() > Fill::Sufficient)
     {
         multi.free(Vec::from_iter(state));
         cx.effects.tasks.push(BackgroundTask::RemoveCheckpoint(number));
@@ -110,7 +110,7 @@ pub(crate) fn tick_snapshots(cx: &Context) -> Nanos {
         (shard.core(config.cores) == config.me.core).then(|| cx.multi.footprint(shard).unwrap_or_default())
     });
     if config.me.core == 0 {
-        snapshots.expire(cx.now, config.disk.fill() > Fill::Roomy);
+        snapshots.expire(cx.now, config.disk.fill() > Fill::Sufficient);
         set(&config.metrics.snapshots_held, snapshots.len() as u64);
         set(&config.metrics.snapshot_view_bytes, snapshots.charged);
     }

@@ -99,7 +99,7 @@ impl Requests {
     /// Adds a request.
     pub fn insert(&mut self, pending: Pending) -> RequestId {
         self.earliest = self.earliest.min(pending.deadline);
-        if pending.op.parks() {
+        if pending.op.is_long_poll() {
             self.polls += 1;
             self.poll_bytes += poll_bytes(&pending.op);
         }
@@ -140,7 +140,7 @@ impl Requests {
     /// Removes a request, which invalidates its id.
     pub fn remove(&mut self, request: RequestId) -> Option<Pending> {
         let op = &self.get(request)?.op;
-        if op.parks() {
+        if op.is_long_poll() {
             self.poll_bytes -= poll_bytes(op);
             self.polls -= 1;
         }

@@ -47,7 +47,7 @@ pub(super) fn reject_mismatched_response(
         peer = peer.node.0,
         response = kind_of(answer)
     );
-    if op.changes_something() {
+    if op.has_side_effects() {
         return Reply::Unknown(UnknownReason::BadAnswer);
     }
     let reason = format!("the response from node {} does not match the request; check its log", peer.node);

@@ -10,12 +10,12 @@
 //! new node, so the node refuses to start.
 
 use crate::boot_record::{
-    BootRecord, BootRecordError, Founding, Stage, StreamSet, cluster_text, stream_name,
+    BootRecord, BootRecordError, BootstrapStage, Founding, StreamSet, cluster_text, stream_name,
 };
 use crate::seam::Failure;
 use floe_raft::if_planted;
 use floe_shard::NodeId;
-use floe_wal::WITHOUT_IT;
+use floe_wal::LOST_DATA_ADVICE;
 use floe_wal::disk::{
     DirEntry, DiskCall, DiskCalls, DiskDone, DiskError, DiskErrorKind, DiskResult, OpId, OpOwner,
 };
@@ -46,7 +46,7 @@ pub enum BootError {
     Disk(DiskError),
     /// There is no boot record, although this subdirectory has data.
     #[error(
-        "{FILE} is missing but `{0}` is there: part of this node's data is lost or not mounted. Restore it. {WITHOUT_IT}"
+        "{FILE} is missing but `{0}` is there: part of this node's data is lost or not mounted. Restore it. {LOST_DATA_ADVICE}"
     )]
     RecordMissing(&'static str),
     #[error("{FILE} can't be used: {0}")]
@@ -69,10 +69,10 @@ pub enum BootError {
          `floe node --join`. `floe evict` and `floe admit` change which nodes have a shard's replicas"
     )]
     WrongFounding { stored: Box<Founding>, configured: Box<Founding> },
-    #[error("the WAL stream wal/{0} is missing: a disk is lost or not mounted. Mount it. {WITHOUT_IT}")]
+    #[error("the WAL stream wal/{0} is missing: a disk is lost or not mounted. Mount it. {LOST_DATA_ADVICE}")]
     StreamMissing(String),
     #[error(
-        "the WAL stream wal/{0} has lost its log: its segment files are missing or empty. Put them back. {WITHOUT_IT}"
+        "the WAL stream wal/{0} has lost its log: its segment files are missing or empty. Put them back. {LOST_DATA_ADVICE}"
     )]
     StreamEmpty(String),
 }
@@ -222,11 +222,11 @@ impl Boot {
         let mut bootstraps_now = founding.members.len() == 1;
         if_planted!(Planted::FoundedBeside if !bootstraps_now => bootstraps_now = true);
         let stage = if !founding.members.contains(&node) {
-            Stage::Joined
+            BootstrapStage::Joined
         } else if bootstraps_now {
-            Stage::Founded
+            BootstrapStage::Bootstrapped
         } else {
-            Stage::New
+            BootstrapStage::New
         };
         self.record = Some(BootRecord {
             cluster,
@@ -267,7 +267,7 @@ impl Boot {
         if record.node != self.identity.node {
             return Err(BootError::WrongNode { stored: record.node.0, configured: self.identity.node.0 });
         }
-        if record.founding != self.identity.founding && record.stage != Stage::New {
+        if record.founding != self.identity.founding && record.stage != BootstrapStage::New {
             let stored = record.founding.clone().into();
             let configured = self.identity.founding.clone().into();
             return Err(BootError::WrongFounding { stored, configured });
@@ -356,7 +356,7 @@ mod tests {
             let error = start_error(|identity| change(&mut identity.founding))
                 .expect("changed bootstrap settings are rejected");
             assert!(error.contains("founded with members n3 n4 n7, 8 shards, 2 replicas"), "{error}");
-            let new = BootRecord { stage: Stage::New, ..record() };
+            let new = BootRecord { stage: BootstrapStage::New, ..record() };
             assert_eq!(
                 start_error_with(&new, |identity| change(&mut identity.founding)),
                 None,

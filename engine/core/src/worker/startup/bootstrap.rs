@@ -5,7 +5,7 @@
 //! lost its disk. In the second case it has also lost its replicas' votes, and must not create those replicas
 //! again.
 //!
-//! So until a node has decided, its core 0 polls core 0 of every other founder for that node's [`Stage`]. A node
+//! So until a node has decided, its core 0 polls core 0 of every other founder for that node's [`BootstrapStage`]. A node
 //! makes its next stage durable in its boot record before it tells anybody:
 //!
 //! ```text
@@ -27,7 +27,7 @@
 
 use super::boot::Boot;
 use super::settle::Settling;
-use crate::boot_record::{BootRecord, Founding, Stage};
+use crate::boot_record::{BootRecord, BootstrapStage, Founding};
 use crate::protocol::codec::checksum;
 use crate::protocol::control::{ControlReply, ControlRequest, Notice};
 use crate::seam::{CoreMessage, Failure};
@@ -49,7 +49,7 @@ pub(crate) struct Bootstrap {
     record: Arc<BootRecord>,
     /// The latest stage reported by each connected node. `None` means that its bootstrap settings differ from this
     /// node's.
-    reported_stages: BTreeMap<NodeId, Option<Stage>>,
+    reported_stages: BTreeMap<NodeId, Option<BootstrapStage>>,
     /// The write of the next stage, while it is in progress.
     saving: Option<Boot>,
     began_at: Nanos,
@@ -59,19 +59,20 @@ pub(crate) struct Bootstrap {
 
 impl Bootstrap {
     pub(crate) fn new(now: Nanos, record: Arc<BootRecord>) -> Self {
-        let had_joined = record.stage == Stage::Joined;
+        let had_joined = record.stage == BootstrapStage::Joined;
         Self { record, reported_stages: BTreeMap::new(), saving: None, began_at: now, had_joined }
     }
 
     /// Whether the node has reached a final stage. It has no replicas before that.
     pub(crate) fn is_decided(&self) -> bool {
-        !self.record.stage.is_open()
+        !self.record.stage.is_undecided()
     }
 
     /// Whether this node's number previously belonged to another directory. That is true for a founder that ended
     /// up `Joined`, because any other joining node gets a new number.
     pub(crate) fn has_lost_a_directory(&self) -> bool {
-        self.record.stage == Stage::Joined && self.record.founding.members.contains(&self.record.node)
+        self.record.stage == BootstrapStage::Joined
+            && self.record.founding.members.contains(&self.record.node)
     }
 
     /// Forgets a disconnected peer's stage, because the peer may come back without its directory.
@@ -87,26 +88,29 @@ impl Bootstrap {
     }
 
     /// Records the stage that another node has reported.
-    pub(crate) fn record_stage(&mut self, from: NodeId, stage: Stage, peer_digest: Option<u64>) {
+    pub(crate) fn record_stage(&mut self, from: NodeId, stage: BootstrapStage, peer_digest: Option<u64>) {
         let agrees = peer_digest.is_none_or(|theirs| theirs == digest(&self.record.founding));
         self.reported_stages.insert(from, agrees.then_some(stage));
     }
 
     /// This node's response to a poll.
     pub(crate) fn reply(&self) -> ControlReply {
-        ControlReply::Founding(self.record.stage, Some(digest(&self.record.founding)))
+        ControlReply::Bootstrap(self.record.stage, Some(digest(&self.record.founding)))
     }
 
     /// The stage that follows from what the others have reported, if any.
-    fn next_stage(&self) -> Option<Stage> {
-        let any_has_decided = self.reported_stages.values().flatten().any(|stage| !stage.is_open());
+    fn next_stage(&self) -> Option<BootstrapStage> {
+        let any_has_decided = self.reported_stages.values().flatten().any(|stage| !stage.is_undecided());
         let stage_of = |node: &NodeId| self.reported_stages.get(node).copied().flatten();
-        let all_are =
-            |wanted: fn(Stage) -> bool| self.others().all(|node| stage_of(&node).is_some_and(wanted));
+        let all_are = |wanted: fn(BootstrapStage) -> bool| {
+            self.others().all(|node| stage_of(&node).is_some_and(wanted))
+        };
         match self.record.stage {
-            Stage::New if any_has_decided => Some(Stage::Joined),
-            Stage::New if all_are(Stage::is_open) => Some(Stage::Ready),
-            Stage::Ready if any_has_decided || all_are(|stage| stage == Stage::Ready) => Some(Stage::Founded),
+            BootstrapStage::New if any_has_decided => Some(BootstrapStage::Joined),
+            BootstrapStage::New if all_are(BootstrapStage::is_undecided) => Some(BootstrapStage::Ready),
+            BootstrapStage::Ready if any_has_decided || all_are(|stage| stage == BootstrapStage::Ready) => {
+                Some(BootstrapStage::Bootstrapped)
+            }
             _ => None,
         }
     }
@@ -127,7 +131,7 @@ impl Bootstrap {
 
     /// What the other founders have yet to do before this node can reach its next stage, if anything.
     fn wait_reason(&self) -> Option<String> {
-        let nodes_where = |is_wanted: &dyn Fn(Option<&Option<Stage>>) -> bool| {
+        let nodes_where = |is_wanted: &dyn Fn(Option<&Option<BootstrapStage>>) -> bool| {
             let nodes = self.others().filter(|node| is_wanted(self.reported_stages.get(node)));
             nodes.map(|node| node.0.to_string()).collect::<Vec<_>>().join(", ")
         };
@@ -141,7 +145,7 @@ impl Bootstrap {
         if !silent.is_empty() {
             return Some(format!("it is waiting for node {silent}"));
         }
-        let new = nodes_where(&|reported| reported == Some(&Some(Stage::New)));
+        let new = nodes_where(&|reported| reported == Some(&Some(BootstrapStage::New)));
         if !new.is_empty() {
             return Some(format!("node {new} has yet to hear from all others"));
         }
@@ -153,17 +157,17 @@ impl Bootstrap {
         let node = self.record.node.0;
         let rejoin_commands = format!("`floe evict {node}`, then `floe admit {node}`");
         match self.record.stage {
-            Stage::Founded => None,
-            Stage::Joined if !self.record.founding.members.contains(&self.record.node) => None,
-            Stage::Joined => {
+            BootstrapStage::Bootstrapped => None,
+            BootstrapStage::Joined if !self.record.founding.members.contains(&self.record.node) => None,
+            BootstrapStage::Joined => {
                 let text = format!(
                     "node {node} joined an existing cluster with an empty directory, so it creates no shards. To \
                      give it its share of the replicas, run {rejoin_commands}"
                 );
                 Some(Notice { waits: false, text })
             }
-            Stage::New | Stage::Ready if now < self.began_at + NOTIFY_AFTER_NS => None,
-            Stage::New | Stage::Ready => {
+            BootstrapStage::New | BootstrapStage::Ready if now < self.began_at + NOTIFY_AFTER_NS => None,
+            BootstrapStage::New | BootstrapStage::Ready => {
                 let reason = self.wait_reason()?;
                 let text = format!(
                     "node {node} has not bootstrapped yet: {reason}. A new cluster needs all its `members` to run at \
@@ -198,7 +202,7 @@ impl Bootstrap {
         }
         self.maybe_save(&mut cx.effects.disk);
         for node in Vec::from_iter(self.others()) {
-            cx.outbox.poll(CoreAddr { node, core: 0 }, ControlRequest::Founding);
+            cx.outbox.poll(CoreAddr { node, core: 0 }, ControlRequest::Bootstrap);
         }
     }
 
@@ -263,7 +267,7 @@ pub(crate) fn create_initial_replicas(
     multi: &mut MultiRaft,
     is_known: impl Fn(ShardId) -> bool,
 ) {
-    if record.settled || record.stage != Stage::Founded {
+    if record.settled || record.stage != BootstrapStage::Bootstrapped {
         return;
     }
     let me = config.me;
@@ -282,7 +286,7 @@ mod tests {
     use crate::boot_record::StreamSet;
 
     /// Creates the bootstrap state of node 1 of three, in the given stage.
-    fn bootstrap_in(stage: Stage) -> Bootstrap {
+    fn bootstrap_in(stage: BootstrapStage) -> Bootstrap {
         let record = BootRecord {
             cluster: 7,
             node: NodeId(1),
@@ -304,9 +308,9 @@ mod tests {
         Bootstrap::new(0, Arc::new(record))
     }
 
-    type PollResponse = (Stage, Option<u64>);
+    type PollResponse = (BootstrapStage, Option<u64>);
 
-    fn response(stage: Stage, shards: u32) -> PollResponse {
+    fn response(stage: BootstrapStage, shards: u32) -> PollResponse {
         let founding = Founding {
             members: [1, 2, 3].map(NodeId).to_vec(),
             shards,
@@ -317,7 +321,7 @@ mod tests {
     }
 
     /// The next stage of node 1 after these responses from nodes 2 and 3.
-    fn next_stage_after(stage: Stage, answers: [Option<PollResponse>; 2]) -> Option<Stage> {
+    fn next_stage_after(stage: BootstrapStage, answers: [Option<PollResponse>; 2]) -> Option<BootstrapStage> {
         let mut bootstrap = bootstrap_in(stage);
         for (node, answer) in (2..).map(NodeId).zip(answers) {
             if let Some((stage, digest)) = answer {
@@ -329,17 +333,17 @@ mod tests {
 
     #[test]
     fn node_bootstraps_when_all_are_ready_and_new_node_joins_existing_cluster() {
-        use Stage::{Founded, Joined, New, Ready};
+        use BootstrapStage::{Bootstrapped, Joined, New, Ready};
         let cases = [
             (New, [None, Some(New)], None),
             (New, [Some(New), Some(Ready)], Some(Ready)),
-            (New, [Some(Ready), Some(Founded)], Some(Joined)),
+            (New, [Some(Ready), Some(Bootstrapped)], Some(Joined)),
             (New, [None, Some(Joined)], Some(Joined)),
             (Ready, [Some(New), Some(Ready)], None),
             (Ready, [None, Some(Ready)], None),
-            (Ready, [Some(Ready), Some(Ready)], Some(Founded)),
-            (Ready, [None, Some(Founded)], Some(Founded)),
-            (Founded, [Some(New), Some(New)], None),
+            (Ready, [Some(Ready), Some(Ready)], Some(Bootstrapped)),
+            (Ready, [None, Some(Bootstrapped)], Some(Bootstrapped)),
+            (Bootstrapped, [Some(New), Some(New)], None),
             (Joined, [Some(Ready), Some(Ready)], None),
         ];
         for (stage, reported_stages, expected) in cases {
@@ -350,12 +354,12 @@ mod tests {
 
     #[test]
     fn peer_without_digest_counts_and_peer_with_other_settings_is_ignored() {
-        let older = (Stage::Founded, None);
-        assert_eq!(next_stage_after(Stage::New, [None, Some(older)]), Some(Stage::Joined));
-        let other = |stage| [Some(response(Stage::New, 1)), Some(response(stage, 2))];
-        assert_eq!(next_stage_after(Stage::New, other(Stage::New)), None);
+        let older = (BootstrapStage::Bootstrapped, None);
+        assert_eq!(next_stage_after(BootstrapStage::New, [None, Some(older)]), Some(BootstrapStage::Joined));
+        let other = |stage| [Some(response(BootstrapStage::New, 1)), Some(response(stage, 2))];
+        assert_eq!(next_stage_after(BootstrapStage::New, other(BootstrapStage::New)), None);
         assert_eq!(
-            next_stage_after(Stage::New, other(Stage::Founded)),
+            next_stage_after(BootstrapStage::New, other(BootstrapStage::Bootstrapped)),
             None,
             "a node with other settings has bootstrapped a different cluster"
         );

@@ -165,7 +165,7 @@ fn restore_state(
     }
 
     let shortages_before = descriptors_lacked();
-    machine.restore(&body).map_err(|error| match kinds::unreadable(&body, machine.kind_name()) {
+    machine.restore(&body).map_err(|error| match kinds::explain_unreadable(&body, machine.kind_name()) {
         Some(why) => RestoreError::Fatal(Failure::Boot(format!("{path}: {error}; {why}"))),
         // The files may be intact, so the replica must not be replaced. It cannot run without them either.
         None if machine.internals().io_error().is_some() || descriptors_lacked() > shortages_before => {

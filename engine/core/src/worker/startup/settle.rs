@@ -117,7 +117,7 @@ impl Settling {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::boot_record::{Founding, Stage, StreamSet};
+    use crate::boot_record::{BootstrapStage, Founding, StreamSet};
     use floe_shard::NodeId;
     use floe_wal::disk::{DirEntry, DiskError};
 
@@ -132,7 +132,7 @@ mod tests {
                 replication: 1,
                 boundaries: Vec::new(),
             },
-            stage: Stage::Founded,
+            stage: BootstrapStage::Bootstrapped,
             store_uuid: 9,
             boot_epoch: 4,
             settled: true,

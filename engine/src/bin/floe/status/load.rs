@@ -2,7 +2,7 @@
 
 use floe::{KeyRange, NodeFigures};
 use floe_core::key_text::escape;
-use floe_core::placement::slowness::{SLOW_NS, Slowness, Times, slow_nodes};
+use floe_core::placement::slowness::{NodeLatencies, SLOW_NS, Slowness, slow_nodes};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -51,9 +51,9 @@ impl Load<'_> {
         let mut warnings = Vec::new();
         let times = self.nodes.iter().map(|(node, figures)| {
             let trips = links.iter().filter(|it| it.0.contains(node)).map(|it| *it.1);
-            (*node, Times::of(trips, figures.cores.iter().filter_map(|core| core.log_write_ns)))
+            (*node, NodeLatencies::of(trips, figures.cores.iter().filter_map(|core| core.log_write_ns)))
         });
-        for Slowness { node, what, own_ns, usual_ns } in slow_nodes(&times.collect()) {
+        for Slowness { node, what, own_ns, median_ns: usual_ns } in slow_nodes(&times.collect()) {
             let [own, others] = [own_ns, usual_ns].map(ms);
             warnings.push(format!("node {node} is slow: its {what} take {own}, and the others' {others}"));
         }

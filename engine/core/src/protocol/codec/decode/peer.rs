@@ -6,7 +6,7 @@ use crate::protocol::codec::wire::*;
 use bytes::Bytes;
 use floe_raft::{Body, Entry, EntryKind, FollowerStamp, LeaderStamp, Mark, Message};
 use floe_shard::peer::{Beat, BeatReply, GroupBeat, GroupBeatReply, GroupQuiet, PeerBatch, PeerMessage};
-use floe_shard::{Epoch, RaftRows, ShardId};
+use floe_shard::{Epoch, RaftMessages, ShardId};
 
 /// Decodes a body whose checksum has been verified. Payloads are 8-byte-aligned slices of `body`.
 ///
@@ -15,9 +15,9 @@ use floe_shard::{Epoch, RaftRows, ShardId};
 pub fn decode(body: Bytes) -> Result<PeerBatch> {
     let mut all = PeerBatch::default();
     read_parts(&body, |part| match part {
-        Part::Messages(batch) if all.is_empty() => all = batch,
-        Part::Messages(mut batch) => all.messages.append(&mut batch.messages),
-        Part::ShortRows(rows) => {
+        BatchPart::Messages(batch) if all.is_empty() => all = batch,
+        BatchPart::Messages(mut batch) => all.messages.append(&mut batch.messages),
+        BatchPart::ShortRows(rows) => {
             while let Some(epoch) = rows.next_epoch()
                 && let Some((shard, message)) = rows.next(&mut Vec::new())
             {
@@ -29,7 +29,7 @@ pub fn decode(body: Bytes) -> Result<PeerBatch> {
 }
 
 /// A part of a batch frame.
-pub(crate) enum Part<'r, 'a> {
+pub(crate) enum BatchPart<'r, 'a> {
     /// The full-size rows between two runs of short ones. The first part also has the frame's heartbeats.
     Messages(PeerBatch),
     /// A run of short rows, all of which must be read.
@@ -41,7 +41,7 @@ pub(crate) enum Part<'r, 'a> {
 /// # Errors
 /// The body is invalid, and its connection should be closed. The parts before the fault have been passed on, as if they
 /// had come in a frame of their own.
-pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(Part<'_, '_>)) -> Result<()> {
+pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(BatchPart<'_, '_>)) -> Result<()> {
     let mut rows = ShortRows { columns: Columns::of(body)?, run: &[], error: None };
     let meta = rows.columns.meta;
     let mut batch = PeerBatch {
@@ -61,10 +61,10 @@ pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(Part<'_, '_>)) 
             continue;
         };
         if !batch.is_empty() {
-            take_part(Part::Messages(std::mem::take(&mut batch)));
+            take_part(BatchPart::Messages(std::mem::take(&mut batch)));
         }
         rows.run = run;
-        take_part(Part::ShortRows(&mut rows));
+        take_part(BatchPart::ShortRows(&mut rows));
         if let Some(error) = rows.error.take() {
             return Err(error);
         }
@@ -72,7 +72,7 @@ pub(crate) fn read_parts(body: &Bytes, mut take_part: impl FnMut(Part<'_, '_>)) 
 
     rows.columns.check_fully_consumed()?;
     if !batch.is_empty() {
-        take_part(Part::Messages(batch));
+        take_part(BatchPart::Messages(batch));
     }
     Ok(())
 }
@@ -92,7 +92,7 @@ impl ShortRows<'_> {
     }
 }
 
-impl RaftRows for ShortRows<'_> {
+impl RaftMessages for ShortRows<'_> {
     fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.run.iter().map(|row| ShardId(row.shard.to_native().into()))
     }
