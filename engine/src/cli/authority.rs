@@ -40,30 +40,33 @@ pub struct Authority {
     dir: PathBuf,
     key: Zeroizing<KeyPair>,
     /// The certificate in `ca.crt` that matches the key. The file holds two while the CA is being rotated.
-    own: Vec<u8>,
+    ca_certificate: Vec<u8>,
     expires_at: i64,
     /// Prevents concurrent commands from overwriting each other's revocations.
     _lock: File,
 }
 
 impl Authority {
-    /// Creates a CA that is valid for `lasts_s` seconds.
+    /// Creates a CA that is valid for `lifetime_s` seconds.
     ///
     /// # Errors
     /// Fails if the directory already has a CA or cannot be written.
-    pub fn create(dir: &Path, lasts_s: i64) -> Result<Self, String> {
+    pub fn create(dir: &Path, lifetime_s: i64) -> Result<Self, String> {
         let file = dir.join("ca.crt");
         let key_file = dir.join("ca.key");
-        if let Some(there) = [&file, &key_file].into_iter().find(|path| path.exists()) {
-            return Err(format!("{} already exists: use that CA, or choose another --dir", there.display()));
+        if let Some(existing) = [&file, &key_file].into_iter().find(|path| path.exists()) {
+            return Err(format!(
+                "{} already exists: use that CA, or choose another --dir",
+                existing.display()
+            ));
         }
         // Revocation lists are matched to their CA by name, so the name must be unique.
         let holder = Holder::Authority(format!("Floe CA {:016x}", random()));
         let key = new_key()?;
-        let mut params = params(&holder, &[], wall_s().saturating_add(lasts_s))?;
+        let mut params = params(&holder, &[], wall_s().saturating_add(lifetime_s))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&*key).map_err(unmade)?;
+        let certificate = params.self_signed(&*key).map_err(creation_error)?;
         save(&key_file, &pem::section(pem::KEY, key.serialized_der()), 0o600)?;
         save(&file, &pem::section(pem::CERTIFICATE, certificate.der()), 0o644)?;
         Self::open(dir)
@@ -87,15 +90,17 @@ impl Authority {
             Pem::read("CA's key", &key_file)?.with_key(|key| KeyPair::try_from(key).map(Zeroizing::new))?;
         let key = key.map_err(|error| format!("{} can't be used: {error}", key_file.display()))?;
 
-        let is_own = |bytes: &Vec<u8>| {
+        let matches_key = |bytes: &Vec<u8>| {
             let parsed = parse_x509_certificate(bytes);
-            parsed.is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
+            parsed.is_ok_and(|(_, certificate)| {
+                certificate.public_key().subject_public_key.data == key.public_key_raw()
+            })
         };
-        let own = Pem::read("CA file", &file)?.certificates()?.into_iter().find(is_own);
-        let own =
-            own.ok_or_else(|| format!("{} isn't the key of a CA in {}", key_file.display(), file.display()))?;
-        let expires_at = Certificate::parse(&own)?.expires_at;
-        Ok(Self { dir: dir.to_owned(), key, own, expires_at, _lock: lock })
+        let ca_certificate = Pem::read("CA file", &file)?.certificates()?.into_iter().find(matches_key);
+        let ca_certificate = ca_certificate
+            .ok_or_else(|| format!("{} isn't the key of a CA in {}", key_file.display(), file.display()))?;
+        let expires_at = Certificate::parse(&ca_certificate)?.expires_at;
+        Ok(Self { dir: dir.to_owned(), key, ca_certificate, expires_at, _lock: lock })
     }
 
     /// The paths of a holder's files in a CA's directory. The files do not need to exist.
@@ -108,12 +113,12 @@ impl Authority {
         Tls::new(dir.join("ca.crt"), dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")))
     }
 
-    /// Issues a new key and certificate, replacing any that the holder had. The certificate is valid for `lasts_s`
+    /// Issues a new key and certificate, replacing any that the holder had. The certificate is valid for `lifetime_s`
     /// seconds, but no longer than the CA. A node's certificate also covers `hosts`, for HTTPS.
     ///
     /// # Errors
     /// Fails if a name or role is invalid, if the CA has expired, or if the directory cannot be written.
-    pub fn issue(&self, holder: &Holder, hosts: &[String], lasts_s: i64) -> Result<Tls, String> {
+    pub fn issue(&self, holder: &Holder, hosts: &[String], lifetime_s: i64) -> Result<Tls, String> {
         let mut names = Vec::new();
         let mut uses = vec![ExtendedKeyUsagePurpose::ClientAuth];
         match holder {
@@ -129,12 +134,12 @@ impl Authority {
         }
 
         let key = new_key()?;
-        let mut params = params(holder, &names, wall_s().saturating_add(lasts_s).min(self.expires_at))?;
+        let mut params = params(holder, &names, wall_s().saturating_add(lifetime_s).min(self.expires_at))?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = uses;
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&*key, &self.issuer()?).map_err(unmade)?;
-        self.check_name(parse_x509_certificate(certificate.der()).map_err(unmade)?.1.issuer())?;
+        let certificate = params.signed_by(&*key, &self.issuer()?).map_err(creation_error)?;
+        self.check_name(parse_x509_certificate(certificate.der()).map_err(creation_error)?.1.issuer())?;
 
         let files = Self::files_in(&self.dir, holder);
         self.keep_replaced(&files.cert)?;
@@ -144,20 +149,20 @@ impl Authority {
     }
 
     fn issuer(&self) -> Result<Issuer<'static, &KeyPair>, String> {
-        Issuer::from_ca_cert_der(&self.own[..].into(), &*self.key).map_err(unmade)
+        Issuer::from_ca_cert_der(&self.ca_certificate[..].into(), &*self.key).map_err(creation_error)
     }
 
     /// Checks that the issuer name in a newly signed object equals the CA's name. rcgen keeps only one attribute of
     /// each type, so it can alter the name of an externally created CA, and verifiers would then not find that CA.
     fn check_name(&self, written: &X509Name<'_>) -> Result<(), String> {
-        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
-        if written.as_raw() == own.subject().as_raw() {
+        let (_, ca_certificate) = parse_x509_certificate(&self.ca_certificate).map_err(creation_error)?;
+        if written.as_raw() == ca_certificate.subject().as_raw() {
             return Ok(());
         }
         Err(format!(
             "`floe cert` can't sign as the CA \"{}\": it would write that name as \"{written}\". Nothing was changed. \
              Issue and revoke with the tool that made this CA, and append its list to ca.crt as PEM",
-            own.subject()
+            ca_certificate.subject()
         ))
     }
 
@@ -180,16 +185,16 @@ impl Authority {
     /// Fails if the file contains no node or client certificate issued by this CA.
     pub fn serial_of(&self, file: &Path) -> Result<Vec<u8>, String> {
         let bytes: Vec<u8> = Pem::read("certificate", file)?.certificates()?.swap_remove(0);
-        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
-        let (_, it) = parse_x509_certificate(&bytes).map_err(unmade)?;
-        if it.issuer() != own.subject() || it.is_ca() {
+        let (_, ca_certificate) = parse_x509_certificate(&self.ca_certificate).map_err(creation_error)?;
+        let (_, certificate) = parse_x509_certificate(&bytes).map_err(creation_error)?;
+        if certificate.issuer() != ca_certificate.subject() || certificate.is_ca() {
             return Err(format!(
                 "{} is not a node or client certificate issued by the CA in {}",
                 file.display(),
                 self.dir.display()
             ));
         }
-        Ok(it.serial.to_bytes_be())
+        Ok(certificate.serial.to_bytes_be())
     }
 
     /// Adds serial numbers to the CA's revocation list in `ca.crt`. Returns the new length of the list.
@@ -199,26 +204,29 @@ impl Authority {
     pub fn revoke(&self, serials: &[Vec<u8>]) -> Result<usize, String> {
         let path = self.dir.join("ca.crt");
         let file = Pem::read("CA file", &path)?;
-        let (_, own) = parse_x509_certificate(&self.own).map_err(unmade)?;
+        let (_, ca_certificate) = parse_x509_certificate(&self.ca_certificate).map_err(creation_error)?;
         // The file is about to be rewritten, which would drop any list that the parser skips.
         file.check_no_list_is_skipped()?;
 
         // Merge this CA's existing revocations into the new list, and keep other CAs' lists unchanged.
         let mut lists = Vec::new();
-        let now = moment(wall_s())?;
+        let now = to_datetime(wall_s())?;
         let mut revoked = BTreeMap::new();
         for bytes in file.all::<Vec<u8>>(pem::REVOKED)? {
             let (_, list) = parse_x509_crl(&bytes)
                 .map_err(|_| file.fault("has a damaged list of revoked certificates"))?;
-            if list.issuer() == own.subject() {
+            if list.issuer() == ca_certificate.subject() {
                 let entries = list.iter_revoked_certificates();
-                revoked
-                    .extend(entries.map(|it| (it.serial().to_bytes_be(), it.revocation_date.to_datetime())));
+                revoked.extend(
+                    entries.map(|entry| (entry.serial().to_bytes_be(), entry.revocation_date.to_datetime())),
+                );
             } else {
                 lists.push(bytes.clone().into());
             }
         }
-        serials.iter().for_each(|serial| _ = revoked.entry(serial.clone()).or_insert(now));
+        for serial in serials {
+            revoked.entry(serial.clone()).or_insert(now);
+        }
 
         let count = revoked.len();
         let entry = |(serial, revocation_time): (Vec<u8>, _)| RevokedCertParams {
@@ -227,28 +235,29 @@ impl Authority {
             reason_code: None,
             invalidity_date: None,
         };
-        let key_id = own.iter_extensions().find_map(|extension| match extension.parsed_extension() {
-            ParsedExtension::SubjectKeyIdentifier(id) => Some(KeyIdMethod::PreSpecified(id.0.to_vec())),
-            _ => None,
-        });
+        let key_id =
+            ca_certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(KeyIdMethod::PreSpecified(id.0.to_vec())),
+                _ => None,
+            });
         let list = CertificateRevocationListParams {
-            this_update: moment(wall_s() - SKEW_S)?,
-            next_update: moment(self.expires_at)?,
+            this_update: to_datetime(wall_s() - SKEW_S)?,
+            next_update: to_datetime(self.expires_at)?,
             crl_number: (count as u64).into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.into_iter().map(entry).collect(),
             key_identifier_method: key_id.unwrap_or(KeyIdMethod::Sha256),
         };
-        let list = list.signed_by(&self.issuer()?).map_err(unmade)?;
-        self.check_name(parse_x509_crl(list.der()).map_err(unmade)?.1.issuer())?;
+        let list = list.signed_by(&self.issuer()?).map_err(creation_error)?;
+        self.check_name(parse_x509_crl(list.der()).map_err(creation_error)?.1.issuer())?;
         lists.push(list.der().clone());
 
         let certificates = file.certificates()?;
         let new = CaFile::new(certificates.clone(), lists)
             .map_err(|why| format!("nothing was revoked, because then {}", file.fault(why)))?;
-        let sections = certificates.iter().map(|it| pem::section(pem::CERTIFICATE, it));
-        let sections = sections.chain(new.lists.iter().map(|it| pem::section(pem::REVOKED, it)));
-        let text: String = sections.map(|it| it.to_string()).collect();
+        let sections = certificates.iter().map(|der| pem::section(pem::CERTIFICATE, der));
+        let sections = sections.chain(new.lists.iter().map(|der| pem::section(pem::REVOKED, der)));
+        let text: String = sections.map(|section| section.to_string()).collect();
         save(&path, &text, 0o644).map(|()| count)
     }
 }
@@ -264,26 +273,27 @@ fn check_client(name: &str, role: Option<&str>) -> Result<(), String> {
 }
 
 fn new_key() -> Result<Zeroizing<KeyPair>, String> {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Zeroizing::new).map_err(unmade)
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Zeroizing::new).map_err(creation_error)
 }
 
 fn params(holder: &Holder, names: &[String], expires_at: i64) -> Result<CertificateParams, String> {
-    let mut params = CertificateParams::new(names).map_err(unmade)?;
+    let mut params = CertificateParams::new(names).map_err(creation_error)?;
     let (name, unit) = holder.subject();
     params.distinguished_name = DistinguishedName::new();
     if let Some(unit) = unit {
         params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
     }
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (moment(wall_s().min(expires_at) - SKEW_S)?, moment(expires_at)?);
+    params.not_before = to_datetime(wall_s().min(expires_at) - SKEW_S)?;
+    params.not_after = to_datetime(expires_at)?;
     Ok(params)
 }
 
-fn moment(seconds: i64) -> Result<OffsetDateTime, String> {
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(unmade)
+fn to_datetime(seconds: i64) -> Result<OffsetDateTime, String> {
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(creation_error)
 }
 
-fn unmade(error: impl std::fmt::Display) -> String {
+fn creation_error(error: impl std::fmt::Display) -> String {
     format!("can't create the certificate: {error}")
 }
 

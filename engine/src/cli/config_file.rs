@@ -78,7 +78,9 @@ fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
     let join = file.remove("join");
     for (name, value) in &file {
         match value {
-            Value::Table(section) if Settings::list().iter().any(|setting| place(setting).0 == name) => {
+            Value::Table(section)
+                if Settings::list().iter().any(|setting| section_and_key(setting).0 == name) =>
+            {
                 for (key, value) in section {
                     assign(&mut settings, &format!("{name}.{key}"), value)?;
                 }
@@ -90,7 +92,7 @@ fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
     // Apply `join` last, because it derives the listen address from the other settings.
     if let Some(join) = join {
         let addresses: Vec<String> =
-            join.try_into().map_err(|_| "join: must be a list, as [\"10.0.0.1:7401\"]")?;
+            join.try_into().map_err(|_| "join: must be a list, such as [\"10.0.0.1:7401\"]")?;
         settings.config.join_at(&addresses);
     }
     if settings.config.members.is_empty() && needs_members {
@@ -104,7 +106,7 @@ fn parse_text(text: &str, needs_members: bool) -> Result<Settings, String> {
 fn parse_members(members: Value) -> Result<Vec<Member>, String> {
     let members: Vec<MemberSection> = members.try_into().map_err(|error| {
         let unknown = error.message().strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
-        unknown.and_then(misplaced).unwrap_or_else(|| format!("members: {error}"))
+        unknown.and_then(misplaced_setting_advice).unwrap_or_else(|| format!("members: {error}"))
     })?;
     Ok(members
         .into_iter()
@@ -113,8 +115,9 @@ fn parse_members(members: Value) -> Result<Vec<Member>, String> {
 }
 
 fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), String> {
-    let setting = Setting::named(name)
-        .map_err(|error| name.rsplit('.').next().and_then(misplaced).unwrap_or_else(|| error.to_string()))?;
+    let setting = Setting::named(name).map_err(|error| {
+        name.rsplit('.').next().and_then(misplaced_setting_advice).unwrap_or_else(|| error.to_string())
+    })?;
     let text = match value {
         Value::String(text) => text.clone(),
         _ if setting.unit() == Unit::Text => return Err(format!("{name}: {value} is not a quoted string")),
@@ -124,15 +127,17 @@ fn assign(settings: &mut Settings, name: &str, value: &Value) -> Result<(), Stri
 }
 
 /// Returns advice if `key` is a top-level setting that was mistakenly placed under a section heading.
-fn misplaced(key: &str) -> Option<String> {
-    (key == "join" || Setting::named(key).is_ok()).then_some(())?;
+fn misplaced_setting_advice(key: &str) -> Option<String> {
+    if key != "join" && Setting::named(key).is_err() {
+        return None;
+    }
     Some(format!(
         "`{key}` is a setting of the node: move it above the first heading in brackets, such as [wal] or [[members]]"
     ))
 }
 
 /// Splits a setting's name into its section and its key.
-fn place(setting: &Setting) -> (&str, &str) {
+fn section_and_key(setting: &Setting) -> (&str, &str) {
     setting.name().split_once('.').unwrap_or(("", setting.name()))
 }
 
@@ -151,7 +156,7 @@ pub fn explain_settings(settings: &Settings) -> String {
 
     let mut current = "";
     for setting in Settings::list() {
-        let (section, key) = place(setting);
+        let (section, key) = section_and_key(setting);
         if std::mem::replace(&mut current, section) != section {
             out += &format!("[{section}]\n");
         }
@@ -165,7 +170,7 @@ pub fn explain_settings(settings: &Settings) -> String {
         out += &format!("{key} = {}\n\n", if is_bare { value } else { quoted(&value) });
     }
 
-    out += "# The nodes that found the cluster together, this one included; the same on all of them.\n";
+    out += "# The nodes that bootstrap the cluster together, this one included; the same on all of them.\n";
     for Member { node, address } in settings.config.listed() {
         out += &format!("[[members]]\nnode = {}\naddress = {}\n\n", node.0, quoted(address));
     }
@@ -237,7 +242,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_setting_that_config_lacks_comes_back_and_is_never_dropped_in_silence() {
+    fn setting_outside_config_round_trips_and_is_never_dropped_silently() {
         let mut settings = Settings::from(defaults());
         settings.set("store.kind", "memory").unwrap();
         settings.set("store.open_files_max", "99").unwrap();
@@ -249,15 +254,15 @@ mod tests {
     }
 
     #[test]
-    fn the_printed_defaults_are_a_valid_file_that_means_the_defaults() {
+    fn printed_defaults_are_valid_and_parse_to_the_defaults() {
         let text = explain(&defaults());
-        let config = parse(&text).expect("what is printed can be read");
+        let config = parse(&text).expect("the printed file must parse");
         config.validate().expect("the defaults are valid");
         assert_eq!(format!("{config:?}"), format!("{:?}", defaults()));
     }
 
     #[test]
-    fn every_setting_comes_back_changed() {
+    fn changed_settings_round_trip() {
         let mut config = defaults();
         config.cluster = u128::MAX;
         config.dir = "a \"quoted\" dir".into();
@@ -275,18 +280,18 @@ mod tests {
         config.wal.stuck_after = Some(Duration::from_secs(2));
         config.wal.bytes_max = 5 << 30;
         config.store = Store::Lsm(LsmSettings { cache_bytes: 7 << 20, ..LsmSettings::default() });
-        let back = parse(&explain(&config)).expect("what is printed can be read");
+        let back = parse(&explain(&config)).expect("the printed file must parse");
         assert_eq!(format!("{back:?}"), format!("{config:?}"));
     }
 
     #[test]
-    fn auto_cores_come_back_until_a_number_is_set_and_are_a_number_in_a_config() {
+    fn auto_cores_round_trip_in_settings_and_are_resolved_in_config() {
         let mut settings = Settings::from(Config { cores: 7, ..defaults() });
         settings.set("cores", "auto").unwrap();
         let text = explain_settings(&settings);
         assert_eq!(parse_settings(&text).unwrap().get("cores").unwrap(), "auto");
-        let processors = std::thread::available_parallelism().unwrap().get();
-        assert_eq!(usize::from(parse(&text).unwrap().cores), processors.min(64));
+        let cpus = std::thread::available_parallelism().unwrap().get();
+        assert_eq!(usize::from(parse(&text).unwrap().cores), cpus.min(64));
         settings.config.cores = 3;
         assert_eq!(settings.get("cores").unwrap(), "3");
         settings.set("cores", "1").unwrap();
@@ -294,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn no_tls_is_printed_as_off_and_auto_still_means_it() {
+    fn disabled_tls_is_printed_as_off_and_auto_also_disables_it() {
         let text = explain(&defaults());
         assert!(text.contains("\nca = \"off\"\n") && text.contains("\nkey = \"off\"\n"), "{text}");
         for text in [text.replace("\"off\"", "\"auto\""), text] {
@@ -303,12 +308,12 @@ mod tests {
     }
 
     #[test]
-    fn units_mean_what_they_say() {
+    fn duration_and_size_units_are_parsed() {
         let config = parse(
             "timeout = \"3s\"\nspin_before_park = \"7us\"\nlog_bytes_max = \"3 GiB\"\nflush_log_bytes = \"5 KiB\"\n\
              send_queue_bytes_max = \"64 MiB\"\n[[members]]\nnode = 1\naddress = \"h:1\"",
         )
-        .expect("it is right");
+        .expect("the file is valid");
         assert_eq!(config.timeout, Duration::from_secs(3));
         assert_eq!(config.spin_before_park, Duration::from_nanos(7000));
         assert_eq!((config.log_bytes_max, config.flush_log_bytes), (3 << 30, 5 << 10));
@@ -316,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_file_gives_an_error_that_names_the_mistake() {
         let error = |text: &str| {
             let config = parse(&format!("{text}\n[[members]]\nnode = 1\naddress = \"h:1\"\n"));
             config

@@ -16,8 +16,9 @@ pub type Group = (&'static str, &'static [&'static str]);
 /// In a debug build, if the groups do not name each visible subcommand exactly once.
 pub fn with_groups(command: Command, groups: &[Group]) -> Command {
     let mut grouped = Vec::from_iter(groups.iter().flat_map(|(_, names)| names.iter().copied()));
-    let mut visible =
-        Vec::from_iter(command.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name));
+    let mut visible = Vec::from_iter(
+        command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(Command::get_name),
+    );
     grouped.sort_unstable();
     visible.sort_unstable();
     debug_assert_eq!(grouped, visible, "each visible subcommand must be in exactly one group");

@@ -25,8 +25,8 @@ pub struct RecordPosition {
 
 /// Compressed data that cannot be decompressed, or that fails its checksum.
 #[derive(Debug, thiserror::Error)]
-#[error("its compressed data is damaged or truncated ({0})")]
-pub struct Damaged(pub std::io::Error);
+#[error("its compressed data is corrupt or truncated ({0})")]
+pub struct CorruptCompressedData(pub std::io::Error);
 
 /// How the text is divided into records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl<'a> Record<'a> {
     pub fn is_blank(&self) -> bool {
         let is_empty = |text: &[u8]| text.trim_ascii().is_empty();
         match self.width() {
-            0 => is_empty(unmarked(self.text)),
+            0 => is_empty(strip_bom(self.text)),
             _ => (0..).map_while(|at| self.cell(at)).all(is_empty),
         }
     }
@@ -198,19 +198,19 @@ impl<R: BufRead> Records<R> {
         self.cells.clear();
         loop {
             let from = self.text.len();
-            let is_there = self.read_line()?;
+            let has_line = self.read_line()?;
             // Handle blank lines here, because the CSV parser strips a byte-order mark and would treat the empty
             // remainder as the end of the input.
-            if from == 0 && (!is_there || unmarked(&self.text).trim_ascii().is_empty()) {
-                return Ok(is_there);
+            if from == 0 && (!has_line || strip_bom(&self.text).trim_ascii().is_empty()) {
+                return Ok(has_line);
             }
-            if self.cells.add(if is_there { &self.text[from..] } else { b"\n" }) {
+            if self.cells.add(if has_line { &self.text[from..] } else { b"\n" }) {
                 if self.text.ends_with(b"\r\n") {
                     self.cells.drop_return();
                 }
                 return Ok(true);
             }
-            if !is_there {
+            if !has_line {
                 return Err(format!(
                     "a quote in the row that begins in line {} is never closed",
                     self.lines + 1
@@ -221,13 +221,13 @@ impl<R: BufRead> Records<R> {
 
     /// Reads a JSON value and the delimiters before it. Returns the value's start and end offsets in `text`.
     fn read_value(&mut self) -> Result<Option<(usize, usize)>, String> {
-        let mut scan = Scan { is_in_array: self.is_in_array, ..Scan::default() };
+        let mut scanner = JsonScanner { is_in_array: self.is_in_array, ..JsonScanner::default() };
         loop {
             let bytes = self.reader.fill_buf().map_err(unreadable)?;
             if bytes.is_empty() {
-                return match scan.from {
-                    None if !scan.is_in_array => Ok(None),
-                    Some(from) if !scan.is_in_array && scan.depth == 0 && !scan.is_in_text => {
+                return match scanner.from {
+                    None if !scanner.is_in_array => Ok(None),
+                    Some(from) if !scanner.is_in_array && scanner.depth == 0 && !scanner.is_in_string => {
                         Ok(Some((from, self.text.len())))
                     }
                     _ => Err(format!(
@@ -236,13 +236,13 @@ impl<R: BufRead> Records<R> {
                     )),
                 };
             }
-            let end = bytes.iter().position(|&byte| scan.ends_with(byte)).map(|at| at + 1);
+            let end = bytes.iter().position(|&byte| scanner.ends_with(byte)).map(|at| at + 1);
             let taken = end.unwrap_or(bytes.len());
             self.text.extend_from_slice(&bytes[..taken]);
             self.reader.consume(taken);
             if end.is_some() {
-                self.is_in_array = scan.is_in_array;
-                return Ok(scan.from.map(|from| (from, scan.to)));
+                self.is_in_array = scanner.is_in_array;
+                return Ok(scanner.from.map(|from| (from, scanner.to)));
             }
             self.check_len()?;
         }
@@ -250,12 +250,12 @@ impl<R: BufRead> Records<R> {
 }
 
 /// Strips a leading byte-order mark. Files that were concatenated or converted twice have more than one.
-fn unmarked(text: &[u8]) -> &[u8] {
+fn strip_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
 fn unreadable(error: std::io::Error) -> String {
-    if error.get_ref().is_some_and(|cause| cause.is::<Damaged>()) {
+    if error.get_ref().is_some_and(|cause| cause.is::<CorruptCompressedData>()) {
         return format!(
             "reading the file: {error}\n  rows that were already imported may be wrong, in keys and values: import an \
              intact copy, and look for keys that it doesn't have"
@@ -271,7 +271,7 @@ pub fn lines(text: &[u8]) -> u64 {
 
 /// The state of a scan through a CSV record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum At {
+enum CsvState {
     /// At the start of a column, before any opening quote.
     Begin,
     Column,
@@ -280,7 +280,7 @@ enum At {
     Quote,
 }
 
-impl At {
+impl CsvState {
     fn after(self, byte: u8, separator: u8) -> Self {
         match (self, byte) {
             (Self::Quoted, b'"') => Self::Quote,
@@ -294,12 +294,12 @@ impl At {
 
 /// Whether every CSV separator is followed by a space, except before empty or quoted columns.
 pub fn is_spaced(text: &[u8], separator: u8) -> bool {
-    let mut at = At::Begin;
+    let mut at = CsvState::Begin;
     let mut is_spaced = false;
     for pair in text.windows(2) {
         at = at.after(pair[0], separator);
         match pair[1] {
-            _ if at != At::Begin || pair[0] != separator => {}
+            _ if at != CsvState::Begin || pair[0] != separator => {}
             b' ' => is_spaced = true,
             next if next == separator || b"\"\r\n".contains(&next) => {}
             _ => return false,
@@ -314,15 +314,15 @@ pub fn stray_quote(text: &[u8], separator: u8, is_spaced: bool) -> Option<usize>
     if !text.contains(&b'"') {
         return None;
     }
-    let mut at = At::Begin;
+    let mut at = CsvState::Begin;
     (0..text.len()).find(|&index| {
         let before = at;
         at = match text[index] {
-            b' ' if before == At::Begin && !is_spaced => At::Column,
+            b' ' if before == CsvState::Begin && !is_spaced => CsvState::Column,
             byte => before.after(byte, separator),
         };
         let mut rest = text[index..].iter().take_while(|byte| **byte != separator);
-        before == At::Quote && at == At::Column && !rest.all(u8::is_ascii_whitespace)
+        before == CsvState::Quote && at == CsvState::Column && !rest.all(u8::is_ascii_whitespace)
     })
 }
 
@@ -331,7 +331,7 @@ struct Cells {
     reader: Reader,
     separator: u8,
     is_spaced: bool,
-    at: At,
+    at: CsvState,
     text: Vec<u8>,
     /// The offset in `text` at which each column ends.
     ends: Vec<usize>,
@@ -342,13 +342,13 @@ struct Cells {
 impl Cells {
     fn new(separator: u8, is_spaced: bool) -> Self {
         let reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
-        let at = At::Begin;
+        let at = CsvState::Begin;
         let ends = vec![0; 32];
         Self { reader, separator, is_spaced, at, text: Vec::new(), ends, count: 0, len: 0 }
     }
 
     fn clear(&mut self) {
-        self.at = At::Begin;
+        self.at = CsvState::Begin;
         self.count = 0;
         self.len = 0;
     }
@@ -380,7 +380,7 @@ impl Cells {
         let is_kept = |byte: &u8| {
             let before = self.at;
             self.at = before.after(*byte, self.separator);
-            before != At::Begin || *byte != b' '
+            before != CsvState::Begin || *byte != b' '
         };
         line.iter().copied().filter(is_kept).collect()
     }
@@ -395,22 +395,22 @@ impl Cells {
 
 /// Finds the start and end of a JSON value without validating it. Validation happens when the value is parsed.
 #[derive(Default)]
-struct Scan {
+struct JsonScanner {
     is_in_array: bool,
     at: usize,
     from: Option<usize>,
     to: usize,
     depth: usize,
-    is_in_text: bool,
+    is_in_string: bool,
     is_escaped: bool,
 }
 
-impl Scan {
+impl JsonScanner {
     /// Consumes one byte, and returns whether the value ends with it or just before it.
     fn ends_with(&mut self, byte: u8) -> bool {
         self.at += 1;
-        if self.is_in_text {
-            self.is_in_text = self.is_escaped || byte != b'"';
+        if self.is_in_string {
+            self.is_in_string = self.is_escaped || byte != b'"';
             self.is_escaped = !self.is_escaped && byte == b'\\';
             return false;
         }
@@ -428,7 +428,7 @@ impl Scan {
         }
 
         match byte {
-            b'"' => self.is_in_text = true,
+            b'"' => self.is_in_string = true,
             b'{' | b'[' => self.depth += 1,
             b'}' | b']' if self.depth > 0 => {
                 self.depth -= 1;
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_row_of_an_export_is_no_longer_than_a_record_may_be() {
+    fn largest_exported_row_fits_in_a_record() {
         for byte in [1, b'"', 0xFF] {
             for format in [Format::Tsv, Format::Ndjson] {
                 let len = line(format, &[byte; KEY_BYTES_MAX], &vec![byte; VALUE_BYTES_MAX]).len();
@@ -476,20 +476,20 @@ mod tests {
     }
 
     #[test]
-    fn a_place_tells_what_came_before_it() {
-        let place = |text: &str| {
+    fn position_depends_only_on_the_preceding_input() {
+        let position = |text: &str| {
             let mut records = Records::new(text.as_bytes(), Layout::Lines);
             records.next().unwrap();
             records.next().unwrap();
             records.place()
         };
-        assert_eq!(place("a\nb\nc\n"), place("a\nb\nother"));
-        assert_ne!(place("a\nb\nc\n"), place("b\na\nc\n"));
-        assert_eq!(place("a\nb\nc\n").lines, 2);
+        assert_eq!(position("a\nb\nc\n"), position("a\nb\nother"));
+        assert_ne!(position("a\nb\nc\n"), position("b\na\nc\n"));
+        assert_eq!(position("a\nb\nc\n").lines, 2);
     }
 
     #[test]
-    fn columns_in_quotes_hold_separators_quotes_and_line_ends() {
+    fn quoted_columns_may_contain_separators_quotes_and_line_breaks() {
         let many = ["x;"; 50].concat();
         let text = format!("1;\"a;\r\n\"\"b\"\"\"\r\n\r\n2;\"c\r\"\r\n{many}\n3;d");
         let found = all(&text, CSV).unwrap();
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn spaces_after_separators_belong_to_no_column() {
+    fn spaces_after_separators_are_stripped_if_all_have_them() {
         let cells = |text: &str| {
             let layout = Layout::Csv { separator: b',', is_spaced: is_spaced(text.as_bytes(), b',') };
             let found = all(text, layout).unwrap();
@@ -518,11 +518,15 @@ mod tests {
         };
         let spaced = "id, name, n\n1,\" a, \"\"b\"\"\n, c\", 7\n2, \"d, e\",\n";
         assert_eq!(cells(spaced), ["id|name|n", "1| a, \"b\"\n, c|7", "2|d, e|"]);
-        assert_eq!(cells("1, a,b\n\"x, y\", z,1\n"), ["1| a|b", "x, y| z|1"], "only some have one");
+        assert_eq!(
+            cells("1, a,b\n\"x, y\", z,1\n"),
+            ["1| a|b", "x, y| z|1"],
+            "spaces are kept if only some separators have one"
+        );
     }
 
     #[test]
-    fn elements_of_an_array_are_found_over_any_number_of_lines() {
+    fn json_array_elements_may_span_or_share_lines() {
         let texts = |text: &str| {
             let found = all(text, Layout::Values);
             found.map(|found| found.into_iter().map(|(line, text, _)| (line, text)).collect::<Vec<_>>())
@@ -539,8 +543,8 @@ mod tests {
             while records.next().unwrap().is_some() {}
             assert_eq!((records.place().lines, records.place().offset), (lines, text.len() as u64), "{text}");
         }
-        for cut in ["[{}, {}", "[{}", "{", "[{}, \"a"] {
-            assert!(texts(cut).is_err_and(|reason| reason.contains("is unterminated")), "{cut}");
+        for truncated in ["[{}, {}", "[{}", "{", "[{}, \"a"] {
+            assert!(texts(truncated).is_err_and(|reason| reason.contains("is unterminated")), "{truncated}");
         }
     }
 }

@@ -121,10 +121,11 @@ impl<'a> Json<'a> {
     fn parse(text: &'a [u8]) -> Result<Self, String> {
         if text.trim_ascii_start().starts_with(b"[") {
             let array = serde_json::from_slice(text).map(Self::Array);
-            return array.map_err(|error| format!("it is not a JSON array: {}", mistake(text, &error)));
+            return array
+                .map_err(|error| format!("it is not a JSON array: {}", describe_json_error(text, &error)));
         }
         let object = serde_json::from_slice(text).map(Self::Object);
-        object.map_err(|error| format!("it is not a JSON object: {}", mistake(text, &error)))
+        object.map_err(|error| format!("it is not a JSON object: {}", describe_json_error(text, &error)))
     }
 
     /// Returns a field by name, or an array element by number. Binary data is read from the field with the suffix
@@ -149,7 +150,7 @@ impl<'a> Json<'a> {
 
 /// Describes a JSON syntax error. It quotes the offending text, because the parser's line and column are relative
 /// to the row rather than to the file.
-fn mistake(text: &[u8], error: &serde_json::Error) -> String {
+fn describe_json_error(text: &[u8], error: &serde_json::Error) -> String {
     const SHOWN_MAX: usize = 20;
     let reason = error.to_string();
     let reason = reason.split(" at line ").next().unwrap_or_default();
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_come_back_from_a_line() {
+    fn arbitrary_bytes_round_trip_through_a_line() {
         let nasty: Vec<u8> = (0..=255).chain("é\\x\t\n\"".bytes()).collect();
         for bytes in [b"plain".to_vec(), "ümlaut".into(), nasty] {
             for (format, key, value) in [(Format::Tsv, "1", "2"), (Format::Ndjson, "key", "value")] {
@@ -235,17 +236,13 @@ mod tests {
         let row = shape(Format::Tsv, "2", None).row(b"a\tb\tc");
         assert_eq!(row, Ok((b"b".into(), b"a\tb\tc".into())));
         let row = shape(Format::Tsv, "3", None).row(b"a\tb\tc\r");
-        assert_eq!(
-            row,
-            Ok((b"c".into(), b"a\tb\tc\r".into())),
-            "a line end of two bytes is no part of the key"
-        );
+        assert_eq!(row, Ok((b"c".into(), b"a\tb\tc\r".into())), "a CRLF must not become part of the key");
         let row = shape(Format::Ndjson, "id", None).row(b"{\"id\": 7}");
         assert_eq!(row, Ok((b"7".into(), b"{\"id\": 7}".into())));
     }
 
     #[test]
-    fn json_keeps_its_text() {
+    fn json_numbers_and_nested_values_keep_their_exact_text() {
         let line =
             br#"{"id": 10000000000000000000001, "doc": {"b": 12.50, "a": [1e2,  -0]}, "name": "\u00e9"}"#;
         let field = |key, value| shape(Format::Ndjson, key, Some(value)).row(line).expect("it is a row");
@@ -259,8 +256,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_row_is_said() {
-        let error = |shape: Shape, line: &[u8]| shape.row(line).expect_err("it is wrong");
+    fn invalid_row_gives_an_error_that_names_the_problem() {
+        let error = |shape: Shape, line: &[u8]| shape.row(line).expect_err("the row is invalid");
         assert!(error(shape(Format::Tsv, "3", None), b"a\tb").contains("no column 3"));
         assert!(error(shape(Format::Tsv, "1", None), b"a\\q\tb").contains("backslash"));
         assert!(error(shape(Format::Tsv, "1", None), b"a\\x+1\tb").contains("hexadecimal"));

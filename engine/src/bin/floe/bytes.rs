@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStringExt;
 
 /// How keys and values are written.
 #[derive(Args, Clone, Copy, Default)]
-pub struct Form {
+pub struct ByteEncoding {
     /// Read and print keys and values verbatim, without interpreting or producing backslash escapes.
     #[arg(long)]
     pub raw: bool,
@@ -20,20 +20,20 @@ pub struct Form {
     pub hex: bool,
 }
 
-impl Form {
+impl ByteEncoding {
     /// Decodes a key argument.
     ///
     /// # Errors
     /// Fails if `--hex` is set and the argument is not hexadecimal.
-    pub fn key(self, argument: OsString) -> Result<Vec<u8>, String> {
-        if self.raw || self.hex { self.value(argument) } else { Ok(key(argument)) }
+    pub fn decode_key(self, argument: OsString) -> Result<Vec<u8>, String> {
+        if self.raw || self.hex { self.decode_value(argument) } else { Ok(unescape_key(argument)) }
     }
 
     /// Decodes a value argument.
     ///
     /// # Errors
     /// Fails if `--hex` is set and the argument is not hexadecimal.
-    pub fn value(self, argument: OsString) -> Result<Vec<u8>, String> {
+    pub fn decode_value(self, argument: OsString) -> Result<Vec<u8>, String> {
         let bytes = argument.into_vec();
         if !self.hex {
             return Ok(bytes);
@@ -45,7 +45,7 @@ impl Form {
     }
 
     /// Encodes a key or a value for output.
-    pub fn write(self, bytes: &[u8]) -> Vec<u8> {
+    pub fn encode(self, bytes: &[u8]) -> Vec<u8> {
         match self {
             Self { raw: true, .. } => bytes.to_vec(),
             Self { hex: true, .. } => hex(bytes).into_bytes(),
@@ -55,7 +55,7 @@ impl Form {
 }
 
 /// Unescapes a key argument. If it contains an invalid escape, the whole argument is taken literally.
-fn key(argument: OsString) -> Vec<u8> {
+fn unescape_key(argument: OsString) -> Vec<u8> {
     let bytes = argument.into_vec();
     unescape(&bytes).unwrap_or(bytes)
 }

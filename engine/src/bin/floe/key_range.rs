@@ -4,7 +4,7 @@
 //! `--prefix "$UNSET"` selects the whole cluster. Each command therefore states what an empty bound may do
 //! ([`EmptyBound`]), and those that can destroy data require `--all` instead.
 
-use crate::bytes::Form;
+use crate::bytes::ByteEncoding;
 use clap::Args;
 use floe::{Bytes, KeyRange};
 use std::ffi::OsString;
@@ -24,7 +24,7 @@ pub enum EmptyBound {
 #[derive(Args, Default)]
 pub struct RangeArgs {
     #[command(flatten)]
-    pub form: Form,
+    pub encoding: ByteEncoding,
     /// Select the keys with this prefix.
     #[arg(long, conflicts_with_all = ["start", "end"], allow_negative_numbers = true)]
     pub prefix: Option<OsString>,
@@ -38,10 +38,10 @@ pub struct RangeArgs {
 
 impl RangeArgs {
     /// The range of `floe ttl` and `floe pin`, whose argument is a prefix, or the first key if there is an `--end`.
-    pub fn positional(form: Form, first: Option<OsString>, end: Option<OsString>) -> Self {
+    pub fn positional(encoding: ByteEncoding, first: Option<OsString>, end: Option<OsString>) -> Self {
         match end {
-            Some(_) => Self { form, prefix: None, start: first, end },
-            None => Self { form, prefix: first, start: None, end },
+            Some(_) => Self { encoding, prefix: None, start: first, end },
+            None => Self { encoding, prefix: first, start: None, end },
         }
     }
 
@@ -50,7 +50,8 @@ impl RangeArgs {
     /// # Errors
     /// A bound isn't hexadecimal although `--hex` was given.
     pub fn parse_unchecked(self) -> Result<KeyRange, String> {
-        let key = |text: Option<OsString>| self.form.key(text.unwrap_or_default()).map(Bytes::from);
+        let key =
+            |text: Option<OsString>| self.encoding.decode_key(text.unwrap_or_default()).map(Bytes::from);
         Ok(match self.prefix {
             Some(_) => KeyRange::prefix(key(self.prefix)?),
             None => KeyRange { start: key(self.start)?, end: key(self.end)? },
@@ -67,11 +68,11 @@ impl RangeArgs {
             (&self.start, empty_start, "the first key is empty, so the range has no lower bound"),
             (&self.end, empty_end, "--end is empty, so the range has no upper bound"),
         ];
-        for (text, treatment, effect) in bounds {
+        for (text, policy, effect) in bounds {
             if text.as_ref().is_none_or(|text| !text.is_empty()) {
                 continue;
             }
-            match treatment {
+            match policy {
                 EmptyBound::Allow => {}
                 EmptyBound::Warn => eprintln!("warning: {effect}"),
                 EmptyBound::Reject => {

@@ -1,7 +1,16 @@
 //! The `floe` command, which runs nodes and administers clusters.
 //!
-//! Each subcommand, or group of related ones, has a module with its arguments and its implementation. Results are
-//! printed with `show` or `print`, and other messages through `output`. `Failure` determines the exit status.
+//! Each subcommand, or group of related ones, has a module with its arguments and its implementation:
+//!
+//! | Module | Commands |
+//! |---|---|
+//! | `server` | Setting up and running nodes |
+//! | `data` | Reading and writing rows, imports, exports and backups |
+//! | `admin` | Monitoring, maintenance, shards and placement |
+//! | `repair` | Repair and recovery |
+//!
+//! The other modules are shared by all commands. Results are printed with `show` or `print`, and other messages
+//! through `output`. `Failure` determines the exit status.
 
 #![allow(clippy::disallowed_methods, reason = "the command line names the user's own files")]
 
@@ -9,38 +18,22 @@
 #[macro_use]
 mod output;
 
-mod backup;
+mod admin;
 mod bytes;
-mod cert;
-mod check;
 mod cluster;
-mod compact;
-mod export;
-mod formats;
-mod import;
+mod data;
 mod interrupt;
 mod key_range;
-mod local;
-mod logging;
-mod may_stop;
-mod members;
-mod node;
-mod pin;
-mod placement;
-mod ranges;
-mod recover;
-mod salvage;
-mod scrape;
+mod repair;
+mod server;
 mod spinner;
-mod status;
-mod ttl;
-mod tune;
-mod upgrade;
-mod wal;
-mod watch;
 
+use admin::{check, compact, may_stop, pin, placement, ranges, status, tune, upgrade};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use data::{backup, export, import, rows, ttl, watch};
 use floe::cli::help::{self, Group};
+use repair::{members, recover, salvage, wal};
+use server::{cert, local, logging, node};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -52,22 +45,22 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 pub enum Failure {
     /// Exit status 1: the command ran, but the result is negative. For example, a key does not exist, a node is
     /// down, or a line cannot be imported.
-    No(String),
+    Negative(String),
     /// Exit status 2: the command failed, or its outcome is unknown.
-    Trouble(String),
+    Error(String),
     /// Exit status 0: the reader of the output has closed the pipe, so there is nothing left to do.
-    Unheard,
+    OutputClosed,
 }
 
 impl From<String> for Failure {
     fn from(reason: String) -> Self {
-        Self::Trouble(reason)
+        Self::Error(reason)
     }
 }
 
 impl From<&str> for Failure {
     fn from(reason: &str) -> Self {
-        Self::Trouble(reason.into())
+        Self::Error(reason.into())
     }
 }
 
@@ -109,11 +102,11 @@ enum Command {
     MayStop(may_stop::MayStopArgs),
     Check(check::CheckArgs),
     Compact(compact::CompactArgs),
-    Put(cluster::PutArgs),
-    Get(cluster::GetArgs),
-    Delete(cluster::DeleteArgs),
-    Add(cluster::AddArgs),
-    Scan(cluster::ScanArgs),
+    Put(rows::PutArgs),
+    Get(rows::GetArgs),
+    Delete(rows::DeleteArgs),
+    Add(rows::AddArgs),
+    Scan(rows::ScanArgs),
     Watch(watch::WatchArgs),
     Ttl(ttl::TtlArgs),
     Import(import::ImportArgs),
@@ -164,9 +157,9 @@ fn main() -> ExitCode {
 
 fn report(failure: Failure) -> ExitCode {
     let (status, reason) = match failure {
-        Failure::Unheard => return ExitCode::SUCCESS,
-        Failure::No(reason) => (1, reason),
-        Failure::Trouble(reason) => (2, reason),
+        Failure::OutputClosed => return ExitCode::SUCCESS,
+        Failure::Negative(reason) => (1, reason),
+        Failure::Error(reason) => (2, reason),
     };
     logging::fatal(&reason);
     ExitCode::from(status)
@@ -180,11 +173,11 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::MayStop(args) => may_stop::run(&args)?,
         Command::Compact(args) => compact::run(args)?,
         Command::Check(args) => check::run(&args)?,
-        Command::Put(args) => cluster::put(args)?,
-        Command::Get(args) => cluster::get(args)?,
-        Command::Delete(args) => cluster::delete(args)?,
-        Command::Add(args) => cluster::add(args)?,
-        Command::Scan(args) => cluster::scan(args)?,
+        Command::Put(args) => rows::put(args)?,
+        Command::Get(args) => rows::get(args)?,
+        Command::Delete(args) => rows::delete(args)?,
+        Command::Add(args) => rows::add(args)?,
+        Command::Scan(args) => rows::scan(args)?,
         Command::Watch(args) => watch::run(args)?,
         Command::Ttl(args) => ttl::run(args)?,
         Command::Import(args) => import::run(args)?,
@@ -206,7 +199,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Recover(args) => recover::run(&args)?,
         Command::Salvage(args) => salvage::run(&args)?,
         Command::Cert(args) => cert::run(args)?,
-        Command::Config => print(&floe::config_file::explain_settings(&node::of_new_node()))?,
+        Command::Config => print(&floe::config_file::explain_settings(&node::new_node_settings()))?,
         Command::Tune(command) => tune::run(&command)?,
         Command::Wal(command) => return wal::run(&command),
         Command::Completions { shell } => {
@@ -221,17 +214,17 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
 /// Prints a result, and lets the command continue even if the reader has closed the pipe.
 fn print(text: &str) -> Result<(), String> {
     match show(text.as_bytes()) {
-        Err(Failure::Trouble(reason)) => Err(reason),
+        Err(Failure::Error(reason)) => Err(reason),
         _ => Ok(()),
     }
 }
 
-/// Prints a command's result. If the reader has closed the pipe, [`Failure::Unheard`] ends the command.
+/// Prints a command's result. If the reader has closed the pipe, [`Failure::OutputClosed`] ends the command.
 fn show(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout();
     out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        std::io::ErrorKind::BrokenPipe => Failure::Unheard,
-        _ => Failure::Trouble(format!("can't write to the standard output: {error}")),
+        std::io::ErrorKind::BrokenPipe => Failure::OutputClosed,
+        _ => Failure::Error(format!("can't write to the standard output: {error}")),
     })
 }
 

@@ -30,7 +30,7 @@ static STDOUT: Stream =
 pub static STDERR: Stream = Stream::new(|bytes| io::stderr().write_all(bytes));
 
 /// Prints a message on standard output.
-pub fn tell(text: &str) {
+pub fn print_message(text: &str) {
     STDOUT.send(text.as_bytes());
 }
 
@@ -116,7 +116,7 @@ impl Stream {
             drop(queue);
             if dropped > 0 {
                 let notice = format!("{dropped} messages were dropped: this output was read too slowly");
-                bytes.extend(crate::logging::own_line(tracing::Level::WARN, &notice).bytes());
+                bytes.extend(crate::server::logging::own_line(tracing::Level::WARN, &notice).bytes());
             }
             drop((self.write)(&bytes));
         }

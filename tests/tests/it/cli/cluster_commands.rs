@@ -54,33 +54,36 @@ fn status_shows_nodes_and_leaders() {
 }
 
 #[test]
-fn who_makes_a_mistake_is_told_what_to_do() {
-    let nobody = address();
-    let at_nobody = ["--endpoints", &nobody];
+fn usage_errors_say_how_to_fix_them() {
+    let unused_address = address();
+    let unreachable = ["--endpoints", &unused_address];
     for (command, names) in [
         (&["get", "key"][..], &["give the address of one of its nodes as --endpoints HOST:PORT"][..]),
         (&["status"], &["set FLOE_ENDPOINTS"]),
         (&["get", "key", "--endpoints", "127.0.0.1"], &["an address is HOST:PORT"]),
         (&["get", "key", "--endpoints", "127.0.0.1:7401,127.0.0.1:99999"], &["a port of 1 to 65535"]),
-        (&[&["get", "key"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
-        (&[&["status"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
-        (&[&["export"], &at_nobody[..]].concat(), &[&nobody, "check that `floe node` runs there"]),
-        (&[&["import", "--key", "1", "none.tsv"], &at_nobody[..]].concat(), &["can't open", "none.tsv"]),
-        (&[&["import", "--key", "1", "Cargo.toml"], &at_nobody[..]].concat(), &["--format tsv"]),
-        (&[&["import", "--key", "1", "/"], &at_nobody[..]].concat(), &["/ is a directory"]),
+        (
+            &[&["get", "key"], &unreachable[..]].concat(),
+            &[&unused_address, "check that `floe node` runs there"],
+        ),
+        (&[&["status"], &unreachable[..]].concat(), &[&unused_address, "check that `floe node` runs there"]),
+        (&[&["export"], &unreachable[..]].concat(), &[&unused_address, "check that `floe node` runs there"]),
+        (&[&["import", "--key", "1", "none.tsv"], &unreachable[..]].concat(), &["can't open", "none.tsv"]),
+        (&[&["import", "--key", "1", "Cargo.toml"], &unreachable[..]].concat(), &["--format tsv"]),
+        (&[&["import", "--key", "1", "/"], &unreachable[..]].concat(), &["/ is a directory"]),
         (&["evict", "one"], &["a node's number is 1 or more; `floe status` shows them"]),
         (&["wal", "verify", "nowhere"], &["not a node's data directory"]),
         (&["wal", "verify", "/dev/null"], &["not a node's data directory"]),
     ] {
         let output = floe().env_remove("FLOE_ENDPOINTS").args(command).output().unwrap();
         assert!(!output.status.success(), "{command:?}: {output:?}");
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(names.iter().all(|name| said.contains(name)), "{command:?}: {said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(names.iter().all(|name| stderr.contains(name)), "{command:?}: {stderr}");
     }
 }
 
 #[test]
-fn help_teaches_and_shells_can_complete() {
+fn help_has_examples_and_completions_are_generated() {
     for command in ["node", "local", "status", "put", "get", "scan", "import", "export"] {
         let help = floe().args([command, "--help"]).output().unwrap();
         let help = String::from_utf8(help.stdout).unwrap();
@@ -102,7 +105,7 @@ fn every_form_of_help_lists_the_commands_under_headings() {
 }
 
 #[test]
-fn metrics_and_health_are_served_where_asked_for() {
+fn metrics_and_health_are_served_at_the_metrics_address() {
     let dir = temp_dir();
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
@@ -115,7 +118,7 @@ fn metrics_and_health_are_served_where_asked_for() {
     for row in 0..5 {
         drop(says(&address, &["put", &format!("key {row}"), "value"]));
     }
-    let said = all_metrics(&metrics);
+    let page = all_metrics(&metrics);
     for line in [
         "# TYPE floe_requests_total counter",
         "# TYPE floe_requests_pending gauge",
@@ -126,24 +129,24 @@ fn metrics_and_health_are_served_where_asked_for() {
         "floe_core_turn_seconds_bucket{core=\"0\",le=\"0.0001\"} ",
         "floe_core_turn_seconds_sum{core=\"0\"} ",
     ] {
-        assert!(said.contains(line), "{line}: {said}");
+        assert!(page.contains(line), "{line}: {page}");
     }
     for name in named_in_table("operating.md").filter(|name| name.starts_with("floe_")) {
-        assert!(said.contains(&format!("# TYPE {name} ")), "the guide names {name}: {said}");
+        assert!(page.contains(&format!("# TYPE {name} ")), "the guide names {name}: {page}");
     }
-    let requests = said.lines().find_map(|line| line.strip_prefix("floe_requests ")).unwrap();
-    assert!(requests.parse::<u64>().unwrap() >= 5, "{said}");
+    let requests = page.lines().find_map(|line| line.strip_prefix("floe_requests ")).unwrap();
+    assert!(requests.parse::<u64>().unwrap() >= 5, "{page}");
     let turns = |of: &str| -> u64 {
         let line =
-            said.lines().find_map(|line| line.strip_prefix("floe_core_turn_seconds_")?.strip_prefix(of));
+            page.lines().find_map(|line| line.strip_prefix("floe_core_turn_seconds_")?.strip_prefix(of));
         line.unwrap().parse().unwrap()
     };
     let below_100_us = turns("bucket{core=\"0\",le=\"0.0001\"} ");
     let below_1_s = turns("bucket{core=\"0\",le=\"1\"} ");
     let all = turns("bucket{core=\"0\",le=\"+Inf\"} ");
     let counted = turns("count{core=\"0\"} ");
-    assert!(below_100_us <= below_1_s && below_1_s <= all && all == counted && all >= 5, "{said}");
-    let (head, body) = said.split_once("\r\n\r\n").unwrap();
+    assert!(below_100_us <= below_1_s && below_1_s <= all && all == counted && all >= 5, "{page}");
+    let (head, body) = page.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.contains(&format!("Content-Length: {}", body.len())));
     assert!(http(&metrics, "/health").ends_with("ok: 1 core, 1 replica\n"));
     assert!(http(&metrics, "/elsewhere").starts_with("HTTP/1.1 404"));

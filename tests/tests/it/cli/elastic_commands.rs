@@ -7,7 +7,7 @@ use crate::fixture::{
 use floe::{NodeId, ShardId};
 
 #[test]
-fn commands_move_replicas_and_say_where_they_are() {
+fn balance_explain_move_and_drain_report_replica_placement() {
     let dir = temp_dir();
     let first = address();
     let metrics = address();
@@ -15,7 +15,7 @@ fn commands_move_replicas_and_say_where_they_are() {
         let line = line + " --set cores=2";
         Process::serving(floe().current_dir(dir.path()).args(line.split(' ')))
     };
-    let mut founder =
+    let mut first_node =
         start(format!("node --new --dir 1 --listen {first} --set shards=4 --set replication=1"));
     let client = client_at(&first);
     let says = |line: &str, part: &str| {
@@ -29,21 +29,21 @@ fn commands_move_replicas_and_say_where_they_are() {
     ));
     second.await_line("floe balance --mode full");
     await_rest(&client, 2);
-    says("balance --dry-run", "would begin: shard 1 moves from node 1 to node 2");
+    says("balance --dry-run", "would start: shard 1 moves from node 1 to node 2");
     says("explain 3", "node 2 (up, zone=b, load 0.0 MiB) could take a replica");
     next_round(&client, 0);
     says("move 3 --from 1 --to 2", "its voters are on nodes 2");
     says("status", "meta shard: on nodes 1, 2");
-    says("drain 1", "may be switched off for good");
-    founder.await_line("was drained");
-    founder.signal("TERM");
-    assert!(founder.rest().1.success());
+    says("drain 1", "can be shut down permanently");
+    first_node.await_line("was drained");
+    first_node.signal("TERM");
+    assert!(first_node.rest().1.success());
     next_round(&client, 1);
     await_cluster(&client, |_| http(&metrics, "/metrics").contains("floe_cluster_nodes{state=\"gone\"} 1"));
 }
 
 #[test]
-fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drained() {
+fn restarted_local_cluster_includes_added_nodes_and_omits_drained_ones() {
     let dir = temp_dir();
     let port = consecutive_ports(2);
     let local = |more: &[&str]| {
@@ -51,13 +51,13 @@ fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drai
         Process::start(floe().args(usual).arg(dir.path()).args(more))
     };
     let [first, second] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
-    let mut founded = local(&[]);
-    founded.await_line("serves on");
+    let mut initial = local(&[]);
+    initial.await_line("serves on");
     said(&first, "put ice floe");
     let mut added = local(&["--add"]);
     added.await_line(&format!("node 2: serves on {second}"));
     assert!(local(&["--drain", "1"]).rest().1.success());
-    for process in [founded, added] {
+    for process in [initial, added] {
         process.signal("TERM");
         assert!(process.rest().1.success());
     }
@@ -68,7 +68,7 @@ fn a_local_cluster_starts_the_nodes_that_were_added_and_not_those_that_were_drai
 }
 
 #[test]
-fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
+fn status_fails_while_a_drain_is_stuck_and_suggests_cancelling_it() {
     let dir = temp_dir();
     let at = address();
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
@@ -76,7 +76,8 @@ fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
     let second = join(dir.path(), "2", &first);
     await_rest(&first.client(), 2);
     first.client().drain(second.node()).wait().unwrap();
-    let stuck = || Vec::from_iter(first.client().stuck_orders().wait().unwrap().iter().map(|it| it.order));
+    let stuck =
+        || Vec::from_iter(first.client().stuck_orders().wait().unwrap().iter().map(|stuck| stuck.order));
     await_cluster(&first.client(), |_| stuck() == [floe::Order::Leave(2)]);
     let status = floe().args(["status", "--endpoints", &at]).output().unwrap();
     let why = String::from_utf8(status.stderr).unwrap();
@@ -88,7 +89,7 @@ fn status_fails_while_a_drain_is_stuck_and_names_the_way_out() {
 /// Node 2 has the only replicas of both shards and is stopped, so neither a split nor a move can finish. Both orders
 /// are cancelled, and neither may take effect when the node returns.
 #[test]
-fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
+fn move_and_split_can_be_cancelled_while_the_only_replica_is_down() {
     let dir = temp_dir();
     let at = address();
     let config = floe::Config { listen: Some(at.clone()), ..floe::Config::embedded(dir.path().join("1")) };
@@ -106,7 +107,8 @@ fn a_move_and_a_split_are_cancelled_while_the_shards_only_node_is_away() {
     // Order the split while the node still counts as up. A later request would only be queued, and the cancellation
     // would simply drop it.
     let short = client.with_timeout(std::time::Duration::from_millis(200));
-    let ordered = await_cluster(&client, |it| it.splits_pending > 0 || short.split_blocking("P").is_ok());
+    let ordered =
+        await_cluster(&client, |cluster| cluster.splits_pending > 0 || short.split_blocking("P").is_ok());
     client.move_replica_blocking(ShardId(2), NodeId(2), NodeId(3)).unwrap();
     said(&at, "cancel 1");
     said(&at, "cancel 2");

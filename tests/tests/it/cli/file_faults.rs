@@ -30,7 +30,7 @@ fn clear(address: &str) {
 }
 
 #[test]
-fn a_packed_export_with_a_flipped_bit_is_never_imported_as_sound() {
+fn import_detects_a_flipped_bit_in_a_compressed_export() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
@@ -38,19 +38,19 @@ fn a_packed_export_with_a_flipped_bit_is_never_imported_as_sound() {
     says(&address, &["import", &path("rows.tsv")]);
     for file in ["rows.tsv.zst", "rows.tsv.gz"].map(path) {
         says(&address, &["export", "--output", &file]);
-        let sound = fs::read(&file).unwrap();
-        for at in (1..16).map(|part| part * sound.len() / 16) {
-            let mut damaged = sound.clone();
-            damaged[at] ^= 1 << (at % 8);
-            fs::write(&file, damaged).unwrap();
-            let said = fails(&address, &["import", &file]);
-            assert!(said.contains("damaged"), "byte {at}: {said}");
+        let intact = fs::read(&file).unwrap();
+        for at in (1..16).map(|part| part * intact.len() / 16) {
+            let mut corrupt = intact.clone();
+            corrupt[at] ^= 1 << (at % 8);
+            fs::write(&file, corrupt).unwrap();
+            let stderr = fails(&address, &["import", &file]);
+            assert!(stderr.contains("corrupt"), "byte {at}: {stderr}");
         }
     }
 }
 
 #[test]
-fn a_checksum_that_fails_at_the_end_says_that_imported_rows_may_be_wrong() {
+fn late_checksum_failure_warns_that_imported_rows_may_be_wrong() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
@@ -64,14 +64,14 @@ fn a_checksum_that_fails_at_the_end_says_that_imported_rows_may_be_wrong() {
         bytes[at] ^= 1;
         fs::write(&file, bytes).unwrap();
         for attempt in ["first", "resumed"] {
-            let said = fails(&address, &["import", &file]);
-            assert!(said.contains("already imported may be wrong"), "{file}, {attempt}: {said}");
+            let stderr = fails(&address, &["import", &file]);
+            assert!(stderr.contains("already imported may be wrong"), "{file}, {attempt}: {stderr}");
         }
     }
 }
 
 #[test]
-fn stray_quotes_and_separators_make_bad_rows() {
+fn rows_with_stray_quotes_or_separators_are_rejected() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let joined = "line 3: its quote is closed in line 5, where text follows it";
@@ -91,18 +91,18 @@ fn stray_quotes_and_separators_make_bad_rows() {
         fs::write(&file, if is_tsv { text.replace(',', "\t") } else { text }).unwrap();
         let output =
             run(&address, &["import", "--header", "--key", "1", "--value", "2", file.to_str().unwrap()]);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(1) && said.contains(fault), "{name}: {said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(1) && stderr.contains(fault), "{name}: {stderr}");
         assert_eq!(says(&address, &["scan"]), "1\tfirst\n9\tlast\n", "{name}");
         clear(&address);
     }
 }
 
 #[test]
-fn odd_rows_that_are_well_formed_are_imported_and_doubtful_ones_named() {
+fn unusual_valid_rows_are_imported_and_suspicious_ones_cause_a_warning() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
-    for (text, rows, doubt) in [
+    for (text, rows, warning) in [
         ("id,note\r1,\"a\nb\"\r2,c\r", "1\ta\\nb\n2\tc\n", None),
         ("id,note\n1,a,\n2,b,\n", "1\ta\n2\tb\n", None),
         ("id,note\n1,5\" disk\n2,\"b\"\"\"\r\n", "1\t5\" disk\n2\tb\"\n", None),
@@ -116,9 +116,12 @@ fn odd_rows_that_are_well_formed_are_imported_and_doubtful_ones_named() {
     ] {
         let header = format!("--header={}", text.starts_with("id"));
         let options = ["--key", "1", "--value", "2", &header];
-        let (found, said) = imported(&address, &dir.path().join("a.csv"), text.as_bytes(), &options);
-        assert_eq!(found, rows, "{said}");
-        assert!(doubt.map_or(!said.contains("\nline "), |doubt| said.contains(doubt)), "{text}: {said}");
+        let (found, stderr) = imported(&address, &dir.path().join("a.csv"), text.as_bytes(), &options);
+        assert_eq!(found, rows, "{stderr}");
+        assert!(
+            warning.map_or(!stderr.contains("\nline "), |warning| stderr.contains(warning)),
+            "{text}: {stderr}"
+        );
     }
 }
 
@@ -161,7 +164,7 @@ fn node_behind_proxy(dir: &Path) -> (Process, Proxy, String) {
 }
 
 #[test]
-fn an_export_that_is_interrupted_goes_on_as_it_says() {
+fn export_stopped_by_a_signal_resumes_with_the_printed_command() {
     let dir = temp_dir();
     let (_node, proxy, address) = node_behind_proxy(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
@@ -183,16 +186,19 @@ fn an_export_that_is_interrupted_goes_on_as_it_says() {
         proxy.cut(true, true);
         signal(export.id(), name);
         let output = export.wait_with_output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(2) && said.contains(&format!("by SIG{name}")), "{said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(2) && stderr.contains(&format!("by SIG{name}")), "{stderr}");
         proxy.heal();
-        let (is_done, then) = shell(&format!("{} >> '{printed}'", said.lines().last().unwrap()));
-        assert!(is_done && fs::read_to_string(whole).unwrap() == rows, "each row once: {said}{then}");
+        let (succeeded, then) = shell(&format!("{} >> '{printed}'", stderr.lines().last().unwrap()));
+        assert!(
+            succeeded && fs::read_to_string(whole).unwrap() == rows,
+            "each row must be exported exactly once: {stderr}{then}"
+        );
     }
 }
 
 #[test]
-fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
+fn export_without_a_majority_names_the_shard_and_succeeds_with_stale() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
     let client = cluster.client().exactly_once();
@@ -212,18 +218,18 @@ fn an_export_names_the_shard_without_a_majority_and_stale_reads_the_survivor() {
     await_that("all have applied the rows", || applied(1) == applied(2) && applied(1) == applied(3));
     cluster[2].kill();
     cluster[3].kill();
-    let hasty = client.with_timeout(std::time::Duration::from_millis(200));
-    await_that("the lease is over", || hasty.get_blocking([keys[2]]).is_err());
-    let said = cluster.fails(&["export", "--start", &start[2], "--timeout", "1", "--patience", "0"]);
+    let short_timeout = client.with_timeout(std::time::Duration::from_millis(200));
+    await_that("the lease is over", || short_timeout.get_blocking([keys[2]]).is_err());
+    let stderr = cluster.fails(&["export", "--start", &start[2], "--timeout", "1", "--patience", "0"]);
     assert!(
-        said.contains(&format!("can't read shard {shard} (keys from '")) && said.contains("--stale"),
-        "{said}"
+        stderr.contains(&format!("can't read shard {shard} (keys from '")) && stderr.contains("--stale"),
+        "{stderr}"
     );
     assert_eq!(cluster.says(&["export", "--stale"]), rows);
 }
 
 #[test]
-fn a_stale_export_says_how_to_leave_out_shards_that_have_no_replica() {
+fn stale_export_prints_a_command_that_skips_lost_shards() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 2, "shards = 4\nreplication = 1");
     let client = cluster.client().exactly_once();
@@ -239,12 +245,12 @@ fn a_stale_export_says_how_to_leave_out_shards_that_have_no_replica() {
     let file = dir.path().join("rows.tsv");
     let export =
         ["export", "--stale", "--timeout", "3", "--patience", "0", "--output", file.to_str().unwrap()];
-    let mut said = cluster.fails(&export);
+    let mut stderr = cluster.fails(&export);
     for is_last in [false, true] {
-        let without = said.lines().skip_while(|line| !line.contains("leaves it out")).nth(1);
-        let is_done;
-        (is_done, said) = shell(without.unwrap_or_else(|| panic!("{said}")));
-        assert_eq!(is_done, is_last, "{said}");
+        let without = stderr.lines().skip_while(|line| !line.contains("leaves it out")).nth(1);
+        let succeeded;
+        (succeeded, stderr) = shell(without.unwrap_or_else(|| panic!("{stderr}")));
+        assert_eq!(succeeded, is_last, "{stderr}");
     }
     let rows: String = left.iter().map(|key| format!("{}\tvalue\n", floe::rows::escape(&[*key]))).collect();
     assert_eq!(fs::read_to_string(file).unwrap(), rows);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 #[test]
-fn an_export_of_an_import_is_the_file_again() {
+fn export_of_values_reproduces_the_imported_file() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let lines: String = (0..5000).map(|row| format!("x\t{row:06}\tvälue {row}\n")).collect();
@@ -25,7 +25,10 @@ fn an_export_of_an_import_is_the_file_again() {
     let table = dir.path().join("backup.tsv");
     says(&address, &["export", "--output", table.to_str().unwrap()]);
     let table = std::fs::read_to_string(table).unwrap();
-    assert!(table.starts_with("000000\tx\\t000000\\tvälue 0\n"), "by the file's ending: {table:.60}");
+    assert!(
+        table.starts_with("000000\tx\\t000000\\tvälue 0\n"),
+        "the extension must select the format: {table:.60}"
+    );
 
     let other_dir = temp_dir();
     let (_other, other) = node(other_dir.path());
@@ -40,20 +43,20 @@ fn bad_rows_are_listed_with_their_lines_and_the_others_imported() {
     let file = dir.path().join("rows.ndjson");
     std::fs::write(&file, "{\"id\": \"a\"}\nnonsense\n\n{\"no\": 1}\n{\"id\": \"\"}\n{\"id\": \"b\"}")
         .unwrap();
-    let complaint = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
+    let errors = fails(&address, &["import", "--key", "id", file.to_str().unwrap()]);
     for part in [
         "line 2: it is not a JSON object",
         "line 4: it has no field \"id\"",
         "line 5: a key needs",
         "floe: 3 rows",
     ] {
-        assert!(complaint.contains(part), "{part}: {complaint}");
+        assert!(errors.contains(part), "{part}: {errors}");
     }
     assert_eq!(says(&address, &["scan"]).lines().count(), 2);
 }
 
 #[test]
-fn marks_and_line_ends_of_other_systems_are_no_part_of_keys() {
+fn byte_order_marks_and_crlf_are_stripped_from_keys() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let import = |name: &str, text: &str, options: &[&str]| {
@@ -70,7 +73,7 @@ fn marks_and_line_ends_of_other_systems_are_no_part_of_keys() {
 }
 
 #[test]
-fn an_import_that_was_cut_goes_on_where_it_was() {
+fn interrupted_import_resumes_at_its_checkpoint() {
     let dir = temp_dir();
     let (running, address) = node(dir.path());
     let rows = dir.path().join("rows.tsv");
@@ -87,8 +90,8 @@ fn an_import_that_was_cut_goes_on_where_it_was() {
     await_that("progress is saved", || sidecar.exists());
     drop(running);
     let output = importing.wait_with_output().unwrap();
-    let complaint = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && complaint.contains("resumes after line"), "{complaint}");
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && errors.contains("resumes after line"), "{errors}");
     let done: Value = serde_json::from_slice(&std::fs::read(&sidecar).unwrap()).unwrap();
     let lines = done["done"]["lines"].as_u64().unwrap() as u32;
     assert!((1..3_000_000).contains(&lines), "{done}");
@@ -102,58 +105,61 @@ fn an_import_that_was_cut_goes_on_where_it_was() {
     says(&address, &import);
     assert!(!sidecar.exists());
     let rest = says(&address, &["export", "--values"]);
-    assert!(rest.starts_with(&rows_of(1, lines + 1000)), "every row that counted as done is there");
+    assert!(rest.starts_with(&rows_of(1, lines + 1000)), "all rows recorded as done must be in the cluster");
 }
 
 /// Runs an import that fails after `rows`, at a line that is too long to read. Then replaces the file's contents with
 /// `fixed`.
-fn cut(address: &str, file: &Path, import: &[&str], rows: &str, fixed: &str) {
+fn interrupt_import(address: &str, file: &Path, import: &[&str], rows: &str, fixed: &str) {
     std::fs::write(file, [rows, &"x".repeat(60 << 20)].concat()).unwrap();
-    let complaint = fails(address, import);
+    let errors = fails(address, import);
     let lines = rows.lines().count();
-    assert!(complaint.contains(&format!("resumes after line {lines}")), "{complaint}");
+    assert!(errors.contains(&format!("resumes after line {lines}")), "{errors}");
     std::fs::write(file, fixed).unwrap();
 }
 
 #[test]
-fn an_import_goes_on_only_in_the_same_file_and_the_same_cluster() {
+fn import_resumes_only_with_the_same_file_and_cluster() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let file = dir.path().join("rows.tsv");
     let import = ["import", "--key", "1", "--value", "2", file.to_str().unwrap()];
-    let held = || says(&address, &["scan"]);
-    let again = || String::from_utf8(run(&address, &import).stderr).unwrap();
+    let scan = || says(&address, &["scan"]);
+    let import_again = || String::from_utf8(run(&address, &import).stderr).unwrap();
     let rows = "one\t1\r\nno row\r\n\r\ntwo\t2\n";
 
-    cut(&address, &file, &import, rows, &[rows, "three\t3\n"].concat());
+    interrupt_import(&address, &file, &import, rows, &[rows, "three\t3\n"].concat());
     says(&address, &["delete", "one"]);
-    let said = again();
-    assert!(said.contains("resuming after line 4") && said.contains("line 2: it has no column 2"), "{said}");
-    assert_eq!(held(), "three\t3\ntwo\t2\n", "what was done isn't sent again");
+    let stderr = import_again();
+    assert!(
+        stderr.contains("resuming after line 4") && stderr.contains("line 2: it has no column 2"),
+        "{stderr}"
+    );
+    assert_eq!(scan(), "three\t3\ntwo\t2\n", "imported rows must not be sent again");
 
     let other = rows.replace("\t1", "\tI");
-    cut(&address, &file, &import, rows, &other);
-    let said = again();
-    assert!(said.contains("starting over") && said.contains("the file has changed"), "{said}");
-    assert_eq!(held(), "one\tI\nthree\t3\ntwo\t2\n", "the new file has another value, and the same length");
+    interrupt_import(&address, &file, &import, rows, &other);
+    let stderr = import_again();
+    assert!(stderr.contains("starting over") && stderr.contains("the file has changed"), "{stderr}");
+    assert_eq!(scan(), "one\tI\nthree\t3\ntwo\t2\n", "the new file has another value, and the same length");
 
-    cut(&address, &file, &import, rows, rows);
+    interrupt_import(&address, &file, &import, rows, rows);
     says(&address, &["delete", "two"]);
-    let said = again();
-    assert!(said.contains("starting over") && said.contains("isn't in this cluster"), "{said}");
-    assert_eq!(held(), "one\t1\nthree\t3\ntwo\t2\n");
+    let stderr = import_again();
+    assert!(stderr.contains("starting over") && stderr.contains("isn't in this cluster"), "{stderr}");
+    assert_eq!(scan(), "one\t1\nthree\t3\ntwo\t2\n");
 
-    cut(&address, &file, &import, rows, rows);
+    interrupt_import(&address, &file, &import, rows, rows);
     let other_dir = temp_dir();
     let (_other, other) = node(other_dir.path());
     says(&other, &["put", "two", "2"]);
-    let said = String::from_utf8(run(&other, &import).stderr).unwrap();
-    assert!(said.contains("starting over") && said.contains("another cluster"), "{said}");
+    let stderr = String::from_utf8(run(&other, &import).stderr).unwrap();
+    assert!(stderr.contains("starting over") && stderr.contains("another cluster"), "{stderr}");
     assert_eq!(says(&other, &["scan"]), "one\t1\ntwo\t2\n");
 }
 
 #[test]
-fn progress_is_noted_elsewhere_if_the_folder_cannot_be_written() {
+fn progress_is_saved_in_the_state_directory_if_the_input_directory_is_unwritable() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let file = dir.path().join("rows.tsv");
@@ -164,23 +170,26 @@ fn progress_is_noted_elsewhere_if_the_folder_cannot_be_written() {
     let state = dir.path().join("state");
     let mut import = floe();
     import.args(["import", "--key", "1", "--endpoints", &address]).arg(&file).env("XDG_STATE_HOME", &state);
-    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
-    let noted: Vec<PathBuf> =
+    let stderr = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    let progress_files: Vec<PathBuf> =
         std::fs::read_dir(state.join("floe")).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(noted.len() == 1 && said.contains(noted[0].to_str().unwrap()), "{noted:?}: {said}");
-    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
-    assert!(said.contains("resuming after line 1"), "{said}");
-    import.env("XDG_STATE_HOME", dir.path().join("rows.tsv")).env("HOME", "/dev/null");
-    let said = String::from_utf8(import.output().unwrap().stderr).unwrap();
     assert!(
-        said.contains("cannot save progress")
-            && said.contains("the same command restarts from the beginning"),
-        "{said}"
+        progress_files.len() == 1 && stderr.contains(progress_files[0].to_str().unwrap()),
+        "{progress_files:?}: {stderr}"
+    );
+    let stderr = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    assert!(stderr.contains("resuming after line 1"), "{stderr}");
+    import.env("XDG_STATE_HOME", dir.path().join("rows.tsv")).env("HOME", "/dev/null");
+    let stderr = String::from_utf8(import.output().unwrap().stderr).unwrap();
+    assert!(
+        stderr.contains("cannot save progress")
+            && stderr.contains("the same command restarts from the beginning"),
+        "{stderr}"
     );
 }
 
 #[test]
-fn json_is_imported_as_it_stands_in_the_file() {
+fn json_values_are_imported_verbatim() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let import = |text: &str, options: &[&str]| {
@@ -208,17 +217,17 @@ fn json_is_imported_as_it_stands_in_the_file() {
 pub fn imported(address: &str, file: &Path, bytes: &[u8], options: &[&str]) -> (String, String) {
     std::fs::write(file, bytes).unwrap();
     let output = run(address, &[&["import", file.to_str().unwrap()], options].concat());
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{file:?}: {said}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{file:?}: {stderr}");
     let rows = says(address, &["scan"]);
     for row in rows.lines() {
         drop(says(address, &["delete", row.split('\t').next().unwrap()]));
     }
-    (rows, said)
+    (rows, stderr)
 }
 
 #[test]
-fn tables_are_read_as_people_save_them() {
+fn common_spreadsheet_formats_and_encodings_are_imported() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let table = "id,name,city\n1,\"Müller, A.\",Köln\n2,José,Madrid\n";
@@ -228,7 +237,7 @@ fn tables_are_read_as_people_save_them() {
     let semicolons = "id;name;city\r\n1;Müller, A.;Köln\r\n;;\r\n2;José;Madrid\r\n";
     // Encode the text as Windows-1252, the most common Windows code page, in which ü, ö and é are 0xFC, 0xF6 and 0xE9.
     let windows: Vec<u8> = semicolons.chars().map(|c| c as u8).collect();
-    for (name, bytes, options, told) in [
+    for (name, bytes, options, description) in [
         ("a.csv", table.as_bytes().to_vec(), &[][..], "CSV with \",\", header in line 1;"),
         ("A.CSV", semicolons.into(), &[], "CSV with \";\""),
         ("title.csv", format!("Customers 2024,,\n\n{table}").into(), &[], "header in line 3"),
@@ -258,9 +267,9 @@ fn tables_are_read_as_people_save_them() {
         ),
     ] {
         let options = [&["--key", "id", "--value", "name"], options].concat();
-        let (rows, said) = imported(&address, &dir.path().join(name), &bytes, &options);
-        assert_eq!(rows.replace(';', ","), "1\tMüller, A.\n2\tJosé\n", "{name}: {said}");
-        assert!(said.lines().next().unwrap().contains(told), "{name}: {said}");
+        let (rows, stderr) = imported(&address, &dir.path().join(name), &bytes, &options);
+        assert_eq!(rows.replace(';', ","), "1\tMüller, A.\n2\tJosé\n", "{name}: {stderr}");
+        assert!(stderr.lines().next().unwrap().contains(description), "{name}: {stderr}");
     }
     // The key column is given by number, and the header is detected. Without `--value`, the value is the unchanged
     // line.
@@ -268,12 +277,12 @@ fn tables_are_read_as_people_save_them() {
     assert_eq!(rows, "1\t1,\"Müller, A.\",Köln\n2\t2,José,Madrid\n");
     // A spreadsheet's footer line looks like an ordinary row.
     let sum = [table, "Total,,2\n"].concat();
-    let (_, said) = imported(&address, &dir.path().join("c.csv"), sum.as_bytes(), &["--key", "id"]);
-    assert!(said.contains("3 rows of 4 lines") && said.contains("the last key is \"Total\""), "{said}");
+    let (_, stderr) = imported(&address, &dir.path().join("c.csv"), sum.as_bytes(), &["--key", "id"]);
+    assert!(stderr.contains("3 rows of 4 lines") && stderr.contains("the last key is \"Total\""), "{stderr}");
 }
 
 #[test]
-fn what_floe_exported_it_imports_without_options() {
+fn every_export_format_is_imported_without_options() {
     let dir = temp_dir();
     let other_dir = temp_dir();
     let (_node, address) = node(dir.path());
@@ -282,24 +291,24 @@ fn what_floe_exported_it_imports_without_options() {
     row("C:\\\\temp\\\\new", "a\tb\r\n");
     row("text, with \"quotes\"", "");
     let rows = says(&address, &["scan"]);
-    let carried = |ending: &str| {
-        let file = other_dir.path().join(format!("backup.{ending}"));
+    let round_trip = |extension: &str| {
+        let file = other_dir.path().join(format!("backup.{extension}"));
         let file = file.to_str().unwrap();
         says(&address, &["export", "--output", file]);
         says(&other, &["import", file]);
-        let carried = says(&other, &["scan"]);
-        for row in carried.lines() {
+        let round_trip = says(&other, &["scan"]);
+        for row in round_trip.lines() {
             drop(says(&other, &["delete", row.split('\t').next().unwrap()]));
         }
-        carried
+        round_trip
     };
-    assert_eq!(carried("csv"), rows);
-    assert_eq!(carried("csv.gz"), rows);
+    assert_eq!(round_trip("csv"), rows);
+    assert_eq!(round_trip("csv.gz"), rows);
     row("\\x00\\x01\\xff", "binary");
     let rows = says(&address, &["scan"]);
     assert!(rows.starts_with("\\x00\\x01\\xff\tbinary\n"), "{rows}");
-    for ending in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "backup"] {
-        assert_eq!(carried(ending), rows, "{ending}");
+    for extension in ["ndjson", "tsv", "ndjson.gz", "tsv.zst", "backup"] {
+        assert_eq!(round_trip(extension), rows, "{extension}");
     }
     // An export is also unescaped if the columns are given explicitly. Backslashes in other files are kept as they are.
     let file = other_dir.path().join("backup.tsv");
@@ -308,8 +317,8 @@ fn what_floe_exported_it_imports_without_options() {
         ("C:\\new\ta\n", "C:\\\\new"),
         ("\\\\host\\s\ta\n", "\\\\\\\\host\\\\s"),
     ] {
-        let (rows, said) = imported(&other, &file, text.as_bytes(), &["--key", "1", "--value", "2"]);
-        assert_eq!(rows, format!("{key}\ta\n"), "{said}");
+        let (rows, stderr) = imported(&other, &file, text.as_bytes(), &["--key", "1", "--value", "2"]);
+        assert_eq!(rows, format!("{key}\ta\n"), "{stderr}");
     }
     let json = "{\"key\": \"k\", \"value\": \"v\"}\n";
     let (rows, _) = imported(&other, &other_dir.path().join("a.ndjson"), json.as_bytes(), &["--key", "key"]);
@@ -317,16 +326,16 @@ fn what_floe_exported_it_imports_without_options() {
 }
 
 #[test]
-fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
+fn import_reads_standard_input_and_explains_why_it_rejects_a_file() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let program = floe().get_program().to_owned();
     let path = dir.path().join("rows");
     let command = format!("{program:?} import --endpoints {address} --key 1 --value 2 -");
-    let (is_done, said) = shell(&format!("printf 'a\\t1\\nb\\t2\\n' | gzip | {command}"));
-    assert!(is_done && said.starts_with("-: TSV, no header, gzip; the first key is \"a\""), "{said}");
+    let (succeeded, stderr) = shell(&format!("printf 'a\\t1\\nb\\t2\\n' | gzip | {command}"));
+    assert!(succeeded && stderr.starts_with("-: TSV, no header, gzip; the first key is \"a\""), "{stderr}");
     assert_eq!(says(&address, &["scan"]), "a\t1\nb\t2\n");
-    let refused = |text: &[u8], options: &[&str]| {
+    let rejected = |text: &[u8], options: &[&str]| {
         std::fs::write(&path, text).unwrap();
         fails(&address, &[&["import", path.to_str().unwrap()], options].concat())
     };
@@ -339,8 +348,8 @@ fn standard_input_is_read_and_what_cannot_be_is_refused_by_name() {
         (b"[{\"id\": 1}, {\"id\"", &["--key", "id"], "is the file truncated?"),
         (b"just a text\n", &["--key", "1"], "is it TSV, CSV or NDJSON?"),
     ] {
-        let said = refused(text, options);
-        assert!(said.contains(cause), "{cause}: {said}");
+        let stderr = rejected(text, options);
+        assert!(stderr.contains(cause), "{cause}: {stderr}");
     }
 }
 
@@ -352,9 +361,9 @@ pub fn shell(line: &str) -> (bool, String) {
 }
 
 #[test]
-fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
+fn disconnected_export_keeps_the_previous_file_and_resumes_with_the_printed_command() {
     let dir = temp_dir();
-    let [listen, metrics_port] = free_ports(2)[..] else { unreachable!("two were asked for") };
+    let [listen, metrics_port] = free_ports(2)[..] else { unreachable!("two ports were requested") };
     let listen = format!("127.0.0.1:{listen}");
     let address = format!("127.0.0.1:{metrics_port}");
     let proxy = Proxy::start(&address, &listen).unwrap();
@@ -376,7 +385,7 @@ fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
     // Throttle the export so that it is interrupted in the middle, even on a fast machine.
     proxy.throttle(4 << 20);
     let part = dir.path().join("back up.ndjson.floe-part");
-    let complaint = std::thread::scope(|scope| {
+    let errors = std::thread::scope(|scope| {
         let exporting = scope.spawn(|| fails(&address, &export));
         await_that("rows are exported", || part.metadata().is_ok_and(|part| part.len() > 0));
         proxy.cut(true, true);
@@ -384,20 +393,23 @@ fn an_export_that_was_cut_leaves_the_last_one_and_goes_on_as_it_says() {
     });
     proxy.heal();
     assert_eq!(std::fs::read_to_string(&backup).unwrap(), "the last one");
-    let go_on = complaint.lines().last().unwrap();
-    assert!(go_on.contains("--start='it'\\''s\\t\\\\\\x00"), "{complaint}");
-    let (is_done, said) = shell(go_on);
-    assert!(is_done, "{said}");
+    let resume_command = errors.lines().last().unwrap();
+    assert!(resume_command.contains("--start='it'\\''s\\t\\\\\\x00"), "{errors}");
+    let (succeeded, stderr) = shell(resume_command);
+    assert!(succeeded, "{stderr}");
     assert!(
         std::fs::read_to_string(&backup).unwrap() == rows,
-        "all rows are there, each once: {complaint}{said}"
+        "all rows are there, each once: {errors}{stderr}"
     );
-    let (is_done, said) = shell(go_on);
-    assert!(!is_done && said.contains("can't resume writing to"), "there is nothing to go on with: {said}");
+    let (succeeded, stderr) = shell(resume_command);
+    assert!(
+        !succeeded && stderr.contains("can't resume writing to"),
+        "a finished export must not be resumable: {stderr}"
+    );
 }
 
 #[test]
-fn an_export_that_fails_leaves_nothing_behind() {
+fn failed_export_keeps_the_previous_file_and_its_retry_leaves_no_partial_file() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     says(&address, &["put", "a", "1"]);
@@ -409,9 +421,9 @@ fn an_export_that_fails_leaves_nothing_behind() {
     std::fs::write(dir.path().join("value"), [0xFF]).unwrap();
     let value = std::fs::File::open(dir.path().join("value")).unwrap();
     assert!(floe().args(["put", "c", "-", "--endpoints", &address]).stdin(value).status().unwrap().success());
-    let complaint = fails(&address, &["export", "--output", file.to_str().unwrap()]);
-    assert!(complaint.contains("key 'c' or its value isn't text"), "{complaint}");
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), rows, "the last good one is there");
+    let errors = fails(&address, &["export", "--output", file.to_str().unwrap()]);
+    assert!(errors.contains("key 'c' or its value isn't text"), "{errors}");
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), rows, "the previous export must be kept");
     says(&address, &["export", "--end", "c", "--output", file.to_str().unwrap()]);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), [rows, "b,\"a\nb, \"\"c\"\"\"\n"].concat());
     let left =

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Child;
 
-fn full() -> File {
+fn full_device() -> File {
     File::options().write(true).open("/dev/full").unwrap()
 }
 
@@ -20,7 +20,9 @@ struct KilledOnDrop(RefCell<Child>);
 
 impl Drop for KilledOnDrop {
     fn drop(&mut self) {
-        _ = (self.0.get_mut().kill(), self.0.get_mut().wait());
+        let child = self.0.get_mut();
+        _ = child.kill();
+        _ = child.wait();
     }
 }
 
@@ -31,21 +33,21 @@ fn serves_and_stops(output: OwnedFd) {
     command.current_dir(&dir).args(["node", "--new", "--set", "cores=1", "--listen", &address]);
     command.env("RUST_LOG", "debug").stdout(output.try_clone().unwrap()).stderr(output);
     let node = KilledOnDrop(command.spawn().unwrap().into());
-    let end = || node.0.borrow_mut().try_wait().unwrap();
-    await_that("it serves", || end().is_some() || Client::connect(&[&address]).is_ok());
+    let exit_status = || node.0.borrow_mut().try_wait().unwrap();
+    await_that("the node serves", || exit_status().is_some() || Client::connect(&[&address]).is_ok());
     client_at(&address).put_blocking("k", "v").unwrap();
     signal(node.0.borrow().id(), "TERM");
-    await_that("it ends", || end().is_some());
-    assert_eq!(end().unwrap().code(), Some(0));
+    await_that("the process exits", || exit_status().is_some());
+    assert_eq!(exit_status().unwrap().code(), Some(0));
 }
 
 #[test]
 fn a_node_serves_although_its_output_is_on_a_full_disk() {
-    serves_and_stops(full().into());
+    serves_and_stops(full_device().into());
 }
 
 /// Returns a socket on which every write blocks, and its other end, which the caller must keep open.
-fn blocked() -> (OwnedFd, UnixStream) {
+fn blocked_socket() -> (OwnedFd, UnixStream) {
     let (mut output, unread) = UnixStream::pair().unwrap();
     output.set_nonblocking(true).unwrap();
     while output.write(&[0; 512]).is_ok() {}
@@ -56,14 +58,14 @@ fn blocked() -> (OwnedFd, UnixStream) {
 /// Sends one SIGTERM, and returns the exit status.
 fn terminate(process: &KilledOnDrop) -> Option<i32> {
     signal(process.0.borrow().id(), "TERM");
-    let end = || process.0.borrow_mut().try_wait().unwrap();
-    await_that("it ends", || end().is_some());
-    end().unwrap().code()
+    let exit_status = || process.0.borrow_mut().try_wait().unwrap();
+    await_that("the process exits", || exit_status().is_some());
+    exit_status().unwrap().code()
 }
 
 #[test]
 fn a_node_serves_although_nobody_reads_its_output() {
-    let (output, _unread) = blocked();
+    let (output, _unread) = blocked_socket();
     serves_and_stops(output);
 }
 
@@ -71,12 +73,12 @@ fn a_node_serves_although_nobody_reads_its_output() {
 fn a_local_cluster_serves_and_stops_although_nobody_reads_its_output() {
     let dir = temp_dir();
     let port = consecutive_ports(1);
-    let (output, _unread) = blocked();
+    let (output, _unread) = blocked_socket();
     let mut command = floe();
     command.args(["local", "--nodes", "1", "--shards", "1", "--port", &port.to_string(), "--dir"]);
     command.arg(dir.path()).stdout(output.try_clone().unwrap()).stderr(output);
     let local = KilledOnDrop(command.spawn().unwrap().into());
-    await_that("it serves", || Client::connect(&[&format!("127.0.0.1:{port}")]).is_ok());
+    await_that("the node serves", || Client::connect(&[&format!("127.0.0.1:{port}")]).is_ok());
     assert_eq!(terminate(&local), Some(0));
 }
 
@@ -97,13 +99,13 @@ fn a_watch_stops_although_its_reader_has_stalled() {
 }
 
 #[test]
-fn a_command_does_its_work_without_its_messages_but_fails_without_its_result() {
+fn full_output_fails_only_commands_that_print_a_result() {
     let dir = temp_dir();
     let (node, address) = node(dir.path());
     let status = |line: &str| {
         let mut command = floe();
         command.current_dir(&dir).args(line.split(' ')).env("FLOE_ENDPOINTS", &address);
-        command.stdout(full()).stderr(full()).status().unwrap().code()
+        command.stdout(full_device()).stderr(full_device()).status().unwrap().code()
     };
     fs::write(dir.path().join("rows.csv"), "key,value\nice,floe\n").unwrap();
     assert_eq!(status("import rows.csv"), Some(0));

@@ -7,22 +7,22 @@ use crate::fixture::{fails, says, temp_dir};
 const RAIN: &str = "station,year,rain\nnorth,1971,7\nsouth,1971,8\nnorth,1972,9\n";
 
 #[test]
-fn an_import_says_how_many_rows_have_replaced_others() {
+fn import_reports_the_number_of_duplicate_keys() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let file = dir.path().join("rain.csv");
     let options = ["--key", "station", "--value", "rain"];
-    let (rows, said) = imported(&address, &file, RAIN.as_bytes(), &options);
+    let (rows, stderr) = imported(&address, &file, RAIN.as_bytes(), &options);
     assert_eq!(rows, "north\t9\nsouth\t8\n");
     assert!(
-        said.contains("1 of 3 rows replaced") && said.contains("line 4, with the key \"north\""),
-        "{said}"
+        stderr.contains("1 of 3 rows replaced") && stderr.contains("line 4, with the key \"north\""),
+        "{stderr}"
     );
 
     std::fs::write(&file, format!("{RAIN}\"never closed")).unwrap();
     fails(&address, &[&["import", file.to_str().unwrap()], &options[..]].concat());
-    let (_, said) = imported(&address, &file, format!("{RAIN}south,1972,1\n").as_bytes(), &options);
-    assert!(said.contains("resuming after line 4") && said.contains("2 of 4 rows replaced"), "{said}");
+    let (_, stderr) = imported(&address, &file, format!("{RAIN}south,1972,1\n").as_bytes(), &options);
+    assert!(stderr.contains("resuming after line 4") && stderr.contains("2 of 4 rows replaced"), "{stderr}");
 }
 
 #[test]
@@ -31,8 +31,8 @@ fn a_key_may_have_several_columns() {
     let (_node, address) = node(dir.path());
     let import = |name: &str, text: &str, options: &str| {
         let options = Vec::from_iter(options.split(' '));
-        let (rows, said) = imported(&address, &dir.path().join(name), text.as_bytes(), &options);
-        assert!(!said.contains("replaced"), "{said}");
+        let (rows, stderr) = imported(&address, &dir.path().join(name), text.as_bytes(), &options);
+        assert!(!stderr.contains("replaced"), "{stderr}");
         rows
     };
     for key in ["station,year", "station --key 2", "1,2"] {
@@ -47,15 +47,18 @@ fn a_key_may_have_several_columns() {
 
     let file = dir.path().join("gaps.csv");
     std::fs::write(&file, "a,b,c\n,,1\nx,,2\ny\n").unwrap();
-    let complaint = |key| fails(&address, &["import", file.to_str().unwrap(), "--key", key]);
-    assert!(complaint("a,typo").contains("no header names a column \"typo\""));
-    let said = complaint("a,b");
-    assert!(said.contains("line 2: a key needs") && said.contains("line 4: it has no column 2"), "{said}");
+    let errors = |key| fails(&address, &["import", file.to_str().unwrap(), "--key", key]);
+    assert!(errors("a,typo").contains("no header names a column \"typo\""));
+    let stderr = errors("a,b");
+    assert!(
+        stderr.contains("line 2: a key needs") && stderr.contains("line 4: it has no column 2"),
+        "{stderr}"
+    );
     assert_eq!(says(&address, &["scan"]), "x/\tx,,2\n");
 }
 
 #[test]
-fn rows_are_found_within_a_document_and_among_comments() {
+fn import_finds_rows_in_nested_json_and_skips_comments() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let import = |name: &str, text: &str, options: &str| {
@@ -64,21 +67,21 @@ fn rows_are_found_within_a_document_and_among_comments() {
     };
     let places =
         "{\"type\": \"all\",\n\"features\": [\n{\"id\": \"a\", \"n\": 1},\n{\"id\": \"b\", \"n\": 2}]}";
-    let (_, said) = import("a.geojson", places, "--key type");
-    assert!(said.contains("1 row of 4 lines") && said.contains("add --rows features"), "{said}");
+    let (_, stderr) = import("a.geojson", places, "--key type");
+    assert!(stderr.contains("1 row of 4 lines") && stderr.contains("add --rows features"), "{stderr}");
     assert_eq!(import("a.geojson", places, "--rows features --key id --value n").0, "a\t1\nb\t2\n");
     assert_eq!(import("b.json", r#"{"a": {"n": 1}, "b": "text"}"#, "--rows .").0, "a\t{\"n\": 1}\nb\ttext\n");
 
     let table = "# from,station\n1,2\n#3,4\n";
-    let (_, said) = import("c.csv", table, "--key 1 --value 2 --header=false");
-    assert!(said.contains("line 1 begins with #"), "{said}");
+    let (_, stderr) = import("c.csv", table, "--key 1 --value 2 --header=false");
+    assert!(stderr.contains("line 1 begins with #"), "{stderr}");
     let comments = "# a long preamble\n".repeat(10_000);
     assert_eq!(import("c.csv", &(comments + table), "--key 1 --value 2 --comment #").0, "1\t2\n");
 
     let long =
         format!("{{\"id\": \"a\", \"points\": [\n{}0]}}\n{{\"id\": \"b\"}}\n", "12345,\n".repeat(60_000));
-    let (_, said) = import("d.json", &long, "--key id --value id");
-    assert!(said.contains("the first key is \"a\""), "{said}");
+    let (_, stderr) = import("d.json", &long, "--key id --value id");
+    assert!(stderr.contains("the first key is \"a\""), "{stderr}");
 }
 
 #[test]
@@ -91,8 +94,8 @@ fn an_import_that_fails_before_its_first_row_can_be_repeated_with_other_options(
     std::fs::write(&file, format!(r#"{{"features": [{{"id": "a"}}, {{"id": "b"}}], "notes": "{notes}"}}"#))
         .unwrap();
     let import = ["import", "--key", "id", "--value", "id", file.to_str().unwrap()];
-    let complaint = fails(&address, &import);
-    assert!(complaint.contains("--rows features") && !complaint.contains("resumes"), "{complaint}");
+    let errors = fails(&address, &import);
+    assert!(errors.contains("--rows features") && !errors.contains("resumes"), "{errors}");
     says(&address, &[&import[..], &["--rows", "features"]].concat());
     assert_eq!(says(&address, &["export", "--values"]), "a\nb\n");
 }

@@ -15,7 +15,7 @@ fn output_of(command: &mut Command) -> Output {
     while child.try_wait().unwrap().is_none() {
         if Instant::now() > until {
             child.kill().unwrap();
-            panic!("it doesn't end: {:?}", child.wait_with_output());
+            panic!("the command did not exit: {:?}", child.wait_with_output());
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -28,12 +28,12 @@ fn is_running(process: u32) -> bool {
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))
 }
 
-fn await_gone(process: u32) {
+fn await_exit(process: u32) {
     await_that(&format!("process {process} is gone"), || !is_running(process));
 }
 
 /// Parses the process id at the end of a line.
-fn process_of(line: &str) -> u32 {
+fn parse_process_id(line: &str) -> u32 {
     line.trim_end().rsplit(' ').next().unwrap().parse().unwrap()
 }
 
@@ -43,7 +43,7 @@ fn config_file(dir: &Path, changes: &str) -> PathBuf {
     file
 }
 
-fn single(dir: &Path) -> PathBuf {
+fn single_node_config(dir: &Path) -> PathBuf {
     let port = free_ports(1)[0];
     let data = dir.join("data");
     let member = format!("[[members]]\nnode = 1\naddress = \"127.0.0.1:{port}\"\n");
@@ -51,12 +51,12 @@ fn single(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_node_says_what_it_recovered_and_stops_cleanly_when_asked() {
+fn node_reports_its_recovery_and_stops_cleanly_on_a_signal() {
     let dir = temp_dir();
-    let file = single(dir.path());
-    for (signal, says) in [("TERM", "new directory"), ("INT", "recovered 1 shard ")] {
+    let file = single_node_config(dir.path());
+    for (signal, expected) in [("TERM", "new directory"), ("INT", "recovered 1 shard ")] {
         let mut node = Process::start(floe().arg("node").arg("--config").arg(&file));
-        node.await_line(says);
+        node.await_line(expected);
         node.await_line("serves on 127.0.0.1:");
         node.signal(signal);
         let (rest, status) = node.rest();
@@ -67,7 +67,7 @@ fn a_node_says_what_it_recovered_and_stops_cleanly_when_asked() {
 }
 
 #[test]
-fn mistakes_in_a_configuration_are_answered_with_what_to_do() {
+fn configuration_errors_say_how_to_fix_them() {
     let dir = temp_dir();
     let error = |file: &Path| {
         let output = floe().arg("node").arg("--config").arg(file).output().unwrap();
@@ -80,7 +80,7 @@ fn mistakes_in_a_configuration_are_answered_with_what_to_do() {
     assert!(error(&config_file(dir.path(), &"# ".repeat(1 << 20))).contains("too large for a configuration"));
     assert!(error(&config_file(dir.path(), "colour = 1")).contains("colour"));
     assert!(error(&config_file(dir.path(), "cores = 1")).contains("members"));
-    let own = std::fs::read_to_string(single(dir.path())).unwrap();
+    let own = std::fs::read_to_string(single_node_config(dir.path())).unwrap();
     assert!(
         error(&config_file(dir.path(), &format!("cores = 0\n{own}"))).contains("cores: must be 1 to 1024")
     );
@@ -90,21 +90,21 @@ fn mistakes_in_a_configuration_are_answered_with_what_to_do() {
 }
 
 #[test]
-fn nobody_is_told_to_talk_to_whoever_has_a_local_clusters_port() {
+fn local_cluster_fails_without_printing_endpoints_if_a_port_is_taken() {
     let dir = temp_dir();
     let port = consecutive_ports(3);
     let taken = std::net::TcpListener::bind(("127.0.0.1", port + 1)).unwrap();
     let mut local = floe();
     local.arg("local").arg("--dir").arg(dir.path()).args(["--port", &port.to_string()]);
     let output = output_of(&mut local);
-    let said = String::from_utf8(output.stderr).unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
     let named = format!("can't listen on {}", taken.local_addr().unwrap());
-    assert!(said.contains(&named) && said.contains("another --port"), "{said}");
+    assert!(stderr.contains(&named) && stderr.contains("another --port"), "{stderr}");
     assert!(output.stdout.is_empty() && output.status.code() == Some(2), "{:?}", output.stdout);
 }
 
 #[test]
-fn a_local_cluster_restarts_nothing_and_ends_as_a_whole() {
+fn local_cluster_does_not_restart_killed_nodes_and_its_nodes_exit_with_it() {
     let dir = temp_dir();
     let port = consecutive_ports(3);
     let start = || {
@@ -112,17 +112,19 @@ fn a_local_cluster_restarts_nothing_and_ends_as_a_whole() {
     };
     let mut local = start();
     local.await_line(&format!("export FLOE_ENDPOINTS=127.0.0.1:{port},"));
-    let nodes: Vec<_> = (0..3).map(|_| process_of(&local.await_line("serves on"))).collect();
+    let nodes: Vec<_> = (0..3).map(|_| parse_process_id(&local.await_line("serves on"))).collect();
     signal(nodes[1], "KILL");
-    local.await_line("has ended");
+    local.await_line("has exited");
     local.await_line("it isn't restarted");
-    await_gone(nodes[1]);
+    await_exit(nodes[1]);
     local.signal("TERM");
     let (rest, status) = local.rest();
     assert!(status.success() && rest.matches(": stopped").count() == 2, "{rest}");
 
     let mut local = start();
-    let nodes: Vec<_> = (0..3).map(|_| process_of(&local.await_line("serves on"))).collect();
+    let nodes: Vec<_> = (0..3).map(|_| parse_process_id(&local.await_line("serves on"))).collect();
     local.signal("KILL");
-    nodes.into_iter().for_each(await_gone);
+    for node in nodes {
+        await_exit(node);
+    }
 }

@@ -11,7 +11,7 @@ use std::process::Stdio;
 
 /// `floe get key || floe put key default` must not overwrite a key that is only temporarily unreadable.
 #[test]
-fn only_a_key_that_is_not_there_ends_with_status_1() {
+fn get_exits_with_status_1_only_for_a_missing_key() {
     let dir = temp_dir();
     let (node, address) = node(dir.path());
     let status = |command: &[&str]| run(&address, command).status.code();
@@ -19,11 +19,11 @@ fn only_a_key_that_is_not_there_ends_with_status_1() {
     assert_eq!(status(&["put", "", "value"]), Some(2));
     assert_eq!(status(&["delete", "none"]), Some(0));
     drop(node);
-    assert_eq!(status(&["get", "none"]), Some(2), "nobody knows");
+    assert_eq!(status(&["get", "none"]), Some(2), "an unreachable cluster must not look like a missing key");
 }
 
 #[test]
-fn keys_of_any_bytes_are_printed_in_a_way_that_every_command_reads_back() {
+fn printed_binary_keys_are_accepted_by_every_command() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let says = |command: &[&str]| says(&address, command);
@@ -51,7 +51,7 @@ fn keys_of_any_bytes_are_printed_in_a_way_that_every_command_reads_back() {
 }
 
 #[test]
-fn numbers_below_zero_are_keys_and_values_like_others() {
+fn negative_numbers_are_accepted_as_keys_and_values() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     says(&address, &["put", "temp", "-5"]);
@@ -61,7 +61,7 @@ fn numbers_below_zero_are_keys_and_values_like_others() {
 }
 
 #[test]
-fn programs_get_json() {
+fn get_scan_and_admit_print_json_on_request() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     says(&address, &["put", "ice", "drifts"]);
@@ -74,7 +74,7 @@ fn programs_get_json() {
 
 /// The reader closes the pipe after the first line, as in `floe scan | head -1`.
 #[test]
-fn commands_end_quietly_when_their_reader_has_seen_enough() {
+fn commands_exit_quietly_when_their_output_pipe_closes() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let rows: String = (0..3000).map(|row| format!("{row}\t{}\n", "x".repeat(1000))).collect();
@@ -91,7 +91,7 @@ fn commands_end_quietly_when_their_reader_has_seen_enough() {
             .unwrap();
         let mut first = String::new();
         BufReader::new(command.stdout.take().unwrap()).read_line(&mut first).unwrap();
-        assert!(!first.contains('\u{1b}'), "no terminal reads this");
+        assert!(!first.contains('\u{1b}'), "a pipe must not receive terminal escapes");
         let output = command.wait_with_output().unwrap();
         assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).trim()), (Some(0), ""));
     }

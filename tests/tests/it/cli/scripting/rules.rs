@@ -122,7 +122,7 @@ fn a_restore_keeps_a_pin_that_has_changed_since_the_backup() {
 }
 
 #[test]
-fn a_second_pin_names_the_rules_that_it_drops_or_keeps_them() {
+fn replacing_a_pin_warns_about_dropped_rules_unless_keep_rules_is_given() {
     let cluster = one_node();
     let first = RangePin::prefix("eu/").no_split().replication(1).label("zone=a");
     cluster.client(1).pin(first.clone()).wait().unwrap();
