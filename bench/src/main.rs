@@ -1,21 +1,18 @@
 //! `floe-bench` benchmarks Floe, and verifies the values that it writes along the way.
 //!
-//! Each benchmark is a module with its own options, its report and a `run` function. [`cluster`] is the default,
-//! and also implements the subcommands `tables` and `ycsb`. Benchmarks never import each other. They share the
+//! Each benchmark is a module with its own options, its report and a `run` function. They are grouped as in `--help`,
+//! into [`read_write`], [`transactions`], [`operations`], [`components`] and [`analysis`]. [`cluster`] is the default,
+//! and also implements the subcommands `tables` and `ycsb`. The groups never import each other. They share the
 //! following modules, each of which may only import those further down the list:
 //!
 //! - [`report`]: the common header of all reports, JSON output, HTML pages and plots.
-//! - [`kills`], [`records`]: the cluster for the transaction benchmarks, and a mapping of relational tables onto
-//!   it.
-//! - [`traffic`], [`processes`]: a steady load on nodes that run as child processes, so that they can be killed.
-//! - [`program`]: runs third-party programs, such as etcd, as child processes.
+//! - [`harness`]: nodes and third-party programs that run as child processes, and the cluster for transactions.
 //! - [`load`]: the load generator, with an in-process cluster and the verification of reads.
-//! - [`setup`], [`options`]: command-line options that several benchmarks share.
 //! - [`measure`]: measurements of the machine, the disk, CPU time and memory.
-//! - [`text`], [`progress`]: number formatting, tables and progress bars for the terminal.
+//! - [`common`]: shared command-line options, errors, the data directory and terminal output.
 //!
 //! Throughout this crate, a *caller* is one concurrent stream of requests, and a *peer* is another system that Floe
-//! is compared with. A run is *sound* if it passed all its checks. The exit status is:
+//! is compared with. The exit status is:
 //!
 //! | status | meaning |
 //! |---|---|
@@ -24,44 +21,24 @@
 //! | 2 | The benchmark could not run. |
 //! | 3 | The peer's program is not installed. |
 
-mod allocator;
-mod bank;
-mod cluster;
-mod compare;
-mod counters;
-mod elastic;
-mod error;
-mod figures;
-mod home;
-mod idle;
-mod import;
-mod inserts;
-mod kills;
+mod analysis;
+mod common;
+mod components;
+mod harness;
 mod load;
-mod lsm;
 mod measure;
-mod merge;
-mod options;
-mod overload;
-mod peer;
-mod processes;
-mod program;
-mod progress;
-mod put_floor;
-mod raft;
-mod records;
+mod operations;
+mod read_write;
 mod report;
-mod setup;
-mod split;
-mod store;
-mod sum;
-mod text;
-mod tpcc;
-mod traffic;
-mod tune;
-mod watch;
+mod transactions;
 
-use crate::error::{BenchError, EXIT_FAILED, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
+use crate::analysis::{compare, figures, sum, tune};
+use crate::common::allocator;
+use crate::common::error::{BenchError, EXIT_FAILED, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
+use crate::components::{lsm, peer, put_floor, raft, store};
+use crate::operations::{elastic, idle, import, merge, split};
+use crate::read_write::{cluster, inserts, overload, watch};
+use crate::transactions::{bank, counters, tpcc};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use floe::cli::help::{self, Group};
 use std::process::ExitCode;

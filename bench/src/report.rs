@@ -9,9 +9,9 @@ pub mod plot;
 pub mod rate;
 pub mod share;
 
-use crate::error::BenchError;
+use crate::common::error::BenchError;
+use crate::common::setup::Setup;
 use crate::measure::machine::{self, Machine};
-use crate::setup::Setup;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -133,9 +133,9 @@ impl Flood<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::setup::Route;
     use crate::load::caller::Book;
     use crate::load::shift::{Site, Window};
-    use crate::setup::Route;
     use floe::{BusyReason, UnknownReason};
 
     #[test]

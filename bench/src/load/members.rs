@@ -1,10 +1,10 @@
 //! Runs a cluster inside the benchmark's process. Each node has its own data directory, WAL and TCP port.
 
-use crate::error::BenchError;
+use crate::common::error::BenchError;
+use crate::common::progress::Progress;
+use crate::common::setup::{Route, Setup};
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::shift::Site;
-use crate::progress::Progress;
-use crate::setup::{Route, Setup};
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::Holder;

@@ -1,12 +1,12 @@
 //! One thread's share of a phase, called a *shift*. It decides when operations start and which node they are sent
 //! to, and it records their results.
 
+use crate::common::setup::Route;
 use crate::load::executor::Timers;
 use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Operation, Tally};
 use crate::load::workload::{KeyState, fill_value, key};
 use crate::measure::usage;
-use crate::setup::Route;
 use floe::{Call, Client, ReadError, WriteError};
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};

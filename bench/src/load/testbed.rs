@@ -3,7 +3,10 @@
 //! Benchmarks run their phases through a `Testbed`. After every phase that may have written, it reads all keys back
 //! and verifies them.
 
-use crate::error::BenchError;
+use crate::common::error::BenchError;
+use crate::common::progress::Progress;
+use crate::common::setup::Setup;
+use crate::common::text::whole;
 use crate::load::caller::Book;
 use crate::load::members::{Members, Places, fix_shards};
 use crate::load::nodes::Nodes;
@@ -11,9 +14,6 @@ use crate::load::phase::{Job, Outcome, Phase, Plan};
 use crate::load::shift::Site;
 use crate::load::tally::Tally;
 use crate::load::visit::Visit;
-use crate::progress::Progress;
-use crate::setup::Setup;
-use crate::text::whole;
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -14,12 +14,12 @@ mod shards;
 
 use self::cleanup::Footprint;
 use self::janitor::Janitor;
-use crate::error::BenchError;
+use crate::common::error::BenchError;
+use crate::common::options::Endpoints;
+use crate::common::setup::{Route, Setup, Store};
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::prefix;
 use crate::load::shift::Site;
-use crate::options::Endpoints;
-use crate::setup::{Route, Setup, Store};
 use floe::cli::signals::StopSignals;
 use floe::remote::Connector;
 use floe::{Client, ClusterNode, ClusterStatus, Member, NodeFigures, NodeId, NodeState, Setting, Settings};

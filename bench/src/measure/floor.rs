@@ -3,7 +3,7 @@
 //! The baseline is measured in the same run as the benchmark. It uses one concurrent synchronous writer for each
 //! WAL that the cluster has on this disk.
 
-use crate::error::BenchError;
+use crate::common::error::BenchError;
 use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::measure::usage;
 use hdrhistogram::Histogram;

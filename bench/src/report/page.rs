@@ -1,7 +1,7 @@
 //! The output of `--html`, which is one self-contained page without scripts.
 
 use super::{Head, plot};
-use crate::error::BenchError;
+use crate::common::error::BenchError;
 use crate::load::phase::Outcome;
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! Draws the SVG plots for HTML reports.
 
+use crate::common::text::{micros, whole};
 use crate::load::phase::Point;
 use crate::measure::parts::Parts;
-use crate::text::{micros, whole};
 use hdrhistogram::Histogram;
 use plotters::prelude::*;
 

@@ -2,8 +2,8 @@
 //! `cluster`, so that both can appear in one table.
 
 use super::{Head, write_json};
-use crate::error::BenchError;
-use crate::text::{micros, table_row, whole};
+use crate::common::error::BenchError;
+use crate::common::text::{micros, table_row, whole};
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;

@@ -13,8 +13,8 @@
 
 use super::cleanup::Footprint;
 use super::{connector, failed};
-use crate::error::BenchError;
-use crate::options::Endpoints;
+use crate::common::error::BenchError;
+use crate::common::options::Endpoints;
 use floe::cli::signals::{StopSignals, ignore_hangup};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

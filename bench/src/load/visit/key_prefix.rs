@@ -6,8 +6,8 @@
 //! the end of a shard.
 
 use super::{failed, warn};
-use crate::error::BenchError;
-use crate::options::Endpoints;
+use crate::common::error::BenchError;
+use crate::common::options::Endpoints;
 use floe::{Client, ClusterStatus, ClusterVersion, KeyRange, ReadError};
 use std::hash::{BuildHasher, RandomState};
 

@@ -1,8 +1,8 @@
 //! Splits a benchmark's prefix evenly into shards, just as a new cluster pre-splits the whole key space.
 
 use super::{SET_UP_LIMIT, warn};
+use crate::common::progress::Progress;
 use crate::load::prefix;
-use crate::progress::Progress;
 use floe::{Client, ClusterError, NodeId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

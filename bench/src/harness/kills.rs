@@ -1,0 +1,89 @@
+//! Provides the cluster for the transaction benchmarks.
+//!
+//! By default it has three nodes in this process. With `--kills`, the nodes are child processes that are killed in
+//! turn. With `--endpoints`, an existing cluster is used.
+
+use crate::common::error::BenchError;
+use crate::common::options::Endpoints;
+use crate::common::setup::{Route, Setup, Store};
+use crate::harness::processes::{Floe, Nodes};
+use crate::load::members::{Members, Places};
+use crate::load::nodes::Nodes as _;
+use crate::load::shift::Site;
+use crate::load::visit::Visit;
+use crate::measure::usage;
+use clap::Args;
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+const NODES: usize = 3;
+/// How long a killed node stays down. This is longer than the time to live of a prepared transaction, so the other
+/// nodes have to recover the transactions that it left behind.
+const AWAY: Duration = Duration::from_secs(2);
+
+/// A function that performs all kills, spread over roughly the given number of seconds.
+pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
+
+/// A function that returns the CPU time of this process, plus that of the nodes when `--endpoints` is used.
+pub type CpuTime<'a> = &'a (dyn Fn() -> Duration + Sync);
+
+/// The options for kills.
+#[derive(Args, Clone, Debug, Default, Serialize)]
+pub struct Kills {
+    /// Run the nodes as processes, and kill one this many times, in round-robin order. The reported CPU time then
+    /// excludes the nodes
+    #[arg(long, default_value_t = 0, conflicts_with = "endpoints")]
+    kills: u16,
+    /// Path to the `floe` binary, for --kills [default: next to this executable]
+    #[arg(long, value_name = "PATH")]
+    #[serde(skip)]
+    floe: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(skip)]
+    running: Endpoints,
+}
+
+impl Kills {
+    /// Sets up the cluster that the options select, and runs `measure` on it. A new cluster keeps its data in
+    /// `dir`.
+    pub fn with_cluster<T>(
+        &self,
+        dir: &Path,
+        shards: u16,
+        callers: u16,
+        measure: impl FnOnce(&Site, CpuTime<'_>, Kill<'_>) -> Result<T, BenchError>,
+    ) -> Result<T, BenchError> {
+        let setup = Setup { shards: vec![shards.into()], running: self.running.clone(), ..Setup::default() };
+        if setup.running.are_named() {
+            let (visit, site) = Visit::begin(&setup)?;
+            return measure(&site, &|| usage::cpu_time() + visit.counters().cpu, &mut |_| Ok(()));
+        }
+
+        if self.kills == 0 {
+            let places = Places::choose(dir, &setup)?;
+            let members = Members::open(&places, &setup, |_, _| {})?;
+            let measured = measure(&members.site(&places, &setup)?, &usage::cpu_time, &mut |_| Ok(()));
+            members.close();
+            return measured;
+        }
+
+        let floe = Floe::find(self.floe.as_deref())?;
+        let mut nodes = Nodes::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
+        let client = nodes.client_of_fixed_shards()?;
+        let clients = Vec::from_iter((0..callers.div_ceil(256)).map(|_| client.exactly_once()));
+        let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
+        measure(&site, &usage::cpu_time, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
+    }
+
+    fn kill_in_turn(&self, seconds: f64, nodes: &mut Nodes) -> Result<(), BenchError> {
+        let period = Duration::from_secs_f64(seconds) / (u32::from(self.kills) + 1);
+        (0..usize::from(self.kills)).map(|kill| kill % NODES + 1).try_for_each(|node| {
+            thread::sleep(period.saturating_sub(AWAY).max(period / 4));
+            nodes.kill(node)?;
+            thread::sleep(AWAY);
+            nodes.restart(node..=node)
+        })
+    }
+}

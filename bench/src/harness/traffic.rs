@@ -1,0 +1,147 @@
+//! The steady background load of `elastic`, `split` and `merge`. Its callers share one remote client, and their
+//! results are recorded for each second.
+
+use crate::common::error::BenchError;
+use crate::common::progress::Progress;
+use crate::common::setup::Route;
+use crate::harness::processes::Nodes;
+use crate::load::caller::{Book, Caller};
+use crate::load::executor;
+use crate::load::shift::{Pacer, Shift, Site, Window};
+use crate::load::tally::Tally;
+use floe::Client;
+use serde::Serialize;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const PAYLOAD: usize = 1000;
+const CALLERS: usize = 256;
+/// Loading and verifying give up after a period without progress of one minute plus this much per key.
+const PER_KEY: Duration = Duration::from_millis(1);
+
+/// The results for one second of load.
+#[derive(Serialize)]
+pub struct Second {
+    /// The end of this second, counted from the start of the load.
+    pub seconds: f64,
+    pub ops_per_second: f64,
+    pub p99_us: f64,
+}
+
+pub struct Traffic {
+    site: Site,
+    callers: Vec<Caller>,
+    keys: u32,
+    pub timeline: Vec<Second>,
+    /// The combined counts since the keys were loaded.
+    pub found: Tally,
+}
+
+pub fn p99_us(tally: &Tally) -> f64 {
+    tally.latencies().value_at_quantile(0.99) as f64 / 1e3
+}
+
+impl Traffic {
+    /// Connects, turns automatic splits off, and writes all keys.
+    pub fn fill(nodes: &Nodes, megabytes: u32) -> Result<Self, BenchError> {
+        let client = nodes.client_of_fixed_shards()?;
+        let site = Site { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
+        let keys = megabytes * 1000;
+        let callers = Book::new(keys, |_| 0).deal(CALLERS);
+        let mut traffic = Self { site, callers, keys, timeline: Vec::new(), found: Tally::default() };
+        let tally = traffic.visit_all("filling", async |caller, shift| caller.load(shift).await);
+        match traffic.callers.iter().flat_map(|caller| &caller.keys).filter(|key| key.current == 0).count()
+            as u64
+        {
+            0 => Ok(traffic),
+            missing => Err(BenchError::Load { missing, keys: keys.into(), reason: tally.samples.join("; ") }),
+        }
+    }
+
+    pub fn client(&self) -> Client {
+        self.site.clients[0].clone()
+    }
+
+    /// Switches to exactly-once writes, so that a write whose node dies is retried safely.
+    pub fn write_exactly_once(&mut self) {
+        self.site.clients[0] = self.client().exactly_once();
+    }
+
+    /// The total duration of the load so far, in seconds.
+    pub fn seconds(&self) -> f64 {
+        self.timeline.last().map_or(0.0, |last| last.seconds)
+    }
+
+    /// Reads and verifies every key.
+    pub fn verify(&mut self) {
+        let tally = self.visit_all("verifying", async |caller, shift| caller.verify(shift).await);
+        self.found.add(&tally);
+    }
+
+    fn visit_all(&mut self, name: &str, task: impl AsyncFn(&mut Caller, &Shift<'_>) + Send) -> Tally {
+        let keys = self.keys;
+        let steps = AtomicU64::new(0);
+        let began = Instant::now();
+        let progress = Progress::new(name, keys.into());
+        thread::scope(|scope| {
+            let visits =
+                scope.spawn(|| self.shift(Duration::from_secs(60) + PER_KEY * keys, None, &steps, task));
+            while !visits.is_finished() {
+                progress.at(steps.load(Ordering::Relaxed), String::new);
+                thread::sleep(Duration::from_millis(50));
+            }
+            progress.finish(&format!("{keys} keys in {:.1} s", began.elapsed().as_secs_f64()));
+            visits.join().expect("callers don't panic")
+        })
+    }
+
+    /// Runs `step` under a load of `rate` operations per second. Returns its result and the counts of that load.
+    pub fn during<T>(&mut self, rate: u32, step: impl FnOnce() -> T) -> (T, Tally) {
+        let is_over = AtomicBool::new(false);
+        let mut sum = Tally::default();
+        let result = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    sum.add(&self.second(rate));
+                }
+            });
+            let result = step();
+            is_over.store(true, Ordering::Relaxed);
+            result
+        });
+        self.found.add(&sum);
+        (result, sum)
+    }
+
+    /// Runs one second of load. It takes longer if its last operations are slow.
+    fn second(&mut self, rate: u32) -> Tally {
+        let began = Instant::now();
+        let steps = AtomicU64::new(0);
+        let work = async |caller: &mut Caller, shift: &Shift<'_>| caller.work(90, shift).await;
+        let tally = self.shift(Duration::from_secs(1), Some(rate), &steps, work);
+        thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
+        let took = began.elapsed().as_secs_f64();
+        let ops_per_second = steps.into_inner() as f64 / took;
+        self.timeline.push(Second { seconds: self.seconds() + took, ops_per_second, p99_us: p99_us(&tally) });
+        tally
+    }
+
+    fn shift(
+        &mut self,
+        length: Duration,
+        rate: Option<u32>,
+        steps: &AtomicU64,
+        task: impl AsyncFn(&mut Caller, &Shift<'_>),
+    ) -> Tally {
+        let start = Instant::now();
+        let window = Window { start, begin: start, end: start + length };
+        let shift =
+            Shift::new(&self.site, steps, window, rate.map(|rate| Pacer::new(&window, rate.into(), 0, 1)));
+        executor::run(self.callers.iter_mut().map(|caller| task(caller, &shift)), &shift.timers);
+        while let Some(due) = shift.pacer.as_ref().and_then(Pacer::take) {
+            shift.tally.borrow_mut().unserved(due.elapsed());
+        }
+        shift.tally.into_inner()
+    }
+}

@@ -1,1 +1,0 @@
-../../../raft/tests/trio/mod.rs

@@ -1,0 +1,235 @@
+//! `floe-bench cluster` measures a whole cluster under load, and verifies every value.
+//!
+//! A run starts the cluster and waits until every shard has a leader. It then runs each phase, and reads all keys
+//! back after any phase that may have written. Finally it restarts the cluster and verifies all keys once more. A
+//! *sweep* repeats all of this for several shard counts.
+//!
+//! The subcommands `tables` and `ycsb` are the same benchmark with different defaults.
+
+mod options;
+mod report;
+mod sweep;
+
+pub use self::options::ClusterOptions;
+use self::options::{Mode, Workload};
+use self::report::{PhaseReport, Report};
+use self::sweep::Sweep;
+use crate::common::error::BenchError;
+use crate::common::home::Home;
+use crate::common::text::{micros, whole};
+use crate::load::phase::{Job, Plan};
+use crate::load::testbed::{Host, Testbed};
+use crate::load::ycsb::{Action, Distribution, Mix};
+use crate::measure::floor;
+use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
+use crate::measure::usage;
+use crate::report::page::Page;
+use crate::report::{Head, write_json};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Roughly how long it takes to start, stop and restart the cluster. It is used to estimate the run time.
+const START_SECONDS: f64 = 4.0;
+/// Roughly how many keys per second can be loaded and verified on two CPUs. It is used for the same estimate.
+const KEYS_PER_SECOND: f64 = 25_000.0;
+/// How often `cold-get` evicts the SSTables from the page cache. If they were evicted only once, they would be
+/// cached again within seconds.
+const DROP_EVERY: Duration = Duration::from_millis(100);
+/// How often `cold-get` looks for new SSTables. Listing them for every eviction would cost 6 % of the phase's CPU
+/// time.
+const LIST_EVERY: Duration = Duration::from_secs(1);
+
+/// Runs the benchmark. Returns false if a value was lost or wrong, a phase completed no operations, or a soak check
+/// failed.
+pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
+    if options.system_allocator {
+        crate::common::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
+    }
+    options.setup.check_callers(options.concurrency)?;
+    if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
+        return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
+    }
+    let is_local = options.soak.is_some()
+        || options.phases.contains(&Workload::ColdGet)
+        || options.setup.shards.len() > 1;
+    if is_local && options.setup.running.are_named() {
+        return Err(BenchError::NeedsOwnNodes("--soak, cold-get or a sweep over --shards"));
+    }
+
+    eprintln!("{:>14}  {}", "measures", plan(options));
+    let mut reports = Vec::new();
+    let mut details = Page::default();
+    for &shards in &options.setup.shards {
+        let mut one = options.clone();
+        one.setup.shards = vec![shards];
+        let report = measure(&one, &mut details)?;
+        println!("\n{}", report.table());
+        reports.push(report);
+    }
+
+    let json = options.setup.output.json.as_deref();
+    let html = options.setup.html.as_deref();
+    if let [report] = &reports[..] {
+        write_json(report, json)?;
+        details.write(&report.head, &report.table(), html)?;
+    } else {
+        let sweep = Sweep::new(&reports);
+        print!("{}", sweep.text());
+        write_json(&sweep, json)?;
+        let mut page = sweep.page();
+        page.append(&details);
+        page.write(&reports[0].head, &sweep.text(), html)?;
+    }
+    Ok(reports.iter().all(Report::is_sound))
+}
+
+/// Runs all phases on a new cluster.
+fn measure(options: &ClusterOptions, page: &mut Page) -> Result<Report, BenchError> {
+    let home = Home::new(options.setup.output.dir.as_deref(), options.setup.keep)?;
+    let mut report = new_report(options, home.path())?;
+    let mut testbed = Testbed::open(&options.setup, home.path())?;
+    let options = &match &testbed.host {
+        Host::Running(visit) => ClusterOptions { setup: visit.describe(&options.setup), ..options.clone() },
+        Host::Own(..) => options.clone(),
+    };
+    report.leaders_per_node = testbed.host.nodes().spread();
+    eprintln!("{:>14}  {:?} per node", "leaders", report.leaders_per_node);
+    for &workload in &options.phases {
+        report.phases.push(phase(&mut testbed, page, workload, options)?);
+    }
+    report.after_reopen = testbed.reopen()?;
+    home.close((options.setup.keep || !report.is_sound()) && !options.setup.running.are_named());
+    Ok(report)
+}
+
+/// Describes what the run is about to do, with an estimate of its duration.
+fn plan(options: &ClusterOptions) -> String {
+    let phases = options.phases.iter().map(Workload::to_string).collect::<Vec<_>>();
+    let measured = phases.len() as f64 * (options.warmup + options.seconds);
+    let shards = options.setup.shards.iter().map(u32::to_string).collect::<Vec<_>>();
+    let whole =
+        shards.len() as f64 * (measured + START_SECONDS + f64::from(options.setup.keys) / KEYS_PER_SECOND);
+    format!(
+        "{} for {} s each, on {} nodes with {} shards, then every value is verified: about {whole:.0} s in total",
+        phases.join(", "),
+        options.seconds,
+        if options.setup.running.are_named() {
+            "the running".into()
+        } else {
+            options.setup.nodes.to_string()
+        },
+        shards.join(", ")
+    )
+}
+
+fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError> {
+    let head = Head::announce("cluster", dir, &options.setup);
+    let report =
+        Report { head, floor: None, leaders_per_node: Vec::new(), phases: Vec::new(), after_reopen: None };
+    if options.setup.running.are_named() {
+        return Ok(report);
+    }
+    let floor = floor::measure(dir, usize::from(options.setup.nodes) * usize::from(options.setup.cores))?;
+    let disk_us = floor.disk_write_us.p50;
+    let loopback_us = floor.loopback_round_trip_us.p50;
+    eprintln!(
+        "{:>14}  synced 4 KiB write {} with {} writers, loopback round trip {} (p50)",
+        "floor",
+        micros(disk_us),
+        floor.writers,
+        micros(loopback_us)
+    );
+    Ok(Report { floor: Some(floor), ..report })
+}
+
+/// Runs one phase. Unless the phase has only puts, it first loads the keys that have no value yet.
+fn phase(
+    testbed: &mut Testbed<'_>,
+    page: &mut Page,
+    workload: Workload,
+    options: &ClusterOptions,
+) -> Result<PhaseReport, BenchError> {
+    if workload != Workload::Put {
+        testbed.load()?;
+    }
+    if let Some(wait) =
+        options.start_at.and_then(|at| Duration::from_secs(at).checked_sub(UNIX_EPOCH.elapsed().ok()?))
+    {
+        eprintln!("{:>14}  {wait:.0?} for --start-at", "waits");
+        std::thread::sleep(wait);
+    }
+
+    let job = job(workload, options.distribution);
+    let rate = options.rate.filter(|_| options.mode == Mode::Open);
+    let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
+    let dirs = if let Host::Own(places, _) = &testbed.host { places.dirs().to_vec() } else { Vec::new() };
+    let mut sampler =
+        options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
+
+    let mut tables = Vec::new();
+    let mut next_listing = Duration::ZERO;
+    let mut next_drop = Duration::ZERO;
+    let mut keep_cold = |elapsed| {
+        if workload != Workload::ColdGet || elapsed < next_drop {
+            return;
+        }
+        if elapsed >= next_listing {
+            tables = dirs.iter().flat_map(|dir| usage::table_files(dir)).collect();
+            next_listing = elapsed + LIST_EVERY;
+        }
+        for table in &tables {
+            usage::drop_from_page_cache(table);
+        }
+        next_drop = elapsed + DROP_EVERY;
+    };
+    keep_cold(Duration::ZERO);
+
+    let outcome = testbed.measure_with(&workload.to_string(), &plan, |elapsed, steps| {
+        keep_cold(elapsed);
+        sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
+    });
+    let soak = sampler.map(Sampler::finish).inspect(say_verdict);
+    page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
+    Ok(PhaseReport::new(workload, job, testbed.host.nodes().driver(), options, &outcome, soak))
+}
+
+/// Returns the job for a workload. `chosen` overrides the default key distribution of a YCSB workload.
+fn job(workload: Workload, chosen: Option<Distribution>) -> Job {
+    let usual = match workload {
+        Workload::YcsbD => Distribution::Latest,
+        Workload::Insert => Distribution::Uniform,
+        _ => Distribution::Zipfian,
+    };
+    let distribution = chosen.unwrap_or(usual);
+    let ycsb = |percent, first, second| Job::Ycsb(Mix { percent, first, second, distribution });
+    match workload {
+        Workload::Put => Job::Work { reads_percent: 0 },
+        Workload::Insert => ycsb(0, Action::Read, Action::Insert),
+        Workload::Get | Workload::ColdGet => Job::Work { reads_percent: 100 },
+        Workload::Mixed => Job::Work { reads_percent: 90 },
+        Workload::YcsbA => ycsb(50, Action::Read, Action::Update),
+        Workload::YcsbB => ycsb(95, Action::Read, Action::Update),
+        Workload::YcsbC => ycsb(100, Action::Read, Action::Update),
+        Workload::YcsbD => ycsb(95, Action::Read, Action::Insert),
+        Workload::YcsbE => ycsb(95, Action::Scan, Action::Insert),
+        Workload::YcsbF => ycsb(50, Action::Read, Action::ReadModifyWrite),
+    }
+}
+
+fn describe(sample: &Sample) -> String {
+    let Sample { seconds, ops, rss_bytes, wal_bytes } = sample;
+    let ops = whole(*ops as f64);
+    format!("{seconds:.0} s, {ops} ops: {} MiB of memory, {} MiB of WAL", rss_bytes >> 20, wal_bytes >> 20)
+}
+
+fn say_verdict(soak: &Soak) {
+    eprintln!(
+        "{:>14}  second half vs. first: memory {:+.1} %, WAL {:+.1} %; growth within {:+.0} % and {} MiB: {}",
+        "soak",
+        soak.rss_growth * 100.0,
+        soak.wal_growth * 100.0,
+        soak.growth_max * 100.0,
+        soak.slack_bytes >> 20,
+        if soak.bounded { "yes" } else { "NO" }
+    );
+}
