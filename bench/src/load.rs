@@ -1,10 +1,10 @@
 //! The load generator, which also verifies every value that it reads.
 //!
 //! A benchmark opens a [`testbed`], which combines the nodes with a record of the values that each key may hold
-//! ([`workload`]). The nodes either run in this process ([`members`]) or belong to an existing cluster ([`visit`]).
-//! The benchmark then runs one [`phase`] after another on the testbed.
+//! ([`workload`]). The nodes either run in this process ([`local_cluster`]) or belong to an existing cluster
+//! ([`external`]). The benchmark then runs one [`phase`] after another on the testbed.
 //!
-//! A phase runs on several threads, and each thread's share of it is a [`shift`]. The thread's [`executor`] drives
+//! A phase runs on several threads, each of which is a [`worker`]. The thread's [`executor`] drives
 //! either many callers that each wait for their response ([`caller`]), or one open loop that doesn't wait
 //! ([`flood`]). A [`tally`] counts the outcomes.
 //!
@@ -13,15 +13,15 @@
 
 pub mod caller;
 pub mod executor;
+pub mod external;
 pub mod flood;
 pub mod ledger;
-pub mod members;
+pub mod local_cluster;
 pub mod nodes;
 pub mod phase;
 pub mod prefix;
-pub mod shift;
 pub mod tally;
 pub mod testbed;
-pub mod visit;
+pub mod worker;
 pub mod workload;
 pub mod ycsb;

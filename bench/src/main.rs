@@ -34,7 +34,7 @@ mod transactions;
 
 use crate::analysis::{compare, figures, sum, tune};
 use crate::common::allocator;
-use crate::common::error::{BenchError, EXIT_FAILED, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
+use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_COULD_NOT_RUN, EXIT_NOT_INSTALLED};
 use crate::components::{lsm, peer, put_floor, raft, store};
 use crate::operations::{elastic, idle, import, merge, split};
 use crate::read_write::{cluster, inserts, overload, watch};
@@ -191,8 +191,8 @@ fn main() -> ExitCode {
         Benchmark::PutFloor(options) => put_floor::run(&options),
         Benchmark::Peer(options) => peer::run(&options),
         Benchmark::Figures(options) => figures::run(&options),
-        Benchmark::Janitor => load::visit::janitor::run(),
-        Benchmark::AwaitJanitor => load::visit::janitor::await_end(),
+        Benchmark::Janitor => load::external::janitor::run(),
+        Benchmark::AwaitJanitor => load::external::janitor::await_end(),
     };
 
     match measured {
@@ -202,12 +202,12 @@ fn main() -> ExitCode {
                 "floe-bench: FAILED: data was lost or wrong, a phase completed no operations, \
                  or memory or WAL size kept growing; see above"
             );
-            ExitCode::from(EXIT_UNSOUND)
+            ExitCode::from(EXIT_CHECK_FAILED)
         }
         Err(error) => {
             eprintln!("floe-bench: {error}");
             let is_missing = matches!(error, BenchError::NotInstalled { .. });
-            ExitCode::from(if is_missing { EXIT_NOT_INSTALLED } else { EXIT_FAILED })
+            ExitCode::from(if is_missing { EXIT_NOT_INSTALLED } else { EXIT_COULD_NOT_RUN })
         }
     }
 }
@@ -217,13 +217,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_arguments_mean_the_cluster_benchmark_with_its_defaults() {
+    fn no_arguments_select_the_cluster_benchmark_with_its_defaults() {
         Cli::command().debug_assert();
         let Benchmark::Cluster(options) = Cli::parse_from(["floe-bench"]).benchmark() else { panic!() };
         assert_eq!((options.setup.nodes, options.setup.cores, options.setup.shards()), (3, 1, 48));
         assert_eq!((options.setup.payload, options.concurrency), (128, 1024));
         assert_eq!(options.setup.settings().unwrap().get("driver"), floe::Settings::default().get("driver"));
-        assert_eq!(options.setup.store.of_engine(), floe::Store::default());
+        assert_eq!(options.setup.store.to_engine_store(), floe::Store::default());
         assert_eq!(Vec::from_iter(options.phases.iter().map(ToString::to_string)), ["put", "get", "mixed"]);
     }
 
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_needs_a_rate() {
+    fn open_loop_requires_a_positive_rate() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' '));
         assert!(parse("floe-bench cluster --mode open").is_err());
         assert!(parse("floe-bench cluster --mode open --rate 0").is_err());

@@ -7,7 +7,7 @@ pub mod change;
 pub mod page;
 pub mod plot;
 pub mod rate;
-pub mod share;
+pub mod raw_results;
 
 use crate::common::error::BenchError;
 use crate::common::setup::Setup;
@@ -18,7 +18,7 @@ use std::path::Path;
 
 /// The header of every report, which records the benchmark, the machine and the command line.
 #[derive(Serialize)]
-pub struct Head {
+pub struct ReportHeader {
     /// The name of the subcommand.
     benchmark: &'static str,
     /// The machine that ran it.
@@ -32,7 +32,7 @@ pub struct Head {
     settings: BTreeMap<String, String>,
 }
 
-impl Head {
+impl ReportHeader {
     /// Creates the header for this process, whose data is in `dir`.
     pub fn new(benchmark: &'static str, dir: &Path) -> Self {
         let command = std::env::args().collect::<Vec<_>>().join(" ");
@@ -51,7 +51,7 @@ impl Head {
         let machine = &head.machine;
         let disk = &machine.disk;
         eprintln!("{:>14}  {}, {} cores, Linux {}", "machine", machine.cpu, machine.cores, machine.kernel);
-        if setup.running.are_named() {
+        if setup.running.has_endpoints() {
             return head;
         }
         eprintln!("{:>14}  {} on {} ({})", "data", dir.display(), disk.device, disk.file_system);

@@ -48,7 +48,7 @@ fn await_shards(cluster: &Cluster, expected: &[floe::KeyRange]) {
 /// The cluster holds 9 MiB of rows, which is too much for a merge. The benchmark must therefore not create a shard
 /// boundary that it could only remove by merging those rows.
 #[test]
-fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
+fn run_creates_no_unmergeable_boundary_unless_the_prefix_is_given() {
     let cluster = Cluster::start(1).unwrap();
     let dir = tempfile::tempdir().unwrap();
     for row in 0..9 {
@@ -67,7 +67,7 @@ fn a_run_leaves_no_boundary_in_front_of_rows_that_are_too_many_to_merge() {
 }
 
 #[test]
-fn an_interrupted_or_killed_run_leaves_nothing_behind() {
+fn interrupted_or_killed_run_restores_rows_shards_and_settings() {
     let cluster = Cluster::start(1).unwrap();
     let dir = tempfile::tempdir().unwrap();
     cluster.client(1).put_blocking("orders/1", "mine").unwrap();
@@ -95,7 +95,7 @@ fn an_interrupted_or_killed_run_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_tuned_file_keeps_the_settings_of_the_nodes() {
+fn tuned_file_keeps_the_settings_of_the_running_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_with(2, |node, builder| {
         builder.set("store.cache_bytes", "90MiB").set("labels", format!("zone={node}"))
@@ -112,7 +112,7 @@ fn the_tuned_file_keeps_the_settings_of_the_nodes() {
 }
 
 #[test]
-fn runs_at_once_leave_all_other_rows_alone() {
+fn concurrent_runs_leave_other_rows_and_shards_unchanged() {
     let cluster = Cluster::start(3).unwrap();
     let dir = tempfile::tempdir().unwrap();
     for key in ["a", "floe-bench/", "floe-bench/x", "z"] {
@@ -142,17 +142,17 @@ fn runs_at_once_leave_all_other_rows_alone() {
 /// `tune` changes settings on the running nodes, which start with different values. It must restore each node's own
 /// values, both when it finishes and when it is terminated.
 #[test]
-fn each_node_gets_its_settings_back_over_tls_also_after_a_signal() {
+fn tune_over_tls_restores_each_nodes_settings_even_after_a_signal() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(&dir.path().join("certs"), DAY_S).unwrap();
     let issue = |holder| authority.issue(&holder, &[], DAY_S).unwrap();
-    let cluster = Cluster::start_with(2, |node, it| {
-        it.tls(issue(Holder::Node(NodeId(node)))).set("wal.frames_in_flight", 4 + node)
+    let cluster = Cluster::start_with(2, |node, builder| {
+        builder.tls(issue(Holder::Node(NodeId(node)))).set("wal.frames_in_flight", 4 + node)
     })
     .unwrap();
     let files = issue(Holder::Client { name: "bench".into(), role: None });
     let [ca, cert, key] =
-        [&files.ca, &files.cert, &files.key].map(|it| it.strip_prefix(dir.path()).unwrap().display());
+        [&files.ca, &files.cert, &files.key].map(|path| path.strip_prefix(dir.path()).unwrap().display());
     let tune = |seconds| {
         start(
             &cluster,
@@ -162,15 +162,18 @@ fn each_node_gets_its_settings_back_over_tls_also_after_a_signal() {
             ),
         )
     };
-    let settings =
-        || Vec::from_iter(cluster.engines().map(|it| floe::config_file::explain_settings(&it.settings())));
+    let settings = || {
+        Vec::from_iter(
+            cluster.engines().map(|engine| floe::config_file::explain_settings(&engine.settings())),
+        )
+    };
     let before = settings();
     output_of(tune(1));
     assert!(settings() == before);
 
     let mut run = tune(1000);
-    let mut said = BufReader::new(run.stderr.take().unwrap()).lines();
-    assert!(said.any(|line| line.unwrap().contains("measures")) && settings() != before);
+    let mut stderr_lines = BufReader::new(run.stderr.take().unwrap()).lines();
+    assert!(stderr_lines.any(|line| line.unwrap().contains("setting changes in")) && settings() != before);
     floe::cli::signals::terminate(run.id()).unwrap();
     assert_eq!(run.wait().unwrap().code(), Some(130));
     assert!(settings() == before);

@@ -1,17 +1,44 @@
 //! Short runs of the benchmarks, started as a user would. Each must verify what it wrote, and report that in its JSON.
 
+use parking_lot::{Condvar, Mutex};
 use std::process::Command;
-use std::sync::Mutex;
 
-fn run(arguments: &[&str]) -> (bool, String) {
-    // Run one benchmark at a time, because concurrent runs could starve each other of disk I/O for a whole phase.
-    static DISK: Mutex<()> = Mutex::new(());
-    let _alone = DISK.lock();
-    run_beside_others(arguments)
+/// How many busy benchmarks run at once. More could starve each other of CPU or disk I/O for a whole phase, and a phase
+/// that completes no operation fails.
+const CONCURRENT_RUNS_MAX: usize = 2;
+
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static RUN_FINISHED: Condvar = Condvar::new();
+
+/// The permission to run a busy benchmark. Dropping it lets the next one start.
+struct Permit;
+
+impl Permit {
+    fn acquire() -> Self {
+        let mut running = RUNNING.lock();
+        while *running >= CONCURRENT_RUNS_MAX {
+            RUN_FINISHED.wait(&mut running);
+        }
+        *running += 1;
+        Self
+    }
 }
 
-/// Like `run`, for a benchmark that mostly waits.
-fn run_beside_others(arguments: &[&str]) -> (bool, String) {
+impl Drop for Permit {
+    fn drop(&mut self) {
+        *RUNNING.lock() -= 1;
+        RUN_FINISHED.notify_one();
+    }
+}
+
+/// Runs `floe-bench` as soon as a permit is free. Returns whether it succeeded, and the printed output.
+fn run(arguments: &[&str]) -> (bool, String) {
+    let _permit = Permit::acquire();
+    run_without_permit(arguments)
+}
+
+/// Like `run`, for a command that is rejected at once, or a benchmark that mostly waits and has no short, timed phase.
+fn run_without_permit(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_floe-bench"))
         .args(arguments)
         .args(["--dir", env!("CARGO_TARGET_TMPDIR")])
@@ -38,7 +65,7 @@ fn report_of(name: &str, line: &str, more: &[&str]) -> (serde_json::Value, Strin
 }
 
 #[test]
-fn more_remote_clients_than_a_node_serves_by_default_get_their_values() {
+fn cluster_serves_more_remote_clients_than_the_default_limit() {
     let line =
         "cluster --remote --clients 140 --nodes 1 --phases mixed --concurrency 16 --seconds 1 --warmup 0";
     let (report, _) = report_of("remote", line, &[]);
@@ -49,7 +76,7 @@ fn more_remote_clients_than_a_node_serves_by_default_get_their_values() {
 }
 
 #[test]
-fn with_tls_nodes_and_remote_clients_get_their_values() {
+fn cluster_with_tls_and_remote_clients_verifies_all_keys() {
     let line = "cluster --tls --remote --phases mixed --concurrency 16 --seconds 1 --warmup 0";
     let (report, _) = report_of("tls", line, &[]);
     assert_eq!(report["phases"][0]["tls"], true);
@@ -57,7 +84,7 @@ fn with_tls_nodes_and_remote_clients_get_their_values() {
 }
 
 #[test]
-fn an_overload_says_what_it_offered_and_loses_nothing() {
+fn overload_reports_the_offered_load_and_loses_no_write() {
     let (report, text) = report_of("overload", "overload --concurrency 2,4 --seconds 1 --warmup 0", &[]);
     let number = |path: &str| report.pointer(path).and_then(serde_json::Value::as_f64).unwrap();
     for (step, times) in [(1, 0.9), (2, 10.0)] {
@@ -71,11 +98,11 @@ fn an_overload_says_what_it_offered_and_loses_nothing() {
 }
 
 #[test]
-fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
+fn cluster_runs_and_plots_all_six_ycsb_workloads() {
     let html = file("ycsb<b>.html");
     let (report, _) = report_of("ycsb", "ycsb --concurrency 16 --seconds 0.7 --warmup 0 --html", &[&html]);
-    for (place, letter) in "abcfde".chars().enumerate() {
-        let phase = &report["phases"][place];
+    for (index, letter) in "abcfde".chars().enumerate() {
+        let phase = &report["phases"][index];
         assert_eq!(phase["workload"], format!("ycsb-{letter}"));
         assert_eq!(phase["distribution"], if letter == 'd' { "latest" } else { "zipfian" });
         assert_eq!(phase["payload_bytes"], 1000);
@@ -101,7 +128,7 @@ fn ycsb_runs_its_six_workloads_and_the_page_has_their_plots() {
 }
 
 #[test]
-fn cold_gets_read_from_the_disk_and_others_from_the_page_cache() {
+fn cold_gets_read_from_disk_and_warm_gets_from_the_page_cache() {
     let line =
         "tables --phases get,cold-get --nodes 1 --payload 32000 --concurrency 8 --seconds 0.5 --warmup 0";
     let caches = ["--set", "store.cache_bytes=1MiB", "--set", "store.write_buffer_bytes=8MiB"];
@@ -121,7 +148,7 @@ fn figures(out: &std::path::Path, line: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn figures_skip_a_missing_peer_by_name_and_resume_with_the_missing_runs() {
+fn figures_skips_missing_peer_and_resumes_with_the_missing_runs() {
     let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let read = |name: &str| std::fs::read_to_string(out.path().join(name)).unwrap();
     let (status, text) = figures(out.path(), "--only floor,fio --runs 1");
@@ -139,12 +166,12 @@ fn figures_skip_a_missing_peer_by_name_and_resume_with_the_missing_runs() {
         .unwrap();
     let (status, text) = figures(out.path(), "--only floor --resume");
     assert!(status == Some(2) && text.contains("another commit"), "{text}");
-    let (ok, text) = run(&["figures"]);
+    let (ok, text) = run_without_permit(&["figures"]);
     assert!(!ok && text.contains("can't be published"), "{text}");
 }
 
 #[test]
-fn each_installed_peer_is_measured() {
+fn each_peer_is_measured_or_reported_as_not_installed() {
     for peer in ["redis", "rocksdb", "librocksdb", "etcd", "fio"] {
         let (ok, text) = run(&["peer", peer, "--seconds", "0.05", "--keys", "1000"]);
         assert!(
@@ -155,7 +182,7 @@ fn each_installed_peer_is_measured() {
 }
 
 #[test]
-fn the_floor_verifies_its_rows_with_any_number_of_callers_and_shards() {
+fn put_floor_verifies_its_rows_with_one_or_many_callers_and_shards() {
     for (callers, shards) in [("1", "1"), ("64", "10000")] {
         let (ok, text) =
             run(&["put-floor", "--seconds", "0.3", "--concurrency", callers, "--shards", shards]);
@@ -175,34 +202,34 @@ fn inserted_keys_are_verified_after_the_restart() {
 }
 
 #[test]
-fn a_sweep_measures_each_number_of_shards_and_plots_them() {
+fn cluster_sweep_measures_and_plots_each_shard_count() {
     let json = file("sweep.json");
     let html = file("sweep.html");
     let line =
         "cluster --shards 2,30 --phases put,get --nodes 1 --keys 500 --concurrency 8 --seconds 1 --warmup 0";
     let (ok, text) = run(&[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat());
     assert!(ok, "{text}");
-    for part in ["2 shards     30 shards", "hand-overs", "get: ops per CPU second", " 100 %  #"] {
+    for part in ["2 shards     30 shards", "leadership transfers", "get: ops per CPU second", " 100 %  #"] {
         assert!(text.contains(part), "{part}: {text}");
     }
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
-    for (place, shards) in [2, 30].into_iter().enumerate() {
-        assert_eq!(report["clusters"][place]["leaders_per_node"][0], shards);
-        assert_eq!(report["clusters"][place]["after_reopen"]["verified"], 500);
-        assert_eq!(report["phases"][2 * place + 1]["shards"], shards);
-        assert_eq!(report["phases"][2 * place]["hand_overs"], 0);
+    for (index, shards) in [2, 30].into_iter().enumerate() {
+        assert_eq!(report["clusters"][index]["leaders_per_node"][0], shards);
+        assert_eq!(report["clusters"][index]["after_reopen"]["verified"], 500);
+        assert_eq!(report["phases"][2 * index + 1]["shards"], shards);
+        assert_eq!(report["phases"][2 * index]["hand_overs"], 0);
     }
     let page = std::fs::read_to_string(html).unwrap();
     assert!(page.contains("put by number of shards") && !page.contains("NaN"));
     assert_eq!(page.matches("<svg").count(), 2 * 3 + 4 * 3);
     let compared = Command::new(env!("CARGO_BIN_EXE_floe-bench")).args(["compare", &json, &json]).output();
     assert!(String::from_utf8(compared.unwrap().stdout).unwrap().contains("get, 30 shards"));
-    let (ok, text) = run(&["overload", "--shards", "2,30"]);
+    let (ok, text) = run_without_permit(&["overload", "--shards", "2,30"]);
     assert!(!ok && text.contains("only cluster and ycsb"), "{text}");
 }
 
 #[test]
-fn a_run_is_compared_with_a_report_of_the_first_release() {
+fn compare_reads_a_report_of_the_first_release() {
     report_of("compared", "cluster --phases get --nodes 1 --concurrency 4 --seconds 0.5 --warmup 0", &[]);
     let compare = |old: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_floe-bench"));
@@ -219,7 +246,7 @@ fn a_run_is_compared_with_a_report_of_the_first_release() {
 }
 
 #[test]
-fn a_node_starts_with_the_file_that_tune_writes() {
+fn node_starts_with_the_file_that_tune_writes() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let toml = dir.path().join("tuned.toml");
     let line = "tune --seconds 2 --goal latency --callers 8 --reads 50 --set turn.requests_max=77 --toml";
@@ -241,7 +268,7 @@ fn a_node_starts_with_the_file_that_tune_writes() {
 }
 
 #[test]
-fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
+fn set_flag_is_applied_to_the_nodes_or_rejected_with_a_reason() {
     let line = "cluster --phases put --nodes 1 --concurrency 200 --seconds 1 --warmup 0 --set requests_max=8";
     let (report, text) = report_of("set", line, &[]);
     assert!(report["phases"][0]["errors_by_kind"]["busy"].as_u64() > Some(0), "{text}");
@@ -249,17 +276,32 @@ fn a_setting_reaches_the_nodes_or_is_refused_with_a_reason() {
     for (setting, reason) in
         [("spares=1", "wal.spares"), ("shards=2", "use --shards"), ("leases", "expected NAME=VALUE")]
     {
-        let (ok, text) = run(&["cluster", "--set", setting]);
+        let (ok, text) = run_without_permit(&["cluster", "--set", setting]);
         assert!(!ok && text.contains(reason), "{text}");
     }
 }
 
 #[test]
-fn a_short_run_loses_nothing_and_reports_every_phase() {
+fn cluster_on_epoll_reports_every_phase_and_loses_no_write() {
     short_run("epoll");
-    if floe::probe::check(floe::probe::FOR_RING).is_ok() {
-        ["ring", "glommio"].into_iter().for_each(short_run);
+}
+
+#[test]
+fn cluster_on_ring_reports_every_phase_and_loses_no_write() {
+    if has_io_uring() {
+        short_run("ring");
     }
+}
+
+#[test]
+fn cluster_on_glommio_reports_every_phase_and_loses_no_write() {
+    if has_io_uring() {
+        short_run("glommio");
+    }
+}
+
+fn has_io_uring() -> bool {
+    floe::probe::check(floe::probe::FOR_RING).is_ok()
 }
 
 #[allow(
@@ -289,14 +331,17 @@ fn short_run(driver: &str) {
     assert!(ok, "{text}");
     assert!(text.contains("put, get, mixed for 1 s each, on 3 nodes with 6 shards"), "{text}");
     // Warnings about the disk are acceptable, because it may really be slow for a moment.
-    let is_trouble = |line: &str| line.contains("WARN") && !line.contains("the WAL's disk");
-    assert!(!text.lines().any(is_trouble), "nodes that start and stop side by side are no trouble: {text}");
+    let is_unexpected_warning = |line: &str| line.contains("WARN") && !line.contains("the WAL's disk");
+    assert!(
+        !text.lines().any(is_unexpected_warning),
+        "starting and stopping the nodes logged a warning: {text}"
+    );
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
     let phases = report["phases"].as_array().unwrap();
     assert_eq!(phases.len(), 3, "{report}");
     for phase in phases {
         assert_eq!(phase["driver"], driver);
-        assert_eq!(phase["errors"], 0, "neither a stall nor a change of leader fails a call: {phase}");
+        assert_eq!(phase["errors"], 0, "no call may fail, even after a stall or an election: {phase}");
         assert!(phase["ops"].as_u64().unwrap() > 0, "{phase}");
         assert!(phase["verified"].as_u64().unwrap() > 0, "{phase}");
         assert_eq!((phase["lost"].as_u64(), phase["wrong"].as_u64()), (Some(0), Some(0)), "{phase}");
@@ -304,12 +349,12 @@ fn short_run(driver: &str) {
 }
 
 #[test]
-fn a_soak_samples_memory_and_logs_and_says_whether_they_are_bounded() {
+fn soak_samples_memory_and_wal_and_reports_whether_they_are_bounded() {
     let json = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("smoke-soak.json");
     let path = json.to_str().unwrap();
     let load = ["--phases", "put", "--concurrency", "16", "--keys", "200", "--shards", "2", "--warmup", "0"];
     let short = [&["cluster", "--seconds", "1", "--soak"][..], &load].concat();
-    let (ok, text) = run(&short);
+    let (ok, text) = run_without_permit(&short);
     assert!(!ok && text.contains("--soak=10"), "{text}");
     let (_, text) = run(&[&["cluster", "--seconds", "1", "--soak=0.1", "--json", path][..], &load].concat());
     assert!(text.contains("second half vs. first"), "{text}");
@@ -324,7 +369,7 @@ fn a_soak_samples_memory_and_logs_and_says_whether_they_are_bounded() {
 }
 
 #[test]
-fn reads_of_a_flushing_tree_find_every_key_in_both_ways() {
+fn lsm_finds_every_key_while_the_tree_flushes() {
     let (ok, text) = run(&["lsm", "--keys", "2000", "--flush-rows", "200", "--seconds", "0.3"]);
     assert!(ok, "{text}");
     for line in ["flushing: tree's get", "flushing: tables' get", "one ingestion", "the store's apply"] {
@@ -333,26 +378,26 @@ fn reads_of_a_flushing_tree_find_every_key_in_both_ways() {
 }
 
 #[test]
-fn an_import_into_processes_comes_out_again_after_all_were_killed() {
+fn imported_rows_are_exported_intact_after_all_nodes_are_killed() {
     let (ok, text) = run(&["import", "--rows", "3000", "--shards", "6", "--kill-every", "0"]);
     assert!(ok && text.contains("3000 rows right, 0 lost, 0 wrong"), "{text}");
 }
 
 #[test]
-fn what_cannot_be_measured_is_refused_with_a_reason() {
-    let (ok, text) = run(&["cluster", "--nodes", "0"]);
+fn zero_nodes_or_a_missing_floe_binary_is_rejected_with_a_reason() {
+    let (ok, text) = run_without_permit(&["cluster", "--nodes", "0"]);
     assert!(!ok);
     assert!(text.contains("nodes"), "{text}");
-    let (ok, text) = run(&["import", "--floe", "nowhere/floe"]);
+    let (ok, text) = run_without_permit(&["import", "--floe", "nowhere/floe"]);
     assert!(!ok && text.contains("cargo build --release -p floe"), "{text}");
 }
 
 #[test]
-fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
+fn cluster_grows_drains_and_repairs_without_losing_a_write() {
     let json = file("elastic.json");
     let html = file("elastic.html");
     let line = "elastic --megabytes 2 --move-megabytes 2 --shards 5 --rate 200 --quiet 0";
-    let (ok, text) = run_beside_others(
+    let (ok, text) = run_without_permit(
         &[Vec::from_iter(line.split(' ')), vec!["--json", &json, "--html", &html]].concat(),
     );
     assert!(ok, "{text}");
@@ -365,26 +410,50 @@ fn a_cluster_grows_is_drained_and_is_repaired_without_a_loss() {
     assert!(std::fs::read_to_string(html).unwrap().matches("drain to 3").count() > 2);
 }
 
-#[test]
-fn splits_counters_transfers_and_inserts_are_measured_and_verified() {
-    for (line, says) in [
-        ("split --splits 3 --megabytes 2 --rate 200", "0 lost, 0 wrong"),
-        ("counters --kills 3 --kill-every 0.5 --workers 16", ": exact"),
-        (
-            "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
-            "0 wrong",
-        ),
-        ("tpcc --warehouses 2 --scale 1 --terminals 8 --seconds 3 --kills 1", "conditions hold"),
-        ("inserts --rows 100", "\n0 conditions"),
-        ("watch --seconds 0.2 --keys 500 --concurrency 8 --shards 3", "\n0 values"),
-    ] {
-        let (ok, text) = run(&Vec::from_iter(line.split(' ')));
-        assert!(ok && text.contains(says), "{text}");
-    }
+#[track_caller]
+fn assert_succeeds_and_prints(line: &str, expected: &str) {
+    let (ok, text) = run(&Vec::from_iter(line.split(' ')));
+    assert!(ok && text.contains(expected), "{text}");
 }
 
 #[test]
-fn the_store_is_filled_read_and_plotted() {
+fn splits_under_load_lose_no_write() {
+    assert_succeeds_and_prints("split --splits 3 --megabytes 2 --rate 200", "0 lost, 0 wrong");
+}
+
+#[test]
+fn counters_stay_exact_while_nodes_are_killed() {
+    assert_succeeds_and_prints("counters --kills 3 --kill-every 0.5 --workers 16", ": exact");
+}
+
+#[test]
+fn bank_totals_stay_right_while_a_node_is_killed() {
+    assert_succeeds_and_prints(
+        "bank --accounts 100 --shards 5 --concurrency 8 --skew 0.9 --cross 50 --seconds 3 --kills 1",
+        "0 wrong",
+    );
+}
+
+#[test]
+fn tpcc_stays_consistent_while_a_node_is_killed() {
+    assert_succeeds_and_prints(
+        "tpcc --warehouses 2 --scale 1 --terminals 8 --seconds 3 --kills 1",
+        "conditions hold",
+    );
+}
+
+#[test]
+fn inserts_evaluate_every_condition_correctly() {
+    assert_succeeds_and_prints("inserts --rows 100", "\n0 conditions");
+}
+
+#[test]
+fn watch_misses_no_value_row_or_event() {
+    assert_succeeds_and_prints("watch --seconds 0.2 --keys 500 --concurrency 8 --shards 3", "\n0 values");
+}
+
+#[test]
+fn store_runs_all_default_phases_without_a_wrong_read_and_plots_them() {
     let [json, html] = ["store.json", "store.html"].map(file);
     let line = "store --rows 20000 --seconds 0.1 --overwrite-seconds 2.5 --shards 2 --set store.write_buffer_bytes=2MiB";
     let (ok, text) = run(&Vec::from_iter(line.split(' ').chain(["--json", &json, "--html", &html])));
@@ -398,10 +467,10 @@ fn the_store_is_filled_read_and_plotted() {
 }
 
 #[test]
-fn the_workloads_of_databases_read_what_they_have_written() {
+fn database_workloads_read_back_what_they_wrote() {
     let json = file("workloads.json");
     let line = "store --workloads versioned,blobs --megabytes 2";
-    let (ok, text) = run(&Vec::from_iter(line.split(' ').chain(["--json", &json])));
+    let (ok, text) = run_without_permit(&Vec::from_iter(line.split(' ').chain(["--json", &json])));
     assert!(ok, "{text}");
     let report: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
     for workload in (0..2).map(|at| &report["workloads"][at]) {

@@ -33,9 +33,13 @@ fn cpu_time() -> Duration {
 
 /// Performs one run, and returns its entries per CPU second.
 fn rate(mut batch: impl FnMut()) -> f64 {
-    (0..BATCHES / 10).for_each(|_| batch());
+    for _ in 0..BATCHES / 10 {
+        batch();
+    }
     let begun = cpu_time();
-    (0..BATCHES).for_each(|_| batch());
+    for _ in 0..BATCHES {
+        batch();
+    }
     (BATCHES * BATCH) as f64 / (cpu_time() - begun).as_secs_f64()
 }
 

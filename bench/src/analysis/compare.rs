@@ -8,7 +8,7 @@
 
 use crate::common::error::BenchError;
 use crate::common::options::not_negative;
-use crate::common::text::{micros, table_row, whole};
+use crate::common::text::{optional_micros, table_row, whole};
 use crate::report::change::{Change, RUNS_MIN};
 use clap::Args;
 use serde_json::Value;
@@ -29,7 +29,7 @@ pub struct CompareOptions {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum MetricKind {
     Rate,
     Time,
     Tail,
@@ -37,19 +37,27 @@ enum Kind {
 }
 
 /// The metrics to compare: each one's label, its JSON pointer within a phase, and its kind.
-const FIGURES: [(&str, &str, Kind); 7] = [
-    ("ops/s", "/ops_per_second", Kind::Rate),
-    ("ops per CPU second", "/ops_per_cpu_second", Kind::Rate),
-    ("latency p50", "/latency_us/p50", Kind::Time),
-    ("latency p99", "/latency_us/p99", Kind::Tail),
-    ("latency p99.9", "/latency_us/p999", Kind::Tail),
-    ("resident memory", "/rss_bytes", Kind::Bytes),
-    ("peak memory", "/rss_bytes_max", Kind::Bytes),
+const METRICS: [(&str, &str, MetricKind); 7] = [
+    ("ops/s", "/ops_per_second", MetricKind::Rate),
+    ("ops per CPU second", "/ops_per_cpu_second", MetricKind::Rate),
+    ("latency p50", "/latency_us/p50", MetricKind::Time),
+    ("latency p99", "/latency_us/p99", MetricKind::Tail),
+    ("latency p99.9", "/latency_us/p999", MetricKind::Tail),
+    ("resident memory", "/rss_bytes", MetricKind::Bytes),
+    ("peak memory", "/rss_bytes_max", MetricKind::Bytes),
 ];
-/// Counters of problems, which are shown unless they are 0 in all runs.
-const TROUBLES: [&str; 7] = ["elections", "hand_overs", "errors", "unknown", "unserved", "lost", "wrong"];
+/// Counters of problems, each with its label and its JSON key. They are shown unless they are 0 in all runs.
+const PROBLEM_COUNTERS: [(&str, &str); 7] = [
+    ("elections", "elections"),
+    ("leader transfers", "hand_overs"),
+    ("errors", "errors"),
+    ("unknown outcomes", "unknown"),
+    ("never started", "unserved"),
+    ("lost", "lost"),
+    ("wrong", "wrong"),
+];
 /// The fields of a report or a phase that describe its configuration. Differences in them are pointed out.
-const CIRCUMSTANCES: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
+const CONFIG_FIELDS: &str = "machine settings driver store nodes replicas cores shards payload_bytes keys \
     concurrency client_threads mode offered_per_second route remote_clients tls distribution";
 /// Tail latencies are assumed to be this many times noisier than other metrics.
 const TAIL_NOISE: f64 = 3.0;
@@ -129,43 +137,46 @@ fn differences(objects: &[&Value]) -> BTreeSet<String> {
         let other = objects.iter().map(|object| &object[name]).find(|other| *other != first)?;
         Some(format!("The runs differ in {name}: {first} and {other}.\n"))
     };
-    CIRCUMSTANCES.split(' ').filter_map(differs).collect()
+    CONFIG_FIELDS.split(' ').filter_map(differs).collect()
 }
 
 fn table(phase: &str, sides: [&[&Value]; 2], assumed: f64) -> String {
     let mut table = table_row(phase, ["A", "B", "change", "noise", "B is"]);
-    for (name, path, kind) in FIGURES {
+    for (name, path, kind) in METRICS {
         let values =
             sides.map(|runs| runs.iter().map(|run| run.pointer(path)?.as_f64()).collect::<Option<Vec<_>>>());
         if let [Some(before), Some(after)] = values {
             table += &table_row(name, cells(&before, &after, kind, assumed));
         }
     }
-    for name in TROUBLES {
-        let sums = sides.map(|runs| runs.iter().filter_map(|run| run[name].as_u64()).sum::<u64>());
+    for (name, key) in PROBLEM_COUNTERS {
+        let sums = sides.map(|runs| runs.iter().filter_map(|run| run[key].as_u64()).sum::<u64>());
         if sums != [0, 0] {
-            table += &table_row(&format!("{name}, in all runs"), sums);
+            table += &table_row(&format!("{name}, total"), sums);
         }
     }
     table + "\n"
 }
 
-fn cells(before: &[f64], after: &[f64], kind: Kind, assumed: f64) -> [String; 5] {
+fn cells(before: &[f64], after: &[f64], kind: MetricKind, assumed: f64) -> [String; 5] {
     let change = Change::between(before, after);
     let [a, b] = [change.before, change.after].map(|value| match kind {
-        Kind::Rate => whole(value),
-        Kind::Time | Kind::Tail => micros(value),
-        Kind::Bytes => format!("{} MiB", value as u64 >> 20),
+        MetricKind::Rate => whole(value),
+        MetricKind::Time | MetricKind::Tail => optional_micros(value),
+        MetricKind::Bytes => format!("{} MiB", value as u64 >> 20),
     });
     if before.iter().chain(after).any(|value| *value <= 0.0) {
         return [a, b, "-".into(), "-".into(), "a run has 0".into()];
     }
-    let noise = change.noise.unwrap_or(if kind == Kind::Tail { TAIL_NOISE * assumed } else { assumed });
-    let direction = if (change.after > change.before) == (kind == Kind::Rate) { "better" } else { "worse" };
-    let verdict = match change.noise {
-        _ if !change.exceeds(noise) => "within noise".into(),
-        Some(_) => direction.into(),
-        None => format!("maybe {direction}"),
+    let noise = change.noise.unwrap_or(if kind == MetricKind::Tail { TAIL_NOISE * assumed } else { assumed });
+    let direction =
+        if (change.after > change.before) == (kind == MetricKind::Rate) { "better" } else { "worse" };
+    let verdict = if !change.exceeds(noise) {
+        "within noise".into()
+    } else if change.noise.is_some() {
+        direction.into()
+    } else {
+        format!("maybe {direction}")
     };
     [a, b, change.percent(), format!("{:.1} %", 100.0 * noise), verdict]
 }
@@ -176,23 +187,23 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_change_counts_only_beyond_the_noise_and_one_run_proves_nothing() {
+    fn verdict_needs_a_change_beyond_noise_and_is_tentative_for_single_runs() {
         let verdict = |before: &[f64], after: &[f64], kind| cells(before, after, kind, 0.1)[4].clone();
-        assert_eq!(verdict(&[99.0, 100.0, 101.0], &[104.0, 105.0, 106.0], Kind::Rate), "better");
-        assert_eq!(verdict(&[99.0, 100.0, 101.0], &[104.0, 105.0, 106.0], Kind::Tail), "worse");
-        assert_eq!(verdict(&[80.0, 100.0, 120.0], &[100.0, 120.0, 140.0], Kind::Rate), "within noise");
-        assert_eq!(verdict(&[100.0], &[120.0], Kind::Rate), "maybe better");
-        assert_eq!(verdict(&[100.0], &[120.0], Kind::Tail), "within noise");
-        assert_eq!(verdict(&[100.0], &[0.0], Kind::Time), "a run has 0");
+        assert_eq!(verdict(&[99.0, 100.0, 101.0], &[104.0, 105.0, 106.0], MetricKind::Rate), "better");
+        assert_eq!(verdict(&[99.0, 100.0, 101.0], &[104.0, 105.0, 106.0], MetricKind::Tail), "worse");
+        assert_eq!(verdict(&[80.0, 100.0, 120.0], &[100.0, 120.0, 140.0], MetricKind::Rate), "within noise");
+        assert_eq!(verdict(&[100.0], &[120.0], MetricKind::Rate), "maybe better");
+        assert_eq!(verdict(&[100.0], &[120.0], MetricKind::Tail), "within noise");
+        assert_eq!(verdict(&[100.0], &[0.0], MetricKind::Time), "a run has 0");
     }
 
     #[test]
-    fn other_circumstances_missing_phases_and_losses_are_named() {
+    fn comparison_reports_config_differences_missing_phases_and_lost_writes() {
         let run = |phases| [Run::new(json!({ "phases": phases })).unwrap()];
         let before = run(json!([{ "workload": "put", "shards": 1 }, { "workload": "put", "shards": 1 }]));
         let text =
             compare(&before, &run(json!([{ "workload": "put", "shards": 2, "lost": 1 }])), 0.1).unwrap();
-        for part in ["differ in shards: 1 and 2", "put (2) is skipped", "lost, in all runs"] {
+        for part in ["differ in shards: 1 and 2", "put (2) is skipped", "lost, total"] {
             assert!(text.contains(part), "{text}");
         }
         assert!(compare(&before, &run(json!([{ "workload": "get" }])), 0.1).is_err());

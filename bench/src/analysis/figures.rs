@@ -1,8 +1,8 @@
 //! `floe-bench figures` measures all performance numbers in the documentation at one commit, and regenerates their
 //! tables.
 //!
-//! A round runs each of the [`jobs`] once. Every job runs in its own process, so that it doesn't inherit another's
-//! memory. Several rounds give medians and ranges. Because the jobs are interleaved in this way, a drift in the
+//! A pass runs each of the [`jobs`] once. Every job runs in its own process, so that it doesn't inherit another's
+//! memory. Several passes give medians and ranges. Because the jobs are interleaved in this way, a drift in the
 //! machine's speed affects them all alike.
 //!
 //! The [`results`] are saved after each run, so an interrupted session can resume. [`tables`] defines which number
@@ -20,13 +20,13 @@ use self::documents::RESULTS;
 use self::jobs::{JOBS, Job};
 use self::results::{Origin, Results};
 use self::tables::TABLES;
-use crate::common::error::{BenchError, EXIT_NOT_INSTALLED, EXIT_UNSOUND};
-use crate::common::home::Home;
+use crate::common::data_dir::DataDir;
+use crate::common::error::{BenchError, EXIT_CHECK_FAILED, EXIT_NOT_INSTALLED};
 use crate::common::progress::Progress;
-use crate::harness::processes::Floe;
+use crate::harness::processes::FloeBinary;
 use crate::measure::machine::{self, Machine};
 use crate::measure::usage;
-use crate::report::Head;
+use crate::report::ReportHeader;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 use serde_json::Value;
@@ -82,23 +82,24 @@ fn job_name() -> PossibleValuesParser {
 }
 
 /// How one run of a job ended.
-enum Ended {
+enum JobOutcome {
     Measured(Value),
     /// The program to compare with is not installed. This holds the error message.
     Missing(String),
     /// The job lost data or read a wrong value.
-    Unsound,
+    CheckFailed,
     Failed(String),
 }
 
 /// Runs the jobs. Returns false if one of them lost data or read a wrong value.
 pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
     if options.rewrite {
-        return rewrite_documents().map(|()| true);
+        rewrite_documents()?;
+        return Ok(true);
     }
-    let home = Home::new(options.dir.as_deref(), false)?;
+    let data_dir = DataDir::new(options.dir.as_deref(), false)?;
     let is_trial = options.quick || cfg!(debug_assertions);
-    let origin = Origin { machine: Machine::this(home.path()), commit: machine::commit(), is_trial };
+    let origin = Origin { machine: Machine::this(data_dir.path()), commit: machine::commit(), is_trial };
     if options.out.is_none() {
         check_publishable(&origin, options.runs)?;
     }
@@ -107,14 +108,14 @@ pub fn run(options: &FiguresOptions) -> Result<bool, BenchError> {
     fs::create_dir_all(out).map_err(BenchError::file(out))?;
     let is_chosen = |job: &&Job| options.only.is_empty() || options.only.iter().any(|name| name == job.name);
     let chosen = Vec::from_iter(JOBS.iter().filter(is_chosen));
-    let mut results = starting_point(options, &chosen, origin, &out.join(JSON))?;
+    let mut results = load_reusable_results(options, &chosen, origin, &out.join(JSON))?;
 
-    let Some(failed) = run_rounds(options, &chosen, &mut results, home.path(), &out.join(JSON))? else {
-        home.close(true);
+    let Some(failed) = run_passes(options, &chosen, &mut results, data_dir.path(), &out.join(JSON))? else {
+        data_dir.close(true);
         return Ok(false);
     };
 
-    let mut head = Head::new("figures", home.path());
+    let mut head = ReportHeader::new("figures", data_dir.path());
     head.command = "floe-bench figures".into();
     let note = "A bar is the median of a job's runs. The line on it spans the lowest and the highest run.";
     documents::page(&results).write(&head, note, Some(&out.join(HTML)))?;
@@ -153,7 +154,7 @@ fn check_publishable(origin: &Origin, runs: u8) -> Result<(), BenchError> {
 }
 
 /// Loads the earlier results, and discards those that this run replaces or that came from another build or machine.
-fn starting_point(
+fn load_reusable_results(
     options: &FiguresOptions,
     chosen: &[&Job],
     origin: Origin,
@@ -185,56 +186,59 @@ fn starting_point(
 
 /// Performs the missing runs. Returns the names of the jobs that failed to run, or `None` as soon as a job fails
 /// its verification.
-fn run_rounds(
+fn run_passes(
     options: &FiguresOptions,
     chosen: &[&'static Job],
     results: &mut Results,
-    home: &Path,
+    data_dir: &Path,
     file: &Path,
 ) -> Result<Option<Vec<&'static str>>, BenchError> {
-    let rounds =
-        (1..=usize::from(options.runs)).flat_map(|round| chosen.iter().map(move |job| (round, *job)));
-    let plan = Vec::from_iter(rounds.filter(|(round, job)| results.lacks(job, *round)));
+    let passes = (1..=usize::from(options.runs)).flat_map(|pass| chosen.iter().map(move |job| (pass, *job)));
+    let plan = Vec::from_iter(passes.filter(|(pass, job)| results.needs_more_runs(job, *pass)));
     if plan.iter().any(|(_, job)| job.needs_floe()) {
-        Floe::find(options.floe.as_deref())?;
+        FloeBinary::find(options.floe.as_deref())?;
     }
 
     let seconds = |job: &Job| u64::from(if options.quick { QUICK_SECONDS } else { job.seconds });
     let total = plan.iter().map(|(_, job)| seconds(job)).sum::<u64>();
     let progress = Progress::new("figures", total);
-    progress.say(&format!("{} runs, about {} min; keep the machine idle", plan.len(), total.div_ceil(60)));
+    progress.print_line(&format!(
+        "{} runs, about {} min; keep the machine idle",
+        plan.len(),
+        total.div_ceil(60)
+    ));
     let mut done = 0;
     let mut failed = Vec::new();
     results.write(file)?;
 
-    for (round, job) in plan {
+    for (pass, job) in plan {
         let name = job.name;
         let begun = Instant::now();
         let before = done;
         done += seconds(job);
-        if failed.contains(&name) || !results.lacks(job, round) {
+        if failed.contains(&name) || !results.needs_more_runs(job, pass) {
             continue;
         }
-        let what = format!("{name}, run {round} of {}", options.runs);
-        let ended = run_job(options, job, home, &|| {
+        let what = format!("{name}, run {pass} of {}", options.runs);
+        let outcome = run_job(options, job, data_dir, &|| {
             let at = done.min(before + begun.elapsed().as_secs());
             progress.at(at, || format!("{what}; about {} min left", (total - at).div_ceil(60)));
         })?;
-        match ended {
-            Ended::Measured(report) => {
-                progress.say(&format!("{what}: done in {} s", begun.elapsed().as_secs()));
+        match outcome {
+            JobOutcome::Measured(report) => {
+                progress.print_line(&format!("{what}: done in {} s", begun.elapsed().as_secs()));
                 results.runs.entry(name.into()).or_default().push(report);
             }
-            Ended::Missing(why) => {
-                progress.say(&format!("{name} is skipped: {why}"));
+            JobOutcome::Missing(why) => {
+                progress.print_line(&format!("{name} is skipped: {why}"));
                 results.skipped.insert(name.into(), why);
             }
-            Ended::Failed(why) => {
-                progress.say(&format!("{what} FAILED: {why}"));
+            JobOutcome::Failed(why) => {
+                progress.print_line(&format!("{what} FAILED: {why}"));
                 failed.push(name);
             }
-            Ended::Unsound => {
-                progress.finish(&format!("{what} FAILED: see {}", home.join("job.log").display()));
+            JobOutcome::CheckFailed => {
+                progress.finish(&format!("{what} FAILED: see {}", data_dir.join("job.log").display()));
                 return Ok(None);
             }
         }
@@ -245,14 +249,21 @@ fn run_rounds(
 }
 
 /// Runs a job once in a child process, and calls `tick` periodically until it exits.
-fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) -> Result<Ended, BenchError> {
-    let json = home.join("job.json");
-    let log = home.join("job.log");
+fn run_job(
+    options: &FiguresOptions,
+    job: &Job,
+    data_dir: &Path,
+    tick: &dyn Fn(),
+) -> Result<JobOutcome, BenchError> {
+    let json = data_dir.join("job.json");
+    let log = data_dir.join("job.log");
     let arguments = job.arguments(options.quick);
     let run = || -> std::io::Result<ExitStatus> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(&arguments).arg("--json").arg(&json).arg("--dir").arg(home);
-        if let Some(floe) = options.floe.as_ref().filter(|_| job.needs_floe()) {
+        command.args(&arguments).arg("--json").arg(&json).arg("--dir").arg(data_dir);
+        if job.needs_floe()
+            && let Some(floe) = &options.floe
+        {
             command.arg("--floe").arg(floe);
         }
         usage::end_with_this_thread(&mut command);
@@ -268,13 +279,13 @@ fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) ->
     };
 
     let status = run().map_err(BenchError::file(&log))?;
-    let said = fs::read_to_string(&log).unwrap_or_default();
-    let last = said.lines().next_back().unwrap_or_default().trim_start_matches("floe-bench: ");
+    let log_text = fs::read_to_string(&log).unwrap_or_default();
+    let last = log_text.lines().next_back().unwrap_or_default().trim_start_matches("floe-bench: ");
     match status.code().and_then(|code| u8::try_from(code).ok()) {
         Some(0) => {}
-        Some(EXIT_NOT_INSTALLED) => return Ok(Ended::Missing(last.into())),
-        Some(EXIT_UNSOUND) => return Ok(Ended::Unsound),
-        _ => return Ok(Ended::Failed(format!("{last} ({status})"))),
+        Some(EXIT_NOT_INSTALLED) => return Ok(JobOutcome::Missing(last.into())),
+        Some(EXIT_CHECK_FAILED) => return Ok(JobOutcome::CheckFailed),
+        _ => return Ok(JobOutcome::Failed(format!("{last} ({status})"))),
     }
 
     let report = fs::read(&json).and_then(|text| Ok(serde_json::from_slice::<Value>(&text)?));
@@ -283,24 +294,25 @@ fn run_job(options: &FiguresOptions, job: &Job, home: &Path, tick: &dyn Fn()) ->
     report["command"] = format!("floe-bench {}", arguments.join(" ")).into();
 
     // Check now that the report has the numbers that the tables need from this job.
-    let rows = TABLES.iter().flat_map(|table| table.rows.iter().map(|row| (row, table.columns[0].1)));
+    let rows = TABLES.iter().flat_map(|table| table.rows.iter().map(|row| (row, table.columns[0].pointer)));
     let mut wanted =
-        rows.filter(|(row, _)| row.1 == job.name).map(|(row, column)| format!("{}{column}", row.2));
+        rows.filter(|(row, _)| row.job == job.name).map(|(row, column)| format!("{}{column}", row.pointer));
     Ok(match wanted.find(|pointer| !report.pointer(pointer).is_some_and(Value::is_number)) {
-        Some(pointer) => Ended::Failed(format!("its report has no {pointer}")),
-        None => Ended::Measured(report),
+        Some(pointer) => JobOutcome::Failed(format!("its report has no {pointer}")),
+        None => JobOutcome::Measured(report),
     })
 }
 
 /// Replaces the published results and the tables in the documentation, provided that every job has enough runs or
 /// was skipped.
 fn publish(results: &Results) -> Result<(), BenchError> {
-    let lacking =
-        Vec::from_iter(JOBS.iter().filter(|job| results.lacks(job, RUNS_MIN.into())).map(|job| job.name));
-    if !lacking.is_empty() {
+    let incomplete = Vec::from_iter(
+        JOBS.iter().filter(|job| results.needs_more_runs(job, RUNS_MIN.into())).map(|job| job.name),
+    );
+    if !incomplete.is_empty() {
         println!(
             "The documentation will not be updated until these jobs have run (use --resume): {}",
-            lacking.join(", ")
+            incomplete.join(", ")
         );
         return Ok(());
     }
@@ -326,7 +338,7 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn every_job_is_a_command_line_and_all_take_at_most_30_minutes() {
+    fn all_jobs_parse_and_together_take_at_most_30_minutes() {
         for (job, is_quick) in JOBS.iter().flat_map(|job| [(job, false), (job, true)]) {
             let words =
                 [&["floe-bench"][..], &job.arguments(is_quick), &["--json", "a", "--dir", "b"]].concat();

@@ -10,19 +10,19 @@ mod node_file;
 mod search;
 mod timeouts;
 
-use self::search::{Figures, Found, Goal};
+use self::search::{Goal, SearchResult, TrialMetrics};
 use self::timeouts::Timeouts;
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{new_file, positive};
 use crate::common::setup::Setup;
-use crate::load::members::Members;
-use crate::load::phase::{Job, Plan};
+use crate::load::local_cluster::LocalCluster;
+use crate::load::phase::{Job, PhasePlan};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::{Check, Host, Testbed};
+use crate::load::testbed::{Host, ReopenCheck, Testbed};
 use crate::measure::latency::latency;
 use crate::report::page::Page;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::Settings;
 use serde::Serialize;
@@ -57,10 +57,10 @@ pub struct TuneOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     #[serde(flatten)]
-    found: Found,
-    after_reopen: Option<Check>,
+    result: SearchResult,
+    after_reopen: Option<ReopenCheck>,
     /// The recommended timeouts, for a cluster that was given with `--endpoints`.
     #[serde(skip_serializing_if = "Option::is_none")]
     timeouts: Option<Timeouts>,
@@ -70,51 +70,57 @@ struct Report {
 pub fn run(options: &TuneOptions) -> Result<bool, BenchError> {
     let setup = &options.setup;
     setup.check_callers(options.concurrency)?;
-    let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
-    let head = Head::announce("tune", home.path(), setup);
-    let mut testbed = Testbed::open(setup, home.path())?;
-    let defaults =
-        if let Host::Running(visit) = &testbed.host { visit.own_settings()? } else { setup.settings()? };
+    let data_dir = DataDir::new(setup.output.dir.as_deref(), setup.keep)?;
+    let head = ReportHeader::announce("tune", data_dir.path(), setup);
+    let mut testbed = Testbed::open(setup, data_dir.path())?;
+    let defaults = if let Host::External(external) = &testbed.host {
+        external.first_node_settings()?
+    } else {
+        setup.settings()?
+    };
     // Read the settings before the first trial changes them.
-    let running = if let Host::Running(visit) = &testbed.host { Some(visit.all_settings()?) } else { None };
+    let running =
+        if let Host::External(external) = &testbed.host { Some(external.all_settings()?) } else { None };
     let mut candidates = knobs::candidates(&defaults, &setup.set);
     // Don't change timeouts on an existing cluster, because that could cause elections.
-    candidates.retain(|(name, _)| !setup.running.are_named() || !timeouts::NAMES.contains(name));
-    eprintln!("{:>14}  up to {} setting changes in {} s", "measures", candidates.len(), options.seconds);
+    candidates.retain(|(name, _)| !setup.running.has_endpoints() || !timeouts::NAMES.contains(name));
+    eprintln!("{:>14}  up to {} setting changes in {} s", "plan", candidates.len(), options.seconds);
 
     let before = testbed.host.nodes().counters();
     testbed.load()?;
     let start = Instant::now();
     let mut faults = 0;
-    let found = search::run(options.goal, &candidates, options.seconds, &mut |changes, seconds| {
+    let result = search::run(options.goal, &candidates, options.seconds, &mut |changes, seconds| {
         let at = format!("{:.0} of {} s", start.elapsed().as_secs_f64(), options.seconds);
         eprintln!("{at:>14}  {}", knobs::describe(changes));
         match &testbed.host {
-            Host::Own(_, members) => tune(members, &knobs::changed(&defaults, changes)?)?,
-            Host::Running(visit) => visit.tune(changes)?,
+            Host::Local(_, cluster) => tune(cluster, &knobs::changed(&defaults, changes)?)?,
+            Host::External(external) => external.tune(changes)?,
         }
         Ok(trial(&mut testbed, options, seconds, &mut faults))
     })?;
 
     let sync_ms = latency(&testbed.host.nodes().counters().since(&before).latency).p999 / 1e3;
-    let round_trip = if let Host::Running(visit) = &testbed.host { visit.longest_round_trip() } else { None };
-    let timeouts = round_trip.map(|it| Timeouts::fitting(it.as_secs_f64() * 1e3, sync_ms));
-    let report = Report { head, found, after_reopen: testbed.reopen()?, timeouts };
-    let text = findings::text(&report.found) + &String::from_iter(report.timeouts.iter().map(Timeouts::text));
-    println!("\n{}\n{text}", findings::plot_as_text(&report.found));
+    let round_trip =
+        if let Host::External(external) = &testbed.host { external.longest_round_trip() } else { None };
+    let timeouts = round_trip.map(|round_trip| Timeouts::fitting(round_trip.as_secs_f64() * 1e3, sync_ms));
+    let report = Report { head, result, after_reopen: testbed.reopen()?, timeouts };
+    let text =
+        findings::text(&report.result) + &String::from_iter(report.timeouts.iter().map(Timeouts::text));
+    println!("\n{}\n{text}", findings::plot_as_text(&report.result));
 
-    let is_sound = faults + report.after_reopen.map_or(0, |it| it.lost + it.wrong) == 0;
-    home.close((setup.keep || !is_sound) && !setup.running.are_named());
-    if is_sound {
-        write_node_file(options, running.as_deref(), &report.found.recommended)?;
+    let has_passed = faults + report.after_reopen.map_or(0, |check| check.lost + check.wrong) == 0;
+    data_dir.close((setup.keep || !has_passed) && !setup.running.has_endpoints());
+    if has_passed {
+        write_node_file(options, running.as_deref(), &report.result.recommended)?;
     }
 
     write_json(&report, setup.output.json.as_deref())?;
     let mut page = Page::default();
     let caption = "p99 against throughput. Crosses are the defaults; the line is the Pareto front.";
-    page.add("Trials", &[(caption, findings::plot_as_svg(&report.found))]);
+    page.add("Trials", &[(caption, findings::plot_as_svg(&report.result))]);
     page.write(&report.head, &text, setup.html.as_deref())?;
-    Ok(is_sound)
+    Ok(has_passed)
 }
 
 /// Writes the recommended configuration file. With `--endpoints`, `running` holds the original settings of the
@@ -136,23 +142,24 @@ fn write_node_file(
     Ok(())
 }
 
-fn tune(members: &Members, settings: &Settings) -> Result<(), BenchError> {
+fn tune(cluster: &LocalCluster, settings: &Settings) -> Result<(), BenchError> {
     let live = Settings::list().iter().filter(|setting| setting.is_live());
     let values: Vec<_> = live.map(|setting| (setting.name(), setting.value(settings))).collect();
-    members.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())
+    cluster.tune(&values.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>())
 }
 
 /// Runs one trial. The number of lost and wrong values is added to `faults`.
-fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults: &mut u64) -> Figures {
+fn trial(testbed: &mut Testbed<'_>, options: &TuneOptions, seconds: f64, faults: &mut u64) -> TrialMetrics {
     let start = Instant::now();
     let job = Job::Work { reads_percent: options.reads };
     let warmup = WARMUP_PART * seconds;
-    let outcome = testbed.measure("trial", &Plan::new(job, options.concurrency, warmup, seconds - warmup));
+    let outcome =
+        testbed.measure("trial", &PhasePlan::new(job, options.concurrency, warmup, seconds - warmup));
     let tally = &outcome.tally;
     *faults += tally.lost + tally.wrong;
     // A trial that completed nothing counts as one operation that took the whole time.
     let p99_us = if tally.ops() == 0 { seconds * 1e6 } else { latency(&tally.latencies()).p99 };
-    Figures {
+    TrialMetrics {
         ops_per_second: outcome.rate().max(1.0 / seconds),
         p99_us: p99_us.max(0.1),
         troubles: outcome.wal.elections() + tally.errors.get(&ErrorKind::Unknown).unwrap_or(&0),

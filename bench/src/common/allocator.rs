@@ -23,12 +23,12 @@ const SYSTEM: &CStr = c"FLOE_BENCH_SYSTEM_ALLOCATOR";
 static IS_SYSTEM: LazyLock<bool> = LazyLock::new(|| !unsafe { libc::getenv(SYSTEM.as_ptr()) }.is_null());
 
 /// Forwards every call to mimalloc or to the system allocator, depending on `IS_SYSTEM`.
-struct Chosen;
+struct SelectedAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Chosen = Chosen;
+static ALLOCATOR: SelectedAllocator = SelectedAllocator;
 
-macro_rules! pass_on {
+macro_rules! forward {
     ($($call:ident($($name:ident: $type:ty),+) $(-> $result:ty)?;)+) => {$(
         #[inline]
         unsafe fn $call(&self, $($name: $type),+) $(-> $result)? {
@@ -39,8 +39,8 @@ macro_rules! pass_on {
 }
 
 // SAFETY: `IS_SYSTEM` never changes, so memory is always freed by the allocator that allocated it.
-unsafe impl GlobalAlloc for Chosen {
-    pass_on! {
+unsafe impl GlobalAlloc for SelectedAllocator {
+    forward! {
         alloc(layout: Layout) -> *mut u8;
         alloc_zeroed(layout: Layout) -> *mut u8;
         realloc(memory: *mut u8, layout: Layout, size: usize) -> *mut u8;

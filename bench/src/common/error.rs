@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 /// A check failed. For example, an acknowledged write was lost, a value was wrong, or resource usage kept growing.
-pub const EXIT_UNSOUND: u8 = 1;
+pub const EXIT_CHECK_FAILED: u8 = 1;
 /// The benchmark could not run.
-pub const EXIT_FAILED: u8 = 2;
+pub const EXIT_COULD_NOT_RUN: u8 = 2;
 /// The program to compare with is not installed.
 pub const EXIT_NOT_INSTALLED: u8 = 3;
 
@@ -36,15 +36,15 @@ pub enum BenchError {
     #[error("lsm-tree failed: {0}")]
     Tables(#[from] lsm_tree::Error),
     #[error("no floe binary at {path}; run `cargo build --release -p floe`, or pass --floe PATH")]
-    NoCommand { path: PathBuf },
-    #[error("{said}")]
-    Command { said: String },
+    NoFloeBinary { path: PathBuf },
+    #[error("{message}")]
+    Command { message: String },
     #[error("{program} is not installed")]
     NotInstalled { program: String },
     #[error("{0}")]
     Figures(String),
-    #[error("node {node} exited: {said}")]
-    Node { node: usize, said: String },
+    #[error("node {node} exited: {message}")]
+    Node { node: usize, message: String },
     #[error(
         "the import finished after only {kills} kills for {nodes} nodes; increase --rows or reduce --kill-every"
     )]
@@ -61,13 +61,13 @@ pub enum BenchError {
     #[error("{path} is not a JSON report from cluster, ycsb or overload: {reason}")]
     NoReport { path: String, reason: String },
     #[error("--endpoints: {0}")]
-    Visit(String),
+    ExternalCluster(String),
     #[error("{0} requires in-process nodes and cannot be used with --endpoints")]
-    NeedsOwnNodes(&'static str),
+    NeedsLocalCluster(&'static str),
     #[error(
         "phase `{0}` did not run at the same time in all runs; give every run a single phase and the same --start-at"
     )]
-    NotTogether(String),
+    NoOverlap(String),
     #[error("the runs have no phase in common")]
     NothingInCommon,
     #[error("invalid node settings: {0}")]

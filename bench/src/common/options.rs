@@ -4,7 +4,7 @@ use crate::common::error::BenchError;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Where figures and data go.
+/// Where the results and the data are written.
 #[derive(Args, Clone, Debug)]
 pub struct Output {
     /// Write the results to this file as JSON
@@ -42,7 +42,7 @@ pub fn positive(text: &str) -> Result<f64, String> {
     not_negative(text).ok().filter(|number| *number > 0.0).ok_or_else(|| "must be a positive number".into())
 }
 
-/// The way to a cluster that runs already.
+/// How to reach an existing cluster.
 #[derive(Args, Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Endpoints {
     /// Benchmark a running cluster, reached at any of these addresses. Only keys under a new prefix are written
@@ -65,7 +65,7 @@ pub struct Endpoints {
 
 impl Endpoints {
     /// Whether `--endpoints` was given.
-    pub fn are_named(&self) -> bool {
+    pub fn has_endpoints(&self) -> bool {
         !self.endpoints.is_empty()
     }
 
@@ -73,7 +73,7 @@ impl Endpoints {
         match [&self.ca, &self.cert, &self.key].map(|file| file.as_deref().filter(|name| !name.is_empty())) {
             [None, None, None] => Ok(None),
             [Some(ca), Some(cert), Some(key)] => Ok(Some(floe::Tls::new(ca, cert, key))),
-            _ => Err(BenchError::Visit("TLS needs three files: --ca, --cert and --key".into())),
+            _ => Err(BenchError::ExternalCluster("TLS needs three files: --ca, --cert and --key".into())),
         }
     }
 }

@@ -40,12 +40,12 @@ impl Progress {
             self.bar.set_message(message());
         } else if self.last_line.get().elapsed() >= LINE_EVERY {
             let percent = 100 * position.min(self.total) / self.total.max(1);
-            self.say(&format!("{percent} %  {}", message()));
+            self.print_line(&format!("{percent} %  {}", message()));
         }
     }
 
     /// Prints a permanent line without ending the step.
-    pub fn say(&self, message: &str) {
+    pub fn print_line(&self, message: &str) {
         self.last_line.set(Instant::now());
         self.bar.suspend(|| eprintln!("{:>14}  {message}", self.label));
     }

@@ -117,7 +117,7 @@ impl Setup {
     /// that `floe config` prints.
     pub fn settings(&self) -> Result<Settings, BenchError> {
         let mut config = floe::config_file::defaults();
-        config.store = self.store.of_engine();
+        config.store = self.store.to_engine_store();
         config.cores = self.cores;
         let [shards] = self.shards[..] else { return Err(BenchError::NoSweep) };
         config.shards = shards;
@@ -139,8 +139,8 @@ impl Setup {
 
     /// The number of threads to use for `callers` callers.
     pub fn client_threads(&self, callers: usize) -> usize {
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let wanted = self.client_threads.map_or(processors / 4, usize::from);
+        let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let wanted = self.client_threads.map_or(cpus / 4, usize::from);
         wanted.clamp(1, callers)
     }
 
@@ -204,7 +204,7 @@ pub enum Store {
 
 impl Store {
     /// Converts this to the engine's setting.
-    pub fn of_engine(self) -> floe::Store {
+    pub fn to_engine_store(self) -> floe::Store {
         match self {
             Self::Memory => floe::Store::Memory,
             Self::Lsm => floe::Store::Lsm(floe::LsmSettings::default()),

@@ -1,22 +1,25 @@
-//! `floe-bench lsm`: how long lsm-tree makes others wait while one hot shard flushes into it, used as the
-//! durable store did up to 0.3.0: recent rows in a memtable of our own, ingested by a background thread.
+//! `floe-bench lsm` measures how long reads stall in lsm-tree while one hot shard flushes into it. It uses the tree as
+//! the durable store did up to 0.3.0, with recent rows in a separate memtable that a background thread ingests.
 //!
-//! One thread reads random keys; another ingests row after row of sealed memtables and compacts. The reader takes turns
-//! between three ways, so that all see the same machine: the tree's own `get`, which takes the lock that an ingestion
-//! holds across its syncs; the tables of a version that was taken beforehand, which takes none; and arithmetic of about
-//! the same length, which shows what the machine itself takes away. Only differences between the three, and between the
-//! quiet and the flushing part, mean something on a machine that isn't idle.
+//! One thread ingests memtables and compacts, while another reads random keys. The reader alternates between three
+//! operations, so that all of them see the same conditions:
 //!
-//! At the end the store itself is measured as a core uses it: one thread applies puts, takes a view every now and then,
-//! and begins a flush as soon as the last one is done, which another thread carries out; the store's own compacts.
+//! - the tree's own `get`, which takes the lock that an ingestion holds across its syncs,
+//! - a get from the SSTables of a version that was pinned beforehand, which takes no lock,
+//! - arithmetic of about the same duration, which shows the machine's own noise.
+//!
+//! On a busy machine, only the differences between the three, and between the quiet and the flushing part, matter.
+//!
+//! Finally, it measures the durable store as a core uses it. One thread applies puts, regularly takes a view, and
+//! starts a flush on another thread as soon as the previous one has finished. The store's own thread compacts.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, positive};
-use crate::common::text::micros;
+use crate::common::text::optional_micros;
 use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::measure::usage;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use arc_swap::ArcSwap;
 use clap::{Args, value_parser};
 use floe::{LsmSettings, NodeId};
@@ -62,11 +65,11 @@ pub struct LsmOptions {
     output: Output,
 }
 
-/// The figures of a run.
+/// The results of a run.
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     keys: u32,
     payload: u32,
     flush_rows: u32,
@@ -78,16 +81,17 @@ struct Report {
     ingest_us: Latency,
     ingestions: u64,
     compact_us: Latency,
-    /// Most runs of level 0 that a read met.
+    /// The highest number of runs on level 0.
     level0_runs_max: usize,
     /// The durable store's `apply` of one put, while it flushes and compacts all the time.
     apply_us: Latency,
     applied: u64,
-    /// Puts per second of this process's processor time, which includes flushes and compactions.
+    /// Puts per second of this process's CPU time, which includes flushes and compactions.
     applied_per_cpu_second: f64,
     flushes: u64,
-    /// Flushes that were put off because compaction lagged.
-    put_off: u64,
+    /// Flushes that were deferred because compaction lagged.
+    #[serde(rename = "put_off")]
+    deferred_flushes: u64,
 }
 
 /// Microseconds per way of reading.
@@ -127,11 +131,12 @@ impl Tables {
 
 /// Runs the benchmark. Returns false if a key that was written isn't found.
 pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let tree = Config::new(home.path(), SequenceNumberCounter::default(), SequenceNumberCounter::default())
-        .use_cache(Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)))
-        .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES_MAX))))
-        .open()?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let tree =
+        Config::new(data_dir.path(), SequenceNumberCounter::default(), SequenceNumberCounter::default())
+            .use_cache(Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES_MAX))))
+            .open()?;
     ingest(&tree, (0..options.keys).collect(), options.payload)?;
     let tables = ArcSwap::from_pointee(Tables::of(&tree));
     let time = Duration::from_secs_f64(options.seconds);
@@ -146,9 +151,9 @@ pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
     });
     let flushes = flushes?;
     let flushing = flushing?;
-    let store = apply_for(time, &home.path().join("node"), options)?;
+    let store = apply_for(time, &data_dir.path().join("node"), options)?;
     let report = Report {
-        head: Head::new("lsm", home.path()),
+        head: ReportHeader::new("lsm", data_dir.path()),
         keys: options.keys,
         payload: options.payload,
         flush_rows: options.flush_rows,
@@ -162,18 +167,18 @@ pub fn run(options: &LsmOptions) -> Result<bool, BenchError> {
         applied: store.apply.len(),
         applied_per_cpu_second: store.apply.len() as f64 / store.cpu.as_secs_f64(),
         flushes: store.flushes,
-        put_off: store.put_off,
+        deferred_flushes: store.deferred_flushes,
     };
     print(&report);
     write_json(&report, options.output.json.as_deref())?;
     drop((tables, tree));
-    home.close(!found_all);
+    data_dir.close(!found_all);
     Ok(found_all)
 }
 
 fn print(report: &Report) {
     let line = |name: &str, one: &Latency| {
-        let [p50, p99, p999, max] = [one.p50, one.p99, one.p999, one.max].map(micros);
+        let [p50, p99, p999, max] = [one.p50, one.p99, one.p999, one.max].map(optional_micros);
         println!("{name:<26}{p50:>12}{p99:>12}{p999:>12}{max:>12}");
     };
     println!("{:<26}{:>12}{:>12}{:>12}{:>12}", "", "p50", "p99", "p99.9", "max");
@@ -191,7 +196,7 @@ fn print(report: &Report) {
     );
     println!(
         "{} puts applied ({:.0} per CPU second), {} flushes meanwhile, {} deferred",
-        report.applied, report.applied_per_cpu_second, report.flushes, report.put_off
+        report.applied, report.applied_per_cpu_second, report.flushes, report.deferred_flushes
     );
 }
 
@@ -200,7 +205,7 @@ struct Applied {
     apply: Histogram<u64>,
     cpu: Duration,
     flushes: u64,
-    put_off: u64,
+    deferred_flushes: u64,
 }
 
 /// Puts of random keys into one shard's store.
@@ -213,7 +218,7 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
     let mut apply = histogram();
     let mut random = Random(3);
     let mut flushes = 0;
-    let mut put_off = 0;
+    let mut deferred_flushes = 0;
     let mut not_before = Instant::now();
     let mut flush: Option<JoinHandle<std::io::Result<()>>> = None;
     let begun = Instant::now();
@@ -248,7 +253,7 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
                     flush = Some(std::thread::spawn(move || snapshot.write(&mut std::io::sink())))
                 }
                 None => {
-                    put_off += 1;
+                    deferred_flushes += 1;
                     not_before = Instant::now() + RETRY_AFTER;
                 }
             }
@@ -258,7 +263,7 @@ fn apply_for(time: Duration, dir: &Path, options: &LsmOptions) -> Result<Applied
         flush.join().expect("the flush doesn't panic").map_err(BenchError::file(dir))?;
         flushes += 1;
     }
-    Ok(Applied { apply, cpu: usage::cpu_time() - cpu, flushes, put_off })
+    Ok(Applied { apply, cpu: usage::cpu_time() - cpu, flushes, deferred_flushes })
 }
 
 /// What the flushing thread did.

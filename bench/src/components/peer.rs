@@ -9,12 +9,12 @@ mod grpc;
 pub mod librocksdb;
 mod postgres;
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, positive};
 use crate::harness::program::{self, Server, run_to_end, unexpected};
-use crate::load::members::free_ports;
-use crate::report::Head;
+use crate::load::local_cluster::free_ports;
+use crate::report::ReportHeader;
 use crate::report::rate::{self, Rate};
 use clap::{Args, ValueEnum, value_parser};
 use std::path::Path;
@@ -60,8 +60,8 @@ enum Peer {
 
 /// Runs the benchmark. Fails with [`BenchError::NotInstalled`] if the other system is not installed.
 pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let dir = home.path();
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let dir = data_dir.path();
     let &PeerOptions { peer, seconds, keys, .. } = options;
     let (program, measure): (_, fn(&Path, f64, u32) -> _) = match peer {
         Peer::Redis => ("redis-server", redis),
@@ -72,14 +72,14 @@ pub fn run(options: &PeerOptions) -> Result<bool, BenchError> {
         Peer::Postgres => ("pgbench", postgres::measure),
     };
 
-    let (said, _) = run_to_end(dir, &format!("{program} --version"))?;
-    let mut words = said.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
+    let (stdout, _) = run_to_end(dir, &format!("{program} --version"))?;
+    let mut words = stdout.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
     let name = program.trim_start_matches("./");
     let version = format!("{name} {}", words.find(|word| word.contains('.')).unwrap_or("of unknown version"));
-    eprintln!("{:>14}  {version}", "measures");
+    eprintln!("{:>14}  {version}", "measuring");
 
     let phases = measure(dir, seconds, keys)?;
-    rate::report(Head::new("peer", dir), Some(&version), &phases, options.output.json.as_deref())?;
+    rate::report(ReportHeader::new("peer", dir), Some(&version), &phases, options.output.json.as_deref())?;
     Ok(true)
 }
 
@@ -93,11 +93,11 @@ fn redis(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
     let phase = |workload, test| {
         let load = format!("-t {test} -n {requests} -r {keys} -d 128 -c 16 -P 64");
         let before = server[0].cpu_time();
-        let (said, cpu) = run_to_end(dir, &format!("redis-benchmark -h 127.0.0.1 -p {port} --csv {load}"))?;
-        let cells = said.lines().next_back().unwrap_or_default().split(',');
+        let (stdout, cpu) = run_to_end(dir, &format!("redis-benchmark -h 127.0.0.1 -p {port} --csv {load}"))?;
+        let cells = stdout.lines().next_back().unwrap_or_default().split(',');
         let numbers = Vec::from_iter(cells.filter_map(|cell| cell.trim_matches('"').parse::<f64>().ok()));
         let [per_second, _mean, _min, p50_ms, _p95, p99_ms, _max] = numbers[..] else {
-            return Err(unexpected("redis-benchmark", &said));
+            return Err(unexpected("redis-benchmark", &stdout));
         };
         let rate =
             Rate::new(workload, requests, requests / per_second, cpu + (server[0].cpu_time() - before))?;
@@ -117,8 +117,8 @@ fn rocksdb(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError>
         "{bench} --use_existing_db=1 --readonly=1 --benchmarks=readrandom --duration={}",
         seconds.ceil()
     );
-    let (said, cpu) = run_to_end(dir, &read)?;
-    let (ops, seconds) = program::db_bench_result(&said, "readrandom")?;
+    let (stdout, cpu) = run_to_end(dir, &read)?;
+    let (ops, seconds) = program::db_bench_result(&stdout, "readrandom")?;
     Ok(vec![Rate::new("get", ops, seconds, cpu)?])
 }
 
@@ -128,15 +128,15 @@ fn fio(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
         u64::from(keys) * FIO_BYTES_PER_KEY
     );
     run_to_end(dir, &format!("{job} --create_only=1"))?;
-    let (said, cpu) =
+    let (stdout, cpu) =
         run_to_end(dir, &format!("{job} --time_based --runtime={} --output-format=json", seconds.ceil()))?;
     let report: serde_json::Value =
-        serde_json::from_str(&said[said.find('{').unwrap_or(0)..]).unwrap_or_default();
+        serde_json::from_str(&stdout[stdout.find('{').unwrap_or(0)..]).unwrap_or_default();
     let number = |path: &str| {
         report["jobs"][0]["read"]
             .pointer(path)
-            .and_then(|it| it.as_f64())
-            .ok_or_else(|| unexpected("fio", &said))
+            .and_then(serde_json::Value::as_f64)
+            .ok_or_else(|| unexpected("fio", &stdout))
     };
     let micros =
         |percent: u8| number(&format!("/clat_ns/percentile/{percent}.000000")).map(|nanos| nanos / 1e3);

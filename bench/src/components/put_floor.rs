@@ -20,12 +20,12 @@
 mod shard;
 
 use self::shard::{KEYS, ROW, Row, Shard, Stored, key_number, shard_of};
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, positive, shard_count};
 use crate::load::workload::{KEY_LEN, Random};
 use crate::measure::usage;
-use crate::report::Head;
+use crate::report::ReportHeader;
 use crate::report::rate::{self, Rate};
 use clap::Args;
 use std::fs::{self, File};
@@ -88,7 +88,7 @@ impl Frame {
     }
 
     fn number(&self, at: usize) -> usize {
-        u32::from_le_bytes(*self.0[at..].first_chunk().expect("heads lie within the frame")) as usize
+        u32::from_le_bytes(*self.0[at..].first_chunk().expect("headers are within the frame")) as usize
     }
 
     fn len(&self) -> usize {
@@ -124,8 +124,8 @@ impl Frame {
                 got => have += got,
             }
         }
-        let is_whole = crc_fast::crc32_iscsi(&self.0[FRAME_HEAD..have]) as usize == self.number(0);
-        if is_whole { Ok(true) } else { Err(io::ErrorKind::InvalidData.into()) }
+        let is_intact = crc_fast::crc32_iscsi(&self.0[FRAME_HEAD..have]) as usize == self.number(0);
+        if is_intact { Ok(true) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 }
 
@@ -187,7 +187,7 @@ impl Replica {
         mut self,
         mut followers: [TcpStream; 2],
         batches: Receiver<Batch>,
-        answers: SyncSender<Batch>,
+        responses: SyncSender<Batch>,
     ) -> io::Result<Vec<Stored>> {
         let mut frame = Frame::new();
         for mut batch in batches {
@@ -196,7 +196,7 @@ impl Replica {
             self.write(&frame)?;
             followers.iter_mut().try_for_each(|socket| socket.read_exact(&mut [0]))?;
             self.apply(&frame);
-            if answers.send(batch).is_err() {
+            if responses.send(batch).is_err() {
                 break;
             }
         }
@@ -205,7 +205,7 @@ impl Replica {
 }
 
 /// The measurements of the callers' thread.
-struct Called {
+struct CallerResults {
     puts: usize,
     elapsed: Duration,
     cpu: Duration,
@@ -214,7 +214,7 @@ struct Called {
 }
 
 /// Simulates the callers, each with its own keys, until the time is up or the leader has failed.
-fn call(options: &PutFloorOptions, batches: SyncSender<Batch>, answers: Receiver<Batch>) -> Called {
+fn call(options: &PutFloorOptions, batches: SyncSender<Batch>, responses: Receiver<Batch>) -> CallerResults {
     let length = Duration::from_secs_f64(options.seconds);
     let callers = options.concurrency;
     let shards = options.shards as usize;
@@ -227,12 +227,12 @@ fn call(options: &PutFloorOptions, batches: SyncSender<Batch>, answers: Receiver
     let mut acknowledged = vec![0; KEYS as usize];
     let mut random = Random::new(0);
     let mut puts = 0;
-    let mut turn = Vec::from_iter((0..callers).map(|caller| (caller, 0u64)));
+    let mut ready_callers = Vec::from_iter((0..callers).map(|caller| (caller, 0u64)));
     let begun = Instant::now();
     let cpu = usage::cpu_time();
 
     while begun.elapsed() < length {
-        for (done, version) in turn.drain(..) {
+        for (done, version) in ready_callers.drain(..) {
             acknowledged[done as usize] = version;
             let caller = done % callers;
             let id = caller + callers * random.below((KEYS - caller).div_ceil(callers));
@@ -251,17 +251,17 @@ fn call(options: &PutFloorOptions, batches: SyncSender<Batch>, answers: Receiver
                 let _ = batches.send(std::mem::replace(&mut open, spare.take().unwrap_or_else(new_batch)));
             }
         }
-        let Ok(mut answered) = answers.recv() else { break };
-        std::mem::swap(&mut turn, &mut answered.versions);
-        puts += turn.len();
-        spare = Some(answered);
+        let Ok(mut completed) = responses.recv() else { break };
+        std::mem::swap(&mut ready_callers, &mut completed.versions);
+        puts += ready_callers.len();
+        spare = Some(completed);
     }
-    Called { puts, elapsed: begun.elapsed(), cpu: usage::cpu_time() - cpu, acknowledged }
+    CallerResults { puts, elapsed: begun.elapsed(), cpu: usage::cpu_time() - cpu, acknowledged }
 }
 
 /// Runs the measurement. Returns the callers' results, and whether all replicas agree and hold every acknowledged
 /// put.
-fn measure(dir: &Path, options: &PutFloorOptions) -> io::Result<(Called, bool)> {
+fn measure(dir: &Path, options: &PutFloorOptions) -> io::Result<(CallerResults, bool)> {
     let open = |node: u8| Replica::open(&dir.join(format!("{node}.log")), options.shards as usize);
     let leader = open(1)?;
     let second = open(2)?;
@@ -275,14 +275,14 @@ fn measure(dir: &Path, options: &PutFloorOptions) -> io::Result<(Called, bool)> 
     let (to_second, of_second) = connect()?;
     let (to_third, of_third) = connect()?;
     let batches_max = options.concurrency as usize / batch_len(options.concurrency);
-    let [(batches, to_lead), (led, answers)] = [(); 2].map(|()| sync_channel(batches_max));
+    let [(batches, leader_input), (leader_output, responses)] = [(); 2].map(|()| sync_channel(batches_max));
 
     let threads = [
-        thread::spawn(move || leader.lead([to_second, to_third], to_lead, led)),
+        thread::spawn(move || leader.lead([to_second, to_third], leader_input, leader_output)),
         thread::spawn(move || second.follow(of_second)),
         thread::spawn(move || third.follow(of_third)),
     ];
-    let called = call(options, batches, answers);
+    let results = call(options, batches, responses);
     let [rows, second, third] = threads.map(|thread| thread.join().expect("a replica doesn't panic"));
     let second = second?;
     let third = third?;
@@ -291,18 +291,23 @@ fn measure(dir: &Path, options: &PutFloorOptions) -> io::Result<(Called, bool)> 
     let is_held = |(id, &version): (u32, &u64)| {
         rows.binary_search_by_key(&key_number(id), |row| row.0).is_ok_and(|at| rows[at].1 >= version)
     };
-    let is_sound = rows == second && rows == third && (0..).zip(&called.acknowledged).all(is_held);
-    Ok((called, is_sound))
+    let has_passed = rows == second && rows == third && (0..).zip(&results.acknowledged).all(is_held);
+    Ok((results, has_passed))
 }
 
 /// Runs the benchmark. Returns false if the replicas differ, or an acknowledged put is lost.
 pub fn run(options: &PutFloorOptions) -> Result<bool, BenchError> {
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let (Called { puts, elapsed, cpu, .. }, is_sound) =
-        measure(home.path(), options).map_err(BenchError::file(home.path()))?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let (CallerResults { puts, elapsed, cpu, .. }, has_passed) =
+        measure(data_dir.path(), options).map_err(BenchError::file(data_dir.path()))?;
     let rate = Rate::new("put", puts as f64, elapsed.as_secs_f64(), cpu)?;
-    rate::report(Head::new("put-floor", home.path()), None, &[rate], options.output.json.as_deref())?;
-    Ok(is_sound)
+    rate::report(
+        ReportHeader::new("put-floor", data_dir.path()),
+        None,
+        &[rate],
+        options.output.json.as_deref(),
+    )?;
+    Ok(has_passed)
 }
 
 #[cfg(test)]
@@ -310,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_callers_can_fill_a_batch_and_it_fits_a_frame() {
+    fn batch_never_exceeds_the_caller_count_or_the_frame_size() {
         for callers in 1..=CALLERS_MAX {
             let len = batch_len(callers);
             assert!((1..=callers as usize).contains(&len), "{len} puts for {callers} callers");

@@ -7,7 +7,7 @@
 use crate::common::error::BenchError;
 use crate::common::options::positive;
 use crate::measure::usage;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use serde::Serialize;
@@ -45,7 +45,7 @@ pub struct RaftOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     batch: u32,
     payload: u32,
     /// For each run in order, the entries that were applied on all replicas per CPU second.
@@ -72,7 +72,7 @@ pub fn run(options: &RaftOptions) -> Result<bool, BenchError> {
     let mut sorted = rates.clone();
     sorted.sort_by(f64::total_cmp);
     println!("median {:.2} million, batches of {batch} of {payload} B", sorted[sorted.len() / 2] / 1e6);
-    let head = Head::new("raft", Path::new("."));
+    let head = ReportHeader::new("raft", Path::new("."));
     let report = Report { head, batch, payload, entries_per_cpu_second: rates };
     write_json(&report, options.json.as_deref())?;
     Ok(true)
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_measured_is_applied_on_all_replicas() {
+    fn measured_entries_are_applied_on_all_replicas() {
         let mut trio = Trio::new();
         let payload = Bytes::from_static(&[7; 16]);
         assert!(measure(&mut trio, 8, &payload, Duration::ZERO) > 0.0);

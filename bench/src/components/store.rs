@@ -11,7 +11,7 @@
 //! With `--workloads`, it measures the workloads of databases instead (`databases.rs`).
 
 mod databases;
-mod figures;
+mod metrics;
 mod node;
 mod rocksdb;
 mod rows;
@@ -22,15 +22,15 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use serde::Serialize;
 
-use self::databases::Kind;
-use self::figures::{Compared, text_of};
+use self::databases::WorkloadKind;
+use self::metrics::{ComparedPhase, format_table};
 use self::node::Node;
 use self::rocksdb::RocksDb;
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, new_file, positive};
 use crate::report::page::Page;
-use crate::report::{Head, plot, write_json};
+use crate::report::{ReportHeader, plot, write_json};
 
 /// The options of `store`.
 #[derive(Args, Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct StoreOptions {
     phases: Vec<Phase>,
     /// Instead of the phases, run these workloads of databases, each on an empty store
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["phases", "rows", "payload", "shards", "data", "html"])]
-    workloads: Vec<Kind>,
+    workloads: Vec<WorkloadKind>,
     /// Size of each workload's rows, in MB
     #[arg(long, default_value_t = 200, requires = "workloads", value_parser = value_parser!(u32).range(1..=20_000))]
     megabytes: u32,
@@ -119,12 +119,12 @@ impl Phase {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// The version of `db_bench`, if it ran.
     peer: Option<String>,
     /// The time from opening the node until every shard had served a get.
     open_seconds: f64,
-    phases: Vec<Compared>,
+    phases: Vec<ComparedPhase>,
 }
 
 /// Runs the benchmark. Returns false if a read returned a wrong result.
@@ -134,13 +134,13 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     }
     if options.data.is_none() && !matches!(options.phases[0], Phase::Fill | Phase::FillAscending) {
         return Err(BenchError::Command {
-            said: "--phases must begin with a fill, unless --data already contains the rows".into(),
+            message: "--phases must begin with a fill, unless --data already contains the rows".into(),
         });
     }
 
     crate::common::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
-    let home = Home::new(options.data.as_deref().or(options.output.dir.as_deref()), false)?;
-    let dir = options.data.as_deref().unwrap_or(home.path());
+    let data_dir = DataDir::new(options.data.as_deref().or(options.output.dir.as_deref()), false)?;
+    let dir = options.data.as_deref().unwrap_or(data_dir.path());
     let mut node = Node::open(&dir.join("floe"), options)?;
     let peer = if options.alone { None } else { RocksDb::find(dir, options, &node)? };
 
@@ -149,21 +149,21 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     for &phase in &options.phases {
         let floe = node.measure(phase)?;
         page.add(&phase.name(), &[("Floe's throughput over time", plot::throughput(&floe.timeline))]);
-        phases.push(Compared::new(
+        phases.push(ComparedPhase::new(
             phase,
             floe,
             peer.as_ref().and_then(|peer| peer.measure(phase)).transpose()?,
         ));
     }
 
-    let head = Head::new("store", dir);
+    let head = ReportHeader::new("store", dir);
     let peer = peer.map(|peer| peer.version);
     let report = Report { head, peer, open_seconds: node.open_seconds, phases };
-    let text = text_of(&report.phases);
-    let is_sound = node.close();
+    let text = format_table(&report.phases);
+    let has_passed = node.close();
     print!("{text}");
     write_json(&report, options.output.json.as_deref())?;
     page.write(&report.head, &text, options.html.as_deref())?;
-    home.close(!is_sound && options.data.is_none());
-    Ok(is_sound)
+    data_dir.close(!has_passed && options.data.is_none());
+    Ok(has_passed)
 }

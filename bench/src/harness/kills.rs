@@ -6,11 +6,11 @@
 use crate::common::error::BenchError;
 use crate::common::options::Endpoints;
 use crate::common::setup::{Route, Setup, Store};
-use crate::harness::processes::{Floe, Nodes};
-use crate::load::members::{Members, Places};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::load::external::ExternalCluster;
+use crate::load::local_cluster::{LocalCluster, NodeLayout};
 use crate::load::nodes::Nodes as _;
-use crate::load::shift::Site;
-use crate::load::visit::Visit;
+use crate::load::worker::Target;
 use crate::measure::usage;
 use clap::Args;
 use serde::Serialize;
@@ -21,7 +21,7 @@ use std::time::Duration;
 const NODES: usize = 3;
 /// How long a killed node stays down. This is longer than the time to live of a prepared transaction, so the other
 /// nodes have to recover the transactions that it left behind.
-const AWAY: Duration = Duration::from_secs(2);
+const DOWNTIME: Duration = Duration::from_secs(2);
 
 /// A function that performs all kills, spread over roughly the given number of seconds.
 pub type Kill<'a> = &'a mut dyn FnMut(f64) -> Result<(), BenchError>;
@@ -53,36 +53,36 @@ impl Kills {
         dir: &Path,
         shards: u16,
         callers: u16,
-        measure: impl FnOnce(&Site, CpuTime<'_>, Kill<'_>) -> Result<T, BenchError>,
+        measure: impl FnOnce(&Target, CpuTime<'_>, Kill<'_>) -> Result<T, BenchError>,
     ) -> Result<T, BenchError> {
         let setup = Setup { shards: vec![shards.into()], running: self.running.clone(), ..Setup::default() };
-        if setup.running.are_named() {
-            let (visit, site) = Visit::begin(&setup)?;
-            return measure(&site, &|| usage::cpu_time() + visit.counters().cpu, &mut |_| Ok(()));
+        if setup.running.has_endpoints() {
+            let (external, target) = ExternalCluster::begin(&setup)?;
+            return measure(&target, &|| usage::cpu_time() + external.counters().cpu, &mut |_| Ok(()));
         }
 
         if self.kills == 0 {
-            let places = Places::choose(dir, &setup)?;
-            let members = Members::open(&places, &setup, |_, _| {})?;
-            let measured = measure(&members.site(&places, &setup)?, &usage::cpu_time, &mut |_| Ok(()));
-            members.close();
+            let layout = NodeLayout::choose(dir, &setup)?;
+            let cluster = LocalCluster::open(&layout, &setup, |_, _| {})?;
+            let measured = measure(&cluster.target(&layout, &setup)?, &usage::cpu_time, &mut |_| Ok(()));
+            cluster.close();
             return measured;
         }
 
-        let floe = Floe::find(self.floe.as_deref())?;
-        let mut nodes = Nodes::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
+        let floe = FloeBinary::find(self.floe.as_deref())?;
+        let mut nodes = NodeProcesses::start(&floe, dir, NODES, &format!("shards = {shards}"), Store::Lsm)?;
         let client = nodes.client_of_fixed_shards()?;
         let clients = Vec::from_iter((0..callers.div_ceil(256)).map(|_| client.exactly_once()));
-        let site = Site { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
-        measure(&site, &usage::cpu_time, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
+        let target = Target { clients, leaders: Vec::new(), route: Route::Any, payload: 0 };
+        measure(&target, &usage::cpu_time, &mut |seconds| self.kill_in_turn(seconds, &mut nodes))
     }
 
-    fn kill_in_turn(&self, seconds: f64, nodes: &mut Nodes) -> Result<(), BenchError> {
+    fn kill_in_turn(&self, seconds: f64, nodes: &mut NodeProcesses) -> Result<(), BenchError> {
         let period = Duration::from_secs_f64(seconds) / (u32::from(self.kills) + 1);
         (0..usize::from(self.kills)).map(|kill| kill % NODES + 1).try_for_each(|node| {
-            thread::sleep(period.saturating_sub(AWAY).max(period / 4));
+            thread::sleep(period.saturating_sub(DOWNTIME).max(period / 4));
             nodes.kill(node)?;
-            thread::sleep(AWAY);
+            thread::sleep(DOWNTIME);
             nodes.restart(node..=node)
         })
     }

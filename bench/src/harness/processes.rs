@@ -4,7 +4,7 @@ use floe::Client;
 
 use crate::common::error::BenchError;
 use crate::common::setup::Store;
-use crate::load::members::{fix_shards, free_ports};
+use crate::load::local_cluster::{fix_shards, free_ports};
 use crate::measure::usage;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,30 +16,30 @@ use std::process::{Child, Command, Stdio};
 const READY: &str = "serves on";
 
 /// The path of the `floe` binary.
-pub struct Floe(PathBuf);
+pub struct FloeBinary(PathBuf);
 
-impl Floe {
+impl FloeBinary {
     /// Finds the binary at the given path, or by default in the same directory as this program.
     pub fn find(path: Option<&Path>) -> Result<Self, BenchError> {
         let path = match path {
             Some(path) => path.into(),
             None => std::env::current_exe().map_err(BenchError::file("this program"))?.with_file_name("floe"),
         };
-        if path.exists() { Ok(Self(path)) } else { Err(BenchError::NoCommand { path }) }
+        if path.exists() { Ok(Self(path)) } else { Err(BenchError::NoFloeBinary { path }) }
     }
 
     /// Runs a `floe` command to completion, and returns its standard error.
     pub fn run<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Result<String, BenchError> {
         let output = Command::new(&self.0).args(arguments).output().map_err(BenchError::file(&self.0))?;
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        if output.status.success() { Ok(said) } else { Err(BenchError::Command { said }) }
+        let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if output.status.success() { Ok(message) } else { Err(BenchError::Command { message }) }
     }
 }
 
 /// The node processes of a local cluster, numbered from 1. Their data is under one directory, and dropping this
 /// kills them.
-pub struct Nodes<'a> {
-    floe: &'a Floe,
+pub struct NodeProcesses<'a> {
+    floe: &'a FloeBinary,
     dir: &'a Path,
     addresses: Vec<String>,
     children: Vec<Option<Child>>,
@@ -47,11 +47,11 @@ pub struct Nodes<'a> {
     flags: Vec<Vec<String>>,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> NodeProcesses<'a> {
     /// Writes the configuration files and starts `count` nodes. `shards` is the TOML line that defines the initial
     /// shards.
     pub fn start(
-        floe: &'a Floe,
+        floe: &'a FloeBinary,
         dir: &'a Path,
         count: usize,
         shards: &str,
@@ -75,7 +75,7 @@ impl<'a> Nodes<'a> {
 
     /// Bootstraps a single-node cluster with `floe node --new`. `settings` holds extra lines for its configuration
     /// file.
-    pub fn found(floe: &'a Floe, dir: &'a Path, settings: &str) -> Result<Self, BenchError> {
+    pub fn bootstrap(floe: &'a FloeBinary, dir: &'a Path, settings: &str) -> Result<Self, BenchError> {
         fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
         let mut nodes = Self { floe, dir, addresses: Vec::new(), children: Vec::new(), flags: Vec::new() };
         nodes.add(settings, &["--new"]).map(|()| nodes)
@@ -190,18 +190,18 @@ impl<'a> Nodes<'a> {
     }
 
     fn await_ready(&mut self, node: usize) -> Result<(), BenchError> {
-        let said = self.children[node - 1].as_mut().and_then(|child| child.stdout.take());
-        let lines = BufReader::new(said.expect("it was just started with a pipe")).lines();
+        let stdout = self.children[node - 1].as_mut().and_then(|child| child.stdout.take());
+        let lines = BufReader::new(stdout.expect("the node was just started with a pipe")).lines();
         if lines.map_while(Result::ok).any(|line| line.contains(READY)) {
             return Ok(());
         }
         let log = fs::read_to_string(self.file(node, "log")).unwrap_or_default();
         let last = log.lines().next_back().unwrap_or_default().to_owned();
-        Err(BenchError::Node { node, said: last })
+        Err(BenchError::Node { node, message: last })
     }
 }
 
-impl Drop for Nodes<'_> {
+impl Drop for NodeProcesses<'_> {
     fn drop(&mut self) {
         for node in 1..=self.children.len() {
             if let Err(error) = self.kill(node) {

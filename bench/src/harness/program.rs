@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The maximum time to wait for a line to appear in a server's log.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Starts a command line, which is split at whitespace. The environment is cleared except for `PATH`, because etcd
@@ -37,21 +37,21 @@ pub fn run_to_end(dir: &Path, line: &str) -> Result<(String, Duration), BenchErr
     Ok((String::from_utf8_lossy(&output.stdout).into(), usage::cpu_time_of_ended_children() - before))
 }
 
-pub fn unexpected(program: &str, said: &str) -> BenchError {
-    BenchError::Command { said: format!("cannot parse the output of {program}: {said}") }
+pub fn unexpected(program: &str, stdout: &str) -> BenchError {
+    BenchError::Command { message: format!("cannot parse the output of {program}: {stdout}") }
 }
 
 /// Extracts the operation count and the duration from a `db_bench` result line, such as "readrandom : 3.078
 /// micros/op 319642 ops/sec 5.006 seconds 1600128 operations;".
-pub fn db_bench_result(said: &str, benchmark: &str) -> Result<(f64, f64), BenchError> {
-    let words = Vec::from_iter(said.split_whitespace().skip_while(|word| *word != benchmark));
+pub fn db_bench_result(stdout: &str, benchmark: &str) -> Result<(f64, f64), BenchError> {
+    let words = Vec::from_iter(stdout.split_whitespace().skip_while(|word| *word != benchmark));
     let before = |unit: &str| words.windows(2).find(|pair| pair[1] == unit)?[0].parse::<f64>().ok();
-    before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", said))
+    before("operations;").zip(before("seconds")).ok_or_else(|| unexpected("db_bench", stdout))
 }
 
 fn failed(what: &str, log: &str) -> BenchError {
     let last = log.trim_end().lines().next_back().unwrap_or_default();
-    BenchError::Command { said: format!("{what} failed: {last}") }
+    BenchError::Command { message: format!("{what} failed: {last}") }
 }
 
 /// A server process, which is killed when this is dropped.
@@ -88,13 +88,13 @@ impl Drop for Server {
 pub fn await_log(servers: &mut [Server], text: &str) -> Result<usize, BenchError> {
     let begun = Instant::now();
     loop {
-        for (place, server) in servers.iter_mut().enumerate() {
+        for (index, server) in servers.iter_mut().enumerate() {
             let log = fs::read_to_string(&server.log).map_err(BenchError::file(&server.log))?;
-            if !matches!(server.child.try_wait(), Ok(None)) || begun.elapsed() > PATIENCE {
+            if !matches!(server.child.try_wait(), Ok(None)) || begun.elapsed() > TIMEOUT {
                 return Err(failed(&format!("the start of {}", server.name), &log));
             }
             if log.contains(text) {
-                return Ok(place);
+                return Ok(index);
             }
         }
         std::thread::sleep(POLL);

@@ -18,13 +18,20 @@ pub type Columns = [i64; 4];
 /// A table's rows, by primary key.
 pub type Records = BTreeMap<Vec<i64>, Columns>;
 
-/// A table: its number, and the size of its rows in bytes.
+/// A relational table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Table(pub u16, pub usize);
+pub struct Table {
+    number: u16,
+    row_bytes: usize,
+}
 
 impl Table {
+    pub const fn new(number: u16, row_bytes: usize) -> Self {
+        Self { number, row_bytes }
+    }
+
     pub fn key(self, id: &[i64]) -> Vec<u8> {
-        let middle = ((2 * self.0 + 1) * 128 / SHARDS) as u8;
+        let middle = ((2 * self.number + 1) * 128 / SHARDS) as u8;
         prefix::get()
             .bytes()
             .chain([middle])
@@ -41,12 +48,12 @@ impl Table {
     pub fn value(self, id: &[i64], columns: Columns) -> Vec<u8> {
         let mut random =
             Random::new(id.iter().fold(0, |seed: u64, part| seed.rotate_left(16) ^ *part as u64));
-        let mut value = Vec::with_capacity(self.1 + size_of::<Columns>());
+        let mut value = Vec::with_capacity(self.row_bytes + size_of::<Columns>());
         value.extend_from_slice(columns.map(i64::to_le_bytes).as_flattened());
-        while value.len() < self.1 {
+        while value.len() < self.row_bytes {
             value.extend(random.below(u32::MAX).to_le_bytes());
         }
-        value.truncate(self.1);
+        value.truncate(self.row_bytes);
         value
     }
 
@@ -81,21 +88,25 @@ pub fn sum(records: &Records, id: &[i64], column: usize) -> i64 {
 }
 
 /// Loads the initial rows in batches. Call `flush` after the last `put`.
-pub struct Filler(Client, BTreeMap<Table, WriteBatch>);
+pub struct RowLoader {
+    client: Client,
+    batches: BTreeMap<Table, WriteBatch>,
+}
 
-impl Filler {
+impl RowLoader {
     pub fn new(client: &Client) -> Self {
-        Self(client.exactly_once(), BTreeMap::new())
+        Self { client: client.exactly_once(), batches: BTreeMap::new() }
     }
 
     pub fn put(&mut self, table: Table, id: &[i64], columns: Columns) -> Result<(), Error> {
-        let batch = self.1.entry(table).or_default().put(table.key(id), table.value(id, columns));
+        let batch = self.batches.entry(table).or_default().put(table.key(id), table.value(id, columns));
         if batch.size_bytes() < BATCH_BYTES { Ok(()) } else { self.flush() }
     }
 
     pub fn flush(&mut self) -> Result<(), Error> {
-        std::mem::take(&mut self.1)
-            .values()
-            .try_for_each(|batch| Ok(self.0.write_across_blocking(batch)?.committed()?))
+        for batch in std::mem::take(&mut self.batches).values() {
+            self.client.write_across_blocking(batch)?.committed()?;
+        }
+        Ok(())
     }
 }

@@ -4,11 +4,11 @@
 use crate::common::error::BenchError;
 use crate::common::progress::Progress;
 use crate::common::setup::Route;
-use crate::harness::processes::Nodes;
-use crate::load::caller::{Book, Caller};
+use crate::harness::processes::NodeProcesses;
+use crate::load::caller::{Caller, ExpectedKeys};
 use crate::load::executor;
-use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
+use crate::load::worker::{Pacer, Target, Window, Worker};
 use floe::Client;
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,12 +30,12 @@ pub struct Second {
 }
 
 pub struct Traffic {
-    site: Site,
+    target: Target,
     callers: Vec<Caller>,
     keys: u32,
     pub timeline: Vec<Second>,
     /// The combined counts since the keys were loaded.
-    pub found: Tally,
+    pub totals: Tally,
 }
 
 pub fn p99_us(tally: &Tally) -> f64 {
@@ -44,13 +44,14 @@ pub fn p99_us(tally: &Tally) -> f64 {
 
 impl Traffic {
     /// Connects, turns automatic splits off, and writes all keys.
-    pub fn fill(nodes: &Nodes, megabytes: u32) -> Result<Self, BenchError> {
+    pub fn fill(nodes: &NodeProcesses, megabytes: u32) -> Result<Self, BenchError> {
         let client = nodes.client_of_fixed_shards()?;
-        let site = Site { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
+        let target =
+            Target { clients: vec![client], leaders: Vec::new(), route: Route::Any, payload: PAYLOAD };
         let keys = megabytes * 1000;
-        let callers = Book::new(keys, |_| 0).deal(CALLERS);
-        let mut traffic = Self { site, callers, keys, timeline: Vec::new(), found: Tally::default() };
-        let tally = traffic.visit_all("filling", async |caller, shift| caller.load(shift).await);
+        let callers = ExpectedKeys::new(keys, |_| 0).distribute(CALLERS);
+        let mut traffic = Self { target, callers, keys, timeline: Vec::new(), totals: Tally::default() };
+        let tally = traffic.run_on_all_keys("filling", async |caller, worker| caller.load(worker).await);
         match traffic.callers.iter().flat_map(|caller| &caller.keys).filter(|key| key.current == 0).count()
             as u64
         {
@@ -60,12 +61,12 @@ impl Traffic {
     }
 
     pub fn client(&self) -> Client {
-        self.site.clients[0].clone()
+        self.target.clients[0].clone()
     }
 
     /// Switches to exactly-once writes, so that a write whose node dies is retried safely.
     pub fn write_exactly_once(&mut self) {
-        self.site.clients[0] = self.client().exactly_once();
+        self.target.clients[0] = self.client().exactly_once();
     }
 
     /// The total duration of the load so far, in seconds.
@@ -75,18 +76,18 @@ impl Traffic {
 
     /// Reads and verifies every key.
     pub fn verify(&mut self) {
-        let tally = self.visit_all("verifying", async |caller, shift| caller.verify(shift).await);
-        self.found.add(&tally);
+        let tally = self.run_on_all_keys("verifying", async |caller, worker| caller.verify(worker).await);
+        self.totals.add(&tally);
     }
 
-    fn visit_all(&mut self, name: &str, task: impl AsyncFn(&mut Caller, &Shift<'_>) + Send) -> Tally {
+    fn run_on_all_keys(&mut self, name: &str, task: impl AsyncFn(&mut Caller, &Worker<'_>) + Send) -> Tally {
         let keys = self.keys;
         let steps = AtomicU64::new(0);
         let began = Instant::now();
         let progress = Progress::new(name, keys.into());
         thread::scope(|scope| {
             let visits =
-                scope.spawn(|| self.shift(Duration::from_secs(60) + PER_KEY * keys, None, &steps, task));
+                scope.spawn(|| self.run_worker(Duration::from_secs(60) + PER_KEY * keys, None, &steps, task));
             while !visits.is_finished() {
                 progress.at(steps.load(Ordering::Relaxed), String::new);
                 thread::sleep(Duration::from_millis(50));
@@ -110,7 +111,7 @@ impl Traffic {
             is_over.store(true, Ordering::Relaxed);
             result
         });
-        self.found.add(&sum);
+        self.totals.add(&sum);
         (result, sum)
     }
 
@@ -118,8 +119,8 @@ impl Traffic {
     fn second(&mut self, rate: u32) -> Tally {
         let began = Instant::now();
         let steps = AtomicU64::new(0);
-        let work = async |caller: &mut Caller, shift: &Shift<'_>| caller.work(90, shift).await;
-        let tally = self.shift(Duration::from_secs(1), Some(rate), &steps, work);
+        let work = async |caller: &mut Caller, worker: &Worker<'_>| caller.work(90, worker).await;
+        let tally = self.run_worker(Duration::from_secs(1), Some(rate), &steps, work);
         thread::sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
         let took = began.elapsed().as_secs_f64();
         let ops_per_second = steps.into_inner() as f64 / took;
@@ -127,21 +128,21 @@ impl Traffic {
         tally
     }
 
-    fn shift(
+    fn run_worker(
         &mut self,
         length: Duration,
         rate: Option<u32>,
         steps: &AtomicU64,
-        task: impl AsyncFn(&mut Caller, &Shift<'_>),
+        task: impl AsyncFn(&mut Caller, &Worker<'_>),
     ) -> Tally {
         let start = Instant::now();
         let window = Window { start, begin: start, end: start + length };
-        let shift =
-            Shift::new(&self.site, steps, window, rate.map(|rate| Pacer::new(&window, rate.into(), 0, 1)));
-        executor::run(self.callers.iter_mut().map(|caller| task(caller, &shift)), &shift.timers);
-        while let Some(due) = shift.pacer.as_ref().and_then(Pacer::take) {
-            shift.tally.borrow_mut().unserved(due.elapsed());
+        let worker =
+            Worker::new(&self.target, steps, window, rate.map(|rate| Pacer::new(&window, rate.into(), 0, 1)));
+        executor::run(self.callers.iter_mut().map(|caller| task(caller, &worker)), &worker.timers);
+        while let Some(due) = worker.pacer.as_ref().and_then(Pacer::take) {
+            worker.tally.borrow_mut().never_started(due.elapsed());
         }
-        shift.tally.into_inner()
+        worker.tally.into_inner()
     }
 }

@@ -1,12 +1,12 @@
 //! A caller, which runs one operation at a time on keys that only it uses.
 //!
-//! At the start of a phase, the keys are distributed among the callers ([`Book::deal`]). At its end they are
-//! collected again, along with their updated state. Because nobody else writes a caller's keys in between, the
+//! At the start of a phase, the keys are distributed among the callers ([`ExpectedKeys::distribute`]). At its end they
+//! are collected again, along with their updated state. Because nobody else writes a caller's keys in between, the
 //! caller can verify each read immediately.
 
 use crate::load::prefix;
-use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
+use crate::load::worker::Worker;
 use crate::load::workload::{KeyState, Random, UnknownWrites, Verdict, key};
 use std::time::Instant;
 
@@ -17,32 +17,32 @@ pub struct Caller {
     /// The writes to these keys whose outcome is unknown.
     pub unknown: UnknownWrites,
     random: Random,
-    turn: usize,
+    next_client: usize,
 }
 
 impl Caller {
     /// Reads and writes random keys until the phase ends.
-    pub async fn work(&mut self, reads_percent: u32, shift: &Shift<'_>) {
+    pub async fn work(&mut self, reads_percent: u32, worker: &Worker<'_>) {
         let count = u32::try_from(self.keys.len()).expect("--keys is a u32");
         let operate = async || {
-            let place = self.random.below(count) as usize;
+            let index = self.random.below(count) as usize;
             let reads = self.random.below(100) < reads_percent;
-            if reads { self.get(place, shift).await } else { self.put(place, shift).await }
+            if reads { self.get(index, worker).await } else { self.put(index, worker).await }
         };
-        shift.repeat(operate).await;
+        worker.repeat(operate).await;
     }
 
-    async fn put(&mut self, place: usize, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let state = &mut self.keys[place];
+    async fn put(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let state = &mut self.keys[index];
         state.issued += 1;
         let version = state.issued;
-        match shift.put(state, &mut self.turn).await {
+        match worker.put(state, &mut self.next_client).await {
             Ok(_) => {
                 state.current = version;
                 Ok(Operation::Put)
             }
             Err(error) => {
-                let kind = shift.write_failed(&error);
+                let kind = worker.write_failed(&error);
                 if kind == ErrorKind::Unknown {
                     self.unknown.entry(state.id).or_default().push(version);
                 }
@@ -51,49 +51,49 @@ impl Caller {
         }
     }
 
-    async fn get(&mut self, place: usize, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let state = &mut self.keys[place];
-        let client = shift.site.client(state.shard, &mut self.turn);
+    async fn get(&mut self, index: usize, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let state = &mut self.keys[index];
+        let client = worker.target.client(state.shard, &mut self.next_client);
         match client.get(prefix::before(&key(state.id))).await {
             Ok(value) => {
                 let before = *state;
-                let verdict = state.judge(value.as_deref(), shift.site.payload, &mut self.unknown);
+                let verdict = state.verify_read(value.as_deref(), worker.target.payload, &mut self.unknown);
                 let describe = || format!("{before:?} but a read showed {}", head(value.as_deref()));
-                shift.tally.borrow_mut().verdict(verdict, describe);
+                worker.tally.borrow_mut().verdict(verdict, describe);
                 Ok(Operation::Get)
             }
-            Err(error) => Err(shift.read_failed(&error)),
+            Err(error) => Err(worker.read_failed(&error)),
         }
     }
 
     /// Writes every key that has no value yet. Failed writes are retried until the thread gives up.
-    pub async fn load(&mut self, shift: &Shift<'_>) {
-        for place in 0..self.keys.len() {
-            while self.keys[place].current == 0 && self.put(place, shift).await.is_err() {
-                if shift.patience.has_run_out(Instant::now()) {
+    pub async fn load(&mut self, worker: &Worker<'_>) {
+        for index in 0..self.keys.len() {
+            while self.keys[index].current == 0 && self.put(index, worker).await.is_err() {
+                if worker.progress_timeout.has_expired(Instant::now()) {
                     return;
                 }
-                shift.back_off().await;
+                worker.back_off().await;
             }
-            shift.patience.renew(Instant::now());
-            shift.step();
+            worker.progress_timeout.renew(Instant::now());
+            worker.step();
         }
     }
 
     /// Reads and verifies every key once. Failed reads are retried until the thread gives up, and a key that cannot
     /// be read counts as lost.
-    pub async fn verify(&mut self, shift: &Shift<'_>) {
-        for place in 0..self.keys.len() {
-            while self.get(place, shift).await.is_err() {
-                if shift.patience.has_run_out(Instant::now()) {
-                    let describe = || format!("{:?} can't be read", self.keys[place]);
-                    shift.tally.borrow_mut().verdict(Verdict::Lost, describe);
+    pub async fn verify(&mut self, worker: &Worker<'_>) {
+        for index in 0..self.keys.len() {
+            while self.get(index, worker).await.is_err() {
+                if worker.progress_timeout.has_expired(Instant::now()) {
+                    let describe = || format!("{:?} can't be read", self.keys[index]);
+                    worker.tally.borrow_mut().verdict(Verdict::Lost, describe);
                     break;
                 }
-                shift.back_off().await;
+                worker.back_off().await;
             }
-            shift.patience.renew(Instant::now());
-            shift.step();
+            worker.progress_timeout.renew(Instant::now());
+            worker.step();
         }
     }
 }
@@ -107,14 +107,14 @@ fn head(value: Option<&[u8]>) -> String {
 }
 
 /// The expected state of all keys, which is carried from one phase to the next.
-pub struct Book {
+pub struct ExpectedKeys {
     /// The state of each key, ordered by id.
     pub keys: Vec<KeyState>,
     /// The writes whose outcome is unknown.
     pub unknown: UnknownWrites,
 }
 
-impl Book {
+impl ExpectedKeys {
     /// Creates `count` keys that have never been written. `shard_of` returns the index of a key's shard.
     pub fn new(count: u32, shard_of: impl Fn(&[u8]) -> u32) -> Self {
         let keys = (0..count).map(|id| KeyState::new(id, shard_of(&key(id)))).collect();
@@ -132,27 +132,27 @@ impl Book {
     }
 
     /// Distributes the keys among `count` callers, runs `work` on them, and then takes the keys back.
-    pub fn lend<T>(&mut self, count: usize, work: impl FnOnce(&mut [Caller]) -> T) -> T {
-        let mut callers = self.deal(count);
+    pub fn with_callers<T>(&mut self, count: usize, work: impl FnOnce(&mut [Caller]) -> T) -> T {
+        let mut callers = self.distribute(count);
         let result = work(&mut callers);
         self.collect(callers);
         result
     }
 
     /// Distributes the keys evenly among `count` callers. There are fewer callers if there are not enough keys.
-    pub fn deal(&mut self, count: usize) -> Vec<Caller> {
+    pub fn distribute(&mut self, count: usize) -> Vec<Caller> {
         let keys = std::mem::take(&mut self.keys);
         let mut callers: Vec<_> = (0..count.clamp(1, keys.len().max(1)))
             .map(|number| Caller {
                 keys: Vec::with_capacity(keys.len() / count + 1),
                 unknown: UnknownWrites::new(),
                 random: Random::new(number as u64),
-                turn: number,
+                next_client: number,
             })
             .collect();
         let callers_count = callers.len();
-        for (place, key) in keys.into_iter().enumerate() {
-            let caller = &mut callers[place % callers_count];
+        for (index, key) in keys.into_iter().enumerate() {
+            let caller = &mut callers[index % callers_count];
             if let Some(versions) = self.unknown.remove(&key.id) {
                 caller.unknown.insert(key.id, versions);
             }
@@ -176,14 +176,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dealing_and_collecting_keeps_every_key_and_its_unknown_writes() {
-        let mut book = Book::new(10, |_| 0);
-        book.unknown.insert(4, vec![9]);
-        let callers = book.deal(3);
+    fn distributing_and_collecting_keys_preserves_their_unknown_writes() {
+        let mut expected_keys = ExpectedKeys::new(10, |_| 0);
+        expected_keys.unknown.insert(4, vec![9]);
+        let callers = expected_keys.distribute(3);
         assert_eq!(callers.iter().map(|caller| caller.keys.len()).collect::<Vec<_>>(), [4, 3, 3]);
         assert_eq!(callers[1].unknown, UnknownWrites::from([(4, vec![9])]));
-        book.collect(callers);
-        assert_eq!((book.len(), book.unwritten()), (10, 10));
-        assert_eq!(book.unknown, UnknownWrites::from([(4, vec![9])]));
+        expected_keys.collect(callers);
+        assert_eq!((expected_keys.len(), expected_keys.unwritten()), (10, 10));
+        assert_eq!(expected_keys.unknown, UnknownWrites::from([(4, vec![9])]));
     }
 }

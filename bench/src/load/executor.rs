@@ -92,7 +92,10 @@ impl Timers {
     /// Wakes the timers that have expired, and returns the next deadline.
     fn wake_due(&self) -> Option<Instant> {
         let mut waiting = self.waiting.borrow_mut();
-        let now = if waiting.is_empty() { return None } else { Instant::now() };
+        if waiting.is_empty() {
+            return None;
+        }
+        let now = Instant::now();
         while let Some(first) = waiting.first_entry() {
             if first.key().0 > now {
                 return Some(first.key().0);
@@ -136,7 +139,7 @@ pub struct Pool<F, T> {
     ready: Arc<Ready>,
     slots: Vec<Slot<F, T>>,
     free: Vec<u32>,
-    turn: Vec<u32>,
+    woken: Vec<u32>,
 }
 
 impl<F: Future + Unpin, T> Pool<F, T> {
@@ -144,7 +147,7 @@ impl<F: Future + Unpin, T> Pool<F, T> {
     pub fn new() -> Self {
         let ready =
             Ready { list: Mutex::default(), asleep: AtomicBool::new(false), thread: std::thread::current() };
-        Self { ready: Arc::new(ready), slots: Vec::new(), free: Vec::new(), turn: Vec::new() }
+        Self { ready: Arc::new(ready), slots: Vec::new(), free: Vec::new(), woken: Vec::new() }
     }
 
     /// Whether every future has finished.
@@ -155,7 +158,7 @@ impl<F: Future + Unpin, T> Pool<F, T> {
     /// Adds a future and polls it once. Returns its output and tag if it completes immediately.
     pub fn start(&mut self, future: F, tag: T) -> Option<(F::Output, T)> {
         let index = self.free.pop().unwrap_or_else(|| {
-            let index = u32::try_from(self.slots.len()).expect("memory ends before 2^32 futures");
+            let index = u32::try_from(self.slots.len()).expect("2^32 futures don't fit in memory");
             let wakeup =
                 Arc::new(Wakeup { index, queued: AtomicBool::new(false), ready: self.ready.clone() });
             self.slots.push(Slot { task: None, waker: wakeup.clone().into(), wakeup });
@@ -167,15 +170,15 @@ impl<F: Future + Unpin, T> Pool<F, T> {
 
     /// Polls the futures that were woken, and calls `finished` for each one that completes.
     pub fn poll_woken(&mut self, mut finished: impl FnMut(F::Output, T)) {
-        let mut turn = std::mem::replace(&mut *self.ready.list(), std::mem::take(&mut self.turn));
-        for index in turn.drain(..) {
+        let mut woken = std::mem::replace(&mut *self.ready.list(), std::mem::take(&mut self.woken));
+        for index in woken.drain(..) {
             // Clear the flag before polling, so that a wakeup during the poll queues the task again.
             self.slots[index as usize].wakeup.queued.store(false, Ordering::Release);
             if let Some((output, tag)) = self.poll(index) {
                 finished(output, tag);
             }
         }
-        self.turn = turn;
+        self.woken = woken;
     }
 
     /// Sleeps until a future is woken or `until` is reached. May return early.
@@ -214,9 +217,9 @@ mod tests {
     use std::time::Duration;
 
     /// A future that is ready on its second poll. In between, its waker is handed to another thread.
-    struct Elsewhere(Option<mpsc::Sender<Waker>>);
+    struct WokenByOtherThread(Option<mpsc::Sender<Waker>>);
 
-    impl Future for Elsewhere {
+    impl Future for WokenByOtherThread {
         type Output = ();
 
         fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -231,16 +234,20 @@ mod tests {
     }
 
     #[test]
-    fn no_wake_up_from_another_thread_is_missed() {
+    fn executor_misses_no_wakeup_from_another_thread() {
         let (sender, receiver) = mpsc::channel::<Waker>();
-        let waking = std::thread::spawn(move || receiver.into_iter().for_each(Waker::wake));
+        let waking = std::thread::spawn(move || {
+            for waker in receiver {
+                waker.wake();
+            }
+        });
         let rounds = Cell::new(0);
         let timers = Timers::default();
         let task = |sender: mpsc::Sender<Waker>| {
             let rounds = &rounds;
             async move {
                 for _ in 0..2000 {
-                    Elsewhere(Some(sender.clone())).await;
+                    WokenByOtherThread(Some(sender.clone())).await;
                     rounds.set(rounds.get() + 1);
                 }
             }
@@ -252,18 +259,18 @@ mod tests {
     }
 
     #[test]
-    fn sleepers_wake_in_order_of_their_times_and_not_early() {
+    fn timers_fire_in_deadline_order_and_never_early() {
         let timers = Timers::default();
         let order = RefCell::new(Vec::new());
         let start = Instant::now();
-        let task = |place: u64| {
+        let task = |index: u64| {
             let timers = &timers;
             let order = &order;
             async move {
-                let at = start + Duration::from_millis(20 - 2 * (place / 2));
+                let at = start + Duration::from_millis(20 - 2 * (index / 2));
                 timers.sleep_until(at).await;
                 assert!(Instant::now() >= at);
-                order.borrow_mut().push(place);
+                order.borrow_mut().push(index);
             }
         };
         run((0..10).map(task), &timers);

@@ -9,8 +9,8 @@
 
 use crate::load::caller::Caller;
 use crate::load::executor::Pool;
-use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
+use crate::load::worker::Worker;
 use floe::WriteError;
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ impl Schedule {
 /// A request in flight.
 struct Sent {
     /// The key's index in the owner's keys.
-    place: usize,
+    key_index: usize,
     version: u32,
     at: Instant,
 }
@@ -50,7 +50,7 @@ struct Sent {
 /// Records the outcomes of one thread's requests.
 struct Flood<'a> {
     owner: &'a mut Caller,
-    shift: &'a Shift<'a>,
+    worker: &'a Worker<'a>,
     /// For each key, the highest version that Floe has returned in an acknowledgement.
     newest: Vec<u64>,
     last_success: Instant,
@@ -58,73 +58,73 @@ struct Flood<'a> {
 
 /// Sends `rate` puts per second to the keys of `owner` until the phase ends, and then waits for the remaining
 /// responses.
-pub fn run(owner: &mut Caller, rate: f64, shift: &Shift<'_>) {
-    let window = shift.window;
+pub fn run(owner: &mut Caller, rate: f64, worker: &Worker<'_>) {
+    let window = worker.window;
     let keys = owner.keys.len();
-    let mut flood = Flood { owner, shift, newest: vec![0; keys], last_success: window.begin };
+    let mut flood = Flood { owner, worker, newest: vec![0; keys], last_success: window.begin };
     let mut schedule = Schedule { rate, passed: 0 };
     let mut pool = Pool::new();
-    let mut places = (0..keys).cycle();
-    let mut turn = 0;
+    let mut key_indexes = (0..keys).cycle();
+    let mut next_client = 0;
 
     while let at = Instant::now()
         && at < window.end
     {
         let burst = schedule.take(at - window.start);
-        for place in places.by_ref().take(burst as usize) {
-            let state = &mut flood.owner.keys[place];
+        for key_index in key_indexes.by_ref().take(burst as usize) {
+            let state = &mut flood.owner.keys[key_index];
             state.issued += 1;
-            let sent = Sent { place, version: state.issued, at };
-            if let Some((outcome, sent)) = pool.start(shift.put(state, &mut turn), sent) {
-                flood.book(outcome, &sent);
+            let sent = Sent { key_index, version: state.issued, at };
+            if let Some((outcome, sent)) = pool.start(worker.put(state, &mut next_client), sent) {
+                flood.record_outcome(outcome, &sent);
             }
         }
         if burst < BURST_MAX {
             pool.sleep(Some(at + PAUSE));
         }
-        pool.poll_woken(|outcome, sent| flood.book(outcome, &sent));
+        pool.poll_woken(|outcome, sent| flood.record_outcome(outcome, &sent));
     }
 
     flood.end_stall(window.end);
     while !pool.is_empty() {
         pool.sleep(None);
-        pool.poll_woken(|outcome, sent| flood.book(outcome, &sent));
+        pool.poll_woken(|outcome, sent| flood.record_outcome(outcome, &sent));
     }
 }
 
 impl Flood<'_> {
-    fn book(&mut self, outcome: Result<u64, WriteError>, sent: &Sent) {
-        let state = &mut self.owner.keys[sent.place];
-        let counts = u64::from(sent.at >= self.shift.window.begin);
-        self.shift.tally.borrow_mut().offered += counts;
-        match outcome.map_err(|error| self.shift.write_failed(&error)) {
+    fn record_outcome(&mut self, outcome: Result<u64, WriteError>, sent: &Sent) {
+        let state = &mut self.owner.keys[sent.key_index];
+        let counts = u64::from(sent.at >= self.worker.window.begin);
+        self.worker.tally.borrow_mut().offered += counts;
+        match outcome.map_err(|error| self.worker.write_failed(&error)) {
             Ok(order) => {
-                if order > self.newest[sent.place] {
-                    self.newest[sent.place] = order;
+                if order > self.newest[sent.key_index] {
+                    self.newest[sent.key_index] = order;
                     state.current = sent.version;
                 }
                 self.count_success(sent.at, Instant::now());
             }
-            Err(ErrorKind::Busy) => self.shift.tally.borrow_mut().offered_busy += counts,
+            Err(ErrorKind::Busy) => self.worker.tally.borrow_mut().offered_busy += counts,
             Err(ErrorKind::Unknown) => self.owner.unknown.entry(state.id).or_default().push(sent.version),
             Err(_) => {}
         }
     }
 
     fn count_success(&mut self, sent: Instant, done: Instant) {
-        let window = self.shift.window;
-        self.shift.step();
+        let window = self.worker.window;
+        self.worker.step();
         if sent >= window.begin {
-            self.shift.tally.borrow_mut().latency(Operation::Put, done - sent);
+            self.worker.tally.borrow_mut().latency(Operation::Put, done - sent);
         }
         if (window.begin..=window.end).contains(&done) {
-            self.shift.tally.borrow_mut().done(Operation::Put);
+            self.worker.tally.borrow_mut().done(Operation::Put);
             self.end_stall(done);
         }
     }
 
     fn end_stall(&mut self, at: Instant) {
-        let mut tally = self.shift.tally.borrow_mut();
+        let mut tally = self.worker.tally.borrow_mut();
         tally.stall = tally.stall.max(at - self.last_success);
         self.last_success = at;
     }
@@ -134,36 +134,36 @@ impl Flood<'_> {
 mod tests {
     use super::*;
     use crate::common::setup::Route;
-    use crate::load::caller::Book;
-    use crate::load::shift::{Site, Window};
+    use crate::load::caller::ExpectedKeys;
+    use crate::load::worker::{Target, Window};
     use floe::{BusyReason, UnknownReason};
 
     #[test]
-    fn a_short_delay_is_made_up_for_and_a_long_one_is_left_out() {
+    fn schedule_catches_up_after_short_delay_and_skips_requests_after_long_one() {
         let mut schedule = Schedule { rate: 10_000.0, passed: 0 };
         let bursts = [10, 10, 40, 40, 1050, 1050, 1050].map(|ms| schedule.take(Duration::from_millis(ms)));
         assert_eq!(bursts, [100, 0, 256, 44, 256, 244, 0]);
     }
 
     #[test]
-    fn outcomes_in_any_order_leave_the_newest_write_and_the_longest_stall() {
-        let site = Site { clients: Vec::new(), leaders: Vec::new(), route: Route::Any, payload: 16 };
+    fn flood_tracks_newest_write_and_longest_stall_despite_reordered_responses() {
+        let target = Target { clients: Vec::new(), leaders: Vec::new(), route: Route::Any, payload: 16 };
         let at = Instant::now();
         let steps = 0.into();
         let hour = Duration::from_secs(3600);
-        let shift = Shift::new(&site, &steps, Window { start: at, begin: at, end: at + 9 * hour }, None);
-        let owner = &mut Book::new(1, |_| 0).deal(1)[0];
-        let mut flood = Flood { owner, shift: &shift, newest: vec![0], last_success: at };
+        let worker = Worker::new(&target, &steps, Window { start: at, begin: at, end: at + 9 * hour }, None);
+        let owner = &mut ExpectedKeys::new(1, |_| 0).distribute(1)[0];
+        let mut flood = Flood { owner, worker: &worker, newest: vec![0], last_success: at };
         let busy = WriteError::Busy(BusyReason::Requests);
         let unknown = WriteError::OutcomeUnknown(UnknownReason::DeadlinePassed);
         for (version, outcome) in (1..).zip([Ok(8), Ok(7), Err(busy), Err(unknown)]) {
-            flood.book(outcome, &Sent { place: 0, version, at });
+            flood.record_outcome(outcome, &Sent { key_index: 0, version, at });
         }
         for hours in [1, 4, 5, 20] {
             flood.count_success(at, at + hours * hour);
         }
         assert_eq!((flood.owner.keys[0].current, &flood.owner.unknown[&0]), (1, &vec![4]));
-        let tally = shift.tally.borrow();
+        let tally = worker.tally.borrow();
         assert_eq!((tally.offered, tally.offered_busy, tally.puts_done, tally.stall), (4, 1, 5, 3 * hour));
     }
 }

@@ -12,7 +12,7 @@
 //! Then version 5 is the current value. A read that starts afterwards and returns version 6 is stale, and counts as
 //! a lost write.
 
-use crate::load::caller::Book;
+use crate::load::caller::ExpectedKeys;
 use crate::load::tally::ErrorKind;
 use crate::load::workload::{KEY_LEN, KeyState, Verdict, id_of, version_of};
 use floe::{Row, Versioned};
@@ -37,12 +37,12 @@ struct Entry {
     /// The versions that are in flight or whose outcome is unknown.
     open: BTreeSet<u32>,
     /// The versions whose writes were rejected, and which must therefore never be read.
-    refused: BTreeSet<u32>,
+    rejected: BTreeSet<u32>,
 }
 
 impl Entry {
     fn new(state: KeyState, open: BTreeSet<u32>) -> Self {
-        Self { state, order: 0, open, refused: BTreeSet::new() }
+        Self { state, order: 0, open, rejected: BTreeSet::new() }
     }
 
     fn known(&self) -> Known {
@@ -51,15 +51,15 @@ impl Entry {
     }
 
     /// Records that `version` took effect at position `order`. Returns `Wrong` if that contradicts what is known.
-    fn learn(&mut self, version: u32, order: u64) -> Verdict {
+    fn record_order(&mut self, version: u32, order: u64) -> Verdict {
         // The current version must always have the same order. Another version is either older, or is an open write
         // that has now superseded the current one.
-        let fits = if version == self.state.current {
+        let is_consistent = if version == self.state.current {
             self.order == 0 || self.order == order
         } else {
             order < self.order || order > self.order && self.open.contains(&version)
         };
-        if !fits {
+        if !is_consistent {
             return Verdict::Wrong;
         }
         if order > self.order {
@@ -80,31 +80,32 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates a ledger from the state in `book`.
-    pub fn new(book: &Book, payload: usize) -> Self {
-        let open = |id| book.unknown.get(&id).into_iter().flatten().copied().collect();
-        let loaded = book.keys.iter().map(|&state| Mutex::new(Entry::new(state, open(state.id)))).collect();
+    /// Creates a ledger from the expected state of the keys.
+    pub fn new(expected_keys: &ExpectedKeys, payload: usize) -> Self {
+        let open = |id| expected_keys.unknown.get(&id).into_iter().flatten().copied().collect();
+        let loaded =
+            expected_keys.keys.iter().map(|&state| Mutex::new(Entry::new(state, open(state.id)))).collect();
         Self { loaded, inserted: Mutex::default(), payload }
     }
 
-    /// Converts the ledger back into a book, after all calls have finished.
-    pub fn into_book(self) -> Book {
-        let mut book = Book::new(0, |_| 0);
+    /// Converts the ledger back into the expected keys, after all calls have finished.
+    pub fn into_expected_keys(self) -> ExpectedKeys {
+        let mut expected_keys = ExpectedKeys::new(0, |_| 0);
         let entries = self.loaded.into_iter().map(Mutex::into_inner).chain(self.inserted.into_inner());
         for Entry { state, mut open, .. } in entries {
             open.remove(&state.current);
             if !open.is_empty() {
-                book.unknown.insert(state.id, open.into_iter().collect());
+                expected_keys.unknown.insert(state.id, open.into_iter().collect());
             }
-            book.keys.push(state);
+            expected_keys.keys.push(state);
         }
-        book
+        expected_keys
     }
 
     /// Adds a key that has no value yet, and returns its id.
     pub fn add(&self, shard_of: impl FnOnce(u32) -> u32) -> u32 {
         let mut inserted = self.inserted.lock();
-        let id = u32::try_from(self.loaded.len() + inserted.len()).expect("memory ends before 2^32 keys");
+        let id = u32::try_from(self.loaded.len() + inserted.len()).expect("2^32 keys don't fit in memory");
         inserted.push(Entry::new(KeyState::new(id, shard_of(id)), BTreeSet::new()));
         id
     }
@@ -112,7 +113,7 @@ impl Ledger {
     fn find(&self, id: u32) -> Option<MappedMutexGuard<'_, Entry>> {
         match (id as usize).checked_sub(self.loaded.len()) {
             None => Some(MutexGuard::map(self.loaded[id as usize].lock(), |entry| entry)),
-            Some(place) => MutexGuard::try_map(self.inserted.lock(), |all| all.get_mut(place)).ok(),
+            Some(index) => MutexGuard::try_map(self.inserted.lock(), |all| all.get_mut(index)).ok(),
         }
     }
 
@@ -136,11 +137,11 @@ impl Ledger {
             Err(ErrorKind::Unknown) => return Verdict::Right,
             // A write must be ordered after everything that was known when it began.
             Ok(order) if order <= before.order => Verdict::Lost,
-            Ok(order) => entry.learn(sent.issued, order),
+            Ok(order) => entry.record_order(sent.issued, order),
             // The write was rejected, yet a read has returned its value.
             Err(_) if entry.state.current == sent.issued => Verdict::Wrong,
             Err(_) => {
-                entry.refused.insert(sent.issued);
+                entry.rejected.insert(sent.issued);
                 Verdict::Right
             }
         };
@@ -164,12 +165,12 @@ impl Ledger {
             return Verdict::Wrong;
         };
 
-        if version > entry.state.issued || entry.refused.contains(&version) {
+        if version > entry.state.issued || entry.rejected.contains(&version) {
             Verdict::Wrong
         } else if version != before.version && (order <= before.order || version < before.open_from) {
             Verdict::Lost
         } else {
-            entry.learn(version, order)
+            entry.record_order(version, order)
         }
     }
 
@@ -216,12 +217,12 @@ mod tests {
 
     /// A ledger of four keys that each hold version 2.
     fn ledger() -> Ledger {
-        let mut book = Book::new(4, |_| 0);
-        for state in book.keys.iter_mut() {
+        let mut expected_keys = ExpectedKeys::new(4, |_| 0);
+        for state in expected_keys.keys.iter_mut() {
             state.current = 2;
             state.issued = 2;
         }
-        Ledger::new(&book, 16)
+        Ledger::new(&expected_keys, 16)
     }
 
     fn found(id: u32, version: u32, order: u64) -> Versioned {
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_overlap_take_either_order_but_no_read_goes_back() {
+    fn ledger_accepts_either_order_of_concurrent_writes_but_no_stale_read() {
         let ledger = ledger();
         assert_eq!(read(&ledger, 1, 5), Lost);
         let three = ledger.begin_write(0);
@@ -246,30 +247,30 @@ mod tests {
         assert_eq!(ledger.end_read(0, early, Some(&found(0, 2, 10))), Right);
         assert_eq!([ledger.end_read(0, early, None), read(&ledger, 2, 10)], [Lost, Lost]);
         assert_eq!(ledger.end_write(ledger.begin_write(0), Ok(19)), Lost);
-        assert_eq!(ledger.into_book().keys[0].current, 3);
+        assert_eq!(ledger.into_expected_keys().keys[0].current, 3);
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_show_and_a_refused_or_invented_one_may_not() {
+    fn ledger_accepts_read_of_unknown_write_but_not_of_rejected_or_unsent_one() {
         let ledger = ledger();
         for kind in [ErrorKind::Unknown, ErrorKind::Unknown, ErrorKind::Busy] {
             ledger.end_write(ledger.begin_write(0), Err(kind));
         }
         assert_eq!([6, 5, 4].map(|version| read(&ledger, version, 20)), [Wrong, Wrong, Right]);
-        assert_eq!(ledger.into_book().unknown[&0], [3]);
+        assert_eq!(ledger.into_expected_keys().unknown[&0], [3]);
     }
 
     #[test]
-    fn a_scan_has_every_row_once_and_in_order() {
+    fn ledger_detects_missing_stale_duplicate_and_excess_rows_in_a_scan() {
         let ledger = ledger();
         let mut ids = [0, 1, 2, 3];
         ids.sort_by_key(|&id| key(id));
         // The second key is inserted while the scan runs.
-        let expected = [0, 2, 3].map(|place| (key(ids[place]), ledger.begin_read(ids[place]).1));
-        let scan = |places: &[usize], version| {
+        let expected = [0, 2, 3].map(|index| (key(ids[index]), ledger.begin_read(ids[index]).1));
+        let scan = |indexes: &[usize], version| {
             let row =
                 |&at: &usize| Row { key: key(ids[at]).to_vec().into(), value: found(ids[at], version, 9) };
-            ledger.end_scan(&[], 3, &expected, &places.iter().map(row).collect::<Vec<_>>())
+            ledger.end_scan(&[], 3, &expected, &indexes.iter().map(row).collect::<Vec<_>>())
         };
         assert_eq!([scan(&[0, 2, 3], 2), scan(&[0, 1, 2], 2)], [Right; 2]);
         assert_eq!([scan(&[0, 1, 3], 2), scan(&[0, 2], 2), scan(&[0, 2, 3], 1)], [Lost; 3]);

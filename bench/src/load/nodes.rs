@@ -1,7 +1,7 @@
 //! [`Nodes`] is the interface through which a measurement observes the cluster, whether its nodes run in this
 //! process or elsewhere.
 
-use crate::load::shift::Site;
+use crate::load::worker::Target;
 use crate::measure::latency::histogram;
 use hdrhistogram::Histogram;
 use std::time::Duration;
@@ -14,15 +14,15 @@ pub trait Nodes: Sync {
     fn driver(&self) -> String;
 
     /// How many shards each node leads.
-    fn spread(&self) -> Vec<usize>;
+    fn leaders_per_node(&self) -> Vec<usize>;
 
-    /// The index of the key's shard in the leader table of `Site`. Remote clients don't use that table.
+    /// The index of the key's shard in the leader table of `Target`. Remote clients don't use that table.
     fn shard_of(&self, _key: &[u8]) -> u32 {
         0
     }
 
-    /// Updates the leader table of `Site`.
-    fn refresh(&self, _site: &Site) {}
+    /// Updates the leader table of `Target`.
+    fn refresh(&self, _site: &Target) {}
 }
 
 /// Cumulative metrics, summed over all nodes.
@@ -36,9 +36,9 @@ pub struct Counters {
     /// The time that the durable store took to apply a command, in nanoseconds. Only a sample is timed.
     pub apply: Histogram<u64>,
     /// The number of elections that were started, including those for leadership transfers.
-    pub leaderships: u64,
+    pub elections_started: u64,
     /// The number of elections that a leader requested in order to transfer its leadership.
-    pub hand_overs: u64,
+    pub leadership_transfers: u64,
     /// The CPU time of nodes in other processes. Like `rss_bytes`, it is 0 for nodes in this process.
     pub cpu: Duration,
     pub rss_bytes: u64,
@@ -55,8 +55,8 @@ impl Counters {
             entries: 0,
             latency,
             apply,
-            leaderships: 0,
-            hand_overs: 0,
+            elections_started: 0,
+            leadership_transfers: 0,
             cpu,
             rss_bytes: 0,
         }
@@ -67,8 +67,8 @@ impl Counters {
         self.writes += metric("wal_writes");
         self.bytes += metric("wal_bytes");
         self.entries += metric("wal_entries");
-        self.leaderships += metric("elections");
-        self.hand_overs += metric("hand_overs");
+        self.elections_started += metric("elections");
+        self.leadership_transfers += metric("hand_overs");
     }
 
     /// Returns the increase since the earlier reading `before`.
@@ -76,8 +76,8 @@ impl Counters {
         self.writes -= before.writes;
         self.bytes -= before.bytes;
         self.entries -= before.entries;
-        self.leaderships -= before.leaderships;
-        self.hand_overs -= before.hand_overs;
+        self.elections_started -= before.elections_started;
+        self.leadership_transfers -= before.leadership_transfers;
         self.cpu -= before.cpu;
         self.latency.subtract(&before.latency).expect("an earlier reading of the same histogram");
         self.apply.subtract(&before.apply).expect("an earlier reading of the same histogram");
@@ -86,6 +86,6 @@ impl Counters {
 
     /// The number of elections that were not leadership transfers.
     pub fn elections(&self) -> u64 {
-        self.leaderships.saturating_sub(self.hand_overs)
+        self.elections_started.saturating_sub(self.leadership_transfers)
     }
 }

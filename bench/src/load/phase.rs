@@ -3,12 +3,12 @@
 //! The callers are divided among worker threads. Meanwhile the main thread samples the throughput, keeps the leader
 //! table up to date, and reads CPU time and the nodes' counters at both ends of the measured window.
 
-use crate::load::caller::Book;
+use crate::load::caller::ExpectedKeys;
 use crate::load::nodes::{Counters, Nodes};
-use crate::load::shift::{Pacer, Shift, Site, Window};
 use crate::load::tally::Tally;
+use crate::load::worker::{Pacer, Target, Window, Worker};
 use crate::load::workload::key;
-use crate::load::ycsb::{self, Mix, Table};
+use crate::load::ycsb::{self, Mix, SharedKeys};
 use crate::load::{executor, flood};
 use crate::measure::parts::{self, Parts, Threads};
 use crate::measure::usage;
@@ -38,7 +38,7 @@ pub enum Job {
 }
 
 /// The parameters of a phase.
-pub struct Plan {
+pub struct PhasePlan {
     /// What callers do.
     pub job: Job,
     /// The number of callers.
@@ -51,7 +51,7 @@ pub struct Plan {
     pub rate: Option<f64>,
 }
 
-impl Plan {
+impl PhasePlan {
     /// Creates a plan without a target rate. The times are in seconds.
     pub fn new(job: Job, callers: u32, warmup: f64, length: f64) -> Self {
         let [warmup, length] = [warmup, length].map(Duration::from_secs_f64);
@@ -69,7 +69,7 @@ pub struct Point {
 }
 
 /// The results of a phase.
-pub struct Outcome {
+pub struct PhaseOutcome {
     /// The combined counts of all callers.
     pub tally: Tally,
     /// The actual length of the measured window.
@@ -91,7 +91,7 @@ pub struct Outcome {
     pub timeline: Vec<Point>,
 }
 
-impl Outcome {
+impl PhaseOutcome {
     /// Successful operations per second.
     pub fn rate(&self) -> f64 {
         self.tally.ops() as f64 / self.elapsed.as_secs_f64().max(1e-9)
@@ -99,7 +99,7 @@ impl Outcome {
 }
 
 /// A snapshot of the counters that are read at both ends of the measured window.
-struct Gauges {
+struct CounterSnapshot {
     at: Instant,
     cpu: Duration,
     disk_bytes: u64,
@@ -107,7 +107,7 @@ struct Gauges {
     threads: Threads,
 }
 
-impl Gauges {
+impl CounterSnapshot {
     fn read(nodes: &dyn Nodes) -> Self {
         Self {
             at: Instant::now(),
@@ -122,11 +122,11 @@ impl Gauges {
 /// A phase that is about to run.
 pub struct Phase<'a> {
     /// What to run.
-    pub plan: &'a Plan,
+    pub plan: &'a PhasePlan,
     /// The number of threads that drive the callers.
     pub threads: usize,
     /// The cluster as callers see it.
-    pub site: &'a Site,
+    pub target: &'a Target,
     /// The nodes.
     pub nodes: &'a dyn Nodes,
     /// Called periodically with the elapsed time and the number of completed steps.
@@ -134,77 +134,88 @@ pub struct Phase<'a> {
 }
 
 impl Phase<'_> {
-    /// Runs the phase on the keys of `book`.
-    pub fn run(self, book: &mut Book) -> Outcome {
-        let Plan { job, callers, .. } = *self.plan;
+    /// Runs the phase on the given keys.
+    pub fn run(self, expected_keys: &mut ExpectedKeys) -> PhaseOutcome {
+        let PhasePlan { job, callers, .. } = *self.plan;
         match job {
-            Job::Load => book.lend(callers, |all| self.drive(all, async |one, shift| one.load(shift).await)),
+            Job::Load => expected_keys
+                .with_callers(callers, |all| self.drive(all, async |one, worker| one.load(worker).await)),
             Job::Verify => {
                 // Reading in key order means that each SSTable block is read only once.
-                book.keys.sort_by_cached_key(|state| key(state.id));
-                book.lend(callers, |all| self.drive(all, async |one, shift| one.verify(shift).await))
+                expected_keys.keys.sort_by_cached_key(|state| key(state.id));
+                expected_keys.with_callers(callers, |all| {
+                    self.drive(all, async |one, worker| one.verify(worker).await)
+                })
             }
-            Job::Work { reads_percent } => book.lend(callers, |all| {
-                self.drive(all, async |one, shift| one.work(reads_percent, shift).await)
+            Job::Work { reads_percent } => expected_keys.with_callers(callers, |all| {
+                self.drive(all, async |one, worker| one.work(reads_percent, worker).await)
             }),
             Job::Ycsb(mix) => {
-                let table = Table::new(mix, book, self.site.payload, self.nodes);
-                let mut all: Vec<_> = (0..callers).map(|number| ycsb::Caller::new(number, &table)).collect();
-                let outcome = self.drive(&mut all, async |one, shift| one.work(shift).await);
-                *book = table.into_book();
+                let keys = SharedKeys::new(mix, expected_keys, self.target.payload, self.nodes);
+                let mut all: Vec<_> = (0..callers).map(|number| ycsb::Caller::new(number, &keys)).collect();
+                let outcome = self.drive(&mut all, async |one, worker| one.work(worker).await);
+                *expected_keys = keys.into_expected_keys();
                 outcome
             }
-            Job::Flood { rate } => book.lend(self.threads, |all| {
+            Job::Flood { rate } => expected_keys.with_callers(self.threads, |all| {
                 let rate = rate / all.len() as f64;
-                self.measure(all, |crew, shift| flood::run(&mut crew[0], rate, shift))
+                self.measure(all, |group, worker| flood::run(&mut group[0], rate, worker))
             }),
         }
     }
 
     /// Runs `task` concurrently for all callers.
-    fn drive<C: Send>(self, callers: &mut [C], task: impl AsyncFn(&mut C, &Shift<'_>) + Sync) -> Outcome {
-        self.measure(callers, |crew, shift| {
-            executor::run(crew.iter_mut().map(|caller| task(caller, shift)), &shift.timers);
-            count_unserved(shift);
+    fn drive<C: Send>(
+        self,
+        callers: &mut [C],
+        task: impl AsyncFn(&mut C, &Worker<'_>) + Sync,
+    ) -> PhaseOutcome {
+        self.measure(callers, |group, worker| {
+            executor::run(group.iter_mut().map(|caller| task(caller, worker)), &worker.timers);
+            count_never_started(worker);
         })
     }
 
     /// Divides the callers among the threads, runs `work` on each thread, and measures until all have finished.
-    fn measure<C: Send>(self, callers: &mut [C], work: impl Fn(&mut [C], &Shift<'_>) + Sync) -> Outcome {
-        let Self { plan, site, .. } = self;
+    fn measure<C: Send>(
+        self,
+        callers: &mut [C],
+        work: impl Fn(&mut [C], &Worker<'_>) + Sync,
+    ) -> PhaseOutcome {
+        let Self { plan, target, .. } = self;
         let start = Instant::now();
         let window = Window { start, begin: start + plan.warmup, end: start + plan.warmup + plan.length };
-        let crews = callers.chunks_mut(callers.len().div_ceil(self.threads));
-        let steps: Vec<_> = (0..crews.len()).map(|_| Steps::default()).collect();
+        let groups = callers.chunks_mut(callers.len().div_ceil(self.threads));
+        let steps: Vec<_> = (0..groups.len()).map(|_| Steps::default()).collect();
         let working = AtomicUsize::new(steps.len());
         let exit = Mutex::new(());
 
-        let work_shift = &|number: usize, crew: &mut [C]| {
+        let run_worker = &|number: usize, group: &mut [C]| {
             usage::precise_timers();
             let pacer = plan.rate.map(|rate| Pacer::new(&window, rate, number, steps.len()));
-            let shift = Shift::new(site, &steps[number].0, window, pacer);
-            work(crew, &shift);
+            let worker = Worker::new(target, &steps[number].0, window, pacer);
+            work(group, &worker);
             // The thread was spawned for this phase, so its counter started at 0.
-            shift.tally.borrow_mut().disk_bytes = usage::disk_bytes_of_thread();
+            worker.tally.borrow_mut().disk_bytes = usage::disk_bytes_of_thread();
             working.fetch_sub(1, Ordering::Relaxed);
             // Keep the thread alive until the main thread has read its CPU time and released `exit`.
             drop(exit.lock());
-            shift.tally.into_inner()
+            worker.tally.into_inner()
         };
 
         std::thread::scope(|scope| {
             let closed = exit.lock();
-            let spawn = |(number, crew)| {
+            let spawn = |(number, group)| {
                 let thread = std::thread::Builder::new().name(parts::CALLERS.into());
                 thread
-                    .spawn_scoped(scope, move || work_shift(number, crew))
-                    .expect("the system has a thread left")
+                    .spawn_scoped(scope, move || run_worker(number, group))
+                    .expect("a thread can be spawned")
             };
-            let threads: Vec<_> = crews.enumerate().map(spawn).collect();
+            let threads: Vec<_> = groups.enumerate().map(spawn).collect();
             // No thread can exit normally while `exit` is held, so one that has finished has panicked.
             let has_panicked = || threads.iter().any(|thread| thread.is_finished());
-            let watch = Watch { phase: self, steps: &steps, window, rss_bytes_max: 0 };
-            let mut outcome = watch.until(&|| working.load(Ordering::Relaxed) == 0 || has_panicked());
+            let monitor = Monitor { phase: self, steps: &steps, window, rss_bytes_max: 0 };
+            let mut outcome = monitor.until(&|| working.load(Ordering::Relaxed) == 0 || has_panicked());
             drop(closed);
             for thread in threads {
                 outcome.tally.add(&thread.join().expect("a caller doesn't panic"));
@@ -220,21 +231,21 @@ impl Phase<'_> {
 struct Steps(AtomicU64);
 
 /// The state of the main thread, which monitors a phase while it runs.
-struct Watch<'a, 'b> {
+struct Monitor<'a, 'b> {
     phase: Phase<'a>,
     steps: &'b [Steps],
     window: Window,
     rss_bytes_max: u64,
 }
 
-impl Watch<'_, '_> {
+impl Monitor<'_, '_> {
     /// Measures from the end of the warm-up until the window ends or the work finishes, and then waits for the
     /// callers. The tally of the returned outcome is still empty.
-    fn until(mut self, is_finished: &dyn Fn() -> bool) -> Outcome {
+    fn until(mut self, is_finished: &dyn Fn() -> bool) -> PhaseOutcome {
         let Window { begin, end, .. } = self.window;
         self.wait(begin, is_finished);
         let mut last = (Instant::now(), self.steps());
-        let before = Gauges::read(self.phase.nodes);
+        let before = CounterSnapshot::read(self.phase.nodes);
 
         let every = TICK.max((end - begin) / POINTS_MAX);
         let mut timeline = Vec::new();
@@ -247,7 +258,7 @@ impl Watch<'_, '_> {
             last = now;
         }
 
-        let after = Gauges::read(self.phase.nodes);
+        let after = CounterSnapshot::read(self.phase.nodes);
         while !is_finished() {
             self.tick(Instant::now() + TICK);
         }
@@ -255,8 +266,10 @@ impl Watch<'_, '_> {
         let cpu = after.cpu - before.cpu;
         let wal = after.wal.since(&before.wal);
         let mut parts = after.threads.since(&before.threads, cpu);
-        parts.extend((!wal.cpu.is_zero()).then_some((parts::NODES, wal.cpu.as_secs_f64())));
-        Outcome {
+        if !wal.cpu.is_zero() {
+            parts.insert(parts::NODES, wal.cpu.as_secs_f64());
+        }
+        PhaseOutcome {
             tally: Tally::default(),
             elapsed: after.at - before.at,
             began: SystemTime::now() - before.at.elapsed(),
@@ -278,7 +291,7 @@ impl Watch<'_, '_> {
 
     fn tick(&mut self, until: Instant) {
         std::thread::sleep(TICK.min(until.saturating_duration_since(Instant::now())));
-        self.phase.nodes.refresh(self.phase.site);
+        self.phase.nodes.refresh(self.phase.target);
         self.rss_bytes_max = self.rss_bytes_max.max(usage::rss_bytes());
         let steps = self.steps();
         (self.phase.progress)(self.window.start.elapsed(), steps);
@@ -291,12 +304,12 @@ impl Watch<'_, '_> {
 
 /// Records the open-loop operations that were due but never started, because all callers were busy. Their age at
 /// the end of the phase is a lower bound on their latency.
-fn count_unserved(shift: &Shift<'_>) {
-    let Some(pacer) = &shift.pacer else { return };
-    let mut tally = shift.tally.borrow_mut();
+fn count_never_started(worker: &Worker<'_>) {
+    let Some(pacer) = &worker.pacer else { return };
+    let mut tally = worker.tally.borrow_mut();
     while let Some(due) = pacer.take() {
-        if due >= shift.window.begin {
-            tally.unserved(shift.window.end - due);
+        if due >= worker.window.begin {
+            tally.never_started(worker.window.end - due);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 static PREFIX: OnceLock<String> = OnceLock::new();
 
 pub(super) fn set(prefix: String) {
-    PREFIX.set(prefix).expect("a run visits one cluster");
+    PREFIX.set(prefix).expect("the prefix is set only once per run");
 }
 
 pub fn get() -> &'static str {

@@ -26,7 +26,7 @@ pub enum ErrorKind {
     /// The request was rejected as `Busy`, and is guaranteed not to have been applied.
     Busy,
     /// A write failed for another reason, and is guaranteed not to have been applied.
-    Refused,
+    Rejected,
     /// A write's outcome is unknown. It may have been applied, or may still be applied later.
     Unknown,
     /// A read failed for a reason other than `Busy`.
@@ -38,7 +38,7 @@ impl ErrorKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::Busy => "busy",
-            Self::Refused => "refused",
+            Self::Rejected => "refused",
             Self::Unknown => "unknown",
             Self::Read => "read",
         }
@@ -57,7 +57,7 @@ pub struct Tally {
     pub gets_done: u64,
     /// The open-loop operations that were due in the measured window but never started. Each is recorded with its
     /// age in nanoseconds at the end of the window, which is a lower bound on its latency.
-    pub unserved: Histogram<u64>,
+    pub never_started: Histogram<u64>,
     /// The requests that a flood sent in the measured window.
     pub offered: u64,
     /// How many of those were rejected as `Busy`.
@@ -91,7 +91,7 @@ impl Default for Tally {
             gets: histogram(),
             puts_done: 0,
             gets_done: 0,
-            unserved: histogram(),
+            never_started: histogram(),
             offered: 0,
             offered_busy: 0,
             stall: Duration::ZERO,
@@ -124,8 +124,8 @@ impl Tally {
     }
 
     /// Records an open-loop operation that was due but never started.
-    pub fn unserved(&mut self, age: Duration) {
-        self.unserved.saturating_record(nanos(age));
+    pub fn never_started(&mut self, age: Duration) {
+        self.never_started.saturating_record(nanos(age));
     }
 
     /// Counts a failed operation.
@@ -156,16 +156,16 @@ impl Tally {
     }
 
     /// Prints the example messages.
-    pub fn say_samples(&self) {
+    pub fn print_samples(&self) {
         for sample in &self.samples {
             eprintln!("{:>14}  {sample}", "");
         }
     }
 
-    /// Returns the latencies of puts, gets and unserved operations in one histogram.
+    /// Returns the latencies of puts, gets and operations that never started in one histogram.
     pub fn latencies(&self) -> Histogram<u64> {
         let mut sum = self.puts.clone();
-        for part in [&self.gets, &self.unserved] {
+        for part in [&self.gets, &self.never_started] {
             sum.add(part).expect("all have the same bounds");
         }
         sum
@@ -184,7 +184,7 @@ impl Tally {
         self.disk_bytes += other.disk_bytes;
         self.puts_done += other.puts_done;
         self.gets_done += other.gets_done;
-        self.unserved.add(&other.unserved).expect("all have the same bounds");
+        self.never_started.add(&other.never_started).expect("all have the same bounds");
         self.offered += other.offered;
         self.offered_busy += other.offered_busy;
         self.stall = self.stall.max(other.stall);

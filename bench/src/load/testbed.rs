@@ -7,25 +7,25 @@ use crate::common::error::BenchError;
 use crate::common::progress::Progress;
 use crate::common::setup::Setup;
 use crate::common::text::whole;
-use crate::load::caller::Book;
-use crate::load::members::{Members, Places, fix_shards};
+use crate::load::caller::ExpectedKeys;
+use crate::load::external::ExternalCluster;
+use crate::load::local_cluster::{LocalCluster, NodeLayout, fix_shards};
 use crate::load::nodes::Nodes;
-use crate::load::phase::{Job, Outcome, Phase, Plan};
-use crate::load::shift::Site;
+use crate::load::phase::{Job, Phase, PhaseOutcome, PhasePlan};
 use crate::load::tally::Tally;
-use crate::load::visit::Visit;
+use crate::load::worker::Target;
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Loading and verification give up if nothing succeeds for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of callers for loading and verification, which are not measured.
-const HELPERS: usize = 1024;
+const UNMEASURED_CALLERS: usize = 1024;
 
 /// The result of reading all keys back from a reopened cluster.
 #[derive(Clone, Copy, Serialize)]
-pub struct Check {
+pub struct ReopenCheck {
     /// The time from starting the nodes until every shard had a leader.
     pub open_seconds: f64,
     /// Keys that held the expected value.
@@ -38,15 +38,15 @@ pub struct Check {
 
 /// Where the nodes run: in this process, or in an existing cluster that `--endpoints` names.
 pub enum Host {
-    Own(Box<Places>, Members),
-    Running(Box<Visit>),
+    Local(Box<NodeLayout>, LocalCluster),
+    External(Box<ExternalCluster>),
 }
 
 impl Host {
     pub fn nodes(&self) -> &dyn Nodes {
         match self {
-            Self::Own(_, members) => members,
-            Self::Running(visit) => &**visit,
+            Self::Local(_, cluster) => cluster,
+            Self::External(external) => &**external,
         }
     }
 }
@@ -55,38 +55,38 @@ impl Host {
 pub struct Testbed<'a> {
     options: &'a Setup,
     pub host: Host,
-    site: Site,
-    book: Book,
+    target: Target,
+    expected_keys: ExpectedKeys,
 }
 
 impl<'a> Testbed<'a> {
     /// Bootstraps a cluster in `dir`, and waits for its leaders. With `--endpoints`, it connects to that cluster
     /// instead.
     pub fn open(options: &'a Setup, dir: &Path) -> Result<Self, BenchError> {
-        if options.running.are_named() {
-            let (visit, site) = Visit::begin(options)?;
+        if options.running.has_endpoints() {
+            let (external, target) = ExternalCluster::begin(options)?;
             return Ok(Self {
                 options,
-                host: Host::Running(visit.into()),
-                site,
-                book: Book::new(options.keys, |_| 0),
+                host: Host::External(external.into()),
+                target,
+                expected_keys: ExpectedKeys::new(options.keys, |_| 0),
             });
         }
-        let places = Places::choose(dir, options)?;
-        let (members, _) = open_members(&places, options, "opening")?;
-        let site = members.site(&places, options)?;
-        // The book stores each key's shard, so the shards must not split.
-        fix_shards(&site.clients[0])?;
-        let book = Book::new(options.keys, |key| members.shard_of(key));
-        Ok(Self { options, host: Host::Own(places.into(), members), site, book })
+        let layout = NodeLayout::choose(dir, options)?;
+        let (cluster, _) = open_local_cluster(&layout, options, "opening")?;
+        let target = cluster.target(&layout, options)?;
+        // The expected state includes each key's shard, so the shards must not split.
+        fix_shards(&target.clients[0])?;
+        let expected_keys = ExpectedKeys::new(options.keys, |key| cluster.shard_of(key));
+        Ok(Self { options, host: Host::Local(layout.into(), cluster), target, expected_keys })
     }
 
     pub fn client(&self) -> &floe::Client {
-        &self.site.clients[0]
+        &self.target.clients[0]
     }
 
     /// Runs a phase, and then verifies all keys unless the phase had only gets.
-    pub fn measure(&mut self, label: &str, plan: &Plan) -> Outcome {
+    pub fn measure(&mut self, label: &str, plan: &PhasePlan) -> PhaseOutcome {
         self.measure_with(label, plan, |_, _| None)
     }
 
@@ -95,56 +95,62 @@ impl<'a> Testbed<'a> {
     pub fn measure_with(
         &mut self,
         label: &str,
-        plan: &Plan,
-        mut remark: impl FnMut(Duration, u64) -> Option<String>,
-    ) -> Outcome {
+        plan: &PhasePlan,
+        mut status_line: impl FnMut(Duration, u64) -> Option<String>,
+    ) -> PhaseOutcome {
         let progress = Progress::new(label, millis(plan.warmup + plan.length));
         let mut outcome = self.run(plan, &mut |elapsed, steps| {
             progress.at(millis(elapsed), || per_second(steps, elapsed));
-            if let Some(line) = remark(elapsed, steps) {
-                progress.say(&line);
+            if let Some(line) = status_line(elapsed, steps) {
+                progress.print_line(&line);
             }
         });
         progress.finish(&per_second(outcome.tally.ops(), outcome.elapsed));
         if !matches!(plan.job, Job::Work { reads_percent: 100 }) {
             outcome.tally.add_checks(&self.verify(&format!("verify {label}")));
         }
-        outcome.tally.say_samples();
+        outcome.tally.print_samples();
         // Keep the rows as evidence.
-        if let Host::Running(visit) = &self.host
+        if let Host::External(external) = &self.host
             && outcome.tally.lost + outcome.tally.wrong > 0
         {
-            visit.keep_rows();
+            external.keep_rows();
         }
         outcome
     }
 
     /// Writes the keys that have no value yet.
     pub fn load(&mut self) -> Result<(), BenchError> {
-        if self.book.unwritten() == 0 {
+        if self.expected_keys.unwritten() == 0 {
             return Ok(());
         }
-        let outcome = self.helpers(Job::Load, "load");
-        match self.book.unwritten() {
+        let outcome = self.run_unmeasured(Job::Load, "load");
+        match self.expected_keys.unwritten() {
             0 => Ok(()),
             missing => Err(BenchError::Load {
                 missing: missing as u64,
-                keys: self.book.len() as u64,
+                keys: self.expected_keys.len() as u64,
                 reason: outcome.samples.first().cloned().unwrap_or_else(|| "no write has succeeded".into()),
             }),
         }
     }
 
     fn verify(&mut self, label: &str) -> Tally {
-        self.helpers(Job::Verify, label)
+        self.run_unmeasured(Job::Verify, label)
     }
 
     /// Runs an unmeasured job over all keys.
-    fn helpers(&mut self, job: Job, label: &str) -> Tally {
-        let plan = Plan { job, callers: HELPERS, warmup: Duration::ZERO, length: PATIENCE, rate: None };
+    fn run_unmeasured(&mut self, job: Job, label: &str) -> Tally {
+        let plan = PhasePlan {
+            job,
+            callers: UNMEASURED_CALLERS,
+            warmup: Duration::ZERO,
+            length: PROGRESS_TIMEOUT,
+            rate: None,
+        };
         let start = Instant::now();
-        let progress = Progress::new(label, self.book.len() as u64);
-        let keys = whole(self.book.len() as f64);
+        let progress = Progress::new(label, self.expected_keys.len() as u64);
+        let keys = whole(self.expected_keys.len() as f64);
         let outcome = self.run(&plan, &mut |elapsed, steps| {
             progress.at(steps, || {
                 format!("{} of {keys} keys, {}", whole(steps as f64), per_second(steps, elapsed))
@@ -154,62 +160,72 @@ impl<'a> Testbed<'a> {
         let seconds = start.elapsed().as_secs_f64();
         progress.finish(&match job {
             Job::Verify => format!("{verified} right, {lost} lost, {wrong} wrong in {seconds:.1} s"),
-            _ => format!("{} keys in {seconds:.1} s", self.book.len() - self.book.unwritten()),
+            _ => format!(
+                "{} keys in {seconds:.1} s",
+                self.expected_keys.len() - self.expected_keys.unwritten()
+            ),
         });
         outcome.tally
     }
 
-    fn run(&mut self, plan: &Plan, progress: &mut dyn FnMut(Duration, u64)) -> Outcome {
+    fn run(&mut self, plan: &PhasePlan, progress: &mut dyn FnMut(Duration, u64)) -> PhaseOutcome {
         let threads = self.options.client_threads(plan.callers);
-        Phase { plan, threads, site: &self.site, nodes: self.host.nodes(), progress }.run(&mut self.book)
+        Phase { plan, threads, target: &self.target, nodes: self.host.nodes(), progress }
+            .run(&mut self.expected_keys)
     }
 
     /// Closes the clients, and then stops the nodes if they run in this process.
     pub fn close(self) {
-        drop(self.site);
-        if let Host::Own(_, members) = self.host {
-            members.close();
+        drop(self.target);
+        if let Host::Local(_, cluster) = self.host {
+            cluster.close();
         }
     }
 
     /// Restarts the cluster, verifies all keys, and shuts the cluster down. For an existing cluster it only cleans
     /// up, and returns `None`.
-    pub fn reopen(self) -> Result<Option<Check>, BenchError> {
-        let Self { options, host: Host::Own(places, members), site, book } = self else { return Ok(None) };
-        let shards = members.shards().to_vec();
-        drop(site);
-        members.close();
+    pub fn reopen(self) -> Result<Option<ReopenCheck>, BenchError> {
+        let Self { options, host: Host::Local(layout, cluster), target, expected_keys } = self else {
+            return Ok(None);
+        };
+        let shards = cluster.shards().to_vec();
+        drop(target);
+        cluster.close();
 
-        let (members, open_seconds) = open_members(&places, options, "reopening")?;
-        if members.shards() != shards {
+        let (cluster, open_seconds) = open_local_cluster(&layout, options, "reopening")?;
+        if cluster.shards() != shards {
             return Err(BenchError::ShardsChanged);
         }
 
-        let site = members.site(&places, options)?;
-        let mut again = Self { options, host: Host::Own(places, members), site, book };
+        let target = cluster.target(&layout, options)?;
+        let mut again = Self { options, host: Host::Local(layout, cluster), target, expected_keys };
         let tally = again.verify("verify again");
-        tally.say_samples();
+        tally.print_samples();
         again.close();
-        Ok(Some(Check { open_seconds, verified: tally.verified, lost: tally.lost, wrong: tally.wrong }))
+        Ok(Some(ReopenCheck { open_seconds, verified: tally.verified, lost: tally.lost, wrong: tally.wrong }))
     }
 }
 
 /// Starts the nodes, and returns them with the number of seconds until every shard had a leader.
-pub fn open_members(places: &Places, options: &Setup, label: &str) -> Result<(Members, f64), BenchError> {
+pub fn open_local_cluster(
+    layout: &NodeLayout,
+    options: &Setup,
+    label: &str,
+) -> Result<(LocalCluster, f64), BenchError> {
     let start = Instant::now();
     let progress = Progress::new(label, u64::from(options.shards()));
     let shown = |led: usize, shards: usize| {
         progress.at(led as u64, || format!("{led} of {shards} shards have a leader"))
     };
-    let members = Members::open(places, options, shown)?;
+    let cluster = LocalCluster::open(layout, options, shown)?;
     let seconds = start.elapsed().as_secs_f64();
     let nodes = options.nodes;
     let shards = options.shards();
-    let driver = members.driver();
+    let driver = cluster.driver();
     progress.finish(&format!(
         "{nodes} nodes on {driver}, {shards} shards, all leaders elected after {seconds:.2} s"
     ));
-    Ok((members, seconds))
+    Ok((cluster, seconds))
 }
 
 fn millis(time: Duration) -> u64 {
@@ -225,16 +241,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_that_makes_progress_outlasts_its_patience() {
+    fn loading_continues_past_the_timeout_while_writes_succeed() {
         let setup = Setup { nodes: 1, shards: vec![2], keys: 300, ..Setup::default() };
         let dir = tempfile::tempdir().unwrap();
         let mut testbed = Testbed::open(&setup, dir.path()).unwrap();
         assert!(
-            matches!(&testbed.host, Host::Own(_, members) if members.leader_changes() > 0),
-            "the shards have got leaders"
+            matches!(&testbed.host, Host::Local(_, cluster) if cluster.leader_changes() > 0),
+            "the shards have elected leaders"
         );
-        testbed.run(&Plan::new(Job::Load, 8, 0.0, 0.0), &mut |_, _| {});
-        assert_eq!(testbed.book.unwritten(), 0);
+        testbed.run(&PhasePlan::new(Job::Load, 8, 0.0, 0.0), &mut |_, _| {});
+        assert_eq!(testbed.expected_keys.unwritten(), 0);
         testbed.close();
     }
 }

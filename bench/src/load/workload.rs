@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! +-----------+----------+------------------------------------------+
-//! | version 4 | key id 4 | filler, a hash of key id, version, place |
+//! | version 4 | key id 4 | filler, a hash of key id, version, index |
 //! +-----------+----------+------------------------------------------+
 //! ```
 //!
@@ -75,8 +75,8 @@ pub fn id_of(bytes: &[u8]) -> Option<u32> {
 
 fn filler(id: u32, version: u32) -> impl Iterator<Item = u64> {
     let seed = mix(u64::from(id) << 32 | u64::from(version));
-    (1u64..).map(move |place| {
-        let word = seed.wrapping_add(place.wrapping_mul(GOLDEN));
+    (1u64..).map(move |index| {
+        let word = seed.wrapping_add(index.wrapping_mul(GOLDEN));
         (word ^ word >> 32).wrapping_mul(GOLDEN)
     })
 }
@@ -153,24 +153,29 @@ impl KeyState {
     ///
     /// If the read returns a version whose outcome was unknown, that version becomes the current one. The previous
     /// value must then never reappear.
-    pub fn judge(&mut self, value: Option<&[u8]>, payload: usize, unknown: &mut UnknownWrites) -> Verdict {
+    pub fn verify_read(
+        &mut self,
+        value: Option<&[u8]>,
+        payload: usize,
+        unknown: &mut UnknownWrites,
+    ) -> Verdict {
         let Some(value) = value else {
             return if self.current == 0 { Verdict::Right } else { Verdict::Lost };
         };
         match version_of(self.id, value, payload) {
             None | Some(0) => Verdict::Wrong,
             Some(version) if version == self.current => Verdict::Right,
-            Some(version) if self.settle(version, unknown) => Verdict::Right,
+            Some(version) if self.resolve_unknown(version, unknown) => Verdict::Right,
             Some(version) if version < self.current => Verdict::Lost,
             Some(_) => Verdict::Wrong,
         }
     }
 
     /// If the outcome of `version` was unknown, makes it the current version and returns true.
-    fn settle(&mut self, version: u32, unknown: &mut UnknownWrites) -> bool {
+    fn resolve_unknown(&mut self, version: u32, unknown: &mut UnknownWrites) -> bool {
         let Some(versions) = unknown.get_mut(&self.id) else { return false };
-        let Some(place) = versions.iter().position(|&other| other == version) else { return false };
-        versions.swap_remove(place);
+        let Some(index) = versions.iter().position(|&other| other == version) else { return false };
+        versions.swap_remove(index);
         self.current = version;
         true
     }
@@ -193,37 +198,38 @@ mod tests {
     }
 
     #[test]
-    fn a_value_tells_its_version_and_any_changed_byte_shows() {
+    fn value_encodes_its_version_and_any_corrupt_byte_is_detected() {
         let good = value(7, 3);
         assert_eq!(version_of(7, &good, PAYLOAD), Some(3));
         assert_eq!(version_of(8, &good, PAYLOAD), None);
         assert_eq!(version_of(7, &good[..PAYLOAD - 1], PAYLOAD), None);
-        for place in 0..PAYLOAD {
+        for index in 0..PAYLOAD {
             let mut bad = good.clone();
-            bad[place] ^= 1;
-            assert_ne!(version_of(7, &bad, PAYLOAD), Some(3), "byte {place}");
+            bad[index] ^= 1;
+            assert_ne!(version_of(7, &bad, PAYLOAD), Some(3), "byte {index}");
         }
     }
 
     #[test]
-    fn a_missing_or_older_value_is_lost_and_a_refused_or_foreign_one_is_wrong() {
+    fn missing_or_stale_value_is_lost_and_rejected_or_foreign_value_is_wrong() {
         let mut none = UnknownWrites::new();
-        let mut judge = |found: Option<Vec<u8>>| written(3, 5).judge(found.as_deref(), PAYLOAD, &mut none);
-        assert_eq!(judge(Some(value(7, 3))), Verdict::Right);
-        assert_eq!(judge(None), Verdict::Lost);
-        assert_eq!(judge(Some(value(7, 2))), Verdict::Lost);
-        assert_eq!(judge(Some(value(7, 5))), Verdict::Wrong);
-        assert_eq!(judge(Some(value(8, 3))), Verdict::Wrong);
-        assert_eq!(written(0, 0).judge(None, PAYLOAD, &mut none), Verdict::Right);
+        let mut verify_read =
+            |found: Option<Vec<u8>>| written(3, 5).verify_read(found.as_deref(), PAYLOAD, &mut none);
+        assert_eq!(verify_read(Some(value(7, 3))), Verdict::Right);
+        assert_eq!(verify_read(None), Verdict::Lost);
+        assert_eq!(verify_read(Some(value(7, 2))), Verdict::Lost);
+        assert_eq!(verify_read(Some(value(7, 5))), Verdict::Wrong);
+        assert_eq!(verify_read(Some(value(8, 3))), Verdict::Wrong);
+        assert_eq!(written(0, 0).verify_read(None, PAYLOAD, &mut none), Verdict::Right);
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_show_but_not_vanish_again() {
+    fn write_with_unknown_outcome_must_persist_once_it_was_read() {
         let mut unknown = UnknownWrites::from([(7, vec![4])]);
         let mut key = written(3, 4);
-        assert_eq!(key.judge(Some(&value(7, 3)), PAYLOAD, &mut unknown), Verdict::Right);
-        assert_eq!(key.judge(Some(&value(7, 4)), PAYLOAD, &mut unknown), Verdict::Right);
-        assert_eq!(key.judge(Some(&value(7, 3)), PAYLOAD, &mut unknown), Verdict::Lost);
+        assert_eq!(key.verify_read(Some(&value(7, 3)), PAYLOAD, &mut unknown), Verdict::Right);
+        assert_eq!(key.verify_read(Some(&value(7, 4)), PAYLOAD, &mut unknown), Verdict::Right);
+        assert_eq!(key.verify_read(Some(&value(7, 3)), PAYLOAD, &mut unknown), Verdict::Lost);
     }
 
     #[test]

@@ -6,12 +6,12 @@
 //! Workloads D and E run last, because they add keys. E scans 1 to 100 rows at a time. The benchmark checks that no
 //! read is older than a value that was acknowledged or read before it began, and that no scan misses a row.
 
-use crate::load::caller::Book;
+use crate::load::caller::ExpectedKeys;
 use crate::load::ledger::Ledger;
 use crate::load::nodes::Nodes;
 use crate::load::prefix;
-use crate::load::shift::Shift;
 use crate::load::tally::{ErrorKind, Operation};
+use crate::load::worker::Worker;
 use crate::load::workload::{KEY_LEN, Random, Verdict, key, mix};
 use bytes::Buf;
 use clap::ValueEnum;
@@ -100,7 +100,7 @@ fn choose(distribution: Distribution, loaded: u32, keys: u32, random: &mut Rando
 }
 
 /// The state that all callers share during a YCSB phase.
-pub struct Table<'a> {
+pub struct SharedKeys<'a> {
     mix: Mix,
     nodes: &'a dyn Nodes,
     ledger: Ledger,
@@ -113,19 +113,19 @@ pub struct Table<'a> {
     sorted: Option<RwLock<BTreeMap<[u8; KEY_LEN], u32>>>,
 }
 
-impl<'a> Table<'a> {
-    /// Creates the state from `book`, whose keys must all have a value.
-    pub fn new(mix: Mix, book: &Book, payload: usize, nodes: &'a dyn Nodes) -> Self {
-        let loaded = u32::try_from(book.len()).expect("a key's number is a u32");
+impl<'a> SharedKeys<'a> {
+    /// Creates the state from the expected keys, which must all have a value.
+    pub fn new(mix: Mix, expected_keys: &ExpectedKeys, payload: usize, nodes: &'a dyn Nodes) -> Self {
+        let loaded = u32::try_from(expected_keys.len()).expect("a key's number is a u32");
         let sorted =
             (mix.first == Action::Scan).then(|| RwLock::new((0..loaded).map(|id| (key(id), id)).collect()));
-        let ledger = Ledger::new(book, payload);
+        let ledger = Ledger::new(expected_keys, payload);
         Self { mix, nodes, ledger, loaded, settled: loaded.into(), ahead: Mutex::default(), sorted }
     }
 
     /// Returns the state of all keys at the end of the phase.
-    pub fn into_book(self) -> Book {
-        self.ledger.into_book()
+    pub fn into_expected_keys(self) -> ExpectedKeys {
+        self.ledger.into_expected_keys()
     }
 
     fn end_insert(&self, id: u32, is_written: bool) {
@@ -142,84 +142,88 @@ impl<'a> Table<'a> {
 
 /// One concurrent caller.
 pub struct Caller<'a> {
-    table: &'a Table<'a>,
+    keys: &'a SharedKeys<'a>,
     random: Random,
-    turn: usize,
+    next_client: usize,
 }
 
 impl<'a> Caller<'a> {
     /// `number` seeds the caller's random choices.
-    pub fn new(number: usize, table: &'a Table<'a>) -> Self {
-        Self { table, random: Random::new(number as u64), turn: number }
+    pub fn new(number: usize, keys: &'a SharedKeys<'a>) -> Self {
+        Self { keys, random: Random::new(number as u64), next_client: number }
     }
 
     /// Runs operations until the phase ends.
-    pub async fn work(&mut self, shift: &Shift<'_>) {
-        shift.repeat(async || self.operate(shift).await).await;
+    pub async fn work(&mut self, worker: &Worker<'_>) {
+        worker.repeat(async || self.operate(worker).await).await;
     }
 
-    async fn operate(&mut self, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let Table { mix, ledger, nodes, loaded, settled, .. } = self.table;
+    async fn operate(&mut self, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let SharedKeys { mix, ledger, nodes, loaded, settled, .. } = self.keys;
         let id = choose(mix.distribution, *loaded, settled.load(Ordering::Acquire), &mut self.random);
         let action = if self.random.below(100) < mix.percent { mix.first } else { mix.second };
         match action {
-            Action::Read => self.read(id, shift).await,
-            Action::Update => self.write(id, shift).await,
-            Action::Scan => self.scan(id, shift).await,
+            Action::Read => self.read(id, worker).await,
+            Action::Update => self.write(id, worker).await,
+            Action::Scan => self.scan(id, worker).await,
             Action::ReadModifyWrite => {
-                self.read(id, shift).await?;
-                self.write(id, shift).await
+                self.read(id, worker).await?;
+                self.write(id, worker).await
             }
             Action::Insert => {
                 let id = ledger.add(|id| nodes.shard_of(&key(id)));
-                let outcome = self.write(id, shift).await;
-                self.table.end_insert(id, outcome.is_ok());
+                let outcome = self.write(id, worker).await;
+                self.keys.end_insert(id, outcome.is_ok());
                 outcome
             }
         }
     }
 
-    async fn write(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let write = self.table.ledger.begin_write(id);
-        let outcome = shift.put(&write.0, &mut self.turn).await.map_err(|error| shift.write_failed(&error));
-        let verdict = self.table.ledger.end_write(write, outcome);
+    async fn write(&mut self, id: u32, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let write = self.keys.ledger.begin_write(id);
+        let outcome =
+            worker.put(&write.0, &mut self.next_client).await.map_err(|error| worker.write_failed(&error));
+        let verdict = self.keys.ledger.end_write(write, outcome);
         if verdict != Verdict::Right {
-            shift.tally.borrow_mut().verdict(verdict, || format!("the write {write:?} ended as {outcome:?}"));
+            worker
+                .tally
+                .borrow_mut()
+                .verdict(verdict, || format!("the write {write:?} ended as {outcome:?}"));
         }
         outcome.map(|_| Operation::Put)
     }
 
-    async fn read(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let (shard, before) = self.table.ledger.begin_read(id);
-        let call = shift.site.client(shard, &mut self.turn).get_versioned(prefix::before(&key(id)));
-        let found = call.await.map_err(|error| shift.read_failed(&error))?;
-        let verdict = self.table.ledger.end_read(id, before, found.as_ref());
+    async fn read(&mut self, id: u32, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let (shard, before) = self.keys.ledger.begin_read(id);
+        let call = worker.target.client(shard, &mut self.next_client).get_versioned(prefix::before(&key(id)));
+        let found = call.await.map_err(|error| worker.read_failed(&error))?;
+        let verdict = self.keys.ledger.end_read(id, before, found.as_ref());
         let order = found.map(|found| found.version);
         let describe = || format!("key {id} was {before:?}, but a read showed order {order:?}");
-        shift.tally.borrow_mut().verdict(verdict, describe);
+        worker.tally.borrow_mut().verdict(verdict, describe);
         Ok(Operation::Get)
     }
 
-    async fn scan(&mut self, id: u32, shift: &Shift<'_>) -> Result<Operation, ErrorKind> {
-        let ledger = &self.table.ledger;
+    async fn scan(&mut self, id: u32, worker: &Worker<'_>) -> Result<Operation, ErrorKind> {
+        let ledger = &self.keys.ledger;
         let start = key(id);
         let limit = self.random.below(SCAN_ROWS_MAX) as usize + 1;
-        let sorted = self.table.sorted.as_ref().expect("a workload with scans sorts its keys");
+        let sorted = self.keys.sorted.as_ref().expect("a workload with scans sorts its keys");
         let known = |(key, &id): (&[u8; KEY_LEN], &u32)| (*key, ledger.begin_read(id).1);
         let expected =
-            shift.check_scan(|| Vec::from_iter(sorted.read().range(start..).take(limit).map(known)));
+            worker.check_scan(|| Vec::from_iter(sorted.read().range(start..).take(limit).map(known)));
 
         let options =
             ScanOptions::range(prefix::before(&start).into_owned(), prefix::range().end).limit(limit);
-        let call = shift.site.client(ledger.begin_read(id).0, &mut self.turn).scan(options);
-        let mut rows = call.await.map_err(|error| shift.read_failed(&error))?;
+        let call = worker.target.client(ledger.begin_read(id).0, &mut self.next_client).scan(options);
+        let mut rows = call.await.map_err(|error| worker.read_failed(&error))?;
         for row in rows.iter_mut() {
             row.key.advance(prefix::get().len().min(row.key.len()));
         }
 
-        let verdict = shift.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
+        let verdict = worker.check_scan(|| ledger.end_scan(&start, limit, &expected, &rows));
         let describe = || format!("a scan for {limit} rows from key {id}, which returned {}", rows.len());
-        shift.tally.borrow_mut().verdict(verdict, describe);
+        worker.tally.borrow_mut().verdict(verdict, describe);
         Ok(Operation::Get)
     }
 }
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     /// Returns the most frequently chosen of `keys` keys, and its share in percent.
-    fn favourite(distribution: Distribution, keys: u32) -> (usize, u32) {
+    fn most_frequent(distribution: Distribution, keys: u32) -> (usize, u32) {
         let mut counts = vec![0; keys as usize];
         let mut random = Random::new(1);
         for _ in 0..100_000 {
@@ -241,10 +245,10 @@ mod tests {
 
     /// The first of n ranks has a probability of 1 / (1^-0.99 + ... + n^-0.99).
     #[test]
-    fn each_distribution_has_its_favourite_key() {
-        assert_eq!(favourite(Distribution::Uniform, 1000).1, 0);
-        assert_eq!(favourite(Distribution::Zipfian, 1000).1, 4);
-        assert_eq!(favourite(Distribution::Zipfian, 1001), favourite(Distribution::Zipfian, 1000));
-        assert_eq!(favourite(Distribution::Latest, 1001), (1000, 13));
+    fn hottest_key_of_each_distribution_gets_the_expected_share() {
+        assert_eq!(most_frequent(Distribution::Uniform, 1000).1, 0);
+        assert_eq!(most_frequent(Distribution::Zipfian, 1000).1, 4);
+        assert_eq!(most_frequent(Distribution::Zipfian, 1001), most_frequent(Distribution::Zipfian, 1000));
+        assert_eq!(most_frequent(Distribution::Latest, 1001), (1000, 13));
     }
 }

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_innermost_mount_holds_the_directory() {
+    fn disk_of_a_directory_is_its_innermost_mount() {
         let mounts = "22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                       30 22 0:26 / /tmp rw - tmpfs tmpfs rw\n\
                       31 22 0:27 / /tmpfile rw - xfs /dev/vdb rw\n";
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_by_their_whole_name() {
+    fn proc_field_is_found_by_its_full_name() {
         assert_eq!(field("model\t: 3\nmodel name\t: A B\n", "model name").as_deref(), Some("A B"));
         assert_eq!(field("MemTotal:  12 kB\n", "MemTotal").as_deref(), Some("12 kB"));
         assert_eq!(field("a : b\n", "c"), None);

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_add_up_to_the_time_of_the_process() {
+    fn cpu_time_by_part_adds_up_to_the_process_total() {
         let thread =
             |id, name, user| parse(&format!("{id} ({name}) S 1 1 1 0 -1 0 9 9 9 9 {user} 50 7 7")).unwrap();
         let before = Threads([thread(1, "floe-n1-c0", 100), thread(2, "it (ended) ", 0)].into());

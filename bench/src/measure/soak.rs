@@ -59,7 +59,7 @@ impl Sampler {
 
     /// Compares the two halves of the samples.
     pub fn finish(self) -> Soak {
-        Soak::judge(self.samples)
+        Soak::evaluate(self.samples)
     }
 }
 
@@ -81,7 +81,7 @@ pub struct Soak {
 }
 
 impl Soak {
-    fn judge(samples: Vec<Sample>) -> Self {
+    fn evaluate(samples: Vec<Sample>) -> Self {
         let halves = samples.split_at(samples.len() / 2);
         let highest = |of: fn(&Sample) -> u64| {
             let max = |half: &[Sample]| half.iter().map(of).max().unwrap_or(0);
@@ -126,30 +126,30 @@ mod tests {
             rss_bytes: rss << 20,
             wal_bytes: wal << 20,
         };
-        Soak::judge((0..).zip(mib).map(sample).collect())
+        Soak::evaluate((0..).zip(mib).map(sample).collect())
     }
 
     #[test]
-    fn growth_that_ends_in_the_first_half_is_bounded() {
+    fn soak_passes_if_growth_ends_in_the_first_half() {
         let grows = [100, 400, 900, 1000, 990, 1010, 1000, 950];
         assert!(soak(grows.map(|mib| (mib, 3 * mib))).bounded);
     }
 
     #[test]
-    fn growth_in_the_second_half_is_found_in_memory_and_in_logs() {
+    fn soak_fails_if_memory_or_wal_grows_in_the_second_half() {
         let leaks = (0..60).map(|at| 1000 + 10 * at);
         assert!(!soak(leaks.clone().map(|mib| (mib, 500))).bounded);
         assert!(!soak(leaks.map(|mib| (500, mib))).bounded);
     }
 
     #[test]
-    fn too_few_samples_show_nothing() {
+    fn soak_fails_with_too_few_samples() {
         assert!(!soak([(100, 100); SAMPLES_MIN - 1]).bounded);
         assert!(soak([(100, 100); SAMPLES_MIN]).bounded);
     }
 
     #[test]
-    fn files_of_a_log_are_counted_in_every_depth() {
+    fn sampler_sums_nested_wal_files_once_per_interval() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("wal/0")).unwrap();
         fs::write(dir.path().join("wal/0/segment"), [0; 1000]).unwrap();

@@ -25,12 +25,12 @@ pub fn cpu_time_of_thread() -> Duration {
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-fn cpu_time_of(whom: libc::c_int) -> Duration {
+fn cpu_time_of(target: libc::c_int) -> Duration {
     // SAFETY: `rusage` consists of integers, so all zeros is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: the pointer refers to a valid local `rusage`, which the call fills in.
-    let result = unsafe { libc::getrusage(whom, &mut usage) };
-    assert_eq!(result, 0, "getrusage({whom}) fails only on a bad pointer or for somebody unknown");
+    let result = unsafe { libc::getrusage(target, &mut usage) };
+    assert_eq!(result, 0, "getrusage({target}) fails only on a bad pointer or an invalid target");
     of_timeval(usage.ru_utime) + of_timeval(usage.ru_stime)
 }
 
@@ -49,13 +49,14 @@ pub fn precise_timers() {
 /// Makes the kernel kill the command's process when this thread exits, so that a killed benchmark leaves no server
 /// behind.
 pub fn end_with_this_thread(command: &mut Command) {
-    let ask = || {
+    let set_death_signal = || {
         // SAFETY: the call takes no pointers.
         unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong) };
         Ok(())
     };
-    // SAFETY: `ask` makes one system call. It takes no lock and allocates nothing, so it may run after a fork.
-    unsafe { command.pre_exec(ask) };
+    // SAFETY: `set_death_signal` makes one system call. It takes no lock and allocates nothing, so it may run after a
+    // fork.
+    unsafe { command.pre_exec(set_death_signal) };
 }
 
 /// The bytes that this process has read from disk, or 0 if the kernel doesn't report it.
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_what_we_use() {
+    fn cpu_time_and_resident_memory_are_read_from_the_kernel() {
         let before = cpu_time();
         let mut sum = 0u64;
         while cpu_time() == before {

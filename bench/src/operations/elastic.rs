@@ -14,16 +14,16 @@
 mod transfer;
 
 use self::transfer::Transfer;
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, not_negative};
 use crate::common::progress::Progress;
-use crate::common::text::{micros, table_row, whole};
-use crate::harness::processes::{Floe, Nodes};
+use crate::common::text::{micros, optional_micros, table_row, whole};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
 use crate::harness::traffic::{self, Second, Traffic};
 use crate::load::tally::Tally;
 use crate::report::page::Page;
-use crate::report::{Head, plot, write_json};
+use crate::report::{ReportHeader, plot, write_json};
 use clap::{Args, value_parser};
 use floe::{Client, ClusterStatus, NodeState};
 use serde::Serialize;
@@ -32,14 +32,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// A step fails if the set of pending moves doesn't change for this long.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 /// The name of the only step that uses exactly-once writes. A plain write that is in flight on the killed node
 /// would have an unknown outcome.
-const KILL: &str = "kill, repair";
+const KILL_STEP: &str = "kill, repair";
 
 /// The options of `elastic`.
 #[derive(Args, Clone, Debug)]
@@ -75,7 +75,7 @@ pub struct ElasticOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     steps: Vec<Step>,
     /// The number of correct reads, both during the steps and in the final verification.
     verified: u64,
@@ -99,26 +99,38 @@ struct Step {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &ElasticOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let (steps, mut traffic) = resize(options, &floe, &home.path().join("cluster"))?;
-    let (transfer, moved) = transfer::measure(&floe, &home.path().join("transfer"), options.move_megabytes)?;
-    traffic.found.add(&moved);
-    traffic.found.say_samples();
-    let Tally { verified, lost, wrong, .. } = traffic.found;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let (steps, mut traffic) = resize(options, &floe, &data_dir.path().join("cluster"))?;
+    let (transfer, moved) =
+        transfer::measure(&floe, &data_dir.path().join("transfer"), options.move_megabytes)?;
+    traffic.totals.add(&moved);
+    traffic.totals.print_samples();
+    let Tally { verified, lost, wrong, .. } = traffic.totals;
     let timeline = traffic.timeline;
-    let report =
-        Report { head: Head::new("elastic", home.path()), steps, verified, lost, wrong, transfer, timeline };
+    let report = Report {
+        head: ReportHeader::new("elastic", data_dir.path()),
+        steps,
+        verified,
+        lost,
+        wrong,
+        transfer,
+        timeline,
+    };
     let text = report.text();
     print!("{text}");
     write_json(&report, options.output.json.as_deref())?;
     report.page().write(&report.head, &text, options.html.as_deref())?;
-    home.close(lost + wrong > 0);
+    data_dir.close(lost + wrong > 0);
     Ok(lost + wrong == 0)
 }
 
-fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step>, Traffic), BenchError> {
-    let mut nodes = Nodes::found(floe, dir, &format!("shards = {}", options.shards))?;
+fn resize(
+    options: &ElasticOptions,
+    floe: &FloeBinary,
+    dir: &Path,
+) -> Result<(Vec<Step>, Traffic), BenchError> {
+    let mut nodes = NodeProcesses::bootstrap(floe, dir, &format!("shards = {}", options.shards))?;
     let mut traffic = Traffic::fill(&nodes, options.megabytes)?;
     // Use the same client as the load. It was only given the first node, and has to discover the others.
     let client = traffic.client();
@@ -129,12 +141,12 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
     client.set_policy(policy).wait()?;
 
     let mut step = |name, up: usize, act: &mut dyn FnMut() -> Result<(), BenchError>| {
-        if name == KILL {
+        if name == KILL_STEP {
             traffic.write_exactly_once();
         }
         let began_seconds = traffic.seconds();
         let (cluster, tally) =
-            traffic.during(options.rate, || act().and_then(|()| await_rest(&client, name, up)));
+            traffic.during(options.rate, || act().and_then(|()| await_balanced(&client, name, up)));
         let cluster = cluster?;
         let seconds = traffic.seconds() - began_seconds;
         let up = cluster.nodes.iter().filter(|node| node.state == NodeState::Up);
@@ -149,7 +161,7 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
         })
     };
 
-    let drain = |nodes: &mut Nodes, node: usize| {
+    let drain = |nodes: &mut NodeProcesses, node: usize| {
         floe.run(&["drain", "--endpoints", &nodes.endpoints(), &node.to_string()])
             .and_then(|_| nodes.stop(node))
     };
@@ -161,42 +173,42 @@ fn resize(options: &ElasticOptions, floe: &Floe, dir: &Path) -> Result<(Vec<Step
             Ok(())
         })?,
         step("drain to 3", 3, &mut || drain(&mut nodes, 1).and_then(|()| drain(&mut nodes, 2)))?,
-        step(KILL, 3, &mut || nodes.kill(3).and_then(|()| nodes.join()))?,
+        step(KILL_STEP, 3, &mut || nodes.kill(3).and_then(|()| nodes.join()))?,
     ];
     traffic.verify();
     Ok((steps, traffic))
 }
 
 /// Waits until `up` nodes are up, no shard is under-replicated, and nothing is left to move.
-fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, BenchError> {
+fn await_balanced(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, BenchError> {
     let progress = Progress::new(name, 1);
     let mut moves = Vec::new();
     let mut moved_at = Instant::now();
-    let mut told_at = moved_at;
+    let mut reported_at = moved_at;
     loop {
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
         let cluster = client.cluster().wait()?;
         let count = |state| cluster.nodes.iter().filter(|node| node.state == state).count();
         let replicas = format!(
             "replicas per node: {:?}",
             Vec::from_iter(cluster.nodes.iter().map(|node| node.replicas))
         );
-        let is_whole =
+        let is_healthy =
             count(NodeState::Up) == up && count(NodeState::Silent) == 0 && cluster.under_replicated == 0;
-        if cluster.is_settled && is_whole {
+        if cluster.is_settled && is_healthy {
             progress.finish(&replicas);
             return Ok(cluster);
         }
-        if told_at.elapsed() >= TELL_EVERY {
-            told_at = Instant::now();
-            progress.say(&replicas);
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = Instant::now();
+            progress.print_line(&replicas);
         }
         if moves != cluster.moves {
             moves = cluster.moves;
             moved_at = Instant::now();
-        } else if moved_at.elapsed() > PATIENCE {
+        } else if moved_at.elapsed() > STALL_TIMEOUT {
             return Err(BenchError::Command {
-                said: format!("{name}: rebalancing is not making progress: {cluster:?}"),
+                message: format!("{name}: rebalancing is not making progress: {cluster:?}"),
             });
         }
     }
@@ -204,7 +216,7 @@ fn await_rest(client: &Client, name: &str, up: usize) -> Result<ClusterStatus, B
 
 impl Step {
     /// The percentage by which the fullest node's data exceeds that of the emptiest.
-    fn spread(&self) -> f64 {
+    fn imbalance_percent(&self) -> f64 {
         let least = self.bytes_per_node.iter().min();
         let most = self.bytes_per_node.iter().max();
         least.zip(most).map_or(0.0, |(&least, &most)| 100.0 * (most - least) as f64 / least.max(1) as f64)
@@ -220,11 +232,11 @@ impl Report {
             row("", &|step| step.name.into()),
             row("seconds", &|step| format!("{:.1}", step.seconds)),
             row("ops/s", &|step| whole(step.ops_per_second)),
-            row("latency p99", &|step| micros(step.p99_us)),
-            row("times the quiet p99", &|step| format!("{:.1}", step.p99_us / quiet)),
+            row("latency p99", &|step| optional_micros(step.p99_us)),
+            row("p99 / quiet p99", &|step| format!("{:.1}", step.p99_us / quiet)),
             row("failed requests", &|step| step.errors.values().sum::<u64>().to_string()),
             row("  outcome unknown", &|step| step.errors.get("unknown").unwrap_or(&0).to_string()),
-            row("bytes per node differ by", &|step| format!("{:.1} %", step.spread())),
+            row("data size imbalance", &|step| format!("{:.1} %", step.imbalance_percent())),
             format!("\n{transfer}\n{verified} values right, {lost} lost, {wrong} wrong\n"),
         ]
         .concat()
@@ -239,7 +251,9 @@ impl Report {
             ("Operations per second", plot::marked(&line(|at| at.ops_per_second), &marks, whole)),
             (
                 "p99 of each second",
-                plot::marked(&line(|at| at.p99_us.max(1.0).log10()), &marks, |it| micros(10f64.powf(it))),
+                plot::marked(&line(|at| at.p99_us.max(1.0).log10()), &marks, |power| {
+                    micros(10f64.powf(power))
+                }),
             ),
         ];
         let mut page = Page::default();

@@ -7,16 +7,16 @@
 //! beyond that. All counts are measured in one process in ascending order, so each cluster reuses the memory that
 //! the previous, smaller one freed.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, positive, shard_count};
 use crate::common::setup::Setup;
 use crate::common::text::whole;
-use crate::load::members::{Activity, Members, Places};
+use crate::load::local_cluster::{Activity, LocalCluster, NodeLayout};
 use crate::load::nodes::Nodes;
-use crate::load::testbed::open_members;
+use crate::load::testbed::open_local_cluster;
 use crate::measure::usage;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::Args;
 use floe::watch::Event;
 use serde::Serialize;
@@ -27,11 +27,11 @@ use std::time::{Duration, Instant};
 /// look steady although it is about to drop.
 const QUIET_AFTER: Duration = Duration::from_secs(2);
 /// Traffic is steady when the bytes sent in two consecutive seconds differ by at most this fraction.
-const STEADY: f64 = 0.02;
+const TRAFFIC_CHANGE_MAX: f64 = 0.02;
 /// The maximum time to wait for the groups to become quiescent.
-const PATIENCE: Duration = Duration::from_secs(120);
+const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Leaders are balanced when the nodes' leader counts differ by at most this much.
-const EVEN: usize = 1;
+const LEADER_IMBALANCE_MAX: usize = 1;
 
 /// The options of `idle`.
 #[derive(Args, Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct IdleOptions {
 
 /// The results for one number of shards.
 #[derive(Clone, Debug, Serialize)]
-struct Figures {
+struct IdleResult {
     shards: u32,
     replicas: u64,
     seconds: f64,
@@ -70,89 +70,89 @@ struct Figures {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     nodes: u8,
-    figures: Vec<Figures>,
+    figures: Vec<IdleResult>,
 }
 
 /// Runs the benchmark. Returns false if a shard lost its leader.
 pub fn run(options: &IdleOptions) -> Result<bool, BenchError> {
     let mut shards = options.shards.clone();
     shards.sort_unstable();
-    let mut cluster = Setup::default();
-    let mut figures: Vec<Figures> = Vec::new();
+    let mut setup = Setup::default();
+    let mut figures: Vec<IdleResult> = Vec::new();
     for shards in shards {
-        cluster.shards = vec![shards];
-        let home = Home::new(options.output.dir.as_deref(), false)?;
-        let places = Places::choose(home.path(), &cluster)?;
-        let (members, _) = open_members(&places, &cluster, "opening")?;
-        await_quiet(&members);
+        setup.shards = vec![shards];
+        let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+        let layout = NodeLayout::choose(data_dir.path(), &setup)?;
+        let (cluster, _) = open_local_cluster(&layout, &setup, "opening")?;
+        await_quiet(&cluster);
         if options.watch {
-            let mut events = members.site(&places, &cluster)?.clients[0].watch(..).into_iter();
+            let mut events = cluster.target(&layout, &setup)?.clients[0].watch(..).into_iter();
             events
-                .find(|it| !matches!(it, Ok(Event::Rows { .. } | Event::Progress)))
+                .find(|event| !matches!(event, Ok(Event::Rows { .. } | Event::Progress)))
                 .transpose()
                 .map_err(floe::Error::from)?;
             // Keep consuming events. The thread exits when the nodes shut down.
             std::thread::spawn(|| events.map_while(Result::ok).count());
-            await_quiet(&members);
+            await_quiet(&cluster);
         }
 
-        let mut one = measure(&members, &cluster, Duration::from_secs_f64(options.seconds));
-        one.rss_bytes_per_replica = figures.first().and_then(|first| per_replica(first, &one));
-        members.close();
-        home.close(false);
-        println!("{}", line(&one));
-        figures.push(one);
+        let mut result = measure(&cluster, &setup, Duration::from_secs_f64(options.seconds));
+        result.rss_bytes_per_replica = figures.first().and_then(|first| per_replica(first, &result));
+        cluster.close();
+        data_dir.close(false);
+        println!("{}", line(&result));
+        figures.push(result);
     }
 
-    let is_sound = figures.iter().all(|one| one.elections == 0);
-    let head = Head::new("idle", options.output.dir.as_deref().unwrap_or(Path::new(".")));
-    write_json(&Report { head, nodes: cluster.nodes, figures }, options.output.json.as_deref())?;
-    Ok(is_sound)
+    let has_passed = figures.iter().all(|result| result.elections == 0);
+    let head = ReportHeader::new("idle", options.output.dir.as_deref().unwrap_or(Path::new(".")));
+    write_json(&Report { head, nodes: setup.nodes, figures }, options.output.json.as_deref())?;
+    Ok(has_passed)
 }
 
 /// Waits until the leaders are balanced and the traffic is steady. If that never happens, it returns after
-/// `PATIENCE`, and the extra activity shows up in the results.
-fn await_quiet(members: &Members) {
+/// `QUIESCENCE_TIMEOUT`, and the extra activity shows up in the results.
+fn await_quiet(cluster: &LocalCluster) {
     let begun = Instant::now();
     std::thread::sleep(QUIET_AFTER);
     let second = || {
-        let before = members.activity().bytes;
+        let before = cluster.activity().bytes;
         std::thread::sleep(Duration::from_secs(1));
-        members.activity().bytes - before
+        cluster.activity().bytes - before
     };
     let mut before = second();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < QUIESCENCE_TIMEOUT {
         let now = second();
-        if is_steady(before, now) && is_even(&members.spread()) {
+        if is_steady(before, now) && are_leaders_balanced(&cluster.leaders_per_node()) {
             return;
         }
         before = now;
     }
 }
 
-fn is_even(leads: &[usize]) -> bool {
-    leads.iter().all(|one| leads.iter().all(|other| one.abs_diff(*other) <= EVEN))
+fn are_leaders_balanced(leads: &[usize]) -> bool {
+    leads.iter().all(|one| leads.iter().all(|other| one.abs_diff(*other) <= LEADER_IMBALANCE_MAX))
 }
 
 fn is_steady(before: u64, now: u64) -> bool {
-    before.abs_diff(now) as f64 <= STEADY * before.max(now) as f64
+    before.abs_diff(now) as f64 <= TRAFFIC_CHANGE_MAX * before.max(now) as f64
 }
 
-fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
+fn measure(cluster: &LocalCluster, options: &Setup, time: Duration) -> IdleResult {
     let begun = Instant::now();
     let cpu = usage::cpu_time();
-    let before = members.activity();
+    let before = cluster.activity();
     std::thread::sleep(time);
     let seconds = begun.elapsed().as_secs_f64();
     let cpu = usage::cpu_time() - cpu;
-    let after = members.activity();
+    let after = cluster.activity();
     let Activity { frames, bytes, turns, elections } = after;
     let frames = frames - before.frames;
     let bytes = bytes - before.bytes;
     let turns = turns - before.turns;
-    Figures {
+    IdleResult {
         shards: options.shards(),
         replicas: u64::from(options.shards()) * u64::from(options.replicas()),
         seconds,
@@ -166,24 +166,24 @@ fn measure(members: &Members, options: &Setup, time: Duration) -> Figures {
     }
 }
 
-fn per_replica(first: &Figures, one: &Figures) -> Option<f64> {
-    let more = one.replicas.checked_sub(first.replicas).filter(|more| *more > 0)?;
-    Some(one.rss_bytes.saturating_sub(first.rss_bytes) as f64 / more as f64)
+fn per_replica(first: &IdleResult, result: &IdleResult) -> Option<f64> {
+    let more = result.replicas.checked_sub(first.replicas).filter(|more| *more > 0)?;
+    Some(result.rss_bytes.saturating_sub(first.rss_bytes) as f64 / more as f64)
 }
 
-fn line(one: &Figures) -> String {
-    let memory = one
+fn line(result: &IdleResult) -> String {
+    let memory = result
         .rss_bytes_per_replica
         .map_or_else(String::new, |bytes| format!(", {} B per additional replica", whole(bytes)));
     format!(
         "{:>6} shards: {:.2} % of a CPU, {:.0} frames/s of {:.0} B, {:.0} turns/s, {} elections, {} MiB{memory}",
-        one.shards,
-        one.cpu_percent,
-        one.frames_per_second,
-        one.bytes_per_frame,
-        one.turns_per_second,
-        one.elections,
-        one.rss_bytes >> 20,
+        result.shards,
+        result.cpu_percent,
+        result.frames_per_second,
+        result.bytes_per_frame,
+        result.turns_per_second,
+        result.elections,
+        result.rss_bytes >> 20,
     )
 }
 
@@ -192,8 +192,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_per_replica_is_what_comes_on_top_of_the_first() {
-        let first = Figures {
+    fn memory_per_replica_is_the_growth_over_the_smallest_cluster() {
+        let first = IdleResult {
             shards: 1,
             replicas: 3,
             seconds: 1.0,
@@ -205,13 +205,13 @@ mod tests {
             rss_bytes: 1_000,
             rss_bytes_per_replica: None,
         };
-        let more = Figures { replicas: 13, rss_bytes: 21_000, ..first.clone() };
+        let more = IdleResult { replicas: 13, rss_bytes: 21_000, ..first.clone() };
         assert_eq!(per_replica(&first, &more), Some(2_000.0));
-        assert_eq!(per_replica(&first, &first), None, "there is none on top");
+        assert_eq!(per_replica(&first, &first), None, "the first cluster has no additional replicas");
     }
 
     #[test]
-    fn a_second_with_less_traffic_than_the_one_before_is_not_steady() {
+    fn traffic_that_changes_by_a_tenth_is_not_steady() {
         assert!(is_steady(0, 0) && is_steady(10_000, 9_900));
         assert!(!is_steady(10_000, 9_000) && !is_steady(9_000, 10_000));
     }

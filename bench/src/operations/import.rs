@@ -6,16 +6,16 @@
 
 mod rows;
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, not_negative};
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::whole;
-use crate::harness::processes::{Floe, Nodes};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
 use crate::measure::usage;
 use crate::operations::import::rows::{Comparison, Rows};
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use serde::Serialize;
 use std::fs::File;
@@ -26,11 +26,11 @@ use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 /// How long a killed node stays down before it is restarted.
-const AWAY: Duration = Duration::from_millis(500);
+const DOWNTIME: Duration = Duration::from_millis(500);
 /// How often to check whether the import has ended.
 const POLL: Duration = Duration::from_millis(10);
 /// How often the nodes' memory and WAL size are sampled.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The options of `import`.
 #[derive(Args, Clone, Debug)]
@@ -68,7 +68,7 @@ pub struct ImportOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// The number of node processes. Each has a replica of every shard.
     nodes: usize,
     shards: u32,
@@ -95,30 +95,30 @@ struct Report {
     /// The total CPU time of all child processes.
     cpu_seconds: f64,
     #[serde(flatten)]
-    found: Comparison,
+    comparison: Comparison,
 }
 
 /// Runs the benchmark. Returns false if a row is lost or wrong.
 pub fn run(options: &ImportOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let mut rows = Rows::new(options.seed, options.rows);
     rows.padding = options.padding;
-    let file = home.path().join("rows.tsv");
+    let file = data_dir.path().join("rows.tsv");
     let out = File::create(&file).map_err(BenchError::file(&file))?;
     let bytes = rows.write(&mut BufWriter::new(out)).map_err(BenchError::file(&file))?;
-    let report = measure(options, &floe, home.path(), &rows, bytes)?;
+    let report = measure(options, &floe, data_dir.path(), &rows, bytes)?;
     print(&report);
     write_json(&report, options.output.json.as_deref())?;
-    let Comparison { lost, wrong, .. } = report.found;
-    let is_sound = lost == 0 && wrong == 0;
-    home.close(!is_sound);
-    Ok(is_sound)
+    let Comparison { lost, wrong, .. } = report.comparison;
+    let has_passed = lost == 0 && wrong == 0;
+    data_dir.close(!has_passed);
+    Ok(has_passed)
 }
 
 fn measure(
     options: &ImportOptions,
-    floe: &Floe,
+    floe: &FloeBinary,
     dir: &Path,
     rows: &Rows,
     bytes: u64,
@@ -127,15 +127,17 @@ fn measure(
         shards @ 2.. if options.fit_shards => Rows::boundaries(shards),
         shards => format!("shards = {shards}"),
     };
-    let mut nodes = Nodes::start(floe, dir, NODES, &shards, options.store)?;
-    let Imported { kills, took, memory_peak, log_peak } = import(&mut nodes, floe, dir, options.kill_every)?;
+    let mut nodes = NodeProcesses::start(floe, dir, NODES, &shards, options.store)?;
+    let Imported { kills, took, memory_peak, wal_peak } = import(&mut nodes, floe, dir, options.kill_every)?;
     if options.kill_every > 0.0 && kills < NODES {
         return Err(BenchError::TooFewKills { kills, nodes: NODES });
     }
 
     // An older `floe` binary doesn't report this, so ignore errors.
-    let leads =
-        nodes.client()?.cluster().wait().iter().flat_map(|it| &it.nodes).map(|node| node.leads).collect();
+    let leads = match nodes.client()?.cluster().wait() {
+        Ok(status) => status.nodes.iter().map(|node| node.leads).collect(),
+        Err(_) => Vec::new(),
+    };
 
     (1..=NODES).try_for_each(|node| nodes.kill(node))?;
     let begun = Instant::now();
@@ -152,10 +154,10 @@ fn measure(
     // A child's CPU time is only counted after it has exited.
     drop(nodes);
     let file = File::open(&exported).map_err(BenchError::file(&exported))?;
-    let found = rows.compare(&mut BufReader::new(file)).map_err(BenchError::file(&exported))?;
+    let comparison = rows.compare(&mut BufReader::new(file)).map_err(BenchError::file(&exported))?;
     let import_seconds = took.as_secs_f64();
     Ok(Report {
-        head: Head::new("import", dir),
+        head: ReportHeader::new("import", dir),
         nodes: NODES,
         shards: options.shards,
         leads,
@@ -168,11 +170,11 @@ fn measure(
         import_mb_per_second: bytes as f64 / 1e6 / import_seconds,
         import_rows_per_second: f64::from(options.rows) / import_seconds,
         node_memory_peak_bytes: memory_peak,
-        node_log_peak_bytes: log_peak,
+        node_log_peak_bytes: wal_peak,
         recovery_seconds: recovered.as_secs_f64(),
         export_seconds,
         cpu_seconds: usage::cpu_time_of_ended_children().as_secs_f64(),
-        found,
+        comparison,
     })
 }
 
@@ -181,11 +183,16 @@ struct Imported {
     kills: usize,
     took: Duration,
     memory_peak: u64,
-    log_peak: u64,
+    wal_peak: u64,
 }
 
 /// Imports the file, and kills the nodes in turn until the import has finished.
-fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Result<Imported, BenchError> {
+fn import(
+    nodes: &mut NodeProcesses<'_>,
+    floe: &FloeBinary,
+    dir: &Path,
+    kill_every: f64,
+) -> Result<Imported, BenchError> {
     let file = dir.join("rows.tsv");
     let endpoints = nodes.endpoints();
     let file = file.to_string_lossy();
@@ -194,39 +201,39 @@ fn import(nodes: &mut Nodes<'_>, floe: &Floe, dir: &Path, kill_every: f64) -> Re
         let importing = scope.spawn(|| {
             let begun = Instant::now();
             let done = floe.run(&["import", "--key", "1", "--endpoints", &endpoints, &file]);
-            done.map(|said| (said, begun.elapsed()))
+            done.map(|message| (message, begun.elapsed()))
         });
         let mut kills = 0;
-        let mut next = Instant::now() + Duration::from_secs_f64(kill_every);
+        let mut next_kill_at = Instant::now() + Duration::from_secs_f64(kill_every);
         let mut memory_peak = 0;
-        let mut log_peak = 0;
-        let mut look = Instant::now();
+        let mut wal_peak = 0;
+        let mut next_sample_at = Instant::now();
         while !importing.is_finished() {
             thread::sleep(POLL);
-            if Instant::now() >= look {
+            if Instant::now() >= next_sample_at {
                 let (memory, log) = nodes.peaks();
                 memory_peak = memory_peak.max(memory);
-                log_peak = log_peak.max(log);
-                look = Instant::now() + LOOK_EVERY;
+                wal_peak = wal_peak.max(log);
+                next_sample_at = Instant::now() + SAMPLE_INTERVAL;
             }
-            if kill_every > 0.0 && Instant::now() >= next {
+            if kill_every > 0.0 && Instant::now() >= next_kill_at {
                 let node = kills % NODES + 1;
                 nodes.kill(node)?;
-                thread::sleep(AWAY);
+                thread::sleep(DOWNTIME);
                 nodes.restart(node..=node)?;
                 kills += 1;
                 progress.at(0, || format!("{kills} kills"));
-                next = Instant::now() + Duration::from_secs_f64(kill_every);
+                next_kill_at = Instant::now() + Duration::from_secs_f64(kill_every);
             }
         }
-        let (said, took) = importing.join().expect("the import does not panic")?;
-        progress.finish(&said);
-        Ok(Imported { kills, took, memory_peak, log_peak })
+        let (message, took) = importing.join().expect("the import does not panic")?;
+        progress.finish(&message);
+        Ok(Imported { kills, took, memory_peak, wal_peak })
     })
 }
 
 fn print(report: &Report) {
-    let Report { rows, kills, found, .. } = report;
+    let Report { rows, kills, comparison, .. } = report;
     println!(
         "imported {rows} rows, {:.1} MB, in {:.1} s with {kills} kills: {:.2} MB/s, {} rows/s",
         report.bytes as f64 / 1e6,
@@ -235,7 +242,7 @@ fn print(report: &Report) {
         whole(report.import_rows_per_second)
     );
     println!(
-        "all killed, recovered in {:.1} s, exported in {:.1} s; {:.1} CPU seconds in total",
+        "after killing all nodes: recovered in {:.1} s, exported in {:.1} s; {:.1} CPU seconds in total",
         report.recovery_seconds, report.export_seconds, report.cpu_seconds
     );
     println!(
@@ -244,5 +251,5 @@ fn print(report: &Report) {
         report.node_log_peak_bytes as f64 / 1e6
     );
     println!("{} shards initially; leaders per node at the end: {:?}", report.shards, report.leads);
-    println!("{} rows right, {} lost, {} wrong", found.right, found.lost, found.wrong);
+    println!("{} rows right, {} lost, {} wrong", comparison.right, comparison.lost, comparison.wrong);
 }

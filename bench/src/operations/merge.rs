@@ -12,23 +12,23 @@ use clap::{Args, value_parser};
 use floe::{Client, ClusterStatus};
 use serde::Serialize;
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::Output;
 use crate::common::progress::Progress;
-use crate::common::text::micros;
-use crate::harness::processes::{Floe, Nodes};
+use crate::common::text::optional_micros;
+use crate::harness::processes::{FloeBinary, NodeProcesses};
 use crate::harness::traffic::{self, Traffic};
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 
 /// The smallest allowed split threshold.
 const SPLIT_BYTES: u64 = 1 << 20;
 const ROW_BYTES: usize = 100 << 10;
 /// Roughly how many rows a shard has after the splits.
 const ROWS_PER_SHARD: u32 = 7;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Splitting or merging is considered finished when the number of shards has been stable for this long.
-const CALM: Duration = Duration::from_secs(5);
+const STABLE_FOR: Duration = Duration::from_secs(5);
 
 /// The options of `merge`.
 #[derive(Args, Clone, Debug)]
@@ -49,7 +49,7 @@ pub struct MergeOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     shards_before: u64,
     shards_after: u64,
     seconds: f64,
@@ -61,13 +61,13 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let mut nodes = Nodes::found(&floe, home.path(), "shards = 1")?;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let mut nodes = NodeProcesses::bootstrap(&floe, data_dir.path(), "shards = 1")?;
     (0..2).try_for_each(|_| nodes.join())?;
     let mut traffic = Traffic::fill(&nodes, 2)?;
     let client = traffic.client();
-    let failed = |error: floe::Error| BenchError::Command { said: error.to_string() };
+    let failed = |error: floe::Error| BenchError::Command { message: error.to_string() };
     let ClusterStatus { shards: shards_before, mut policy, .. } =
         grow_and_drop(&client, options.shards).map_err(failed)?;
 
@@ -80,24 +80,24 @@ pub fn run(options: &MergeOptions) -> Result<bool, BenchError> {
     let p99_us = traffic::p99_us(&tally);
 
     traffic.verify();
-    traffic.found.say_samples();
+    traffic.totals.print_samples();
     let errors = BTreeMap::from_iter(tally.errors.iter().map(|(kind, count)| (kind.name(), *count)));
-    let lost = traffic.found.lost;
-    let wrong = traffic.found.wrong;
+    let lost = traffic.totals.lost;
+    let wrong = traffic.totals.wrong;
     let failures = errors.values().sum::<u64>();
     println!(
         "{shards_before} shards merge down to {shards_after} in {seconds:.1} s; latency p99 {}",
-        micros(p99_us)
+        optional_micros(p99_us)
     );
     println!("{failures} of {} requests failed; {lost} values lost, {wrong} wrong", tally.ops() + failures);
 
-    let head = Head::new("merge", home.path());
+    let head = ReportHeader::new("merge", data_dir.path());
     write_json(
         &Report { head, shards_before, shards_after, seconds, p99_us, errors, lost, wrong },
         options.output.json.as_deref(),
     )?;
     drop(nodes);
-    home.close(lost + wrong > 0);
+    data_dir.close(lost + wrong > 0);
     Ok(lost + wrong == 0)
 }
 
@@ -128,7 +128,8 @@ fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, 
     let mut changed_at = Instant::now();
     loop {
         let cluster = client.cluster().wait()?;
-        if cluster.shards <= few || changed_at.elapsed() >= if cluster.is_settled { CALM } else { 12 * CALM }
+        if cluster.shards <= few
+            || changed_at.elapsed() >= if cluster.is_settled { STABLE_FOR } else { 12 * STABLE_FOR }
         {
             progress.finish(&format!("{} shards", cluster.shards));
             return Ok(cluster);
@@ -137,6 +138,6 @@ fn await_shards(client: &Client, name: &str, few: u64) -> Result<ClusterStatus, 
             changed_at = Instant::now();
         }
         progress.at(0, || format!("{shards} shards"));
-        sleep(LOOK_EVERY);
+        sleep(POLL_INTERVAL);
     }
 }

@@ -7,15 +7,15 @@
 //! Disks also stall occasionally for unrelated reasons. So after each split, the probes run again for the same
 //! length of time, as a control.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::Output;
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::{micros, table_row};
-use crate::harness::processes::{Floe, Nodes};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
 use crate::harness::traffic::Traffic;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::Client;
 use serde::Serialize;
@@ -50,7 +50,7 @@ pub struct SplitOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     splits: u16,
     megabytes: u32,
     rate: u32,
@@ -74,25 +74,25 @@ type Longest = [Duration; PROBES.len()];
 
 /// Runs the benchmark. Returns false if a value is lost or wrong.
 pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let nodes = NodeProcesses::start(&floe, data_dir.path(), 3, "shards = 1", Store::Lsm)?;
     let client = nodes.client()?.exactly_once();
     let &SplitOptions { splits, megabytes, rate, .. } = options;
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
-    let rounds = traffic.during(rate, || split_all(&client, splits)).0?;
+    let samples = traffic.during(rate, || split_all(&client, splits)).0?;
     traffic.verify();
     drop(nodes);
 
     let quantiles = |probe: usize, when: usize| {
-        let mut all = Vec::from_iter(rounds.iter().map(|round| round[when][probe]));
+        let mut all = Vec::from_iter(samples.iter().map(|sample| sample[when][probe]));
         all.sort_unstable();
         [50, 99].map(|percent| all[(all.len() * percent).div_ceil(100) - 1].as_secs_f64() * 1e6)
     };
     let of =
         |(at, probe)| Waits { probe, during_split_us: quantiles(at, 0), without_split_us: quantiles(at, 1) };
     let waits = Vec::from_iter(PROBES.into_iter().enumerate().map(of));
-    let found = traffic.found;
+    let totals = traffic.totals;
 
     print!(
         "{}",
@@ -107,17 +107,17 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
             table_row(row.probe, row.during_split_us.into_iter().chain(row.without_split_us).map(micros))
         );
     }
-    found.say_samples();
-    let failed = found.errors.values().sum();
-    let verified = found.verified;
-    let lost = found.lost;
-    let wrong = found.wrong;
+    totals.print_samples();
+    let failed = totals.errors.values().sum();
+    let verified = totals.verified;
+    let lost = totals.lost;
+    let wrong = totals.wrong;
     println!(
         "\n{splits} splits; {failed} failed requests; {verified} values right, {lost} lost, {wrong} wrong"
     );
 
     let report = Report {
-        head: Head::new("split", home.path()),
+        head: ReportHeader::new("split", data_dir.path()),
         splits,
         megabytes,
         rate,
@@ -128,28 +128,33 @@ pub fn run(options: &SplitOptions) -> Result<bool, BenchError> {
         wrong,
     };
     write_json(&report, options.output.json.as_deref())?;
-    home.close(lost + wrong > 0);
+    data_dir.close(lost + wrong > 0);
     Ok(lost + wrong == 0)
 }
 
 fn split_all(client: &Client, splits: u16) -> Result<Vec<[Longest; 2]>, BenchError> {
     let progress = Progress::new("splitting", splits.into());
-    let mut rounds = Vec::new();
+    let mut samples = Vec::new();
     for number in 1..=splits {
         // Bit reversal gives the boundaries 1/2, 1/4, 3/4, 1/8 and so on, so each one halves a largest shard.
         let boundary = number.reverse_bits();
         let began = Instant::now();
-        let (split, during) = probed(client, boundary, || client.split_blocking(boundary.to_be_bytes()))?;
+        let (split, during) =
+            with_probes(client, boundary, || client.split_blocking(boundary.to_be_bytes()))?;
         split?;
-        rounds.push([during, probed(client, boundary, || thread::sleep(began.elapsed()))?.1]);
+        samples.push([during, with_probes(client, boundary, || thread::sleep(began.elapsed()))?.1]);
         progress.at(number.into(), String::new);
     }
     progress.finish(&format!("{} shards", client.shards().len()));
-    Ok(rounds)
+    Ok(samples)
 }
 
 /// Runs the probes while `act` runs. Returns its result, and their longest latencies.
-fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<(T, Longest), BenchError> {
+fn with_probes<T>(
+    client: &Client,
+    boundary: u16,
+    act: impl FnOnce() -> T,
+) -> Result<(T, Longest), BenchError> {
     let is_over = AtomicBool::new(false);
     let probe = |number: u16| {
         let key = (boundary - number / 2).to_be_bytes();
@@ -171,7 +176,7 @@ fn probed<T>(client: &Client, boundary: u16, act: impl FnOnce() -> T) -> Result<
         let mut all = Longest::default();
         is_over.store(true, Ordering::Relaxed);
         for (longest, probe) in all.iter_mut().zip(probes) {
-            let failed = |why: String| BenchError::Command { said: format!("a probe failed: {why}") };
+            let failed = |why: String| BenchError::Command { message: format!("a probe failed: {why}") };
             *longest = probe.join().expect("probes don't panic").map_err(failed)?;
         }
         Ok((result, all))

@@ -11,20 +11,20 @@ mod report;
 mod sweep;
 
 pub use self::options::ClusterOptions;
-use self::options::{Mode, Workload};
+use self::options::Workload;
 use self::report::{PhaseReport, Report};
 use self::sweep::Sweep;
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::text::{micros, whole};
-use crate::load::phase::{Job, Plan};
+use crate::load::phase::{Job, PhasePlan};
 use crate::load::testbed::{Host, Testbed};
 use crate::load::ycsb::{Action, Distribution, Mix};
 use crate::measure::floor;
 use crate::measure::soak::{SAMPLES_MIN, Sample, Sampler, Soak};
 use crate::measure::usage;
 use crate::report::page::Page;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -49,20 +49,20 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
     if let Some(every) = options.soak.filter(|every| options.seconds / every < SAMPLES_MIN as f64) {
         return Err(BenchError::TooFewSamples { every, seconds: options.seconds, least: SAMPLES_MIN });
     }
-    let is_local = options.soak.is_some()
+    let needs_local_cluster = options.soak.is_some()
         || options.phases.contains(&Workload::ColdGet)
         || options.setup.shards.len() > 1;
-    if is_local && options.setup.running.are_named() {
-        return Err(BenchError::NeedsOwnNodes("--soak, cold-get or a sweep over --shards"));
+    if needs_local_cluster && options.setup.running.has_endpoints() {
+        return Err(BenchError::NeedsLocalCluster("--soak, cold-get or a sweep over --shards"));
     }
 
-    eprintln!("{:>14}  {}", "measures", plan(options));
+    eprintln!("{:>14}  {}", "plan", plan(options));
     let mut reports = Vec::new();
     let mut details = Page::default();
     for &shards in &options.setup.shards {
-        let mut one = options.clone();
-        one.setup.shards = vec![shards];
-        let report = measure(&one, &mut details)?;
+        let mut single = options.clone();
+        single.setup.shards = vec![shards];
+        let report = measure(&single, &mut details)?;
         println!("\n{}", report.table());
         reports.push(report);
     }
@@ -80,25 +80,27 @@ pub fn run(options: &ClusterOptions) -> Result<bool, BenchError> {
         page.append(&details);
         page.write(&reports[0].head, &sweep.text(), html)?;
     }
-    Ok(reports.iter().all(Report::is_sound))
+    Ok(reports.iter().all(Report::has_passed))
 }
 
 /// Runs all phases on a new cluster.
 fn measure(options: &ClusterOptions, page: &mut Page) -> Result<Report, BenchError> {
-    let home = Home::new(options.setup.output.dir.as_deref(), options.setup.keep)?;
-    let mut report = new_report(options, home.path())?;
-    let mut testbed = Testbed::open(&options.setup, home.path())?;
+    let data_dir = DataDir::new(options.setup.output.dir.as_deref(), options.setup.keep)?;
+    let mut report = new_report(options, data_dir.path())?;
+    let mut testbed = Testbed::open(&options.setup, data_dir.path())?;
     let options = &match &testbed.host {
-        Host::Running(visit) => ClusterOptions { setup: visit.describe(&options.setup), ..options.clone() },
-        Host::Own(..) => options.clone(),
+        Host::External(external) => {
+            ClusterOptions { setup: external.describe(&options.setup), ..options.clone() }
+        }
+        Host::Local(..) => options.clone(),
     };
-    report.leaders_per_node = testbed.host.nodes().spread();
+    report.leaders_per_node = testbed.host.nodes().leaders_per_node();
     eprintln!("{:>14}  {:?} per node", "leaders", report.leaders_per_node);
     for &workload in &options.phases {
         report.phases.push(phase(&mut testbed, page, workload, options)?);
     }
     report.after_reopen = testbed.reopen()?;
-    home.close((options.setup.keep || !report.is_sound()) && !options.setup.running.are_named());
+    data_dir.close((options.setup.keep || !report.has_passed()) && !options.setup.running.has_endpoints());
     Ok(report)
 }
 
@@ -113,7 +115,7 @@ fn plan(options: &ClusterOptions) -> String {
         "{} for {} s each, on {} nodes with {} shards, then every value is verified: about {whole:.0} s in total",
         phases.join(", "),
         options.seconds,
-        if options.setup.running.are_named() {
+        if options.setup.running.has_endpoints() {
             "the running".into()
         } else {
             options.setup.nodes.to_string()
@@ -123,10 +125,10 @@ fn plan(options: &ClusterOptions) -> String {
 }
 
 fn new_report(options: &ClusterOptions, dir: &Path) -> Result<Report, BenchError> {
-    let head = Head::announce("cluster", dir, &options.setup);
+    let head = ReportHeader::announce("cluster", dir, &options.setup);
     let report =
         Report { head, floor: None, leaders_per_node: Vec::new(), phases: Vec::new(), after_reopen: None };
-    if options.setup.running.are_named() {
+    if options.setup.running.has_endpoints() {
         return Ok(report);
     }
     let floor = floor::measure(dir, usize::from(options.setup.nodes) * usize::from(options.setup.cores))?;
@@ -152,17 +154,19 @@ fn phase(
     if workload != Workload::Put {
         testbed.load()?;
     }
-    if let Some(wait) =
-        options.start_at.and_then(|at| Duration::from_secs(at).checked_sub(UNIX_EPOCH.elapsed().ok()?))
+    if let Some(start_at) = options.start_at
+        && let Ok(now) = UNIX_EPOCH.elapsed()
+        && let Some(wait) = Duration::from_secs(start_at).checked_sub(now)
     {
-        eprintln!("{:>14}  {wait:.0?} for --start-at", "waits");
+        eprintln!("{:>14}  {wait:.0?} for --start-at", "waiting");
         std::thread::sleep(wait);
     }
 
     let job = job(workload, options.distribution);
-    let rate = options.rate.filter(|_| options.mode == Mode::Open);
-    let plan = Plan { rate, ..Plan::new(job, options.concurrency, options.warmup, options.seconds) };
-    let dirs = if let Host::Own(places, _) = &testbed.host { places.dirs().to_vec() } else { Vec::new() };
+    let rate = options.open_loop_rate();
+    let plan =
+        PhasePlan { rate, ..PhasePlan::new(job, options.concurrency, options.warmup, options.seconds) };
+    let dirs = if let Host::Local(layout, _) = &testbed.host { layout.dirs().to_vec() } else { Vec::new() };
     let mut sampler =
         options.soak.map(|every| Sampler::new(dirs.clone(), Duration::from_secs_f64(every), plan.warmup));
 
@@ -188,7 +192,7 @@ fn phase(
         keep_cold(elapsed);
         sampler.as_mut()?.at(elapsed, steps).as_ref().map(describe)
     });
-    let soak = sampler.map(Sampler::finish).inspect(say_verdict);
+    let soak = sampler.map(Sampler::finish).inspect(print_verdict);
     page.add_phase(&format!("{workload}, {} shards", options.setup.shards()), &outcome);
     Ok(PhaseReport::new(workload, job, testbed.host.nodes().driver(), options, &outcome, soak))
 }
@@ -222,7 +226,7 @@ fn describe(sample: &Sample) -> String {
     format!("{seconds:.0} s, {ops} ops: {} MiB of memory, {} MiB of WAL", rss_bytes >> 20, wal_bytes >> 20)
 }
 
-fn say_verdict(soak: &Soak) {
+fn print_verdict(soak: &Soak) {
     eprintln!(
         "{:>14}  second half vs. first: memory {:+.1} %, WAL {:+.1} %; growth within {:+.0} % and {} MiB: {}",
         "soak",

@@ -3,13 +3,13 @@
 //! A remote client inserts new keys into one shard that is replicated on three node processes, and whose existing
 //! rows are in SSTables. Rounds with the condition alternate with rounds without it.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::Output;
 use crate::common::setup::Store;
 use crate::common::text::whole;
-use crate::harness::processes::{Floe, Nodes};
-use crate::report::{Head, write_json};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::{Client, WriteBatch, WriteOutcome};
 use serde::Serialize;
@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 const ROUNDS: u64 = 3;
-const UNDER_WAY: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// The options of `inserts`.
 #[derive(Args, Clone, Debug)]
@@ -37,7 +37,7 @@ pub struct InsertOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// Writes per second in each round: without the condition, and with it.
     rounds: Vec<[f64; 2]>,
     /// The number of conditions that were evaluated incorrectly.
@@ -46,9 +46,9 @@ struct Report {
 
 /// Runs the benchmark. Returns false if a condition was evaluated incorrectly.
 pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let nodes = Nodes::start(&floe, home.path(), 3, "shards = 1", Store::Lsm)?;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let nodes = NodeProcesses::start(&floe, data_dir.path(), 3, "shards = 1", Store::Lsm)?;
     let client = nodes.client()?;
     let rows = u64::from(options.rows);
     let mut rounds = Vec::new();
@@ -73,10 +73,10 @@ pub fn run(options: &InsertOptions) -> Result<bool, BenchError> {
 
     drop(nodes);
     write_json(
-        &Report { head: Head::new("inserts", home.path()), rounds, wrong },
+        &Report { head: ReportHeader::new("inserts", data_dir.path()), rounds, wrong },
         options.output.json.as_deref(),
     )?;
-    home.close(wrong > 0);
+    data_dir.close(wrong > 0);
     Ok(wrong == 0)
 }
 
@@ -90,14 +90,14 @@ fn insert(client: &Client, rows: Range<u64>, if_absent: bool) -> Result<u64, Ben
         }
         client.write(batch.put(&key, key.repeat(16)))
     });
-    let mut under_way = VecDeque::from_iter(calls.by_ref().take(UNDER_WAY));
+    let mut in_flight = VecDeque::from_iter(calls.by_ref().take(IN_FLIGHT_MAX));
     let mut written = 0;
-    while let Some(call) = under_way.pop_front() {
+    while let Some(call) = in_flight.pop_front() {
         let outcome = call
             .wait()
-            .map_err(|error| BenchError::Command { said: format!("an insert failed: {error}") })?;
+            .map_err(|error| BenchError::Command { message: format!("an insert failed: {error}") })?;
         written += u64::from(matches!(outcome, WriteOutcome::Written { .. }));
-        under_way.extend(calls.next());
+        in_flight.extend(calls.next());
     }
     Ok(written)
 }

@@ -7,18 +7,18 @@
 //! Resident memory is sampled every 50 ms. For comparison, the report adds up all nodes' settings for log memory,
 //! the write buffer, the cache, and the queues to the WAL and to peers.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{not_negative, positive};
 use crate::common::setup::Setup;
-use crate::common::text::{micros, table_row, whole};
-use crate::load::phase::{Job, Plan, Point};
+use crate::common::text::{micros, optional_micros, table_row, whole};
+use crate::load::phase::{Job, PhasePlan, Point};
 use crate::load::tally::ErrorKind;
-use crate::load::testbed::{Check, Host, Testbed};
+use crate::load::testbed::{Host, ReopenCheck, Testbed};
 use crate::measure::latency::{Latency, latency};
 use crate::measure::parts::{self, Parts};
 use crate::report::page::Page;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::{Config, Store};
 use serde::Serialize;
@@ -50,7 +50,7 @@ pub struct OverloadOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// The closed-loop runs that searched for the peak.
     search: Vec<Step>,
     peak_concurrency: u32,
@@ -58,7 +58,7 @@ struct Report {
     phases: [Step; 3],
     /// The sum of the memory limits of all nodes.
     memory_settings_bytes: u64,
-    after_reopen: Check,
+    after_reopen: ReopenCheck,
 }
 
 /// The results at one load level. Errors, elections and memory include the warm-up.
@@ -99,22 +99,22 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
     let &OverloadOptions { ref setup, warmup, seconds, times, .. } = options;
     options.concurrency.iter().try_for_each(|&callers| setup.check_callers(callers))?;
     eprintln!(
-        "{:>14}  puts at their peak, at 90 % of it and at {times} times it, for {seconds} s each",
-        "measures"
+        "{:>14}  puts at the peak rate, at 90 % of it and at {times} times that rate, for {seconds} s each",
+        "plan"
     );
 
-    let home = Home::new(setup.output.dir.as_deref(), setup.keep)?;
-    let head = Head::announce("overload", home.path(), setup);
-    if setup.running.are_named() {
-        return Err(BenchError::NeedsOwnNodes("overload"));
+    let data_dir = DataDir::new(setup.output.dir.as_deref(), setup.keep)?;
+    let head = ReportHeader::announce("overload", data_dir.path(), setup);
+    if setup.running.has_endpoints() {
+        return Err(BenchError::NeedsLocalCluster("overload"));
     }
-    let mut testbed = Testbed::open(setup, home.path())?;
-    let Host::Own(places, _) = &testbed.host else { unreachable!("no endpoints are named") };
-    let config = places.settings(0).config;
+    let mut testbed = Testbed::open(setup, data_dir.path())?;
+    let Host::Local(layout, _) = &testbed.host else { unreachable!("--endpoints was rejected above") };
+    let config = layout.settings(0).config;
 
     let mut page = Page::default();
     let mut step = |name: &str, job, callers, seconds| {
-        Step::measure(&mut testbed, &mut page, name, &Plan::new(job, callers, warmup, seconds))
+        Step::measure(&mut testbed, &mut page, name, &PhasePlan::new(job, callers, warmup, seconds))
     };
     let puts = Job::Work { reads_percent: 0 };
     let try_out = |&callers| step(&format!("{callers} callers"), puts, callers, seconds / 3.0);
@@ -136,15 +136,15 @@ pub fn run(options: &OverloadOptions) -> Result<bool, BenchError> {
         peak_concurrency: callers,
         phases: [peak, high, over],
         memory_settings_bytes: u64::from(setup.nodes) * memory_settings(&config),
-        after_reopen: testbed.reopen()?.expect("the nodes are its own"),
+        after_reopen: testbed.reopen()?.expect("the nodes run in this process"),
     };
 
     let text = format!("{}\n{}", report.table(), report.summary());
     println!("\n{text}");
     write_json(&report, setup.output.json.as_deref())?;
     page.write(&report.head, &text, setup.html.as_deref())?;
-    home.close(setup.keep || !report.is_sound());
-    Ok(report.is_sound())
+    data_dir.close(setup.keep || !report.has_passed());
+    Ok(report.has_passed())
 }
 
 /// Returns the sum of the settings that limit one node's memory, in bytes.
@@ -160,8 +160,8 @@ fn memory_settings(config: &Config) -> u64 {
 }
 
 impl Step {
-    fn measure(testbed: &mut Testbed<'_>, page: &mut Page, name: &str, plan: &Plan) -> Self {
-        let elections = testbed.host.nodes().counters().leaderships;
+    fn measure(testbed: &mut Testbed<'_>, page: &mut Page, name: &str, plan: &PhasePlan) -> Self {
+        let elections = testbed.host.nodes().counters().elections_started;
         let outcome = testbed.measure(name, plan);
         page.add_phase(name, &outcome);
         let tally = &outcome.tally;
@@ -179,9 +179,9 @@ impl Step {
             latency_us: latency(&tally.puts),
             cpu_seconds: outcome.cpu.as_secs_f64(),
             cpu_seconds_by_part: outcome.parts,
-            elections: testbed.host.nodes().counters().leaderships - elections,
+            elections: testbed.host.nodes().counters().elections_started - elections,
             unknown: errors(ErrorKind::Unknown),
-            refused: errors(ErrorKind::Refused),
+            refused: errors(ErrorKind::Rejected),
             rss_bytes_max: outcome.rss_bytes_max,
             verified: tally.verified,
             lost: tally.lost,
@@ -192,7 +192,7 @@ impl Step {
 }
 
 impl Report {
-    fn is_sound(&self) -> bool {
+    fn has_passed(&self) -> bool {
         self.search.iter().chain(&self.phases).all(|step| step.lost + step.wrong == 0)
             && self.after_reopen.lost + self.after_reopen.wrong == 0
     }
@@ -204,20 +204,20 @@ impl Report {
         let of_callers = |step: &Step| step.cpu_seconds_by_part.get(parts::CALLERS).copied().unwrap_or(0.0);
         [
             row("", &|step| step.workload.clone()),
-            of_flood("wanted/s", |flood| whole(flood.wanted_per_second)),
-            of_flood("really offered/s", |flood| whole(flood.offered_per_second)),
+            of_flood("target/s", |flood| whole(flood.wanted_per_second)),
+            of_flood("offered/s", |flood| whole(flood.offered_per_second)),
             row("goodput/s", &|step| whole(step.ops_per_second)),
-            of_flood("share of Busy", |flood| percent(flood.busy_share)),
-            row("latency p50", &|step| micros(step.latency_us.p50)),
-            row("latency p99", &|step| micros(step.latency_us.p99)),
-            row("latency max", &|step| micros(step.latency_us.max)),
+            of_flood("rejected as Busy", |flood| percent(flood.busy_share)),
+            row("latency p50", &|step| optional_micros(step.latency_us.p50)),
+            row("latency p99", &|step| optional_micros(step.latency_us.p99)),
+            row("latency max", &|step| optional_micros(step.latency_us.max)),
             of_flood("longest stall", |flood| micros(flood.stall_us)),
             row("elections", &|step| step.elections.to_string()),
             row("unknown outcomes", &|step| whole(step.unknown as f64)),
-            row("other refusals", &|step| whole(step.refused as f64)),
+            row("other rejections", &|step| whole(step.refused as f64)),
             row("peak memory", &|step| format!("{} MiB", step.rss_bytes_max >> 20)),
             row("CPU seconds", &|step| format!("{:.1}", step.cpu_seconds)),
-            row("callers' share of them", &|step| percent(of_callers(step) / step.cpu_seconds)),
+            row("  used by callers", &|step| percent(of_callers(step) / step.cpu_seconds)),
             row("reads verified", &|step| whole(step.verified as f64)),
             row("lost", &|step| step.lost.to_string()),
             row("wrong", &|step| step.wrong.to_string()),
@@ -258,7 +258,7 @@ mod tests {
     use floe::{LsmSettings, Member, NodeId};
 
     #[test]
-    fn queues_count_for_each_core_and_each_core_of_a_peer() {
+    fn memory_budget_counts_queues_per_core_and_per_peer_core() {
         let members = (1..=3).map(|node| Member { node: NodeId(node), address: String::new() });
         let mut config = Config::member("d", NodeId(1), members.collect());
         config.store =

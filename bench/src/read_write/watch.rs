@@ -1,17 +1,17 @@
 //! `floe-bench watch` measures how much watches slow down puts, how quickly they deliver events, and how fast rows
 //! with a TTL expire.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, positive, shard_count};
 use crate::common::setup::Setup;
 use crate::common::text::{micros, whole};
 use crate::load::executor::{self, Timers};
-use crate::load::phase::{Job, Plan};
+use crate::load::phase::{Job, PhasePlan};
 use crate::load::testbed::Testbed;
 use crate::measure::latency::{self, Latency};
 use crate::measure::usage;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::watch::{Change, Event, WatchIter};
 use floe::{Client, Error};
@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 
 /// The key for individual puts. It cannot collide with the callers' keys, which are longer.
 const KEY: &str = "watched";
-/// The variants alternate in turns of at most this length, because the machine's speed drifts by more than a watch
+/// The variants alternate in intervals of at most this length, because the machine's speed drifts by more than a watch
 /// costs.
-const TURN_SECONDS: f64 = 2.0;
+const INTERVAL_SECONDS: f64 = 2.0;
 /// The benchmark fails if rows have not expired after this long.
-const PATIENCE: Duration = Duration::from_secs(600);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The options of `watch`.
 #[derive(Args, Clone, Debug)]
@@ -48,7 +48,7 @@ pub struct WatchOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// The results with no watch, with a stalled consumer, and with a consumer that reads all events.
     puts_per_cpu_second: [f64; 3],
     /// The number of gaps that the active consumer saw.
@@ -63,13 +63,13 @@ struct Report {
 }
 
 #[derive(Default)]
-struct Seen {
+struct EventCounts {
     rows: u64,
     changes: u64,
     gaps: u64,
 }
 
-impl Seen {
+impl EventCounts {
     fn take_until(&mut self, events: &mut WatchIter, is_last: fn(&Event) -> bool) -> Result<(), Error> {
         for event in events {
             match event? {
@@ -97,29 +97,29 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     if keys < concurrency {
         return Err(BenchError::TooFewKeys { keys, concurrency });
     }
-    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let setup = Setup { shards: vec![shards], keys, ..Setup::default() };
 
     let open = |name| {
-        let dir = home.path().join(name);
+        let dir = data_dir.path().join(name);
         std::fs::create_dir(&dir).map_err(BenchError::file(&dir))?;
         Testbed::open(&setup, &dir).and_then(|mut testbed| testbed.load().map(|()| testbed))
     };
     let mut unwatched = open("unwatched")?;
     let mut testbed = open("watched")?;
     let mut missing = 0;
-    let (puts_per_cpu_second, gaps) = put_in_turns(&mut unwatched, &mut testbed, options, &mut missing)?;
+    let (puts_per_cpu_second, gaps) = measure_put_rates(&mut unwatched, &mut testbed, options, &mut missing)?;
     unwatched.close();
 
     let client = &testbed.client().exactly_once();
-    let [unwatched, stopped, consumed] = puts_per_cpu_second;
+    let [unwatched, stalled, consumed] = puts_per_cpu_second;
     let report = Report {
-        head: Head::new("watch", home.path()),
+        head: ReportHeader::new("watch", data_dir.path()),
         puts_per_cpu_second,
         gaps,
         rows_per_second: first_rows(client, &mut missing)?,
         delay_us: delay(client, (seconds * 100.0).ceil() as u32)?,
-        event_cpu_us: one_key(client, concurrency, (seconds * 10.0).ceil() as u32)?,
+        event_cpu_us: cpu_per_event(client, concurrency, (seconds * 10.0).ceil() as u32)?,
         expired_per_cpu_second: f64::from(keys) / expire(client)?.as_secs_f64(),
     };
     testbed.close();
@@ -127,7 +127,7 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     let [scanned, loaded] = report.rows_per_second.map(whole);
     let delay = report.delay_us;
     println!("puts per CPU second: {} without a watch", whole(unwatched));
-    println!("  {:.2} of that with a stalled consumer", stopped / unwatched);
+    println!("  {:.2} of that with a stalled consumer", stalled / unwatched);
     println!("  {:.2} of that with a consumer that reads every event ({gaps} gaps)", consumed / unwatched);
     println!("initial load: {loaded} rows per second, against {scanned} for a scan");
     println!(
@@ -139,48 +139,48 @@ pub fn run(options: &WatchOptions) -> Result<bool, BenchError> {
     println!("expired rows per CPU second: {}", whole(report.expired_per_cpu_second));
     println!("{missing} values, rows or events are missing");
     write_json(&report, options.output.json.as_deref())?;
-    home.close(missing > 0);
+    data_dir.close(missing > 0);
     Ok(missing == 0)
 }
 
 /// Returns the three put rates, and the number of gaps that the consumer saw. A shard keeps recording changes after
 /// a watch ends, so the unwatched puts use a separate cluster.
-fn put_in_turns(
+fn measure_put_rates(
     unwatched: &mut Testbed,
     watched: &mut Testbed,
     options: &WatchOptions,
     missing: &mut u64,
 ) -> Result<([f64; 3], u64), Error> {
-    let turns = (options.seconds / TURN_SECONDS).ceil();
+    let intervals = (options.seconds / INTERVAL_SECONDS).ceil();
     let client = &watched.client().exactly_once();
-    let seconds = options.seconds / turns;
-    let plan = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
-    // One consumer has to keep up for a whole phase, because buffering could hide a slow one during a short turn.
-    let whole = Plan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
+    let seconds = options.seconds / intervals;
+    let plan = PhasePlan::new(Job::Work { reads_percent: 0 }, options.concurrency, seconds / 10.0, seconds);
+    // One consumer has to keep up for a whole phase, because buffering could hide a slow one during a short interval.
+    let whole = PhasePlan::new(Job::Work { reads_percent: 0 }, options.concurrency, 0.0, options.seconds);
     let mut gaps = 0;
     let mut unseen = 0;
 
-    let mut measure = |testbed: &mut Testbed, name, plan: &Plan| {
+    let mut measure = |testbed: &mut Testbed, name, plan: &PhasePlan| {
         let outcome = testbed.measure(name, plan);
         *missing += outcome.tally.lost + outcome.tally.wrong;
         (outcome.tally.ops(), outcome.cpu)
     };
-    let mut count_events = |((puts, cpu), seen): ((u64, Duration), Seen)| {
+    let mut count_events = |((puts, cpu), seen): ((u64, Duration), EventCounts)| {
         gaps += seen.gaps;
         unseen += if seen.gaps == 0 { puts.saturating_sub(seen.changes) } else { 0 };
         (puts, cpu)
     };
 
-    count_events(beside_consumer(client, || measure(watched, "one consumer", &whole))?);
+    count_events(with_consumer(client, || measure(watched, "one consumer", &whole))?);
     // Give the other cluster the same amount of load, so that both are in a comparable state.
     measure(unwatched, "no consumer", &whole);
 
     let mut sums = [(0, Duration::ZERO); 3];
-    for _ in 0..turns as u64 {
+    for _ in 0..intervals as u64 {
         let alone = measure(unwatched, "unwatched", &plan);
-        let stopped = changes_of(client, "").map(|_consumer| measure(watched, "stopped", &plan))?;
-        let consumed = count_events(beside_consumer(client, || measure(watched, "consumer", &plan))?);
-        for (sum, (puts, cpu)) in sums.iter_mut().zip([alone, stopped, consumed]) {
+        let stalled = changes_of(client, "").map(|_consumer| measure(watched, "stopped", &plan))?;
+        let consumed = count_events(with_consumer(client, || measure(watched, "consumer", &plan))?);
+        for (sum, (puts, cpu)) in sums.iter_mut().zip([alone, stalled, consumed]) {
             *sum = (sum.0 + puts, sum.1 + cpu);
         }
     }
@@ -190,13 +190,13 @@ fn put_in_turns(
 
 fn changes_of(client: &Client, prefix: &str) -> Result<WatchIter, Error> {
     let mut events = client.watch_prefix(prefix).changes_only().into_iter();
-    Seen::default().take_until(&mut events, is_caught_up).map(|()| events)
+    EventCounts::default().take_until(&mut events, is_caught_up).map(|()| events)
 }
 
 /// Runs `work` while another thread consumes all events. A put of `KEY` afterwards tells that thread to finish.
-fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, Seen), Error> {
+fn with_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, EventCounts), Error> {
     let mut events = changes_of(client, "")?;
-    let mut seen = Seen::default();
+    let mut seen = EventCounts::default();
     let own = client.clone();
     let consumer = std::thread::spawn(move || {
         seen.take_until(&mut events, is_of_key)?;
@@ -213,7 +213,7 @@ fn beside_consumer<T>(client: &Client, work: impl FnOnce() -> T) -> Result<(T, S
 }
 
 fn first_rows(client: &Client, missing: &mut u64) -> Result<[f64; 2], Error> {
-    let mut seen = Seen::default();
+    let mut seen = EventCounts::default();
     let mut rows = 0;
     let mut times = [Duration::ZERO; 2];
     for _ in 0..5 {
@@ -233,16 +233,16 @@ fn delay(client: &Client, puts: u32) -> Result<Latency, Error> {
     let mut events = changes_of(client, KEY)?;
     let mut delays = latency::histogram();
     for _ in 0..puts {
-        let answered = client.put_blocking(KEY, "").map(|_| Instant::now())?;
-        Seen::default().take_until(&mut events, is_of_key)?;
-        latency::record(&mut delays, answered);
+        let acknowledged_at = client.put_blocking(KEY, "").map(|_| Instant::now())?;
+        EventCounts::default().take_until(&mut events, is_of_key)?;
+        latency::record(&mut delays, acknowledged_at);
     }
     Ok(latency::latency(&delays))
 }
 
 /// Measures the CPU microseconds per event with many watchers of one key. Each put is sent after all watchers have
 /// received the previous event.
-fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
+fn cpu_per_event(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
     let cursor = &changes_of(client, KEY)?.cursor();
     let before = usage::cpu_time();
     let mut streams =
@@ -252,10 +252,16 @@ fn one_key(client: &Client, watchers: u32, puts: u32) -> Result<f64, Error> {
         let put = client.put(KEY, "");
         executor::run(
             streams.iter_mut().map(async |stream| {
-                let is_other = |event: &Event| !is_of_key(event) && !matches!(event, Event::Gap { .. });
-                while let Some(event) = stream.next().await
-                    && event.map_err(|it| failure.set(Err(it))).is_ok_and(|it| is_other(&it))
-                {
+                while let Some(event) = stream.next().await {
+                    match event {
+                        Ok(Event::Gap { .. }) => break,
+                        Ok(event) if is_of_key(&event) => break,
+                        Ok(_) => {}
+                        Err(error) => {
+                            failure.set(Err(error));
+                            break;
+                        }
+                    }
                 }
             }),
             &Timers::default(),
@@ -273,8 +279,10 @@ fn expire(client: &Client) -> Result<Duration, BenchError> {
     let before = usage::cpu_time();
     client.admin().set_ttl_blocking(.., Some(Duration::from_secs(1)))?;
     while client.scan_range(..).limit(1).into_iter().next().is_some() {
-        if began.elapsed() > PATIENCE {
-            return Err(BenchError::Command { said: format!("rows did not expire within {PATIENCE:?}") });
+        if began.elapsed() > EXPIRY_TIMEOUT {
+            return Err(BenchError::Command {
+                message: format!("rows did not expire within {EXPIRY_TIMEOUT:?}"),
+            });
         }
         std::thread::sleep(Duration::from_millis(500));
     }

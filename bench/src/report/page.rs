@@ -1,8 +1,8 @@
 //! The output of `--html`, which is one self-contained page without scripts.
 
-use super::{Head, plot};
+use super::{ReportHeader, plot};
 use crate::common::error::BenchError;
-use crate::load::phase::Outcome;
+use crate::load::phase::PhaseOutcome;
 use std::path::Path;
 
 const STYLE: &str = "\
@@ -23,7 +23,7 @@ pub struct Page {
 
 impl Page {
     /// Adds the three plots of a phase.
-    pub fn add_phase(&mut self, name: &str, outcome: &Outcome) {
+    pub fn add_phase(&mut self, name: &str, outcome: &PhaseOutcome) {
         let figures = [
             ("Throughput over time", plot::throughput(&outcome.timeline)),
             ("Latency percentiles", plot::percentiles(&outcome.tally.latencies())),
@@ -53,9 +53,9 @@ impl Page {
     }
 
     /// Writes the page, if a path is given. `text` is the summary that the run printed to the terminal.
-    pub fn write(&self, head: &Head, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
+    pub fn write(&self, head: &ReportHeader, text: &str, path: Option<&Path>) -> Result<(), BenchError> {
         let Some(path) = path else { return Ok(()) };
-        let Head { benchmark, machine, commit, command, .. } = head;
+        let ReportHeader { benchmark, machine, commit, command, .. } = head;
         let about = format!(
             "{}, {} CPUs, Linux {}, {} on {}; commit {commit}",
             machine.cpu, machine.cores, machine.kernel, machine.disk.file_system, machine.disk.device

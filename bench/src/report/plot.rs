@@ -21,7 +21,7 @@ fn svg(size: (u32, u32), draw: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<
         let area = SVGBackend::with_string(&mut text, size).into_drawing_area();
         let mut builder = ChartBuilder::on(&area);
         builder.margin(10).margin_right(25).x_label_area_size(40).y_label_area_size(80);
-        draw(&mut builder).and_then(|()| area.present()).expect("a String takes everything");
+        draw(&mut builder).and_then(|()| area.present()).expect("writing to a String cannot fail");
     }
     text
 }
@@ -55,7 +55,7 @@ pub fn by_count(what: &str, points: &[(u32, f64)], label: impl Fn(f64) -> String
         let mut mesh = chart.configure_mesh();
         mesh.max_light_lines(0).label_style(FONT).x_desc(what).x_labels((high - low) as usize + 1);
         mesh.x_label_formatter(&|power| whole(10f64.powf(*power)))
-            .y_label_formatter(&|it| label(*it))
+            .y_label_formatter(&|value| label(*value))
             .draw()?;
         chart.draw_series(points.iter().map(|&at| Circle::new(at, 4, INK.filled())))?;
         chart.draw_series(LineSeries::new(points.iter().copied(), INK.stroke_width(2))).map(drop)
@@ -71,7 +71,7 @@ pub fn marked(points: &[(f64, f64)], marks: &[(f64, &str)], label: impl Fn(f64) 
         mesh.max_light_lines(0)
             .label_style(FONT)
             .x_desc("seconds")
-            .y_label_formatter(&|it| label(*it))
+            .y_label_formatter(&|value| label(*value))
             .draw()?;
         for &(at, name) in marks {
             chart.draw_series(LineSeries::new([(at, 0.0), (at, top)], RED))?;
@@ -136,7 +136,7 @@ pub fn ranges(bars: &[(String, [f64; 3])], label: impl Fn(f64) -> String) -> Str
             builder.build_cartesian_2d(axis(bars.iter().map(|bar| bar.1[2])), 0.0..bars.len() as f64)?;
         let mut mesh = chart.configure_mesh();
         mesh.disable_mesh().disable_y_axis().label_style(FONT);
-        mesh.x_labels(6).x_label_formatter(&|it| label(*it)).draw()?;
+        mesh.x_labels(6).x_label_formatter(&|value| label(*value)).draw()?;
         for (row, &(ref name, [low, median, high])) in bars.iter().rev().enumerate() {
             let area = chart.plotting_area();
             let row = row as f64;

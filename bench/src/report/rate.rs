@@ -1,7 +1,7 @@
 //! The report format for other systems and for `put-floor`. Its phases use the same field names as those of
 //! `cluster`, so that both can appear in one table.
 
-use super::{Head, write_json};
+use super::{ReportHeader, write_json};
 use crate::common::error::BenchError;
 use crate::common::text::{micros, table_row, whole};
 use serde::Serialize;
@@ -43,7 +43,7 @@ impl Rate {
 
 /// Prints the rates as a table, and writes them as JSON if a path is given. `version` identifies the other system.
 pub fn report(
-    head: Head,
+    head: ReportHeader,
     version: Option<&str>,
     phases: &[Rate],
     json: Option<&Path>,
@@ -51,7 +51,7 @@ pub fn report(
     #[derive(Serialize)]
     struct Report<'a> {
         #[serde(flatten)]
-        head: Head,
+        head: ReportHeader,
         version: Option<&'a str>,
         phases: &'a [Rate],
     }
@@ -59,7 +59,7 @@ pub fn report(
     row(version.unwrap_or_default(), &|rate| rate.workload.into());
     row("ops/s", &|rate| whole(rate.ops_per_second));
     row("ops per CPU second", &|rate| whole(rate.ops_per_cpu_second));
-    row("latency p50", &|rate| rate.latency_us.as_ref().map_or("-".into(), |it| micros(it.p50)));
-    row("latency p99", &|rate| rate.latency_us.as_ref().map_or("-".into(), |it| micros(it.p99)));
+    row("latency p50", &|rate| rate.latency_us.as_ref().map_or("-".into(), |latency| micros(latency.p50)));
+    row("latency p99", &|rate| rate.latency_us.as_ref().map_or("-".into(), |latency| micros(latency.p99)));
     write_json(&Report { head, version, phases }, json)
 }

@@ -6,21 +6,22 @@
 
 mod accounts;
 
-use self::accounts::{Accounts, BRANCH, Work};
+use self::accounts::{Accounts, BRANCH, BankOperation};
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, not_negative, positive};
 use crate::common::progress::Progress;
 use crate::common::text::{micros, whole};
 use crate::harness::kills::{CpuTime, Kills};
 use crate::load::executor::{self, Timers};
-use crate::load::shift::Site;
+use crate::load::worker::Target;
 use crate::load::workload::Random;
 use crate::measure::latency::{Latency, histogram, latency, record};
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use std::sync::atomic::Ordering::Relaxed;
 
+use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -47,8 +48,8 @@ pub struct BankOptions {
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u8).range(..=100), value_name = "PERCENT")]
     cross: u8,
     /// Operation that the callers run
-    #[arg(long, value_enum, default_value_t = Work::Transfer)]
-    work: Work,
+    #[arg(long, value_enum, default_value_t = BankOperation::Transfer)]
+    work: BankOperation,
     /// Duration of the run
     #[arg(long, default_value = "10", value_parser = positive)]
     seconds: f64,
@@ -73,7 +74,7 @@ fn skew(text: &str) -> Result<f64, String> {
 #[derive(Serialize)]
 struct Report<'a> {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     #[serde(flatten)]
     options: &'a BankOptions,
     #[serde(flatten)]
@@ -109,24 +110,26 @@ struct Audits {
 
 /// Runs the benchmark. Returns false if a sum was wrong.
 pub fn run(options: &BankOptions) -> Result<bool, BenchError> {
-    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let report = options.kills.with_cluster(
-        home.path(),
+        data_dir.path(),
         options.shards,
         options.concurrency,
-        |site, cpu_time, kill| measure(options, home.path(), site, cpu_time, || kill(options.seconds)),
+        |target, cpu_time, kill| {
+            measure(options, data_dir.path(), target, cpu_time, || kill(options.seconds))
+        },
     )?;
     print(&report);
     write_json(&report, options.output.json.as_deref())?;
-    let is_sound = report.by_transaction.wrong + report.by_snapshot.wrong == 0;
-    home.close(!is_sound);
-    Ok(is_sound)
+    let has_passed = report.by_transaction.wrong + report.by_snapshot.wrong == 0;
+    data_dir.close(!has_passed);
+    Ok(has_passed)
 }
 
 fn measure<'a>(
     options: &'a BankOptions,
     dir: &Path,
-    site: &Site,
+    target: &Target,
     cpu_time: CpuTime<'_>,
     meanwhile: impl FnOnce() -> Result<(), BenchError>,
 ) -> Result<Report<'a>, BenchError> {
@@ -135,57 +138,77 @@ fn measure<'a>(
         shards: options.shards.into(),
         snapshot_edges: 0.into(),
     };
-    let client = &site.clients[0];
+    let client = &target.clients[0];
     let failed = |error: floe::Error| BenchError::Command {
-        said: format!("cannot set up or check the accounts: {error}"),
+        message: format!("cannot set up or check the accounts: {error}"),
     };
     accounts.open(client).map_err(failed)?;
 
     let until = Instant::now() + Duration::from_secs_f64(options.seconds);
     let (load, by_transaction, mut by_snapshot) = thread::scope(|scope| {
-        let load = scope.spawn(|| transfer(options, accounts, site, cpu_time, until));
+        let load = scope.spawn(|| transfer(options, accounts, target, cpu_time, until));
         let mut random = Random::new(1);
         let branches =
             scope.spawn(move || audit(options, until, || accounts.audit_branch(client, &mut random)));
         let all = scope.spawn(|| audit(options, until, || accounts.audit_all(client)));
-        let sound = "callers and auditors don't panic";
-        meanwhile()
-            .map(|()| (load.join().expect(sound), branches.join().expect(sound), all.join().expect(sound)))
+        meanwhile()?;
+        let load = load.join().expect("callers don't panic");
+        let branches = branches.join().expect("auditors don't panic");
+        let all = all.join().expect("auditors don't panic");
+        Ok::<_, BenchError>((load, branches, all))
     })?;
 
-    match accounts.audit_all(client).map_err(failed)? {
-        (true, _) => by_snapshot.right += 1,
-        (false, _) => by_snapshot.wrong += 1,
+    let (is_right, _) = accounts.audit_all(client).map_err(failed)?;
+    if is_right {
+        by_snapshot.right += 1;
+    } else {
+        by_snapshot.wrong += 1;
     }
-    Ok(Report { head: Head::new("bank", dir), options, load, by_transaction, by_snapshot })
+    Ok(Report { head: ReportHeader::new("bank", dir), options, load, by_transaction, by_snapshot })
+}
+
+/// The counts and latency histograms from which a [`Load`] is computed.
+#[derive(Clone)]
+struct TransferTally {
+    total: Histogram<u64>,
+    commits: Histogram<u64>,
+    paused: Histogram<u64>,
+    conflicts: u64,
+    errors: BTreeMap<String, u64>,
 }
 
 fn transfer(
     options: &BankOptions,
     accounts: &Accounts,
-    site: &Site,
+    target: &Target,
     cpu_time: CpuTime<'_>,
     until: Instant,
 ) -> Load {
     let began = Instant::now();
     let cpu = cpu_time();
-    let tally = &RefCell::new((histogram(), histogram(), histogram(), 0, BTreeMap::new()));
+    let tally = &RefCell::new(TransferTally {
+        total: histogram(),
+        commits: histogram(),
+        paused: histogram(),
+        conflicts: 0,
+        errors: BTreeMap::new(),
+    });
     let bar = Progress::new("bank", options.seconds.ceil() as u64);
     let progress = &bar;
 
     let caller = |number: u16| async move {
         let mut random = Random::new(u64::from(number) + 2);
-        let mut turn = number.into();
+        let mut next_client = number.into();
         while Instant::now() < until {
             let pair = accounts.pair(&mut random, options.skew, options.cross);
             let begun = Instant::now();
-            let client = site.client(accounts.shard_of(pair[0]), &mut turn);
+            let client = target.client(accounts.shard_of(pair[0]), &mut next_client);
             let edges = accounts.snapshot_edges.load(Relaxed);
             let done = options.work.run(client, pair.map(|account| accounts.key(account))).await;
-            let (whole, commits, paused, conflicts, errors) = &mut *tally.borrow_mut();
+            let TransferTally { total, commits, paused, conflicts, errors } = &mut *tally.borrow_mut();
             match done {
                 Ok((attempts, commit_begun)) => {
-                    record(whole, begun);
+                    record(total, begun);
                     record(commits, commit_begun);
                     // The counter is odd while a snapshot is being taken, and changes when one begins or ends.
                     if edges % 2 == 1 || accounts.snapshot_edges.load(Relaxed) > edges {
@@ -202,15 +225,15 @@ fn transfer(
     };
 
     executor::run((0..options.concurrency).map(caller), &Timers::default());
-    let (whole, commits, paused, conflicts, errors) = tally.borrow().clone();
+    let TransferTally { total, commits, paused, conflicts, errors } = tally.borrow().clone();
     let [ops_per_second, ops_per_cpu_second] =
-        [began.elapsed(), cpu_time() - cpu].map(|it| whole.len() as f64 / it.as_secs_f64());
-    bar.finish(&format!("{} done", whole.len()));
+        [began.elapsed(), cpu_time() - cpu].map(|time| total.len() as f64 / time.as_secs_f64());
+    bar.finish(&format!("{} done", total.len()));
     Load {
         ops_per_second,
         ops_per_cpu_second,
         conflicts,
-        latency_us: latency(&whole),
+        latency_us: latency(&total),
         commit_us: latency(&commits),
         paused_us: latency(&paused),
         errors,
@@ -227,32 +250,45 @@ fn audit(
     let [mut right, mut wrong, mut failed] = [0; 3];
     while !pause.is_zero() && Instant::now() + pause < until {
         thread::sleep(pause);
-        match once().inspect(|(_, took)| times.saturating_record(took.as_nanos() as u64)) {
-            Ok((true, _)) => right += 1,
-            Ok((false, _)) => wrong += 1,
-            Err(_) => failed += 1,
+        let Ok((is_right, took)) = once() else {
+            failed += 1;
+            continue;
+        };
+        times.saturating_record(took.as_nanos() as u64);
+        if is_right {
+            right += 1;
+        } else {
+            wrong += 1;
         }
     }
     Audits { right, wrong, failed, latency_us: latency(&times) }
 }
 
+fn percentiles(latency: &Latency) -> String {
+    if latency.max == 0.0 {
+        return "not measured".into();
+    }
+    format!("p50 {}, p99 {}, max {}", micros(latency.p50), micros(latency.p99), micros(latency.max))
+}
+
 fn print(Report { load, by_transaction, by_snapshot, .. }: &Report<'_>) {
-    let times =
-        |it: &Latency| format!("p50 {}, p99 {}, longest {}", micros(it.p50), micros(it.p99), micros(it.max));
     println!(
         "{} per second, {} per CPU second; {} conflicts",
         whole(load.ops_per_second),
         whole(load.ops_per_cpu_second),
         load.conflicts
     );
-    println!("latency {}\ncommit  {}", times(&load.latency_us), times(&load.commit_us));
-    println!("latency while a snapshot is taken: {}", times(&load.paused_us));
+    println!("latency {}\ncommit  {}", percentiles(&load.latency_us), percentiles(&load.commit_us));
+    println!("latency while a snapshot is taken: {}", percentiles(&load.paused_us));
     for (error, count) in load.errors.iter() {
         println!("{count} failed: {error}");
     }
     for (kind, Audits { right, wrong, failed, latency_us }) in
         [("transaction", by_transaction), ("snapshot", by_snapshot)]
     {
-        println!("audits by {kind}: {right} right, {wrong} wrong, {failed} failed; {}", times(latency_us));
+        println!(
+            "audits by {kind}: {right} right, {wrong} wrong, {failed} failed; latency {}",
+            percentiles(latency_us)
+        );
     }
 }

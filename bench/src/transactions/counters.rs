@@ -4,14 +4,14 @@
 //! returns the new value. The values returned for a counter must be exactly 1, 2, 3 and so on up to its final
 //! value, because a lost increment would cause a duplicate, and a repeated one would cause a gap.
 
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, not_negative};
 use crate::common::progress::Progress;
 use crate::common::setup::Store;
 use crate::common::text::{micros, whole};
-use crate::harness::processes::{Floe, Nodes};
-use crate::report::{Head, write_json};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
+use crate::report::{ReportHeader, write_json};
 use clap::{Args, value_parser};
 use floe::{Client, WriteError};
 use serde::Serialize;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 /// How long a killed node stays down before it is restarted.
-const AWAY: Duration = Duration::from_millis(500);
+const DOWNTIME: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The options of `counters`.
@@ -50,7 +50,7 @@ pub struct CounterOptions {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     workers: u16,
     counters: u16,
     kills: u16,
@@ -62,14 +62,20 @@ struct Report {
     is_exact: bool,
 }
 
-/// One increment: its counter, the resulting value, and its latency.
-type Addition = (u16, i64, Duration);
+/// One completed increment.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Addition {
+    counter: u16,
+    /// The value of the counter after the increment.
+    value: i64,
+    latency: Duration,
+}
 
 /// Runs the benchmark. Returns false if an increment was lost or applied twice.
 pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
-    let floe = Floe::find(options.floe.as_deref())?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let mut nodes = Nodes::start(&floe, home.path(), NODES, "shards = 1", Store::Lsm)?;
+    let floe = FloeBinary::find(options.floe.as_deref())?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let mut nodes = NodeProcesses::start(&floe, data_dir.path(), NODES, "shards = 1", Store::Lsm)?;
     let client = nodes.client_of_fixed_shards()?.with_timeout(DEADLINE).exactly_once();
     let &CounterOptions { workers, counters, kills, .. } = options;
     let began = Instant::now();
@@ -79,48 +85,52 @@ pub fn run(options: &CounterOptions) -> Result<bool, BenchError> {
     let mut is_exact = true;
 
     all.sort_unstable();
-    for of_counter in all.chunk_by(|one, next| one.0 == next.0) {
+    for of_counter in all.chunk_by(|one, next| one.counter == next.counter) {
         // Adding 0 reads the counter's final value.
-        let holds = add(&client, of_counter[0].0, 0).map_err(failed)?.1;
-        is_exact &= of_counter.iter().map(|addition| addition.1).eq(1..=holds);
+        let final_value = add(&client, of_counter[0].counter, 0).map_err(failed)?.value;
+        is_exact &= of_counter.iter().map(|addition| addition.value).eq(1..=final_value);
     }
     drop(nodes);
 
-    all.sort_unstable_by_key(|addition| addition.2);
+    all.sort_unstable_by_key(|addition| addition.latency);
     let [p50_us, p99_us, max_us] =
-        [50, 99, 100].map(|percent| all[(additions * percent).div_ceil(100) - 1].2.as_secs_f64() * 1e6);
+        [50, 99, 100].map(|percent| all[(additions * percent).div_ceil(100) - 1].latency.as_secs_f64() * 1e6);
     let [p50, p99, max] = [p50_us, p99_us, max_us].map(micros);
     let verdict = if is_exact { "exact" } else { "NOT exact" };
     println!("{additions} additions, {} per second, with {kills} kills: {verdict}", whole(per_second));
-    println!("latency p50 {p50}, p99 {p99}, longest {max}");
+    println!("latency p50 {p50}, p99 {p99}, max {max}");
 
-    let head = Head::new("counters", home.path());
+    let head = ReportHeader::new("counters", data_dir.path());
     let report =
         Report { head, workers, counters, kills, additions, per_second, p50_us, p99_us, max_us, is_exact };
     write_json(&report, options.output.json.as_deref())?;
-    home.close(!is_exact);
+    data_dir.close(!is_exact);
     Ok(is_exact)
 }
 
 fn add(client: &Client, counter: u16, amount: i64) -> Result<Addition, WriteError> {
     let began = Instant::now();
-    client.add_blocking(format!("counter/{counter}"), amount).map(|sum| (counter, sum, began.elapsed()))
+    let value = client.add_blocking(format!("counter/{counter}"), amount)?;
+    Ok(Addition { counter, value, latency: began.elapsed() })
 }
 
 fn failed(error: WriteError) -> BenchError {
-    BenchError::Command { said: format!("an addition failed: {error}") }
+    BenchError::Command { message: format!("an addition failed: {error}") }
 }
 
 fn add_under_kills(
     options: &CounterOptions,
     client: &Client,
-    nodes: &mut Nodes,
+    nodes: &mut NodeProcesses,
 ) -> Result<Vec<Addition>, BenchError> {
     let is_over = AtomicBool::new(false);
     let progress = Progress::new("adding", options.kills.into());
     let work = |worker: u16| {
-        let rounds = (0_u64..).take_while(|&round| round == 0 || !is_over.load(Ordering::Relaxed));
-        rounds.map(|_| add(client, worker % options.counters, 1)).collect::<Result<Vec<_>, _>>()
+        let mut additions = Vec::new();
+        while additions.is_empty() || !is_over.load(Ordering::Relaxed) {
+            additions.push(add(client, worker % options.counters, 1)?);
+        }
+        Ok(additions)
     };
     thread::scope(|scope| {
         let workers = Vec::from_iter((0..options.workers).map(|worker| scope.spawn(move || work(worker))));
@@ -130,7 +140,7 @@ fn add_under_kills(
             pause();
             progress.at(kill.into(), String::new);
             nodes.kill(node)?;
-            thread::sleep(AWAY);
+            thread::sleep(DOWNTIME);
             nodes.restart(node..=node)
         });
         pause();

@@ -6,20 +6,20 @@
 mod schema;
 mod transactions;
 
-use self::schema::{Booked, DISTRICTS, Size};
-use self::transactions::{Input, Kind, Stop};
+use self::schema::{CommittedRanges, DISTRICTS, Size};
+use self::transactions::{Abort, Input, TransactionKind};
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::options::{Output, new_file, positive};
 use crate::common::progress::Progress;
-use crate::common::text::{micros, table_row, whole};
+use crate::common::text::{micros, optional_micros, table_row, whole};
 use crate::harness::kills::{CpuTime, Kills};
 use crate::harness::records::SHARDS;
 use crate::load::executor::{self, Timers};
 use crate::load::workload::Random;
 use crate::measure::latency::{Latency, histogram, latency, record};
 use crate::report::page::Page;
-use crate::report::{Head, plot, write_json};
+use crate::report::{ReportHeader, plot, write_json};
 use clap::{ArgAction, Args, value_parser};
 use floe::Client;
 use serde::Serialize;
@@ -63,7 +63,7 @@ pub struct TpccOptions {
 #[derive(Serialize)]
 struct Report<'a> {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     #[serde(flatten)]
     options: &'a TpccOptions,
     runs: Vec<Run>,
@@ -77,7 +77,7 @@ struct Run {
     ops_per_cpu_second: f64,
     /// The latency of whole calls, including their retries and those that failed.
     latency_us: Latency,
-    kinds: BTreeMap<Kind, Tally>,
+    kinds: BTreeMap<TransactionKind, Tally>,
 }
 
 /// The outcomes of one kind of transaction.
@@ -96,14 +96,18 @@ struct Tally {
 }
 
 impl Tally {
-    fn count(&mut self, attempts: u64, result: Result<i64, Stop>) {
+    fn count(&mut self, attempts: u64, result: Result<i64, Abort>) {
         self.attempts += attempts;
         match result {
-            Ok(booked) => (self.commits, self.booked) = (self.commits + 1, self.booked + booked),
-            Err(Stop::NoSuchItem) => self.commits += 1,
+            Ok(booked) => {
+                self.commits += 1;
+                self.booked += booked;
+            }
+            Err(Abort::NoSuchItem) => self.commits += 1,
             Err(error) => {
-                self.wrong += u64::from(matches!(error, Stop::Missing));
-                self.in_doubt += i64::from(matches!(&error, Stop::Floe(it) if !it.is_surely_not_done()));
+                self.wrong += u64::from(matches!(error, Abort::Missing));
+                self.in_doubt +=
+                    i64::from(matches!(&error, Abort::Floe(cause) if !cause.is_surely_not_done()));
                 *self.errors.entry(error.to_string()).or_default() += 1;
             }
         }
@@ -113,36 +117,37 @@ impl Tally {
 /// Runs the benchmark. Returns false if a consistency condition is violated, a transaction observed an impossible
 /// state, or a run committed nothing.
 pub fn run(options: &TpccOptions) -> Result<bool, BenchError> {
-    let home = Home::new(options.output.dir.as_deref(), false)?;
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
     let scale = i64::from(options.scale);
     let size = Size { warehouses: options.warehouses.into(), items: 1_000 * scale, customers: 30 * scale };
     let most = options.terminals.iter().copied().max().unwrap_or(1);
 
     let (runs, broken_conditions) =
-        options.kills.with_cluster(home.path(), SHARDS, most, |site, cpu_time, kill| {
-            size.fill(&site.clients[0])?;
+        options.kills.with_cluster(data_dir.path(), SHARDS, most, |target, cpu_time, kill| {
+            size.fill(&target.clients[0])?;
             let serial = AtomicI64::new(1);
             let mut runs = Vec::new();
             for &terminals in &options.terminals {
                 runs.push(std::thread::scope(|scope| {
                     let run = scope.spawn(|| {
-                        measure(size, &site.clients, cpu_time, terminals, options.seconds, &serial)
+                        measure(size, &target.clients, cpu_time, terminals, options.seconds, &serial)
                     });
                     kill(options.seconds).map(|()| run.join().expect("terminals don't panic"))
                 })?);
             }
-            Ok(size.broken_conditions(&site.clients[0], &booked(&runs)).map(|broken| (runs, broken))?)
+            Ok(size.broken_conditions(&target.clients[0], &booked(&runs)).map(|broken| (runs, broken))?)
         })?;
 
-    let report = Report { head: Head::new("tpcc", home.path()), options, runs, broken_conditions };
+    let report =
+        Report { head: ReportHeader::new("tpcc", data_dir.path()), options, runs, broken_conditions };
     let text = text(&report);
     print!("{text}");
     write_json(&report, options.output.json.as_deref())?;
     page(&report.runs).write(&report.head, &text, options.html.as_deref())?;
-    let is_right = |run: &Run| run.ops_per_second > 0.0 && run.kinds.values().all(|it| it.wrong == 0);
-    let is_sound = report.broken_conditions.is_empty() && report.runs.iter().all(is_right);
-    home.close(!is_sound);
-    Ok(is_sound)
+    let is_right = |run: &Run| run.ops_per_second > 0.0 && run.kinds.values().all(|tally| tally.wrong == 0);
+    let has_passed = report.broken_conditions.is_empty() && report.runs.iter().all(is_right);
+    data_dir.close(!has_passed);
+    Ok(has_passed)
 }
 
 fn measure(
@@ -186,23 +191,23 @@ fn measure(
         kinds.insert(kind, Tally { p99_us: latency(&times).p99, ..tally });
         all_times += times;
     }
-    let commits: u64 = kinds.values().map(|it| it.commits).sum();
+    let commits: u64 = kinds.values().map(|tally| tally.commits).sum();
     let [ops_per_second, ops_per_cpu_second] =
-        [began.elapsed(), cpu_time() - cpu].map(|it| commits as f64 / it.as_secs_f64());
+        [began.elapsed(), cpu_time() - cpu].map(|time| commits as f64 / time.as_secs_f64());
     progress.finish(&format!("{commits} commits"));
     Run { terminals, ops_per_second, ops_per_cpu_second, latency_us: latency(&all_times), kinds }
 }
 
-fn booked(runs: &[Run]) -> Booked {
+fn booked(runs: &[Run]) -> CommittedRanges {
     let of = |kind, most_per_call| {
         let sum =
             |of: fn(&Tally) -> i64| runs.iter().filter_map(|run| run.kinds.get(&kind)).map(of).sum::<i64>();
-        sum(|it| it.booked)..=sum(|it| it.booked) + most_per_call * sum(|it| it.in_doubt)
+        sum(|tally| tally.booked)..=sum(|tally| tally.booked) + most_per_call * sum(|tally| tally.in_doubt)
     };
-    Booked {
-        orders: of(Kind::NewOrder, 1),
-        payments: of(Kind::Payment, 1),
-        delivered: of(Kind::Delivery, DISTRICTS),
+    CommittedRanges {
+        orders: of(TransactionKind::NewOrder, 1),
+        payments: of(TransactionKind::Payment, 1),
+        delivered: of(TransactionKind::Delivery, DISTRICTS),
     }
 }
 
@@ -211,23 +216,29 @@ fn text(Report { runs, broken_conditions, .. }: &Report<'_>) -> String {
     let mut text = row("terminals", &|run| run.terminals.to_string())
         + &row("commits/s", &|run| whole(run.ops_per_second))
         + &row("commits per CPU second", &|run| whole(run.ops_per_cpu_second))
-        + &row("latency p50", &|run| micros(run.latency_us.p50))
-        + &row("latency p99", &|run| micros(run.latency_us.p99));
+        + &row("latency p50", &|run| optional_micros(run.latency_us.p50))
+        + &row("latency p99", &|run| optional_micros(run.latency_us.p99));
     for kind in BTreeSet::from_iter(runs.iter().flat_map(|run| run.kinds.keys())) {
         let row = |name, cell: fn(&Tally) -> String| {
             row(&format!("{kind:?}: {name}"), &|run| run.kinds.get(kind).map_or("-".into(), cell))
         };
-        text += &row("attempts", |it| format!("{:.2}", it.attempts as f64 / it.commits as f64));
-        text += &row("p99", |it| micros(it.p99_us));
+        text += &row("attempts", |tally| {
+            if tally.commits == 0 {
+                return "-".into();
+            }
+            format!("{:.2}", tally.attempts as f64 / tally.commits as f64)
+        });
+        text += &row("p99", |tally| optional_micros(tally.p99_us));
     }
-    for (run, (kind, tally)) in runs.iter().flat_map(|run| run.kinds.iter().map(move |it| (run, it))) {
+    for (run, (kind, tally)) in runs.iter().flat_map(|run| run.kinds.iter().map(move |entry| (run, entry))) {
         for (error, count) in &tally.errors {
             text += &format!("{count} of {kind:?} failed with {} terminals: {error}\n", run.terminals);
         }
     }
-    match broken_conditions.is_empty() {
-        true => format!("{text}All consistency conditions hold.\n{CAVEAT}\n"),
-        false => format!("{text}BROKEN consistency conditions: {broken_conditions:?}\n{CAVEAT}\n"),
+    if broken_conditions.is_empty() {
+        format!("{text}All consistency conditions hold.\n{CAVEAT}\n")
+    } else {
+        format!("{text}BROKEN consistency conditions: {broken_conditions:?}\n{CAVEAT}\n")
     }
 }
 

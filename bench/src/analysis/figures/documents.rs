@@ -1,5 +1,6 @@
 //! Renders the results as the tables and the plot in the documentation, and as one HTML page.
 //!
+//! The README and the performance page show medians. The appendix of that page has the commands and the ranges.
 //! In a Markdown file, each generated block is between the lines `<!-- figures: NAME -->` and `<!-- end -->`.
 
 use super::jobs::JOBS;
@@ -13,6 +14,7 @@ use crate::report::page::Page;
 use crate::report::plot;
 use serde_json::Value;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// The directory of the published results, relative to the repository root.
@@ -23,35 +25,62 @@ const END: &str = "<!-- end -->";
 
 type Cells = Vec<Vec<String>>;
 
+/// How much a cell shows about the runs of its job.
+#[derive(Clone, Copy, PartialEq)]
+enum Detail {
+    Median,
+    MedianAndRange,
+}
+
 /// Returns the new text of each document under `root`, with its blocks regenerated from `results`, followed by the
 /// plots. It writes nothing, and fails if a marker is missing.
 pub fn rewritten(root: &Path, results: &Results) -> Result<Vec<(PathBuf, String)>, BenchError> {
-    let block = |table: &Table| (table.name, markdown(&cells(table, results), "---:"));
-    let about = [("method", markdown(&method(results), "---")), ("jobs", markdown(&jobs(results), "---"))];
-    let documents = [
-        ("README.md", vec![block(&HEADLINE)]),
-        ("docs/src/performance.md", TABLES.iter().map(block).chain(about).collect()),
+    let medians = |table: &Table| (table.name, markdown(&cells(table, results, Detail::Median), "---:"));
+    let mut performance = vec![medians(&HEADLINE), ("method", markdown(&method(results), "---"))];
+    performance.extend(TABLES.iter().map(medians));
+    let appendix = [("jobs", markdown(&jobs(results), "---")), ("ranges", ranges(results))];
+
+    let mut files = vec![
+        replace_blocks(root.join("README.md"), &[medians(&HEADLINE)])?,
+        replace_blocks(root.join("docs/src/performance.md"), &performance)?,
+        replace_blocks(root.join("docs/src/performance-runs.md"), &appendix)?,
     ];
-    let rewrite = |(path, blocks): (&str, Vec<(&str, String)>)| {
-        let path = root.join(path);
-        let mut text = fs::read_to_string(&path).map_err(BenchError::file(&path))?;
-        for (name, block) in blocks {
-            let marker = format!("<!-- figures: {name} -->");
-            let begin = text.find(&marker).map(|at| at + marker.len());
-            let next = |begin: usize| Some(begin..begin + text[begin..].find("<!--")?);
-            let Some(old) = begin.and_then(next).filter(|old| text[old.end..].starts_with(END)) else {
-                return Err(BenchError::Figures(format!("{} lacks {marker} or its {END}", path.display())));
-            };
-            text.replace_range(old, &format!("\n\n{block}\n"));
-        }
-        Ok((path, text))
-    };
-    let plots = SERIES
-        .iter()
-        .map(|series| (format!("puts-by-{}", series.what), series.svg(results)))
-        .chain([("peers".into(), peers::svg(results))]);
-    let plots = plots.map(|(name, svg)| Ok((root.join(IMAGES).join(format!("{name}.svg")), svg)));
-    documents.into_iter().map(rewrite).chain(plots).collect()
+    let images = root.join(IMAGES);
+    for series in &SERIES {
+        files.push((images.join(format!("puts-by-{}.svg", series.what)), series.svg(results)));
+    }
+    files.push((images.join("peers.svg"), peers::svg(results)));
+    Ok(files)
+}
+
+/// Reads a document, and returns its path and its text with each of the named blocks replaced.
+fn replace_blocks(path: PathBuf, blocks: &[(&str, String)]) -> Result<(PathBuf, String), BenchError> {
+    let mut text = fs::read_to_string(&path).map_err(BenchError::file(&path))?;
+    for (name, block) in blocks {
+        let marker = format!("<!-- figures: {name} -->");
+        let Some(old) = find_block(&text, &marker) else {
+            return Err(BenchError::Figures(format!("{} lacks {marker} or its {END}", path.display())));
+        };
+        text.replace_range(old, &format!("\n\n{block}\n"));
+    }
+    Ok((path, text))
+}
+
+/// Returns the position of the text between `marker` and the next comment, which must be [`END`].
+fn find_block(text: &str, marker: &str) -> Option<Range<usize>> {
+    let begin = text.find(marker)? + marker.len();
+    let end = begin + text[begin..].find("<!--")?;
+    text[end..].starts_with(END).then_some(begin..end)
+}
+
+/// Formats every table with its ranges, each under its own heading.
+fn ranges(results: &Results) -> String {
+    let section = |table: &Table| format!("### {}\n\n{}", table.title, markdown_with_ranges(table, results));
+    Vec::from_iter(TABLES.iter().map(section)).join("\n")
+}
+
+fn markdown_with_ranges(table: &Table, results: &Results) -> String {
+    markdown(&cells(table, results, Detail::MedianAndRange), "---:")
 }
 
 /// Builds the HTML page, which has every table along with plots of its first two columns.
@@ -60,17 +89,17 @@ pub fn page(results: &Results) -> Page {
     page.add("Method", &[]);
     page.add_table(&method(results));
     for table in &TABLES {
-        let plot = |&Column(title, pointer, unit): &Column| {
-            let bar = |row: &Row| Some((plain(row.0), results.spread(row, pointer)?));
+        let plot = |&Column { title, pointer, unit }: &Column| {
+            let bar = |row: &Row| Some((plain(row.label), results.spread(row, pointer)?));
             let bars = Vec::from_iter(table.rows.iter().filter_map(bar));
             // The rows of a single-column table have different units, so they can't share a plot.
             let is_drawn = !bars.is_empty() && table.columns.len() > 1;
-            is_drawn.then(|| (title, plot::ranges(&bars, unit.unwrap_or(table.rows[0].3))))
+            is_drawn.then(|| (title, plot::ranges(&bars, unit.unwrap_or(table.rows[0].unit))))
         };
         page.add(table.title, &Vec::from_iter(table.columns.iter().take(2).filter_map(plot)));
-        page.add_table(&Vec::from_iter(
-            cells(table, results).iter().map(|row| row.iter().map(|it| plain(it)).collect()),
-        ));
+        let rows = cells(table, results, Detail::MedianAndRange);
+        let plain_row = |row: &Vec<String>| row.iter().map(|cell| plain(cell)).collect();
+        page.add_table(&Vec::from_iter(rows.iter().map(plain_row)));
     }
     let timeline =
         |run: &Value| serde_json::from_value::<Vec<Point>>(run["phases"][0]["timeline"].clone()).ok();
@@ -82,8 +111,8 @@ pub fn page(results: &Results) -> Page {
 
 /// Formats the tables that have results, for the terminal.
 pub fn text(results: &Results) -> String {
-    let has_run = |table: &&Table| table.rows.iter().any(|row| !results.of(row.1).is_empty());
-    let text = |table: &Table| format!("\n{}\n{}", table.title, markdown(&cells(table, results), "---:"));
+    let has_run = |table: &&Table| table.rows.iter().any(|row| !results.of(row.job).is_empty());
+    let text = |table: &Table| format!("\n{}\n{}", table.title, markdown_with_ranges(table, results));
     TABLES.iter().filter(has_run).map(text).collect()
 }
 
@@ -98,21 +127,29 @@ fn markdown(rows: &Cells, rule: &str) -> String {
     lines.concat()
 }
 
-fn cells(table: &Table, results: &Results) -> Cells {
-    let cell = |row: &Row, &Column(_, pointer, unit): &Column| match results
-        .spread(row, pointer)
-        .map(|spread| spread.map(unit.unwrap_or(row.3)))
-    {
-        None if results.of(row.1).is_empty() => "not measured".into(),
-        None => "–".into(),
-        Some([low, median, high]) if low == high => median,
-        Some([low, median, high]) => format!("{median} ({low} to {high})"),
-    };
-    let head =
-        [""].into_iter().chain(table.columns.iter().map(|column| column.0)).map(String::from).collect();
-    let line =
-        |row: &Row| [row.0.into()].into_iter().chain(table.columns.iter().map(|it| cell(row, it))).collect();
-    [head].into_iter().chain(table.rows.iter().map(line)).collect()
+fn cells(table: &Table, results: &Results, detail: Detail) -> Cells {
+    let mut heading = vec![String::new()];
+    heading.extend(table.columns.iter().map(|column| column.title.to_owned()));
+    let mut lines = vec![heading];
+    for row in table.rows {
+        let mut line = vec![row.label.to_owned()];
+        line.extend(table.columns.iter().map(|column| cell(row, column, results, detail)));
+        lines.push(line);
+    }
+    lines
+}
+
+fn cell(row: &Row, column: &Column, results: &Results, detail: Detail) -> String {
+    if results.of(row.job).is_empty() {
+        return "not measured".into();
+    }
+    // The job ran, but it doesn't report this metric.
+    let Some(spread) = results.spread(row, column.pointer) else { return "–".into() };
+    let [low, median, high] = spread.map(column.unit.unwrap_or(row.unit));
+    if detail == Detail::Median || low == high {
+        return median;
+    }
+    format!("{median} ({low} to {high})")
 }
 
 fn method(results: &Results) -> Cells {
@@ -164,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_show_the_published_results() {
+    fn generated_tables_and_plots_match_the_published_results() {
         let results = Results::read(&root().join(RESULTS).join("figures.json")).unwrap();
         let is_clean = |origin: &Origin| !origin.is_trial && !origin.commit.ends_with("-dirty");
         assert!(results.origin.as_ref().is_none_or(is_clean));
@@ -175,27 +212,28 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_has_the_median_and_the_range_and_the_prose_stays() {
+    fn readme_shows_medians_and_appendix_shows_ranges_without_changing_prose() {
         let run = |rate: f64| json!({"phases": [{"ops_per_second": rate, "ops_per_cpu_second": 7}]});
         let mut results = Results::default();
         results.runs.insert("puts".into(), [123_456.0, 99_949.0, 1_234_567.0].map(run).into());
         results.runs.insert("remote".into(), vec![json!({})]);
         results.runs.insert("shards".into(), [10.0, 20.0].map(run).into());
-        let (path, text) = &rewritten(root(), &results).unwrap()[0];
-        for row in [
-            "| 123,000 (99,900 to 1,230,000) | 7 |",
-            "| 15 (10 to 20) | 7 |",
-            "| not measured | not measured |",
-            "| – | – |",
-        ] {
-            assert!(text.contains(row), "{row}: {text}");
+        let files = rewritten(root(), &results).unwrap();
+        let [readme, _, appendix, ..] = &files[..] else { panic!("there are three documents") };
+        let medians = ["| 123,000 | 7 |", "| 15 | 7 |"];
+        let ranges = ["| 123,000 (99,900 to 1,230,000) | 7 |", "| 15 (10 to 20) | 7 |"];
+        for ((path, text), rows) in [(readme, medians), (appendix, ranges)] {
+            for row in rows.into_iter().chain(["| not measured | not measured |", "| – | – | – | – |"])
+            {
+                assert!(text.contains(row), "{row}: {text}");
+            }
+            let prose = |text: &str| String::from_iter(text.lines().filter(|line| !line.starts_with('|')));
+            assert_eq!(prose(text), prose(&fs::read_to_string(path).unwrap()));
         }
-        let prose = |text: &str| String::from_iter(text.lines().filter(|line| !line.starts_with('|')));
-        assert_eq!(prose(text), prose(&fs::read_to_string(path).unwrap()));
     }
 
     #[test]
-    fn the_plot_scales_bars_to_the_highest_run_and_marks_missing_peers() {
+    fn peer_plot_scales_bars_to_the_highest_run_and_marks_missing_peers() {
         let run = |rate: f64| json!({"phases": [{"ops_per_cpu_second": rate}]});
         let mut results = Results::default();
         results.runs.insert("remote".into(), [1000.0, 4000.0, 2000.0].map(run).into());
@@ -210,8 +248,8 @@ mod tests {
         let rows = || TABLES.iter().flat_map(|table| table.rows);
         let plotted = PEERS.iter().flat_map(|(_, rows)| rows.iter());
         assert!(
-            rows().chain(HEADLINE.rows).chain(plotted).all(|row| JOBS.iter().any(|job| job.name == row.1))
+            rows().chain(HEADLINE.rows).chain(plotted).all(|row| JOBS.iter().any(|job| job.name == row.job))
         );
-        assert!(JOBS.iter().all(|job| rows().any(|row| row.1 == job.name)));
+        assert!(JOBS.iter().all(|job| rows().any(|row| row.job == job.name)));
     }
 }

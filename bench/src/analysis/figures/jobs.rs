@@ -1,6 +1,6 @@
 //! The jobs that `figures` runs. Each one is a `floe-bench` command line.
 
-/// A benchmark command, which runs once in each round.
+/// A benchmark command, which runs once in each pass.
 pub struct Job {
     pub name: &'static str,
     /// The approximate duration of one run on two CPUs.
@@ -12,7 +12,7 @@ const fn job(name: &'static str, seconds: u32, line: &'static str) -> Job {
     Job { name, seconds, line }
 }
 
-/// The jobs, in the order in which a round runs them. Jobs that are compared with each other are close together, so
+/// The jobs, in the order in which a pass runs them. Jobs that are compared with each other are close together, so
 /// that they see similar conditions.
 pub const JOBS: [Job; 35] = [
     job("floor", 3, "put-floor --seconds 2"),
@@ -56,8 +56,10 @@ impl Job {
     /// Returns the arguments for `floe-bench`. If `is_quick` is set, sizes and durations are replaced by tiny ones.
     pub fn arguments(&self, is_quick: bool) -> Vec<&'static str> {
         let mut words = Vec::from_iter(self.line.split(' '));
+        if !is_quick {
+            return words;
+        }
         let tiny = match words[0] {
-            _ if !is_quick => return words,
             "put-floor" => "--seconds 0.3",
             "peer" => "--seconds 0.1 --keys 1000",
             "idle" => "--seconds 0.3 --shards 1,3",

@@ -18,7 +18,7 @@ const TITLE: &str = "Operations per CPU second, counting servers and clients (hi
 
 /// Returns the SVG file for these results.
 pub fn svg(results: &Results) -> String {
-    let spread = |row: &Row| results.spread(row, PER_CPU_SECOND.1);
+    let spread = |row: &Row| results.spread(row, PER_CPU_SECOND.pointer);
     let rows = PEERS.iter().flat_map(|(_, rows)| rows.iter());
     let highest = rows.filter_map(spread).map(|[_, _, high]| high).fold(1.0, f64::max);
 
@@ -30,7 +30,7 @@ pub fn svg(results: &Results) -> String {
         body += &text(MARGIN, y, r#" font-weight="bold""#, heading);
         for row in rows {
             y += LINE_HEIGHT;
-            body += &text(MARGIN, y, "", row.0);
+            body += &text(MARGIN, y, "", row.label);
             body += &match spread(row) {
                 Some(spread) => bar(row, y, spread, highest),
                 None => text(BAR_LEFT, y, "", "not measured"),
@@ -58,7 +58,7 @@ pub fn svg(results: &Results) -> String {
 }
 
 /// Draws a bar for the median, a line from the lowest to the highest run, and the median as a number.
-fn bar(&Row(label, _, _, unit): &Row, y: u32, spread: [f64; 3], highest: f64) -> String {
+fn bar(&Row { label, unit, .. }: &Row, y: u32, spread: [f64; 3], highest: f64) -> String {
     let [low, median, high] = spread.map(|rate| (rate / highest * BAR_LENGTH_MAX).round() as u32);
     let color = if label.starts_with("Floe") { "#4a90d9" } else { "#b4bec9" };
     let top = y - 14;
@@ -80,7 +80,8 @@ fn notes(results: &Results) -> Vec<String> {
         notes[0] += &format!(" Commit {} on {} CPUs ({}).", origin.commit, machine.cores, machine.cpu);
     }
     let rows = PEERS.iter().flat_map(|(_, rows)| rows.iter());
-    let mut versions = Vec::from_iter(rows.filter_map(|row| results.of(row.1).first()?["version"].as_str()));
+    let mut versions =
+        Vec::from_iter(rows.filter_map(|row| results.of(row.job).first()?["version"].as_str()));
     versions.sort_unstable();
     versions.dedup();
     if !versions.is_empty() {

@@ -51,15 +51,15 @@ impl Results {
     }
 
     /// Whether the job has fewer than `runs` runs, and wasn't skipped.
-    pub fn lacks(&self, job: &Job, runs: usize) -> bool {
+    pub fn needs_more_runs(&self, job: &Job, runs: usize) -> bool {
         self.of(job.name).len() < runs && !self.skipped.contains_key(job.name)
     }
 
     /// Returns the minimum, median and maximum of a metric over a job's runs, or `None` if no run has it.
-    pub fn spread(&self, &Row(_, job, at, _): &Row, pointer: &str) -> Option<[f64; 3]> {
-        let pointer = format!("{at}{pointer}");
+    pub fn spread(&self, row: &Row, column_pointer: &str) -> Option<[f64; 3]> {
+        let pointer = format!("{}{column_pointer}", row.pointer);
         let mut values =
-            Vec::from_iter(self.of(job).iter().filter_map(|run| run.pointer(&pointer)?.as_f64()));
+            Vec::from_iter(self.of(row.job).iter().filter_map(|run| run.pointer(&pointer)?.as_f64()));
         values.sort_by(f64::total_cmp);
         let last = values.len().checked_sub(1)?;
         Some([values[0], values[last / 2].midpoint(values[last.div_ceil(2)]), values[last]])

@@ -34,7 +34,7 @@ impl Series {
         let panel_width = plot::SIZE.0;
         let panel_height = plot::SIZE.1 + TITLE_HEIGHT;
         let mut panels = String::new();
-        for (at, Column(title, pointer, unit)) in (0..).zip([PER_SECOND, PER_CPU_SECOND, P50, P99]) {
+        for (at, Column { title, pointer, unit }) in (0..).zip([PER_SECOND, PER_CPU_SECOND, P50, P99]) {
             let median = |&(number, job): &(u32, &'static str)| {
                 let [_, median, _] = results.spread(&row("", job, FIRST), pointer)?;
                 Some((number, median))

@@ -13,11 +13,24 @@ pub struct Table {
     pub rows: &'static [Row],
 }
 
-/// A column: its title, the JSON pointer to append to each row's pointer, and an optional unit.
-pub struct Column(pub &'static str, pub &'static str, pub Option<Unit>);
+/// A column of a table.
+pub struct Column {
+    pub title: &'static str,
+    /// The JSON pointer to append to each row's pointer.
+    pub pointer: &'static str,
+    /// The unit of all cells in the column. Without one, each cell has the unit of its row.
+    pub unit: Option<Unit>,
+}
 
-/// A row: its label, its job, a JSON pointer into the job's report, and the unit for columns that have none.
-pub struct Row(pub &'static str, pub &'static str, pub &'static str, pub Unit);
+/// A row of a table.
+pub struct Row {
+    pub label: &'static str,
+    pub job: &'static str,
+    /// A JSON pointer into the job's report.
+    pub pointer: &'static str,
+    /// The unit for columns that have none.
+    pub unit: Unit,
+}
 
 /// A function that formats a number with its unit.
 pub type Unit = fn(f64) -> String;
@@ -66,26 +79,34 @@ fn percent(number: f64) -> String {
 }
 
 /// Creates a row whose default unit is a plain count.
-pub const fn row(label: &'static str, job: &'static str, at: &'static str) -> Row {
-    Row(label, job, at, count)
+pub const fn row(label: &'static str, job: &'static str, pointer: &'static str) -> Row {
+    row_in(label, job, pointer, count)
+}
+
+const fn row_in(label: &'static str, job: &'static str, pointer: &'static str, unit: Unit) -> Row {
+    Row { label, job, pointer, unit }
+}
+
+const fn column(title: &'static str, pointer: &'static str, unit: Option<Unit>) -> Column {
+    Column { title, pointer, unit }
 }
 
 pub const FIRST: &str = "/phases/0";
 const SECOND: &str = "/phases/1";
 const THIRD: &str = "/phases/2";
 
-pub const PER_SECOND: Column = Column("per second", "/ops_per_second", None);
-pub const PER_CPU_SECOND: Column = Column("per CPU second", "/ops_per_cpu_second", None);
-pub const P50: Column = Column("p50", "/latency_us/p50", Some(micros));
-pub const P99: Column = Column("p99", "/latency_us/p99", Some(micros));
+pub const PER_SECOND: Column = column("per second", "/ops_per_second", None);
+pub const PER_CPU_SECOND: Column = column("per CPU second", "/ops_per_cpu_second", None);
+pub const P50: Column = column("p50", "/latency_us/p50", Some(micros));
+pub const P99: Column = column("p99", "/latency_us/p99", Some(micros));
 const RATES: &[Column] = &[PER_SECOND, PER_CPU_SECOND, P50, P99];
-const ONE_FIGURE: &[Column] = &[Column("result", "", None)];
+const ONE_FIGURE: &[Column] = &[column("result", "", None)];
 
-/// The README's table.
+/// The README's table, which also opens `docs/src/performance.md`.
 pub const HEADLINE: Table = Table {
     name: "headline",
     title: "Headline",
-    columns: &[PER_SECOND, PER_CPU_SECOND],
+    columns: RATES,
     rows: &[
         row("**puts**, synced on a majority; 1,024 callers in the nodes' process", "puts", FIRST),
         row("**inserts** of new, random keys, otherwise the same", "inserts", FIRST),
@@ -126,7 +147,7 @@ pub const PEERS: [(&str, &[Row]); 3] = [
     ),
 ];
 
-/// The tables in `docs/src/performance.md`.
+/// The tables in `docs/src/performance.md`. Its appendix repeats them with their ranges.
 pub const TABLES: [Table; 16] = [
     Table {
         name: "puts",
@@ -156,7 +177,7 @@ pub const TABLES: [Table; 16] = [
     },
     Table {
         name: "tables",
-        title: "Gets from tables",
+        title: "Gets from SSTables",
         columns: RATES,
         rows: &[
             row("gets from the page cache", "tables", FIRST),
@@ -171,8 +192,8 @@ pub const TABLES: [Table; 16] = [
         title: "What cold gets read",
         columns: ONE_FIGURE,
         rows: &[
-            Row("read from the disk per cold get", "tables", "/phases/1/disk_bytes_per_op", bytes),
-            Row(
+            row_in("read from the disk per cold get", "tables", "/phases/1/disk_bytes_per_op", bytes),
+            row_in(
                 "read from the disk by the polling thread, in total",
                 "tables",
                 "/phases/1/caller_disk_bytes",
@@ -232,11 +253,11 @@ pub const TABLES: [Table; 16] = [
         title: "Memory and idle shards",
         columns: ONE_FIGURE,
         rows: &[
-            Row("memory under puts, 48 shards", "puts", "/phases/0/rss_bytes", bytes),
-            Row("memory under puts, 10,000 shards", "shards", "/phases/0/rss_bytes", bytes),
-            Row("memory per idle replica", "idle", "/figures/1/rss_bytes_per_replica", bytes),
-            Row("share of one CPU, one idle shard", "idle", "/figures/0/cpu_percent", percent),
-            Row("share of one CPU, 10,000 idle shards", "idle", "/figures/1/cpu_percent", percent),
+            row_in("memory under puts, 48 shards", "puts", "/phases/0/rss_bytes", bytes),
+            row_in("memory under puts, 10,000 shards", "shards", "/phases/0/rss_bytes", bytes),
+            row_in("memory per idle replica", "idle", "/figures/1/rss_bytes_per_replica", bytes),
+            row_in("share of one CPU, one idle shard", "idle", "/figures/0/cpu_percent", percent),
+            row_in("share of one CPU, 10,000 idle shards", "idle", "/figures/1/cpu_percent", percent),
         ],
     },
     Table {
@@ -246,7 +267,7 @@ pub const TABLES: [Table; 16] = [
             PER_SECOND,
             PER_CPU_SECOND,
             P50,
-            Column("p50 of the commit alone", "/commit_us/p50", Some(micros)),
+            column("p50 of the commit alone", "/commit_us/p50", Some(micros)),
         ],
         rows: &[
             row("transfers, 1,024 callers", "bank", ""),
@@ -267,8 +288,8 @@ pub const TABLES: [Table; 16] = [
         name: "splits",
         title: "Longest waits around a split",
         columns: &[
-            Column("with a split", "/during_split_us/0", Some(micros)),
-            Column("without", "/without_split_us/0", Some(micros)),
+            column("with a split", "/during_split_us/0", Some(micros)),
+            column("without", "/without_split_us/0", Some(micros)),
         ],
         rows: &[
             row("write of a key that goes to the new shard", "split", "/waits/0"),
@@ -284,16 +305,16 @@ pub const TABLES: [Table; 16] = [
         rows: &[
             row("shards before", "merge", "/shards_before"),
             row("shards after", "merge", "/shards_after"),
-            Row("duration of all merges", "merge", "/seconds", whole_seconds),
-            Row("the callers' p99 during the merges", "merge", "/p99_us", micros),
+            row_in("duration of all merges", "merge", "/seconds", whole_seconds),
+            row_in("the callers' p99 during the merges", "merge", "/p99_us", micros),
         ],
     },
     Table {
         name: "elastic",
         title: "A cluster that changes",
         columns: &[
-            Column("duration", "/seconds", Some(whole_seconds)),
-            Column("the callers' p99", "/p99_us", Some(micros)),
+            column("duration", "/seconds", Some(whole_seconds)),
+            column("the callers' p99", "/p99_us", Some(micros)),
         ],
         rows: &[
             row("one node grows to five", "elastic", "/steps/0"),
@@ -307,10 +328,10 @@ pub const TABLES: [Table; 16] = [
         title: "One shard moves",
         columns: ONE_FIGURE,
         rows: &[
-            Row("a move", "elastic", "/transfer/move_seconds", seconds),
-            Row("*a raw copy*", "elastic", "/transfer/copy_seconds", seconds),
-            Row("the sender's extra disk space", "elastic", "/transfer/extra_megabytes", megabytes),
-            Row(
+            row_in("a move", "elastic", "/transfer/move_seconds", seconds),
+            row_in("*a raw copy*", "elastic", "/transfer/copy_seconds", seconds),
+            row_in("the sender's extra disk space", "elastic", "/transfer/extra_megabytes", megabytes),
+            row_in(
                 "data sent for a move interrupted by five kills",
                 "elastic",
                 "/transfer/travelled_megabytes",
@@ -323,10 +344,10 @@ pub const TABLES: [Table; 16] = [
         title: "Import and restart",
         columns: ONE_FIGURE,
         rows: &[
-            Row("import", "import", "/import_mb_per_second", |it| format!("{it:.1} MB/s")),
-            Row("a node's peak memory", "import", "/node_memory_peak_bytes", bytes),
-            Row("restart after `kill -9`", "import", "/recovery_seconds", seconds),
-            Row(
+            row_in("import", "import", "/import_mb_per_second", |rate| format!("{rate:.1} MB/s")),
+            row_in("a node's peak memory", "import", "/node_memory_peak_bytes", bytes),
+            row_in("restart after `kill -9`", "import", "/recovery_seconds", seconds),
+            row_in(
                 "restart after the main job and a clean shutdown",
                 "puts",
                 "/after_reopen/open_seconds",

@@ -4,7 +4,7 @@
 //! The Pareto front consists of the trials that no other trial beats in both throughput and p99 latency.
 
 use super::knobs::describe;
-use super::search::{Found, Trial, effect, effect_nearby, merit, with};
+use super::search::{SearchResult, Trial, effect, effect_nearby, relative_score, with};
 use crate::common::text::{micros, table_row, whole};
 use crate::report::plot;
 
@@ -13,37 +13,37 @@ const COLUMNS: usize = 64;
 /// The height of the text plot, in lines.
 const ROWS: usize = 14;
 
-fn dot(trial: &Trial) -> (f64, f64) {
-    (trial.figures.ops_per_second, trial.figures.p99_us)
+fn point(trial: &Trial) -> (f64, f64) {
+    (trial.metrics.ops_per_second, trial.metrics.p99_us)
 }
 
 /// Returns the Pareto front, ordered from the highest throughput to the lowest p99.
 fn front(trials: &[Trial]) -> Vec<&Trial> {
     let mut front: Vec<_> = trials.iter().collect();
-    front.sort_by(|a, b| dot(b).0.total_cmp(&dot(a).0).then(dot(a).1.total_cmp(&dot(b).1)));
-    front.dedup_by(|slower, kept| slower.figures.p99_us >= kept.figures.p99_us);
+    front.sort_by(|a, b| point(b).0.total_cmp(&point(a).0).then(point(a).1.total_cmp(&point(b).1)));
+    front.dedup_by(|slower, kept| slower.metrics.p99_us >= kept.metrics.p99_us);
     front
 }
 
 /// Returns the points of all trials, of the trials with default settings, and of the Pareto front.
-fn dots(found: &Found) -> [Vec<(f64, f64)>; 3] {
-    let defaults = found.sweep.iter().filter(|trial| trial.changes.is_empty());
+fn points(result: &SearchResult) -> [Vec<(f64, f64)>; 3] {
+    let defaults = result.sweep.iter().filter(|trial| trial.changes.is_empty());
     [
-        found.sweep.iter().map(dot).collect(),
-        defaults.map(dot).collect(),
-        front(&found.sweep).into_iter().map(dot).collect(),
+        result.sweep.iter().map(point).collect(),
+        defaults.map(point).collect(),
+        front(&result.sweep).into_iter().map(point).collect(),
     ]
 }
 
 /// Draws the trials for the HTML page.
-pub fn plot_as_svg(found: &Found) -> String {
-    let [all, defaults, front] = dots(found);
+pub fn plot_as_svg(result: &SearchResult) -> String {
+    let [all, defaults, front] = points(result);
     plot::front(&all, &defaults, &front)
 }
 
 /// Draws the trials for the terminal.
-pub fn plot_as_text(found: &Found) -> String {
-    let [all, defaults, front] = dots(found);
+pub fn plot_as_text(result: &SearchResult) -> String {
+    let [all, defaults, front] = points(result);
     let rates = plot::span(all.iter().map(|at| at.0));
     let times = plot::span(all.iter().map(|at| at.1));
     let mut grid = [[' '; COLUMNS]; ROWS];
@@ -69,34 +69,34 @@ pub fn plot_as_text(found: &Found) -> String {
 }
 
 /// Formats the tables and the recommendation.
-pub fn text(found: &Found) -> String {
+pub fn text(result: &SearchResult) -> String {
     let mut text = format!("front{:>12}{:>12}  settings\n", "ops/s", "p99");
-    for (number, Trial { changes, figures }) in (1..).zip(front(&found.sweep)) {
-        let rate = whole(figures.ops_per_second);
-        let p99 = micros(figures.p99_us);
+    for (number, Trial { changes, metrics }) in (1..).zip(front(&result.sweep)) {
+        let rate = whole(metrics.ops_per_second);
+        let p99 = micros(metrics.p99_us);
         text += &format!("{number:>5}{rate:>12}{p99:>12}  {}\n", describe(changes));
     }
-    format!("{text}\n{}\n{}Recommended: {}\n", knobs(found), duel(found), describe(&found.recommended))
+    format!("{text}\n{}\n{}Recommended: {}\n", knobs(result), duel(result), describe(&result.recommended))
 }
 
 /// Formats a table that compares each individual change with the defaults, best first.
-fn knobs(found: &Found) -> String {
-    let Found { sweep, goal, untried, .. } = found;
+fn knobs(result: &SearchResult) -> String {
+    let SearchResult { sweep, goal, untried, .. } = result;
     let mut alone: Vec<_> = sweep.iter().filter(|trial| trial.changes.len() == 1).collect();
-    alone.sort_by(|a, b| merit(sweep, b, *goal).total_cmp(&merit(sweep, a, *goal)));
+    alone.sort_by(|a, b| relative_score(sweep, b, *goal).total_cmp(&relative_score(sweep, a, *goal)));
     let mut text =
-        format!("{:<34}{:>10}{:>10}  did it matter for the goal?\n", "one trial of each", "ops/s", "p99");
-    for Trial { changes, figures } in alone {
-        let gain = effect_nearby(sweep, changes, |figures| figures.score(*goal));
+        format!("{:<34}{:>10}{:>10}  effect on the goal\n", "change (one trial each)", "ops/s", "p99");
+    for Trial { changes, metrics } in alone {
+        let gain = effect_nearby(sweep, changes, |metrics| metrics.score(*goal));
         let verdict = match gain.noise {
-            _ if figures.troubles > 0 => "ruled out: elections or unknown outcomes",
+            _ if metrics.troubles > 0 => "ruled out: elections or unknown outcomes",
             None => "too few trials to tell",
             Some(noise) if !gain.exceeds(noise) => "within noise",
-            Some(_) if gain.after > gain.before => "yes: better",
-            Some(_) => "yes: worse",
+            Some(_) if gain.after > gain.before => "better",
+            Some(_) => "worse",
         };
-        let rate = effect_nearby(sweep, changes, |figures| figures.ops_per_second).percent();
-        let p99 = effect_nearby(sweep, changes, |figures| figures.p99_us).percent();
+        let rate = effect_nearby(sweep, changes, |metrics| metrics.ops_per_second).percent();
+        let p99 = effect_nearby(sweep, changes, |metrics| metrics.p99_us).percent();
         text += &format!("{:<34}{rate:>10}{p99:>10}  {verdict}\n", describe(changes));
     }
     if !untried.is_empty() {
@@ -105,23 +105,23 @@ fn knobs(found: &Found) -> String {
     text
 }
 
-fn duel(found: &Found) -> String {
-    let Found { duel, challenger, goal, .. } = found;
+fn duel(result: &SearchResult) -> String {
+    let SearchResult { duel, challenger, goal, .. } = result;
     if duel.is_empty() {
         return "No change did better than the defaults.\n".into();
     }
-    let rate = effect(duel, challenger, |figures| figures.ops_per_second);
-    let p99 = effect(duel, challenger, |figures| figures.p99_us);
-    let gain = effect(duel, challenger, |figures| figures.score(*goal));
+    let rate = effect(duel, challenger, |metrics| metrics.ops_per_second);
+    let p99 = effect(duel, challenger, |metrics| metrics.p99_us);
+    let gain = effect(duel, challenger, |metrics| metrics.score(*goal));
     let troubles =
-        [&[], &challenger[..]].map(|side| with(duel, side).map(|figures| figures.troubles).sum::<u64>());
+        [&[], &challenger[..]].map(|side| with(duel, side).map(|metrics| metrics.troubles).sum::<u64>());
     let noise = 100.0 * gain.noise.expect("a duel has enough trials");
     [
         format!("The best candidate in the sweep was {}\n", describe(challenger)),
-        table_row("measured again, in turns", ["defaults", "the best", "change"]),
+        table_row("remeasured, alternating", ["defaults", "candidate", "change"]),
         table_row("ops/s", [whole(rate.before), whole(rate.after), rate.percent()]),
         table_row("p99", [micros(p99.before), micros(p99.after), p99.percent()]),
-        table_row("elections and unknown", troubles),
+        table_row("elections + unknown writes", troubles),
         format!("The gain in the goal metric is {}, and the noise is {noise:.1} %.\n", gain.percent()),
     ]
     .concat()
@@ -129,19 +129,19 @@ fn duel(found: &Found) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::search::{Figures, Goal};
+    use super::super::search::{Goal, TrialMetrics};
     use super::*;
 
     #[test]
-    fn the_front_has_the_unbeaten_trials_and_only_clear_effects_matter() {
+    fn pareto_front_has_undominated_trials_and_small_effects_count_as_noise() {
         let trial = |(name, ops_per_second, p99_us): (&'static str, f64, f64)| Trial {
             changes: if name.is_empty() { vec![] } else { vec![(name, "1")] },
-            figures: Figures { ops_per_second, p99_us, troubles: 0, seconds: 1.0 },
+            metrics: TrialMetrics { ops_per_second, p99_us, troubles: 0, seconds: 1.0 },
         };
         let defaults = [("", 99.0, 6.0), ("", 100.0, 5.0), ("", 101.0, 9.0)];
         let changes = [("a", 50.0, 2.0), ("b", 102.0, 9.0), ("c", 150.0, 8.0)];
         let sweep: Vec<_> = defaults.into_iter().chain(changes).map(trial).collect();
-        let found = Found {
+        let result = SearchResult {
             goal: Goal::Throughput,
             sweep,
             untried: vec![],
@@ -149,9 +149,9 @@ mod tests {
             duel: vec![],
             recommended: vec![],
         };
-        assert_eq!(dots(&found)[2], [(150.0, 8.0), (100.0, 5.0), (50.0, 2.0)]);
-        let text = knobs(&found);
+        assert_eq!(points(&result)[2], [(150.0, 8.0), (100.0, 5.0), (50.0, 2.0)]);
+        let text = knobs(&result);
         let verdicts: Vec<_> = text.lines().filter_map(|line| Some(line.rsplit_once("%  ")?.1)).collect();
-        assert_eq!(verdicts, ["yes: better", "within noise", "yes: worse"]);
+        assert_eq!(verdicts, ["better", "within noise", "worse"]);
     }
 }

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_node_takes_every_pair_of_values() {
+    fn all_candidate_settings_are_live_and_valid_in_pairs() {
         for first in all() {
             assert!(floe::Setting::named(first.0).unwrap().is_live(), "{first:?}");
             for second in all() {
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_settings_and_present_values_are_not_tried() {
+    fn candidates_exclude_fixed_settings_and_current_values() {
         let defaults = changed(&Settings::default(), &[("heartbeat_interval", "10ms")]).unwrap();
         let tried = candidates(&defaults, &[("flush_log_bytes".into(), "2MiB".into())]);
         assert!(tried.contains(&("heartbeat_interval", "60ms")));

@@ -21,7 +21,7 @@ pub fn for_new_node(setup: &Setup, changes: &[Assignment]) -> Result<String, Ben
 /// Generates the file after a run on an existing cluster. It has all settings of the first node, and comments that
 /// list how the other nodes differ.
 pub fn for_running_nodes(nodes: &[Settings], changes: &[Assignment]) -> Result<String, BenchError> {
-    let (first, others) = nodes.split_first().expect("a visited cluster has a node that is up");
+    let (first, others) = nodes.split_first().expect("at least one node is up");
     let mut notes = format!("# All other values are those that node {} ran with.\n", first.config.node.0);
     for other in others {
         notes += &format!("# Node {} needs these values instead:\n", other.config.node.0);
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_has_the_recommended_changes_and_only_the_budgets_that_were_set() {
+    fn tuned_file_has_recommended_changes_and_leaves_unset_budgets_on_auto() {
         let setup = Setup { set: vec![("log_memory_bytes".into(), "512MiB".into())], ..Setup::default() };
         let file = for_new_node(&setup, &[("turn.requests_max", "77")]).unwrap();
         let settings = floe::config_file::parse_settings(&file).unwrap();

@@ -27,7 +27,7 @@ const LONG: usize = 2;
 const SECONDS_MIN: f64 = 0.2;
 
 /// A function that runs a trial with the given changes to the defaults, for the given number of seconds.
-pub type Measure<'a> = dyn FnMut(&[Assignment], f64) -> Result<Figures, BenchError> + 'a;
+pub type Measure<'a> = dyn FnMut(&[Assignment], f64) -> Result<TrialMetrics, BenchError> + 'a;
 
 /// What `tune` looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -43,7 +43,7 @@ pub enum Goal {
 
 /// The results of a trial.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Figures {
+pub struct TrialMetrics {
     /// The throughput, which is always positive.
     pub ops_per_second: f64,
     /// The p99 latency, which is always positive.
@@ -54,7 +54,7 @@ pub struct Figures {
     pub seconds: f64,
 }
 
-impl Figures {
+impl TrialMetrics {
     /// A higher score is better.
     pub fn score(&self, goal: Goal) -> f64 {
         match goal {
@@ -72,12 +72,12 @@ pub struct Trial {
     pub changes: Vec<Assignment>,
     /// The trial's results.
     #[serde(flatten)]
-    pub figures: Figures,
+    pub metrics: TrialMetrics,
 }
 
 /// The result of a search.
 #[derive(Serialize)]
-pub struct Found {
+pub struct SearchResult {
     /// The goal of the search.
     pub goal: Goal,
     /// The trials before the duel.
@@ -93,30 +93,34 @@ pub struct Found {
 }
 
 /// Compares a metric between the trials with `changes` and the trials of the defaults.
-pub fn effect(trials: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures) -> f64) -> Change {
-    let [before, after] = [&[], changes].map(|side| with(trials, side).map(&figure).collect::<Vec<_>>());
+pub fn effect(trials: &[Trial], changes: &[Assignment], metric: impl Fn(&TrialMetrics) -> f64) -> Change {
+    let [before, after] = [&[], changes].map(|side| with(trials, side).map(&metric).collect::<Vec<_>>());
     Change::between(&before, &after)
 }
 
 /// Like [`effect`], but the baseline is only the nearest trial of the defaults on either side, to compensate for
 /// drift. The noise is still estimated from all trials of the defaults.
-pub fn effect_nearby(sweep: &[Trial], changes: &[Assignment], figure: impl Fn(&Figures) -> f64) -> Change {
+pub fn effect_nearby(
+    sweep: &[Trial],
+    changes: &[Assignment],
+    metric: impl Fn(&TrialMetrics) -> f64,
+) -> Change {
     let (earlier, later) = sweep.split_at(sweep.iter().take_while(|trial| trial.changes != changes).count());
     let around = with(earlier, &[]).last().into_iter().chain(with(later, &[]).next());
-    let around: Vec<_> = around.map(&figure).collect();
-    let overall = effect(sweep, changes, &figure);
+    let around: Vec<_> = around.map(&metric).collect();
+    let overall = effect(sweep, changes, &metric);
     Change { noise: overall.noise, ..Change::between(&around, &[overall.after]) }
 }
 
 /// Returns a trial's score relative to the nearest trials of the defaults.
-pub fn merit(sweep: &[Trial], trial: &Trial, goal: Goal) -> f64 {
-    let change = effect_nearby(sweep, &trial.changes, |figures| figures.score(goal));
+pub fn relative_score(sweep: &[Trial], trial: &Trial, goal: Goal) -> f64 {
+    let change = effect_nearby(sweep, &trial.changes, |metrics| metrics.score(goal));
     change.after / change.before
 }
 
 /// Iterates over the results of the trials that had exactly these changes.
-pub fn with<'a>(trials: &'a [Trial], changes: &'a [Assignment]) -> impl Iterator<Item = &'a Figures> {
-    trials.iter().filter(move |trial| trial.changes == changes).map(|trial| &trial.figures)
+pub fn with<'a>(trials: &'a [Trial], changes: &'a [Assignment]) -> impl Iterator<Item = &'a TrialMetrics> {
+    trials.iter().filter(move |trial| trial.changes == changes).map(|trial| &trial.metrics)
 }
 
 /// Divides the remaining time among the remaining trials.
@@ -131,11 +135,11 @@ struct Budget<'a, 'b> {
 impl Budget<'_, '_> {
     fn trial(&mut self, changes: &[Assignment], slots: usize) -> Result<Trial, BenchError> {
         let length = (self.seconds * slots as f64 / self.slots as f64 - self.overhead).max(SECONDS_MIN);
-        let figures = (self.measure)(changes, length)?;
-        self.seconds -= figures.seconds;
+        let metrics = (self.measure)(changes, length)?;
+        self.seconds -= metrics.seconds;
         self.slots -= slots;
-        self.overhead = figures.seconds - length;
-        Ok(Trial { changes: changes.to_vec(), figures })
+        self.overhead = metrics.seconds - length;
+        Ok(Trial { changes: changes.to_vec(), metrics })
     }
 
     /// Whether the duel still fits after one more trial.
@@ -151,7 +155,7 @@ pub fn run(
     candidates: &[Assignment],
     seconds: f64,
     measure: &mut Measure<'_>,
-) -> Result<Found, BenchError> {
+) -> Result<SearchResult, BenchError> {
     let of_sweep = candidates.len() + candidates.len().div_ceil(DEFAULTS_EVERY) + COMBINED_MAX;
     let mut budget = Budget { measure, seconds, slots: of_sweep + LONG * (1 + DUEL.len()), overhead: 0.0 };
 
@@ -171,45 +175,46 @@ pub fn run(
     }
     sweep.push(budget.trial(&[], 1)?);
 
-    let gainers = gainers(&sweep, goal);
-    for count in 2..=gainers.len().min(COMBINED_MAX) {
+    let improving_changes = improving_changes(&sweep, goal);
+    for count in 2..=improving_changes.len().min(COMBINED_MAX) {
         if budget.has_room() {
-            sweep.push(budget.trial(&gainers[..count], 1)?);
+            sweep.push(budget.trial(&improving_changes[..count], 1)?);
         }
     }
 
     let challenger = ranked(&sweep, goal).first().map(|best| best.changes.clone()).unwrap_or_default();
-    let mut found = Found { goal, sweep, untried, challenger, duel: Vec::new(), recommended: Vec::new() };
-    if !found.challenger.is_empty() {
-        duel(&mut found, &mut budget)?;
+    let mut result =
+        SearchResult { goal, sweep, untried, challenger, duel: Vec::new(), recommended: Vec::new() };
+    if !result.challenger.is_empty() {
+        duel(&mut result, &mut budget)?;
     }
-    Ok(found)
+    Ok(result)
 }
 
 /// Returns the trials that beat the defaults and had no elections or unknown outcomes, best first.
 fn ranked(sweep: &[Trial], goal: Goal) -> Vec<&Trial> {
     let mut trials: Vec<_> = sweep.iter().filter(|trial| !trial.changes.is_empty()).collect();
-    trials.retain(|trial| trial.figures.troubles == 0 && merit(sweep, trial, goal) > 1.0);
-    trials.sort_by(|a, b| merit(sweep, b, goal).total_cmp(&merit(sweep, a, goal)));
+    trials.retain(|trial| trial.metrics.troubles == 0 && relative_score(sweep, trial, goal) > 1.0);
+    trials.sort_by(|a, b| relative_score(sweep, b, goal).total_cmp(&relative_score(sweep, a, goal)));
     trials
 }
 
 /// Returns the best value of each setting that beat the defaults, best first.
-fn gainers(sweep: &[Trial], goal: Goal) -> Vec<Assignment> {
+fn improving_changes(sweep: &[Trial], goal: Goal) -> Vec<Assignment> {
     let mut seen = std::collections::BTreeSet::new();
     ranked(sweep, goal).iter().map(|trial| trial.changes[0]).filter(|(name, _)| seen.insert(*name)).collect()
 }
 
-fn duel(found: &mut Found, budget: &mut Budget<'_, '_>) -> Result<(), BenchError> {
+fn duel(result: &mut SearchResult, budget: &mut Budget<'_, '_>) -> Result<(), BenchError> {
     budget.slots = LONG * DUEL.len();
     for challenges in DUEL {
-        found.duel.push(budget.trial(if challenges { &found.challenger } else { &[] }, LONG)?);
+        result.duel.push(budget.trial(if challenges { &result.challenger } else { &[] }, LONG)?);
     }
-    let gain = effect(&found.duel, &found.challenger, |figures| figures.score(found.goal));
-    let troubles = |side| with(&found.duel, side).map(|figures| figures.troubles).sum::<u64>();
+    let gain = effect(&result.duel, &result.challenger, |metrics| metrics.score(result.goal));
+    let troubles = |side| with(&result.duel, side).map(|metrics| metrics.troubles).sum::<u64>();
     let is_better = gain.after > gain.before && gain.noise.is_some_and(|noise| gain.exceeds(noise));
-    if is_better && troubles(&found.challenger) <= troubles(&[]) {
-        found.recommended = found.challenger.clone();
+    if is_better && troubles(&result.challenger) <= troubles(&[]) {
+        result.recommended = result.challenger.clone();
     }
     Ok(())
 }
@@ -222,15 +227,16 @@ mod tests {
         [("wide", "1"), ("deep", "1"), ("quick", "1"), ("rash", "1"), ("lucky", "1")];
 
     /// Runs a search on a simulated machine with 4 % noise. It also returns the time spent.
-    fn search(goal: Goal, candidates: &[Assignment], seconds: f64) -> (Found, f64) {
+    fn search(goal: Goal, candidates: &[Assignment], seconds: f64) -> (SearchResult, f64) {
         let mut count = 0;
         let mut spent = 0.0;
         let mut luck = 3.0;
-        let found = run(goal, candidates, seconds, &mut |changes, seconds| {
+        let result = run(goal, candidates, seconds, &mut |changes, seconds| {
             count += 1;
             spent = spent + seconds + 0.1;
             let ops_per_second = f64::from(100 + count * 3 % 5);
-            let mut figures = Figures { ops_per_second, p99_us: 100.0, troubles: 0, seconds: seconds + 0.1 };
+            let mut metrics =
+                TrialMetrics { ops_per_second, p99_us: 100.0, troubles: 0, seconds: seconds + 0.1 };
             for (name, _) in changes {
                 let (rate, p99, troubles) = match *name {
                     "wide" => (1.5, 3.0, 0),
@@ -239,17 +245,17 @@ mod tests {
                     "rash" => (9.0, 0.1, 1),
                     _ => (std::mem::replace(&mut luck, 1.01), 1.0, 0),
                 };
-                figures.ops_per_second *= rate;
-                figures.p99_us *= p99;
-                figures.troubles += troubles;
+                metrics.ops_per_second *= rate;
+                metrics.p99_us *= p99;
+                metrics.troubles += troubles;
             }
-            Ok(figures)
+            Ok(metrics)
         });
-        (found.unwrap(), spent)
+        (result.unwrap(), spent)
     }
 
     #[test]
-    fn each_goal_gets_its_knobs_and_none_that_causes_elections() {
+    fn search_recommends_best_settings_per_goal_and_none_that_causes_elections() {
         let [wide, deep, quick, ..] = CANDIDATES;
         let recommended = |goal| search(goal, &CANDIDATES[..4], 60.0).0.recommended;
         assert_eq!(recommended(Goal::Throughput), [wide, deep]);
@@ -258,29 +264,29 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_gets_faster_does_not_favour_late_trials() {
+    fn machine_that_speeds_up_does_not_favor_late_trials() {
         let early = &CANDIDATES[..1];
         let late = &CANDIDATES[1..2];
         let rates = [(&[][..], 10.0), (early, 15.0), (&[], 12.0), (late, 16.0), (&[], 30.0)];
         let sweep = rates.map(|(changes, ops_per_second)| Trial {
             changes: changes.to_vec(),
-            figures: Figures { ops_per_second, p99_us: 1.0, troubles: 0, seconds: 1.0 },
+            metrics: TrialMetrics { ops_per_second, p99_us: 1.0, troubles: 0, seconds: 1.0 },
         });
-        assert_eq!(gainers(&sweep, Goal::Throughput), early);
+        assert_eq!(improving_changes(&sweep, Goal::Throughput), early);
     }
 
     #[test]
-    fn a_lucky_trial_wins_the_sweep_but_not_the_duel() {
-        let (found, _) = search(Goal::Throughput, &CANDIDATES[4..], 60.0);
-        assert_eq!((found.challenger, found.recommended), (vec![("lucky", "1")], vec![]));
+    fn lucky_trial_wins_the_sweep_but_is_not_recommended() {
+        let (result, _) = search(Goal::Throughput, &CANDIDATES[4..], 60.0);
+        assert_eq!((result.challenger, result.recommended), (vec![("lucky", "1")], vec![]));
     }
 
     #[test]
-    fn the_search_keeps_to_its_time_and_names_what_it_left_out() {
+    fn search_stays_within_its_time_budget_and_lists_untried_changes() {
         for (seconds, is_complete) in [(60.0, true), (6.0, false)] {
-            let (found, spent) = search(Goal::Throughput, &CANDIDATES, seconds);
+            let (result, spent) = search(Goal::Throughput, &CANDIDATES, seconds);
             assert!((spent - seconds).abs() < 0.01, "{spent} of {seconds}");
-            assert_eq!(found.untried.is_empty(), is_complete);
+            assert_eq!(result.untried.is_empty(), is_complete);
         }
     }
 }

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_far_node_or_a_slow_disk_raises_the_timeouts() {
+    fn long_round_trip_or_slow_sync_raises_the_election_timeout() {
         let fitting = |(trip, sync)| Timeouts::fitting(trip, sync).election_timeout_min_ms;
         assert_eq!([(0.2, 3.0), (148.0, 3.0), (0.2, 110.0)].map(fitting), [150, 1500, 450]);
     }

@@ -7,7 +7,7 @@
 use super::grpc::Connection;
 use crate::common::error::BenchError;
 use crate::harness::program::{Server, await_log};
-use crate::load::members::free_ports;
+use crate::load::local_cluster::free_ports;
 use crate::load::workload::{KEY_LEN, Random, fill_value, key};
 use crate::measure::latency::{histogram, latency, record};
 use crate::measure::usage;
@@ -17,17 +17,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const MEMBERS: usize = 3;
-const UNDER_WAY: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 const VALUE: usize = 128;
 
 pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchError> {
     let ports = free_ports(2 * MEMBERS)?;
-    let url = |place: usize| format!("http://127.0.0.1:{}", ports[place]);
-    let cluster = Vec::from_iter((0..MEMBERS).map(|place| format!("etcd-{place}={}", url(MEMBERS + place))));
-    let start = |place| {
-        let name = format!("etcd-{place}");
-        let clients = url(place);
-        let peers = url(MEMBERS + place);
+    let url = |index: usize| format!("http://127.0.0.1:{}", ports[index]);
+    let cluster = Vec::from_iter((0..MEMBERS).map(|index| format!("etcd-{index}={}", url(MEMBERS + index))));
+    let start = |index| {
+        let name = format!("etcd-{index}");
+        let clients = url(index);
+        let peers = url(MEMBERS + index);
         let line = format!(
             "etcd --name {name} --data-dir {name} --listen-client-urls {clients} --advertise-client-urls {clients} \
              --listen-peer-urls {peers} --initial-advertise-peer-urls {peers} --initial-cluster {}",
@@ -39,19 +39,19 @@ pub fn measure(dir: &Path, seconds: f64, keys: u32) -> Result<Vec<Rate>, BenchEr
     let leader = await_log(&mut members, "became leader")?;
     await_log(&mut members[leader..=leader], "ready to serve client requests")?;
 
-    let failed = |error| BenchError::Command { said: format!("a request to etcd failed: {error}") };
+    let failed = |error| BenchError::Command { message: format!("a request to etcd failed: {error}") };
     let mut connection = Connection::open(ports[leader]).map_err(failed)?;
     let cpu_time = || usage::cpu_time() + members.iter().map(Server::cpu_time).sum::<Duration>();
-    let mut phase = |workload, method, answer_bytes_min, request: &mut dyn FnMut() -> Vec<u8>| {
+    let mut phase = |workload, method, response_bytes_min, request: &mut dyn FnMut() -> Vec<u8>| {
         let begun = Instant::now();
         let cpu = cpu_time();
         let mut latencies = histogram();
-        while begun.elapsed().as_secs_f64() < seconds || connection.under_way() > 0 {
-            while begun.elapsed().as_secs_f64() < seconds && connection.under_way() < UNDER_WAY {
+        while begun.elapsed().as_secs_f64() < seconds || connection.in_flight() > 0 {
+            while begun.elapsed().as_secs_f64() < seconds && connection.in_flight() < IN_FLIGHT_MAX {
                 connection.call(method, &request());
             }
-            let (called, bytes) = connection.next_answer().map_err(failed)?;
-            if bytes < answer_bytes_min {
+            let (called, bytes) = connection.next_response().map_err(failed)?;
+            if bytes < response_bytes_min {
                 return Err(failed(io::Error::other(format!(
                     "a {workload} got an unexpected response of {bytes} bytes"
                 ))));

@@ -25,7 +25,7 @@ const END_HEADERS: u8 = 4;
 const FRAME_HEAD: usize = 9;
 /// HTTP/2's initial flow-control window, in bytes.
 const FIRST_WINDOW: usize = 65_535;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection to a server on this machine.
 pub struct Connection {
@@ -47,7 +47,7 @@ impl Connection {
     pub fn open(port: u16) -> io::Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let socket = BufReader::with_capacity(1 << 16, socket);
         let out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into();
         let (calls, unsent) = Default::default();
@@ -57,7 +57,7 @@ impl Connection {
         Ok(this)
     }
 
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.calls.len()
     }
 
@@ -75,7 +75,7 @@ impl Connection {
     }
 
     /// Waits for any call to finish. Returns its start time and the size of its response.
-    pub fn next_answer(&mut self) -> io::Result<(Instant, usize)> {
+    pub fn next_response(&mut self) -> io::Result<(Instant, usize)> {
         loop {
             if self.socket.buffer().len() < FRAME_HEAD {
                 self.send()?;

@@ -7,9 +7,9 @@
 use crate::common::error::BenchError;
 use crate::harness::kills::Kills;
 use crate::harness::program::{self, Server, run_to_end, unexpected};
-use crate::harness::records::{Filler, SHARDS, Table, columns, sum};
+use crate::harness::records::{RowLoader, SHARDS, Table, columns, sum};
 use crate::load::executor::{self, Timers};
-use crate::load::members::free_ports;
+use crate::load::local_cluster::free_ports;
 use crate::load::workload::Random;
 use crate::measure::usage;
 use crate::report::rate::Rate;
@@ -24,23 +24,23 @@ const RUNS: [(usize, &str, &str); 2] = [(1, "postgres x 1", "floe x 1"), (16, "p
 const ACCOUNTS_PER_BRANCH: u32 = 100_000;
 /// The tables of branches, tellers and accounts, each with its number of rows per branch.
 const BALANCES: [(Table, u32); 3] =
-    [(Table(0, 100), 1), (Table(1, 100), 10), (Table(2, 100), ACCOUNTS_PER_BRANCH)];
-const HISTORY: Table = Table(3, 50);
+    [(Table::new(0, 100), 1), (Table::new(1, 100), 10), (Table::new(2, 100), ACCOUNTS_PER_BRANCH)];
+const HISTORY: Table = Table::new(3, 50);
 /// The user id to switch to when running as root, which PostgreSQL refuses to do.
 const NOBODY: u32 = 65_534;
 
 pub(super) fn measure(dir: &Path, seconds: f64, accounts: u32) -> Result<Vec<Rate>, BenchError> {
     let branches = accounts.div_ceil(ACCOUNTS_PER_BRANCH);
-    let theirs = postgres(dir, seconds.ceil(), branches)?;
-    let ours =
-        Kills::default().with_cluster(dir, SHARDS, 1, |site, _, _| floe(&site.clients, seconds, branches))?;
-    Ok(theirs.into_iter().zip(ours).flat_map(<[Rate; 2]>::from).collect())
+    let postgres_rates = postgres(dir, seconds.ceil(), branches)?;
+    let floe_rates = Kills::default()
+        .with_cluster(dir, SHARDS, 1, |target, _, _| floe(&target.clients, seconds, branches))?;
+    Ok(postgres_rates.into_iter().zip(floe_rates).flat_map(<[Rate; 2]>::from).collect())
 }
 
 fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchError> {
     // Debian doesn't put the server's programs in `PATH`.
-    let mut prefix =
-        run_to_end(dir, "pg_config --bindir").map_or(String::new(), |(it, _)| format!("{}/", it.trim()));
+    let mut prefix = run_to_end(dir, "pg_config --bindir")
+        .map_or(String::new(), |(bindir, _)| format!("{}/", bindir.trim()));
     let data = dir.join("data");
     let port = free_ports(1)?[0];
     run_to_end(dir, &format!("{prefix}postgres --version"))?;
@@ -61,27 +61,27 @@ fn postgres(dir: &Path, seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchE
         );
         let mut server = [Server::start(dir, name, &line)?];
         program::await_log(&mut server, "ready to accept connections")?;
-        let (said, _) =
+        let (stdout, _) =
             run_to_end(dir, &format!("pgbench -h 127.0.0.1 -p {port} -U bench {options} postgres"))?;
         run_to_end(dir, &format!("{prefix}pg_ctl -D data -m fast stop"))?;
         drop(server);
-        Ok::<_, BenchError>((said, usage::cpu_time_of_ended_children() - before))
+        Ok::<_, BenchError>((stdout, usage::cpu_time_of_ended_children() - before))
     };
 
     pgbench("postgres", format!("-i -q -s {branches}"))?;
     let run = |(callers, name, _)| {
-        let (said, cpu) = pgbench(name, format!("-n -M prepared --max-tries 0 -c {callers} -T {seconds}"))?;
-        let done = said
+        let (stdout, cpu) = pgbench(name, format!("-n -M prepared --max-tries 0 -c {callers} -T {seconds}"))?;
+        let done = stdout
             .split("actually processed: ")
             .nth(1)
-            .and_then(|it| it.split_whitespace().next()?.parse().ok());
-        Rate::new(name, done.ok_or_else(|| unexpected("pgbench", &said))?, seconds, cpu)
+            .and_then(|rest| rest.split_whitespace().next()?.parse().ok());
+        Rate::new(name, done.ok_or_else(|| unexpected("pgbench", &stdout))?, seconds, cpu)
     };
     RUNS.into_iter().map(run).collect()
 }
 
 fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, BenchError> {
-    let mut rows = Filler::new(&clients[0]);
+    let mut rows = RowLoader::new(&clients[0]);
     let serial = Cell::new(0);
     let failure = OnceCell::new();
     let mut rates = Vec::new();
@@ -97,7 +97,7 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
         let caller = async |client: &Client| {
             while began.elapsed().as_secs_f64() < seconds && failure.get().is_none() {
                 let serial = serial.replace(serial.get() + 1);
-                if let Err(error) = client.transact(|tx| book(tx, serial, branches)).await {
+                if let Err(error) = client.transact(|tx| run_transaction(tx, serial, branches)).await {
                     _ = failure.set(format!("a transaction failed: {error}"));
                 }
             }
@@ -112,16 +112,16 @@ fn floe(clients: &[Client], seconds: f64, branches: u32) -> Result<Vec<Rate>, Be
     }
 
     // The balances in each table must add up to the total of the history.
-    let booked = sum(&HISTORY.read(&clients[0], &[])?, &[], 0);
+    let history_total = sum(&HISTORY.read(&clients[0], &[])?, &[], 0);
     for (table, _) in BALANCES {
-        if sum(&table.read(&clients[0], &[])?, &[], 0) != booked {
+        if sum(&table.read(&clients[0], &[])?, &[], 0) != history_total {
             _ = failure.set("WRONG: the balances differ from the history".into());
         }
     }
-    failure.into_inner().map_or(Ok(rates), |said| Err(BenchError::Command { said }))
+    failure.into_inner().map_or(Ok(rates), |message| Err(BenchError::Command { message }))
 }
 
-async fn book(tx: Transaction, serial: i64, branches: u32) -> Result<(), TransactError> {
+async fn run_transaction(tx: Transaction, serial: i64, branches: u32) -> Result<(), TransactError> {
     let mut random = Random::new(serial as u64);
     let rows = BALANCES.map(|(table, count)| (table, [random.below(count.saturating_mul(branches)).into()]));
     let amount = random.between(-5_000, 5_000);

@@ -91,25 +91,25 @@ impl Shard {
 
     /// Builds the hash index for the rows that don't have one yet.
     fn index_chunk(&mut self) {
-        let mut places = vec![(0, 0); 2 * self.flush_rows.min(CHUNK_ROWS).next_power_of_two()];
-        let mask = places.len() - 1;
+        let mut slots = vec![(0, 0); 2 * self.flush_rows.min(CHUNK_ROWS).next_power_of_two()];
+        let mask = slots.len() - 1;
         for (row, &(key, _)) in self.heads.iter().enumerate().skip(self.chunks.len() * CHUNK_ROWS) {
             let hash = mix((key >> 64) as u64 ^ key as u64);
             let tag = (hash >> 32) as u32;
             let mut at = hash as usize & mask;
-            while let (held_tag, held @ 1..) = places[at]
+            while let (held_tag, held @ 1..) = slots[at]
                 && (held_tag != tag || self.heads[held as usize - 1].0 != key)
             {
                 at = (at + 1) & mask;
             }
-            places[at] = (tag, row as u32 + 1);
+            slots[at] = (tag, row as u32 + 1);
         }
-        self.chunks.push(places);
+        self.chunks.push(slots);
     }
 
     fn flush(&mut self) {
         self.index_chunk();
-        let rows = self.chunks.drain(..).flatten().filter_map(|place| place.1.checked_sub(1));
+        let rows = self.chunks.drain(..).flatten().filter_map(|slot| slot.1.checked_sub(1));
         // Inverting the row's index sorts the newest row of each key first, which is the one that `dedup` keeps.
         let mut rows = Vec::from_iter(rows.map(|row| (self.heads[row as usize].0, !row)));
         rows.sort_unstable();

@@ -1,7 +1,7 @@
 //! `floe-bench store --workloads` measures what typical data of a database costs in I/O and space.
 //!
 //! Each workload is a script (`databases/script.rs`), which runs on an empty Floe node, and then on a release build of
-//! RocksDB if one is installed. The figures include the compactions that follow. Both engines get a write buffer of a
+//! RocksDB if one is installed. The results include the compactions that follow. Both engines get a write buffer of a
 //! sixteenth of the data, so that even a small run flushes and compacts as a large database does.
 
 mod script;
@@ -17,24 +17,24 @@ use serde::Serialize;
 
 use self::script::{PREFIX_BYTES, Script, Step, VERSION_BYTES};
 use super::StoreOptions;
-use super::figures::{bytes_of, fraction, megabytes};
+use super::metrics::{bytes_of, fraction, megabytes};
 use super::node::{Node, failed};
 use super::rocksdb::tables_in;
 use super::workload::{BUSY_MAX, BUSY_PAUSE};
+use crate::common::data_dir::DataDir;
 use crate::common::error::BenchError;
-use crate::common::home::Home;
 use crate::common::progress::Progress;
 use crate::common::text::table_row;
 use crate::components::peer::librocksdb;
 use crate::harness::program::run_to_end;
 use crate::measure::usage;
-use crate::report::{Head, write_json};
+use crate::report::{ReportHeader, write_json};
 
 /// The write buffer must hold several blobs.
 const WRITE_BUFFER_BYTES_MIN: u64 = 8 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
+pub enum WorkloadKind {
     /// Ascending keys, of which a range delete keeps removing the oldest
     TimeSeries,
     /// Keys that end in a timestamp, with ten prefix seeks per put
@@ -89,7 +89,7 @@ struct Measured {
 #[derive(Serialize)]
 struct Report {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     /// The version of RocksDB, if it ran.
     peer: Option<String>,
     workloads: Vec<Measured>,
@@ -98,8 +98,8 @@ struct Report {
 /// Runs the workloads. Returns false if a read returned a wrong result.
 pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
     crate::common::allocator::change_to_system().map_err(BenchError::file("/proc/self/exe"))?;
-    let home = Home::new(options.output.dir.as_deref(), false)?;
-    let dir = home.path();
+    let data_dir = DataDir::new(options.output.dir.as_deref(), false)?;
+    let dir = data_dir.path();
     let replay = if options.alone { None } else { compile_replay(dir)? };
     let peer = replay.map(|program| run_to_end(dir, program)).transpose()?.map(|ran| ran.0.trim().into());
 
@@ -108,11 +108,14 @@ pub fn run(options: &StoreOptions) -> Result<bool, BenchError> {
         workloads.push(measure(kind, options, dir, replay)?);
     }
 
-    let is_sound = workloads.iter().all(|workload| workload.wrong == 0);
-    print!("{}", text_of(&workloads));
-    write_json(&Report { head: Head::new("store", dir), peer, workloads }, options.output.json.as_deref())?;
-    home.close(!is_sound);
-    Ok(is_sound)
+    let has_passed = workloads.iter().all(|workload| workload.wrong == 0);
+    print!("{}", format_table(&workloads));
+    write_json(
+        &Report { head: ReportHeader::new("store", dir), peer, workloads },
+        options.output.json.as_deref(),
+    )?;
+    data_dir.close(!has_passed);
+    Ok(has_passed)
 }
 
 fn compile_replay(dir: &Path) -> Result<Option<&'static str>, BenchError> {
@@ -126,7 +129,7 @@ fn compile_replay(dir: &Path) -> Result<Option<&'static str>, BenchError> {
 }
 
 fn measure(
-    kind: Kind,
+    kind: WorkloadKind,
     options: &StoreOptions,
     dir: &Path,
     replay: Option<&str>,
@@ -134,7 +137,7 @@ fn measure(
     let name = kind.to_possible_value().expect("none is skipped").get_name().to_owned();
     let bytes = u64::from(options.megabytes) * 1_000_000;
     let script = Script::new(kind, bytes);
-    let is_versioned = kind == Kind::Versioned;
+    let is_versioned = kind == WorkloadKind::Versioned;
 
     // The user's settings come last, so that they override these.
     let mut set = vec![format!("store.write_buffer_bytes={}", WRITE_BUFFER_BYTES_MIN.max(bytes / 16))];
@@ -149,7 +152,7 @@ fn measure(
     let floe = Costs::of(|| {
         wrong = replay_on(&node.engine.client(), &script, &progress)
             .map_err(|error| failed(format!("{name}: {error}")))?;
-        node.settle(matches!(kind, Kind::TimeSeries | Kind::SoftDeletes), &progress);
+        node.settle(matches!(kind, WorkloadKind::TimeSeries | WorkloadKind::SoftDeletes), &progress);
         Ok((Duration::ZERO, node.table_bytes()))
     })?;
     progress.finish(&format!("Floe: {} CPU seconds", fraction(floe.cpu_seconds)));
@@ -160,29 +163,30 @@ fn measure(
     }
 
     let prefix_bytes = if is_versioned { PREFIX_BYTES } else { 0 };
-    let rocksdb =
-        replay.map(|it| replay_on_rocksdb(dir, it, &script, &settings, prefix_bytes)).transpose()?;
+    let rocksdb = replay
+        .map(|program| replay_on_rocksdb(dir, program, &script, &settings, prefix_bytes))
+        .transpose()?;
     Ok(Measured { name, put_bytes: script.put_bytes, live_bytes: script.live_bytes, floe, wrong, rocksdb })
 }
 
 /// Runs a script on Floe, and returns the number of wrong reads.
 fn replay_on(client: &Client, script: &Script, progress: &Progress) -> Result<u64, Error> {
-    let value = |place: &std::ops::Range<usize>| &script.values[place.clone()];
+    let value = |span: &std::ops::Range<usize>| &script.values[span.clone()];
     let mut batch = WriteBatch::new();
     let mut wrong = 0;
     for (done, step) in script.steps.iter().enumerate() {
         let mut is_right = true;
         match step {
-            Step::Put(key, place) => _ = batch.put(key.clone(), value(place).to_vec()),
+            Step::Put(key, span) => _ = batch.put(key.clone(), value(span).to_vec()),
             Step::DeleteRange(start, end) => _ = batch.delete_range(start.clone(), end.clone()),
             Step::Commit => {
                 commit(client, &std::mem::take(&mut batch))?;
                 progress.at((1000 * done / script.steps.len()) as u64, String::new);
             }
-            Step::Get(key, place) => is_right = client.get_blocking(key)?.as_deref() == Some(value(place)),
-            Step::Seek(prefix, place) => {
+            Step::Get(key, span) => is_right = client.get_blocking(key)?.as_deref() == Some(value(span)),
+            Step::Seek(prefix, span) => {
                 let first = client.scan_prefix(prefix).limit(1).into_iter().next().transpose()?;
-                is_right = first.as_ref().map(|row| &row.value.value[..]) == place.as_ref().map(value);
+                is_right = first.as_ref().map(|row| &row.value.value[..]) == span.as_ref().map(value);
             }
             Step::CountKeys(prefix, expected) => {
                 let mut keys = client.scan_prefix(prefix).keys_only().into_iter();
@@ -226,25 +230,25 @@ fn replay_on_rocksdb(
 
 type Cell = fn(&Costs) -> Option<String>;
 
-const OF_BOTH: [(&str, Cell); 4] = [
-    ("read", |it| megabytes(it.read_bytes)),
-    ("written, with the WAL", |it| megabytes(it.written_bytes)),
-    ("tables at the end", |it| megabytes(it.table_bytes)),
-    ("CPU seconds", |it| Some(fraction(it.cpu_seconds))),
+const COMMON_ROWS: [(&str, Cell); 4] = [
+    ("read", |costs| megabytes(costs.read_bytes)),
+    ("written, with the WAL", |costs| megabytes(costs.written_bytes)),
+    ("SSTables at the end", |costs| megabytes(costs.table_bytes)),
+    ("CPU seconds", |costs| Some(fraction(costs.cpu_seconds))),
 ];
 
 /// Formats the results as a table with one column per workload.
-fn text_of(workloads: &[Measured]) -> String {
+fn format_table(workloads: &[Measured]) -> String {
     let row = |name: &str, cell: &dyn Fn(&Measured) -> Option<String>| {
         Option::<Vec<_>>::from_iter(workloads.iter().map(cell))
-            .map_or(String::new(), |it| table_row(name, it))
+            .map_or(String::new(), |cells| table_row(name, cells))
     };
-    let mut text = row("Floe", &|it| Some(it.name.clone()));
-    text += &row("rows put", &|it| megabytes(it.put_bytes));
-    text += &row("rows at the end", &|it| megabytes(it.live_bytes));
-    for (name, cell) in OF_BOTH {
-        text += &row(name, &|it| cell(&it.floe));
-        text += &row("  RocksDB", &|it| cell(it.rocksdb.as_ref()?));
+    let mut text = row("Floe", &|workload| Some(workload.name.clone()));
+    text += &row("rows put", &|workload| megabytes(workload.put_bytes));
+    text += &row("rows at the end", &|workload| megabytes(workload.live_bytes));
+    for (name, cell) in COMMON_ROWS {
+        text += &row(name, &|workload| cell(&workload.floe));
+        text += &row("  RocksDB", &|workload| cell(workload.rocksdb.as_ref()?));
     }
-    text + &row("wrong reads", &|it| Some(it.wrong.to_string()))
+    text + &row("wrong reads", &|workload| Some(workload.wrong.to_string()))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use floe::{Engine, LsmSettings, Store};
 
-use super::figures::{Meter, OfFloe, bytes_of};
+use super::metrics::{FloeMetrics, Meter, bytes_of};
 use super::rows::{KEY_BYTES, Rows, key};
 use super::workload::{Tally, Workload};
 use super::{Phase, StoreOptions};
@@ -38,8 +38,8 @@ pub struct Node<'a> {
     wrong: u64,
 }
 
-pub fn failed(said: impl ToString) -> BenchError {
-    BenchError::Command { said: said.to_string() }
+pub fn failed(message: impl ToString) -> BenchError {
+    BenchError::Command { message: message.to_string() }
 }
 
 impl<'a> Node<'a> {
@@ -86,11 +86,11 @@ impl<'a> Node<'a> {
         let fitting =
             (settings.write_buffer_bytes.min(128 << 20) as usize / 8 / (KEY_BYTES + payload)).clamp(1, 1024);
         let rows = Rows::new(options.rows, payload);
-        let window = options.concurrency.map_or(fitting, |it| it as usize);
+        let window = options.concurrency.map_or(fitting, |concurrency| concurrency as usize);
         Ok(Self { engine, options, dir: dir.into(), rows, settings, window, open_seconds, wrong: 0 })
     }
 
-    pub fn measure(&mut self, phase: Phase) -> Result<OfFloe, BenchError> {
+    pub fn measure(&mut self, phase: Phase) -> Result<FloeMetrics, BenchError> {
         if phase == Phase::DeleteHalf {
             self.rows.count = self.rows.count.div_ceil(2);
         }
@@ -103,8 +103,13 @@ impl<'a> Node<'a> {
         let options = self.options;
         let (running, ended) = channel();
 
-        let (mut figures, outcome) = thread::scope(|scope| {
-            let caller = scope.spawn(move || (workload.run(phase, options), drop(running)).0);
+        let (mut metrics, outcome) = thread::scope(|scope| {
+            let caller = scope.spawn(move || {
+                let outcome = workload.run(phase, options);
+                // Closing the channel ends the sampling.
+                drop(running);
+                outcome
+            });
             (self.watch(phase, tally, &ended, &progress), caller.join().expect("the caller doesn't panic"))
         });
         outcome.map_err(|error| failed(format!("{}: {error}", phase.name())))?;
@@ -112,20 +117,20 @@ impl<'a> Node<'a> {
         let ops = tally.done.load(Relaxed) as f64;
 
         if phase.puts() || phase == Phase::DeleteHalf {
-            figures.settle_seconds = self.settle(!phase.puts(), &progress).as_secs_f64();
+            metrics.settle_seconds = self.settle(!phase.puts(), &progress).as_secs_f64();
         }
 
-        figures.common = meter.stop(phase, options, ops, seconds, self.table_bytes());
-        figures.busy = tally.busy.load(Relaxed);
-        figures.wrong = tally.wrong.load(Relaxed);
-        self.wrong += figures.wrong;
-        progress.finish(&format!("Floe: {}", figures.common));
-        Ok(figures)
+        metrics.common = meter.stop(phase, options, ops, seconds, self.table_bytes());
+        metrics.busy = tally.busy.load(Relaxed);
+        metrics.wrong = tally.wrong.load(Relaxed);
+        self.wrong += metrics.wrong;
+        progress.finish(&format!("Floe: {}", metrics.common));
+        Ok(metrics)
     }
 
     /// Samples the throughput and memory every second until the caller has finished.
-    fn watch(&self, phase: Phase, tally: &Tally, ended: &Receiver<()>, progress: &Progress) -> OfFloe {
-        let mut figures = OfFloe::default();
+    fn watch(&self, phase: Phase, tally: &Tally, ended: &Receiver<()>, progress: &Progress) -> FloeMetrics {
+        let mut metrics = FloeMetrics::default();
         let begun = Instant::now();
         let mut before = (0.0, 0.0);
         let length = match phase {
@@ -135,17 +140,17 @@ impl<'a> Node<'a> {
         };
         loop {
             let runs = self.metric("store_runs_max");
-            figures.rss_bytes = figures.rss_bytes.max(usage::rss_bytes());
-            figures.runs_max = figures.runs_max.max(runs);
+            metrics.rss_bytes = metrics.rss_bytes.max(usage::rss_bytes());
+            metrics.runs_max = metrics.runs_max.max(runs);
             if ended.recv_timeout(SECOND) != Err(RecvTimeoutError::Timeout) {
-                figures.worst_second =
-                    figures.timeline.iter().map(|point| point.ops_per_second).reduce(f64::min);
-                return figures;
+                metrics.worst_second =
+                    metrics.timeline.iter().map(|point| point.ops_per_second).reduce(f64::min);
+                return metrics;
             }
             let seconds = begun.elapsed().as_secs_f64();
             let done = tally.done.load(Relaxed) as f64;
             let ops_per_second = ((done - before.1) / (seconds - before.0)).round();
-            figures.timeline.push(Point { seconds, ops_per_second });
+            metrics.timeline.push(Point { seconds, ops_per_second });
             before = (seconds, done);
             let part = length.map_or(done / self.rows.count as f64, |length| seconds / length);
             progress.at((1000.0 * part) as u64, || format!("{}/s, up to {runs} runs", whole(ops_per_second)));
@@ -172,13 +177,10 @@ impl<'a> Node<'a> {
     }
 
     fn metric(&self, name: &str) -> u64 {
-        self.engine
-            .metrics()
-            .counters()
-            .into_iter()
-            .find(|it| it.0 == name)
-            .expect("there is such a metric")
-            .2
+        let counters = self.engine.metrics().counters();
+        let (_, _, value) =
+            counters.into_iter().find(|counter| counter.0 == name).expect("the metric exists");
+        value
     }
 
     pub fn table_bytes(&self) -> u64 {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::figures::{Figures, Meter, bytes_of};
+use super::metrics::{Meter, PhaseMetrics, bytes_of};
 use super::node::Node;
 use super::{Phase, StoreOptions};
 use crate::common::error::BenchError;
@@ -19,7 +19,10 @@ pub struct RocksDb<'a> {
 /// Returns the SSTables of a RocksDB database.
 pub fn tables_in(dir: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    files.map(|file| file.path()).filter(|file| file.extension().is_some_and(|it| it == "sst")).collect()
+    files
+        .map(|file| file.path())
+        .filter(|file| file.extension().is_some_and(|extension| extension == "sst"))
+        .collect()
 }
 
 impl<'a> RocksDb<'a> {
@@ -36,7 +39,7 @@ impl<'a> RocksDb<'a> {
     }
 
     /// Runs a phase. Returns `None` if `db_bench` has no equivalent.
-    pub fn measure(&self, phase: Phase) -> Option<Result<Figures, BenchError>> {
+    pub fn measure(&self, phase: Phase) -> Option<Result<PhaseMetrics, BenchError>> {
         let &StoreOptions { rows, payload, seconds, overwrite_seconds, .. } = self.options;
         let (name, more, seconds) = match phase {
             Phase::Fill => ("filluniquerandom", "--use_existing_db=0", 0.0),
@@ -67,11 +70,11 @@ impl<'a> RocksDb<'a> {
         tables_in(&self.dir.join("rocksdb"))
     }
 
-    fn run(&self, phase: Phase, name: &str, line: &str) -> Result<Figures, BenchError> {
+    fn run(&self, phase: Phase, name: &str, line: &str) -> Result<PhaseMetrics, BenchError> {
         let meter = Meter::start(phase, &self.tables());
-        let (said, cpu) = run_to_end(self.dir, line)?;
-        let (ops, seconds) = db_bench_result(&said, name)?;
-        let mut figures = Figures {
+        let (stdout, cpu) = run_to_end(self.dir, line)?;
+        let (ops, seconds) = db_bench_result(&stdout, name)?;
+        let mut metrics = PhaseMetrics {
             ops_per_cpu_second: ops / cpu.as_secs_f64(),
             ..meter.stop(phase, self.options, ops, seconds, bytes_of(&self.tables()))
         };
@@ -79,9 +82,9 @@ impl<'a> RocksDb<'a> {
             // When RocksDB is next opened, it flushes its WAL and may compact. Trigger that now, so that it isn't
             // charged to the next phase.
             run_to_end(self.dir, &format!("{line} --use_existing_db=1 --benchmarks=waitforcompaction"))?;
-            figures.table_bytes = bytes_of(&self.tables());
+            metrics.table_bytes = bytes_of(&self.tables());
         }
-        eprintln!("{:>14}  RocksDB: {figures}", "");
-        Ok(figures)
+        eprintln!("{:>14}  RocksDB: {metrics}", "");
+        Ok(metrics)
     }
 }

@@ -12,7 +12,7 @@ const PIECES: usize = 10_000;
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 pub fn mixed(number: u64) -> u64 {
-    (0..3).fold(number.wrapping_add(1), |it, _| (it ^ it >> 32).wrapping_mul(GOLDEN)) >> 16
+    (0..3).fold(number.wrapping_add(1), |bits, _| (bits ^ bits >> 32).wrapping_mul(GOLDEN)) >> 16
 }
 
 pub fn key(row: u64) -> [u8; KEY_BYTES] {
@@ -44,7 +44,8 @@ impl Rows {
     /// Yields every row number once, in a pseudorandom order.
     pub fn shuffled(&self) -> impl Iterator<Item = u64> {
         let mask = self.count.next_power_of_two() - 1;
-        let permute = move |it: u64, _| (it ^ it >> (mask.count_ones() / 2 + 1)).wrapping_mul(GOLDEN) & mask;
+        let permute =
+            move |bits: u64, _| (bits ^ bits >> (mask.count_ones() / 2 + 1)).wrapping_mul(GOLDEN) & mask;
         (0..=mask).map(move |number| (0..3).fold(number, permute)).filter(|row| *row < self.count)
     }
 

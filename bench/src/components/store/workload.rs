@@ -23,8 +23,8 @@ pub struct Tally {
     pub wrong: AtomicU64,
 }
 
-fn count(counter: &AtomicU64, is_so: bool) {
-    counter.store(counter.load(Relaxed) + u64::from(is_so), Relaxed);
+fn count(counter: &AtomicU64, condition: bool) {
+    counter.store(counter.load(Relaxed) + u64::from(condition), Relaxed);
 }
 
 pub struct Workload<'a> {
@@ -39,7 +39,7 @@ impl Workload<'_> {
         let Self { client, rows, .. } = self;
         let read = |is_right: &dyn Fn(u64) -> Result<bool, Error>| {
             self.drawn_for(options.seconds)
-                .try_for_each(|row| is_right(row).map(|is_right| self.judge(is_right)))
+                .try_for_each(|row| is_right(row).map(|is_right| self.count_read(is_right)))
         };
         match (phase, options.overwrite_seconds) {
             (Phase::Fill, _) => self.put(rows.shuffled()),
@@ -58,12 +58,12 @@ impl Workload<'_> {
             }
             (Phase::DeleteHalf, _) => {
                 client.delete_range_blocking(key(rows.count)..)?;
-                self.scan(rows.count - 1, 2, || {}).map(|is_right| self.judge(is_right))
+                self.scan(rows.count - 1, 2, || {}).map(|is_right| self.count_read(is_right))
             }
         }
     }
 
-    fn judge(&self, is_right: bool) {
+    fn count_read(&self, is_right: bool) {
         count(&self.tally.done, true);
         count(&self.tally.wrong, !is_right);
     }
@@ -74,7 +74,7 @@ impl Workload<'_> {
             .drawn()
             .zip(1_u64..)
             .take_while(move |(_, nth)| nth % 32 > 0 || Instant::now() < until)
-            .map(|it| it.0)
+            .map(|(row, _)| row)
     }
 
     /// Scans up to `limit` rows starting at `first`, and returns whether they are the expected ones.
@@ -96,8 +96,8 @@ impl Workload<'_> {
         let mut rows = rows.fuse();
         let mut pauses = 0_u64;
         let mut stalled = Duration::ZERO;
-        let mut under_way = VecDeque::from_iter(rows.by_ref().take(self.window).map(|row| begin(row, 0)));
-        while let Some((row, pauses_before, call)) = under_way.pop_front() {
+        let mut in_flight = VecDeque::from_iter(rows.by_ref().take(self.window).map(|row| begin(row, 0)));
+        while let Some((row, pauses_before, call)) = in_flight.pop_front() {
             let next = match call.wait() {
                 Err(WriteError::Busy { .. }) if stalled < BUSY_MAX => {
                     count(&self.tally.busy, true);
@@ -116,7 +116,7 @@ impl Workload<'_> {
                     rows.next()
                 }
             };
-            under_way.extend(next.map(|row| begin(row, pauses)));
+            in_flight.extend(next.map(|row| begin(row, pauses)));
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 //! one sync at the end. Moves and copies alternate three times. The shard then moves once more while both nodes are
 //! killed repeatedly, which shows how much data has to be sent again.
 
-use super::await_rest;
+use super::await_balanced;
 use crate::common::error::BenchError;
 use crate::common::progress::Progress;
-use crate::harness::processes::{Floe, Nodes};
+use crate::harness::processes::{FloeBinary, NodeProcesses};
 use crate::harness::traffic::Traffic;
 use crate::load::tally::Tally;
 use crate::load::workload::fill_value;
@@ -21,10 +21,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 const MEGABYTE: usize = 1_000_000;
-const CUTS: u64 = 5;
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const KILLS: u64 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// A node is assumed to have finished compacting and deleting files when their total size is stable for this long.
-const CALM: Duration = Duration::from_secs(2);
+const STABLE_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 pub struct Transfer {
@@ -55,11 +55,11 @@ impl fmt::Display for Transfer {
 }
 
 /// Runs the measurement. Returns its results, and those of verifying all keys afterwards.
-pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tally), BenchError> {
-    let mut nodes = Nodes::found(floe, dir, "shards = 1\nreplication = 1")?;
+pub fn measure(floe: &FloeBinary, dir: &Path, megabytes: u32) -> Result<(Transfer, Tally), BenchError> {
+    let mut nodes = NodeProcesses::bootstrap(floe, dir, "shards = 1\nreplication = 1")?;
     let mut traffic = Traffic::fill(&nodes, megabytes)?;
     nodes.join()?;
-    await_rest(&traffic.client(), "two nodes", 2)?;
+    await_balanced(&traffic.client(), "two nodes", 2)?;
 
     floe.run(&["tune", "set", "--endpoints", &nodes.endpoints(), "store.background_bytes_per_second=64GiB"])?;
     let client = traffic.client();
@@ -67,7 +67,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     let mut copies = Vec::new();
     let mut extras = Vec::new();
     for [from, to] in [[1, 2], [2, 1], [1, 2]] {
-        await_calm(&nodes);
+        await_stable_size(&nodes);
         let before = nodes.disk_bytes(from);
         let mut extra = 0;
         moves.push(move_shard(&client, [from, to].map(|node| node as u64), || {
@@ -75,7 +75,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
             Ok(())
         })?);
         extras.push(extra as f64 / MEGABYTE as f64);
-        await_calm(&nodes);
+        await_stable_size(&nodes);
         copies.push(raw_copy(dir, megabytes).map_err(BenchError::file(dir))?);
     }
     Progress::new("one shard", 1).finish(&format!(
@@ -90,8 +90,8 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
     let before = loopback_bytes()?;
     let mut cuts = 0;
     move_shard(&client, [2, 1], || {
-        if cuts < CUTS
-            && loopback_bytes()? - before >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (CUTS + 2)
+        if cuts < KILLS
+            && loopback_bytes()? - before >= (cuts + 1) * u64::from(megabytes) * MEGABYTE as u64 / (KILLS + 2)
         {
             let node = 1 + cuts as usize % 2;
             cuts += 1;
@@ -106,7 +106,7 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
 
     Ok((
         Transfer { megabytes, move_seconds, copy_seconds, extra_megabytes, cuts, travelled_megabytes },
-        traffic.found,
+        traffic.totals,
     ))
 }
 
@@ -114,26 +114,26 @@ pub fn measure(floe: &Floe, dir: &Path, megabytes: u32) -> Result<(Transfer, Tal
 fn move_shard(
     client: &Client,
     [from, to]: [u64; 2],
-    mut look: impl FnMut() -> Result<(), BenchError>,
+    mut on_poll: impl FnMut() -> Result<(), BenchError>,
 ) -> Result<f64, BenchError> {
     let began = Instant::now();
     client.move_replica_blocking(ShardId(1), NodeId(from), NodeId(to))?;
     loop {
-        look()?;
+        on_poll()?;
         match client.explain(ShardId(1)).wait()? {
             shard if shard.voters == [to] => return Ok(began.elapsed().as_secs_f64()),
             shard if shard.moving.is_none() => {
-                return Err(BenchError::Command { said: format!("the shard did not move: {shard:?}") });
+                return Err(BenchError::Command { message: format!("the shard did not move: {shard:?}") });
             }
-            _ => thread::sleep(LOOK_EVERY),
+            _ => thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-fn await_calm(nodes: &Nodes) {
+fn await_stable_size(nodes: &NodeProcesses) {
     let mut bytes = [0; 2];
     while std::mem::replace(&mut bytes, [1, 2].map(|node| nodes.disk_bytes(node))) != bytes {
-        thread::sleep(CALM);
+        thread::sleep(STABLE_FOR);
     }
 }
 
@@ -142,7 +142,7 @@ fn loopback_bytes() -> Result<u64, BenchError> {
     let path = "/proc/net/dev";
     let count = |text: String| text.split_once(" lo:")?.1.split_whitespace().next()?.parse().ok();
     fs::read_to_string(path)
-        .and_then(|text| count(text).ok_or_else(|| io::Error::other("it has no loopback")))
+        .and_then(|text| count(text).ok_or_else(|| io::Error::other("no loopback interface is listed")))
         .map_err(BenchError::file(path))
 }
 

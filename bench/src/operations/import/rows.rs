@@ -38,7 +38,7 @@ impl Rows {
         let key = |shard: usize| {
             String::from_iter(
                 [12_usize, 6, 0]
-                    .map(|shift| char::from(DIGITS[((shard << 18) / shards as usize) >> shift & 63])),
+                    .map(|worker| char::from(DIGITS[((shard << 18) / shards as usize) >> worker & 63])),
             )
         };
         format!("boundaries = \"{}\"", Vec::from_iter((1..shards as usize).map(key)).join(","))
@@ -53,9 +53,9 @@ impl Rows {
     fn append(&self, number: u32, line: &mut Vec<u8>) {
         let id = self.id(number);
         // The key has 66 bits. The id fills the upper 64, so that the first digit takes all 64 values too.
-        let digit = |place: usize| ((u128::from(id) << 2) >> (6 * (KEY_LEN - 1 - place))) as usize & 63;
-        line.extend((0..KEY_LEN).map(|place| DIGITS[digit(place)]));
-        write!(line, "\t{number}\t").expect("a Vec takes everything");
+        let digit = |index: usize| ((u128::from(id) << 2) >> (6 * (KEY_LEN - 1 - index))) as usize & 63;
+        line.extend((0..KEY_LEN).map(|index| DIGITS[digit(index)]));
+        write!(line, "\t{number}\t").expect("writing to a Vec cannot fail");
         let mut random = Random::new(id);
         let len =
             u32::from(self.padding) + TEXT_BYTES.start + random.below(TEXT_BYTES.end - TEXT_BYTES.start);
@@ -93,7 +93,7 @@ impl Rows {
     /// The export cannot be read.
     pub fn compare(&self, exported: &mut impl BufRead) -> io::Result<Comparison> {
         let mut expected = self.in_order_of_keys().peekable();
-        let mut found = Comparison::default();
+        let mut comparison = Comparison::default();
         let mut line = Vec::new();
         loop {
             line.clear();
@@ -101,15 +101,15 @@ impl Rows {
                 break;
             }
             while expected.next_if(|row| key_of(row) < key_of(&line)).is_some() {
-                found.lost += 1;
+                comparison.lost += 1;
             }
             match expected.next_if(|row| key_of(row) == key_of(&line)) {
-                Some(row) if row == line => found.right += 1,
-                _ => found.wrong += 1,
+                Some(row) if row == line => comparison.right += 1,
+                _ => comparison.wrong += 1,
             }
         }
-        found.lost += expected.count() as u64;
-        Ok(found)
+        comparison.lost += expected.count() as u64;
+        Ok(comparison)
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_of_their_seed_and_have_keys_of_their_own() {
+    fn rows_are_determined_by_the_seed_and_have_unique_keys() {
         let [first, again, other] = [1, 1, 2].map(|seed| lines(&Rows::new(seed, 5000)));
         assert!(first == again && first != other);
         let keys: BTreeSet<_> = first.iter().map(|line| key_of(line)).collect();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_export_lacks_or_has_too_much_is_counted() {
+    fn export_comparison_counts_missing_corrupt_and_extra_rows() {
         let rows = Rows::new(7, 100);
         let sorted: Vec<_> = lines(&rows).into_iter().collect::<BTreeSet<_>>().into_iter().collect();
         let compare = |change: fn(&mut Vec<Vec<u8>>)| {

@@ -46,6 +46,16 @@ pub struct ClusterOptions {
     pub setup: Setup,
 }
 
+impl ClusterOptions {
+    /// The target rate. It is `None` in a closed loop, which ignores `--rate`.
+    pub fn open_loop_rate(&self) -> Option<f64> {
+        match self.mode {
+            Mode::Open => self.rate,
+            Mode::Closed => None,
+        }
+    }
+}
+
 /// What callers do in a phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]

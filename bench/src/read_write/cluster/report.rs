@@ -3,20 +3,20 @@
 
 use super::options::{ClusterOptions, Mode, Workload};
 use crate::common::setup::{Route, Store};
-use crate::common::text::{micros, table_row, whole};
+use crate::common::text::{optional_micros, table_row, whole};
 use crate::load::nodes::Counters;
-use crate::load::phase::{Job, Outcome, Point};
+use crate::load::phase::{Job, PhaseOutcome, Point};
 use crate::load::prefix;
 use crate::load::tally::{ErrorKind, Tally};
-use crate::load::testbed::Check;
+use crate::load::testbed::ReopenCheck;
 use crate::load::workload::KEY_LEN;
 use crate::load::ycsb::Distribution;
 use crate::measure::floor::Floor;
 use crate::measure::latency::{Latency, latency};
 use crate::measure::parts::Parts;
 use crate::measure::soak::Soak;
-use crate::report::Head;
-use crate::report::share::Share;
+use crate::report::ReportHeader;
+use crate::report::raw_results::RawResults;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 pub struct Report {
     /// What was measured, where and how.
     #[serde(flatten)]
-    pub head: Head,
+    pub head: ReportHeader,
     /// The raw disk and loopback latencies, measured in the same run.
     pub floor: Option<Floor>,
     /// How many shards each node led at the start.
@@ -33,7 +33,7 @@ pub struct Report {
     /// The phases, in the order in which they ran.
     pub phases: Vec<PhaseReport>,
     /// The verification after the cluster was closed and opened again.
-    pub after_reopen: Option<Check>,
+    pub after_reopen: Option<ReopenCheck>,
 }
 
 /// The configuration and the results of one phase.
@@ -106,7 +106,8 @@ pub struct PhaseReport {
     /// Latency of gets alone.
     pub get_latency_us: Option<Latency>,
     /// Open-loop operations that were due but never started, because all callers were busy.
-    pub unserved: u64,
+    #[serde(rename = "unserved")]
+    pub never_started: u64,
     /// Synced writes per second, summed over all WALs.
     pub wal_writes_per_second: f64,
     /// Raft log entries per WAL write. Each put produces one entry on every replica.
@@ -120,7 +121,8 @@ pub struct PhaseReport {
     /// Elections other than leadership transfers. This is 0 unless something was too slow.
     pub elections: u64,
     /// Leadership transfers, which balance the leaders.
-    pub hand_overs: u64,
+    #[serde(rename = "hand_overs")]
+    pub leadership_transfers: u64,
     /// The resident memory of this process and of any remote nodes at the end of the phase.
     pub rss_bytes: u64,
     /// Failed operations, warm-up included.
@@ -139,7 +141,7 @@ pub struct PhaseReport {
     pub timeline: Vec<Point>,
     /// With `--endpoints`, the raw data that `floe-bench sum` needs to combine several load machines.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub share: Option<Share>,
+    pub share: Option<RawResults>,
 }
 
 impl PhaseReport {
@@ -149,13 +151,14 @@ impl PhaseReport {
         job: Job,
         driver: String,
         options: &ClusterOptions,
-        outcome: &Outcome,
+        outcome: &PhaseOutcome,
         soak: Option<Soak>,
     ) -> Self {
-        let Outcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
+        let PhaseOutcome { tally, elapsed, cpu, wal, rss_bytes, .. } = outcome;
         let seconds = elapsed.as_secs_f64();
         let cpu_seconds = cpu.as_secs_f64();
         let ops = tally.ops();
+        let is_external = options.setup.running.has_endpoints();
         let checks = tally.scan_checks.as_secs_f64();
         Self {
             workload,
@@ -173,7 +176,7 @@ impl PhaseReport {
             concurrency: options.concurrency,
             client_threads: options.setup.client_threads(options.concurrency as usize),
             mode: options.mode,
-            offered_per_second: options.rate.filter(|_| options.mode == Mode::Open),
+            offered_per_second: options.open_loop_rate(),
             route: options.setup.route,
             remote_clients: options.setup.remote_clients(),
             tls: options.setup.tls,
@@ -184,21 +187,24 @@ impl PhaseReport {
             cpu_seconds,
             cpu_seconds_by_part: outcome.parts.clone(),
             scan_check_cpu_seconds: checks,
-            ops_per_cpu_second_without_scan_checks: ratio(ops, cpu_seconds - checks).filter(|_| checks > 0.0),
-            disk_bytes_per_op: ratio(outcome.disk_bytes, ops as f64)
-                .filter(|_| !options.setup.running.are_named()),
+            ops_per_cpu_second_without_scan_checks: if checks > 0.0 {
+                ratio(ops, cpu_seconds - checks)
+            } else {
+                None
+            },
+            disk_bytes_per_op: if is_external { None } else { ratio(outcome.disk_bytes, ops as f64) },
             caller_disk_bytes: tally.disk_bytes,
             latency_us: latency(&tally.latencies()),
             put_latency_us: (!tally.puts.is_empty()).then(|| latency(&tally.puts)),
             get_latency_us: (!tally.gets.is_empty()).then(|| latency(&tally.gets)),
-            unserved: tally.unserved.len(),
+            never_started: tally.never_started.len(),
             wal_writes_per_second: ratio(wal.writes, seconds).unwrap_or(0.0),
             entries_per_wal_write: ratio(wal.entries, wal.writes as f64),
             wal_bytes_per_user_byte: bytes_per_user_byte(wal, tally, options),
             wal_write_us: latency(&wal.latency),
             apply_us: latency(&wal.apply),
             elections: wal.elections(),
-            hand_overs: wal.hand_overs,
+            leadership_transfers: wal.leadership_transfers,
             rss_bytes: *rss_bytes,
             errors: tally.errors.values().sum(),
             errors_by_kind: tally
@@ -211,12 +217,12 @@ impl PhaseReport {
             wrong: tally.wrong,
             soak,
             timeline: outcome.timeline.clone(),
-            share: options.setup.running.are_named().then(|| Share::of(outcome)),
+            share: is_external.then(|| RawResults::of(outcome)),
         }
     }
 
     /// Whether the phase completed some operations, found no lost or wrong values, and passed the soak check.
-    pub fn is_sound(&self) -> bool {
+    pub fn has_passed(&self) -> bool {
         let is_bounded = self.soak.as_ref().is_none_or(|soak| soak.bounded);
         self.ops > 0 && self.lost == 0 && self.wrong == 0 && is_bounded
     }
@@ -234,21 +240,21 @@ fn bytes_per_user_byte(wal: &Counters, tally: &Tally, options: &ClusterOptions) 
 }
 
 impl Report {
-    /// Whether all phases were sound, and no value was lost or wrong after the restart.
-    pub fn is_sound(&self) -> bool {
-        self.phases.iter().all(PhaseReport::is_sound)
+    /// Whether all phases passed, and no value was lost or wrong after the restart.
+    pub fn has_passed(&self) -> bool {
+        self.phases.iter().all(PhaseReport::has_passed)
             && self.after_reopen.is_none_or(|check| check.lost == 0 && check.wrong == 0)
     }
 
     /// Formats the results as a table with one column per phase.
     pub fn table(&self) -> String {
         let phases: Vec<_> = self.phases.iter().collect();
-        table_row("", phases.iter().map(|phase| phase.workload.to_string())) + &figures(&phases)
+        table_row("", phases.iter().map(|phase| phase.workload.to_string())) + &metric_rows(&phases)
     }
 }
 
 /// Formats the rows of that table, without its heading.
-pub fn figures(phases: &[&PhaseReport]) -> String {
+pub fn metric_rows(phases: &[&PhaseReport]) -> String {
     let mut table = String::new();
     let mut row = |name: &str, cell: &dyn Fn(&PhaseReport) -> String| {
         table += &table_row(name, phases.iter().copied().map(cell))
@@ -256,15 +262,15 @@ pub fn figures(phases: &[&PhaseReport]) -> String {
     row("ops/s", &|phase| whole(phase.ops_per_second));
     row("ops per CPU second", &|phase| whole(phase.ops_per_cpu_second));
     if phases.iter().any(|phase| phase.scan_check_cpu_seconds > 0.0) {
-        row("  without checks of scans", &|phase| {
+        row("  without scan checks", &|phase| {
             phase.ops_per_cpu_second_without_scan_checks.map_or("-".into(), whole)
         });
     }
     row("CPU seconds", &|phase| format!("{:.1}", phase.cpu_seconds));
-    row("latency p50", &|phase| micros(phase.latency_us.p50));
-    row("latency p99", &|phase| micros(phase.latency_us.p99));
-    row("latency p99.9", &|phase| micros(phase.latency_us.p999));
-    row("latency max", &|phase| micros(phase.latency_us.max));
+    row("latency p50", &|phase| optional_micros(phase.latency_us.p50));
+    row("latency p99", &|phase| optional_micros(phase.latency_us.p99));
+    row("latency p99.9", &|phase| optional_micros(phase.latency_us.p999));
+    row("latency max", &|phase| optional_micros(phase.latency_us.max));
     row("synced WAL writes/s", &|phase| whole(phase.wal_writes_per_second));
     row("WAL write p50", &|phase| optional_micros(phase.wal_write_us.p50));
     row("entries per WAL write", &|phase| optional(phase.entries_per_wal_write));
@@ -275,9 +281,9 @@ pub fn figures(phases: &[&PhaseReport]) -> String {
     row("disk bytes read by callers", &|phase| whole(phase.caller_disk_bytes as f64));
     row("resident memory", &|phase| format!("{} MiB", phase.rss_bytes >> 20));
     row("elections", &|phase| phase.elections.to_string());
-    row("hand-overs", &|phase| phase.hand_overs.to_string());
+    row("leadership transfers", &|phase| phase.leadership_transfers.to_string());
     row("errors", &|phase| errors(phase));
-    row("unserved", &|phase| whole(phase.unserved as f64));
+    row("never started", &|phase| whole(phase.never_started as f64));
     row("reads verified", &|phase| whole(phase.verified as f64));
     row("lost", &|phase| phase.lost.to_string());
     row("wrong", &|phase| phase.wrong.to_string());
@@ -288,17 +294,12 @@ fn errors(phase: &PhaseReport) -> String {
     match phase.errors_by_kind.iter().max_by_key(|(_, count)| **count) {
         None => "0".into(),
         Some((kind, _)) if phase.errors_by_kind.len() == 1 => format!("{} {kind}", phase.errors),
-        Some((kind, _)) => format!("{} {kind}, ..", phase.errors),
+        Some((kind, _)) => format!("{} {kind}, ...", phase.errors),
     }
 }
 
 fn optional(number: Option<f64>) -> String {
     number.map_or_else(|| "-".into(), |number| format!("{number:.2}"))
-}
-
-/// Formats a time, or returns "-" if nothing was measured.
-fn optional_micros(time: f64) -> String {
-    if time > 0.0 { micros(time) } else { "-".into() }
 }
 
 #[cfg(test)]
@@ -307,11 +308,11 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn operations_nobody_was_free_for_raise_the_percentiles() {
+    fn operations_that_never_started_raise_the_latency_percentiles() {
         let mut tally = Tally::default();
         tally.latency(crate::load::tally::Operation::Get, Duration::from_millis(1));
         for _ in 0..9 {
-            tally.unserved(Duration::from_secs(1));
+            tally.never_started(Duration::from_secs(1));
         }
         let shown = latency(&tally.latencies());
         assert!(shown.p50 > 990_000.0, "{shown:?}");

@@ -1,11 +1,11 @@
 //! The report of a sweep, which runs the same phases on clusters with different numbers of shards.
 
-use super::report::{PhaseReport, Report, figures};
+use super::report::{PhaseReport, Report, metric_rows};
 use crate::common::text::{micros, table_row, whole};
-use crate::load::testbed::Check;
+use crate::load::testbed::ReopenCheck;
 use crate::measure::floor::Floor;
 use crate::report::page::Page;
-use crate::report::{Head, plot};
+use crate::report::{ReportHeader, plot};
 use serde::Serialize;
 
 /// The width of the longest bar, in characters.
@@ -15,7 +15,7 @@ const BAR_WIDTH: f64 = 40.0;
 #[derive(Serialize)]
 pub struct Sweep<'a> {
     #[serde(flatten)]
-    head: &'a Head,
+    head: &'a ReportHeader,
     /// The raw disk and loopback latencies, measured before the first cluster started.
     floor: &'a Option<Floor>,
     clusters: Vec<Cluster<'a>>,
@@ -28,7 +28,7 @@ pub struct Sweep<'a> {
 struct Cluster<'a> {
     shards: u32,
     leaders_per_node: &'a [usize],
-    after_reopen: Option<Check>,
+    after_reopen: Option<ReopenCheck>,
 }
 
 impl<'a> Sweep<'a> {
@@ -50,14 +50,14 @@ impl<'a> Sweep<'a> {
     /// For each phase, yields its results on all clusters.
     fn series(&self) -> impl Iterator<Item = Vec<&PhaseReport>> {
         let count = self.phases.len() / self.clusters.len();
-        (0..count).map(move |place| self.phases.iter().copied().skip(place).step_by(count).collect())
+        (0..count).map(move |index| self.phases.iter().copied().skip(index).step_by(count).collect())
     }
 
     /// Formats a table for each phase, with one column per cluster, followed by a bar chart for each phase.
     pub fn text(&self) -> String {
         let table = |series: Vec<&PhaseReport>| {
             let shards = series.iter().map(|phase| format!("{} shards", phase.shards));
-            table_row(&series[0].workload.to_string(), shards) + &figures(&series) + "\n"
+            table_row(&series[0].workload.to_string(), shards) + &metric_rows(&series) + "\n"
         };
         self.series().map(table).chain(self.series().map(|series| bars(&series))).collect()
     }
@@ -66,19 +66,19 @@ impl<'a> Sweep<'a> {
     pub fn page(&self) -> Page {
         let mut page = Page::default();
         for series in self.series() {
-            let plot = |figure: fn(&PhaseReport) -> f64, label: fn(f64) -> String| {
+            let plot = |metric: fn(&PhaseReport) -> f64, label: fn(f64) -> String| {
                 plot::by_count(
                     "shards",
-                    &Vec::from_iter(series.iter().map(|phase| (phase.shards, figure(phase)))),
+                    &Vec::from_iter(series.iter().map(|phase| (phase.shards, metric(phase)))),
                     label,
                 )
             };
-            let figures = [
+            let plots = [
                 ("Operations per CPU second", plot(|phase| phase.ops_per_cpu_second, whole)),
                 ("Latency p50", plot(|phase| phase.latency_us.p50, micros)),
                 ("Latency p99", plot(|phase| phase.latency_us.p99, micros)),
             ];
-            page.add(&format!("{} by number of shards", series[0].workload), &figures);
+            page.add(&format!("{} by number of shards", series[0].workload), &plots);
         }
         page
     }

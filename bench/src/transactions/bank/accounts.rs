@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 /// The number of accounts in a branch.
 pub(super) const BRANCH: u32 = 10;
 /// The initial balance of each account.
-const OPENING: i64 = 1000;
+const OPENING_BALANCE: i64 = 1000;
 
 type Key = [u8; 6];
 
 /// The operation that callers run on two accounts. All but `transfer` are baselines that write to separate keys next to
 /// the accounts.
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
-pub(super) enum Work {
+pub(super) enum BankOperation {
     /// A transaction with two gets and two puts
     Transfer,
     /// A batch with two conditions and two puts, sent with `write_across`
@@ -46,16 +46,16 @@ fn balance(value: Option<Bytes>) -> i64 {
     value.and_then(|value| number(&value)).unwrap_or(i32::MIN.into())
 }
 
-impl Work {
+impl BankOperation {
     /// Runs one operation. Returns the number of attempts, and the time at which the last one began to commit.
     pub(super) async fn run(self, client: &Client, [from, to]: [Key; 2]) -> Result<(u64, Instant), Error> {
         let attempts = Cell::new(0);
         let begun = Instant::now();
-        let beside = |key: &[u8], name: &[u8]| [prefix::get().as_bytes(), key, name].concat();
+        let sibling_key = |key: &[u8], name: &[u8]| [prefix::get().as_bytes(), key, name].concat();
         let batch = || {
             let mut batch = WriteBatch::new();
             for key in [from, to].iter() {
-                _ = batch.if_absent(beside(key, b"/closed")).put(beside(key, b"/note"), "seen")
+                _ = batch.if_absent(sibling_key(key, b"/closed")).put(sibling_key(key, b"/note"), "seen")
             }
             batch
         };
@@ -77,7 +77,7 @@ impl Work {
             }
             Self::Across => client.write_across(&batch()).await?.committed()?,
             Self::Batch => _ = client.write(&batch()).await?.written()?,
-            Self::Put => _ = client.put(beside(&from, b"/note"), "seen").await?,
+            Self::Put => _ = client.put(sibling_key(&from, b"/note"), "seen").await?,
         }
         Ok((1, begun))
     }
@@ -100,7 +100,7 @@ impl Accounts {
     pub(super) fn open(&self, client: &Client) -> Result<(), Error> {
         for first in (0..self.count).step_by(1000) {
             let puts = (first..self.count.min(first + 1000))
-                .map(|it| client.put(prefix::before(&self.key(it)), OPENING.to_string()));
+                .map(|account| client.put(prefix::before(&self.key(account)), OPENING_BALANCE.to_string()));
             Vec::from_iter(puts).into_iter().try_for_each(|put| put.wait().map(drop))?;
         }
         Ok(())
@@ -113,10 +113,14 @@ impl Accounts {
         let count = f64::from(self.count);
         let rank = (1.0 + random.fraction() * ((count + 1.0).powf(power) - 1.0)).powf(1.0 / power);
         let from = (rank as u32).clamp(1, self.count) - 1;
-        let to = match random.below(100) < cross_percent.into() {
-            true => from - from % BRANCH + (from - from % 2 + 2 + random.below(BRANCH - 2)) % BRANCH,
-            false => from ^ 1,
-        };
+        let crosses_shards = random.below(100) < cross_percent.into();
+        if !crosses_shards {
+            return [from, from ^ 1];
+        }
+        // Pick any account of the branch except the two that are in the shard of `from`.
+        let first_in_branch = from - from % BRANCH;
+        let first_in_shard = from - from % 2;
+        let to = first_in_branch + (first_in_shard + 2 + random.below(BRANCH - 2)) % BRANCH;
         [from, to]
     }
 
@@ -131,10 +135,10 @@ impl Accounts {
         let begun = Instant::now();
         let sum = client.transact_blocking(|tx| {
             (first..first + BRANCH)
-                .map(|it| tx.get_blocking(prefix::before(&self.key(it))).map(balance))
+                .map(|account| tx.get_blocking(prefix::before(&self.key(account))).map(balance))
                 .sum::<Result<i64, _>>()
         })?;
-        Ok((sum == OPENING * i64::from(BRANCH), begun.elapsed()))
+        Ok((sum == OPENING_BALANCE * i64::from(BRANCH), begun.elapsed()))
     }
 
     /// Sums all accounts in a snapshot. Returns whether the total is right, and how long it took to take the
@@ -153,6 +157,6 @@ impl Accounts {
                 rows?.into_iter().filter(|row| row.key.len() == prefix::get().len() + size_of::<Key>());
             sum += accounts.map(|row| balance(Some(row.value.value))).sum::<i64>();
         }
-        Ok((sum == OPENING * i64::from(self.count), took))
+        Ok((sum == OPENING_BALANCE * i64::from(self.count), took))
     }
 }

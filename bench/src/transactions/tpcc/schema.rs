@@ -1,7 +1,7 @@
 //! TPC-C's tables, their initial rows, and their consistency conditions.
 
 use crate::common::progress::Progress;
-use crate::harness::records::{Filler, Table, sum, under};
+use crate::harness::records::{RowLoader, Table, sum, under};
 use crate::load::workload::Random;
 use floe::{Client, Error};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,17 +9,17 @@ use std::ops::RangeInclusive;
 
 // Each comment lists the table's key, and then its columns after a colon. w is a warehouse, d a district, c a
 // customer and o an order.
-pub const BY_NAME: Table = Table(0, 0); // w d name c
-pub const CUSTOMER: Table = Table(1, 655); // w d c: balance, paid, payments, deliveries
-pub const DISTRICT: Table = Table(2, 95); // w d: takings, next order
-pub const HISTORY: Table = Table(3, 46); // w d serial: amount, the customer's w d c
-pub const ITEM: Table = Table(4, 82); // item: price
-pub const LINE: Table = Table(5, 54); // w d o number: item, amount, is delivered, quantity
-pub const NEW_ORDER: Table = Table(6, 0); // w d o
-pub const ORDER: Table = Table(7, 32); // w d o: customer, carrier, lines
-pub const BY_CUSTOMER: Table = Table(8, 0); // w d c o
-pub const STOCK: Table = Table(9, 306); // w item: quantity, sold, orders, remote orders
-pub const WAREHOUSE: Table = Table(10, 89); // w: takings
+pub const BY_NAME: Table = Table::new(0, 0); // w d name c
+pub const CUSTOMER: Table = Table::new(1, 655); // w d c: balance, paid, payments, deliveries
+pub const DISTRICT: Table = Table::new(2, 95); // w d: takings, next order
+pub const HISTORY: Table = Table::new(3, 46); // w d serial: amount, the customer's w d c
+pub const ITEM: Table = Table::new(4, 82); // item: price
+pub const LINE: Table = Table::new(5, 54); // w d o number: item, amount, is delivered, quantity
+pub const NEW_ORDER: Table = Table::new(6, 0); // w d o
+pub const ORDER: Table = Table::new(7, 32); // w d o: customer, carrier, lines
+pub const BY_CUSTOMER: Table = Table::new(8, 0); // w d c o
+pub const STOCK: Table = Table::new(9, 306); // w item: quantity, sold, orders, remote orders
+pub const WAREHOUSE: Table = Table::new(10, 89); // w: takings
 
 pub const DISTRICTS: i64 = 10;
 /// The amount that each customer has paid initially, in cents.
@@ -41,7 +41,7 @@ pub struct Size {
 
 /// The possible numbers of committed orders, payments and deliveries. Each range starts at the acknowledged ones,
 /// and extends to include those whose outcome is unknown.
-pub struct Booked {
+pub struct CommittedRanges {
     pub orders: RangeInclusive<i64>,
     pub payments: RangeInclusive<i64>,
     pub delivered: RangeInclusive<i64>,
@@ -57,7 +57,7 @@ impl Size {
     }
 
     pub fn fill(self, client: &Client) -> Result<(), Error> {
-        let mut rows = Filler::new(client);
+        let mut rows = RowLoader::new(client);
         let random = &mut Random::new(0);
         let progress = Progress::new("filling", (self.warehouses * DISTRICTS) as u64);
         (1..=self.items)
@@ -76,7 +76,7 @@ impl Size {
         rows.flush()
     }
 
-    fn fill_order(self, [w, d, o]: [i64; 3], rows: &mut Filler, random: &mut Random) -> Result<(), Error> {
+    fn fill_order(self, [w, d, o]: [i64; 3], rows: &mut RowLoader, random: &mut Random) -> Result<(), Error> {
         // 1009 is prime, so this is a permutation that gives each customer one order.
         let c = o * 1009 % self.customers + 1;
         let lines = random.between(5, 15);
@@ -103,9 +103,13 @@ impl Size {
     /// Conditions 1 to 12 are those of clause 3.3.2 of the specification, with 11 adjusted to allow for deliveries.
     /// Two more are added: 13 requires that each acknowledged commit was applied exactly once, and 14 that the
     /// stock sold equals the quantity ordered.
-    pub fn broken_conditions(self, client: &Client, booked: &Booked) -> Result<BTreeSet<u8>, Error> {
+    pub fn broken_conditions(self, client: &Client, booked: &CommittedRanges) -> Result<BTreeSet<u8>, Error> {
         let mut broken = BTreeSet::new();
-        let mut check = |number: u8, holds: bool| broken.extend((!holds).then_some(number));
+        let mut check = |number: u8, holds: bool| {
+            if !holds {
+                broken.insert(number);
+            }
+        };
         let history = HISTORY.read(client, &[])?;
         let districts = DISTRICT.read(client, &[])?;
         let mut paid = BTreeMap::<_, i64>::new();
@@ -128,7 +132,9 @@ impl Size {
             let lines = LINE.read(client, id)?;
             check(
                 2,
-                [&orders, &open].iter().all(|it| it.keys().last().is_none_or(|last| last[2] == next - 1)),
+                [&orders, &open]
+                    .iter()
+                    .all(|records| records.keys().last().is_none_or(|last| last[2] == next - 1)),
             );
             check(3, open.keys().next().is_none_or(|first| next - first[2] == open.len() as i64));
             check(4, sum(&orders, id, 2) == lines.len() as i64);
@@ -150,8 +156,8 @@ impl Size {
             all_open += open.len() as i64;
         }
 
-        let [first, delivered] =
-            [self.customers, self.first_delivered()].map(|it| it * self.warehouses * DISTRICTS);
+        let [first, delivered] = [self.customers, self.first_delivered()]
+            .map(|per_district| per_district * self.warehouses * DISTRICTS);
         check(11, booked.delivered.contains(&(all_orders - all_open - delivered)));
         check(13, booked.orders.contains(&(all_orders - first)));
         check(13, booked.payments.contains(&(history.len() as i64 - first)));

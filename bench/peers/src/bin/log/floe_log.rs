@@ -39,7 +39,9 @@ pub fn run(dir: &Path, work: &Work) -> Outcome<Latencies> {
 fn write(dir: &Path, work: &Work, last: &mut [u64]) -> Outcome<Latencies> {
     let (mut disk, mut calls, mut latencies) = (LogDisk::open(dir)?, DiskCalls::new(), Latencies::new(3)?);
     let mut wal = Wal::new(config(), None, clock::now(), &mut calls);
-    (0..GROUPS).for_each(|group| wal.append(base(ShardId(group), 0)));
+    for group in 0..GROUPS {
+        wal.append(base(ShardId(group), 0));
+    }
     let mut idle = Vec::from_iter(0..last.len());
     let mut waiting = VecDeque::<(FrameSeq, usize, Nanos)>::new();
     let window = work.window();

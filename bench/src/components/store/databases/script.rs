@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::ops::Range;
 
-use super::Kind;
+use super::WorkloadKind;
 use crate::components::store::rows::{Rows, mixed};
 
 /// The length of the timestamp at the end of a versioned key, and of the prefix before it.
@@ -49,15 +49,15 @@ fn scattered(row: u64) -> Vec<u8> {
 
 impl Script {
     /// Generates a workload that loads about `bytes` of rows.
-    pub fn new(kind: Kind, bytes: u64) -> Self {
+    pub fn new(kind: WorkloadKind, bytes: u64) -> Self {
         let values = Rows::new(1, BLOB_BYTES).pieces;
         let mut script =
             Self { values, steps: Vec::new(), put_bytes: 0, live_bytes: 0, batch_ops: 0, batch_bytes: 0 };
         script.live_bytes = match kind {
-            Kind::TimeSeries => script.time_series(bytes / 500),
-            Kind::Versioned => script.versioned(bytes / 127 / 4),
-            Kind::Blobs => script.blobs(bytes.div_ceil(BLOB_BYTES as u64)),
-            Kind::SoftDeletes => script.soft_deletes(bytes / 10_000),
+            WorkloadKind::TimeSeries => script.time_series(bytes / 500),
+            WorkloadKind::Versioned => script.versioned(bytes / 127 / 4),
+            WorkloadKind::Blobs => script.blobs(bytes.div_ceil(BLOB_BYTES as u64)),
+            WorkloadKind::SoftDeletes => script.soft_deletes(bytes / 10_000),
         };
         script.commit();
         script
@@ -117,8 +117,12 @@ impl Script {
     /// Writes rows of 10 KB, and then overwrites nine of every ten with an empty value.
     fn soft_deletes(&mut self, rows: u64) -> u64 {
         let len = 10_000 - PREFIX_BYTES;
-        (0..rows).for_each(|row| self.put(scattered(row), value(row, len)));
-        (0..rows).filter(|row| row % 10 > 0).for_each(|row| self.put(scattered(row), 0..0));
+        for row in 0..rows {
+            self.put(scattered(row), value(row, len));
+        }
+        for row in (0..rows).filter(|row| row % 10 > 0) {
+            self.put(scattered(row), 0..0);
+        }
         self.commit();
         self.steps.extend([Step::Get(scattered(0), value(0, len)), Step::Get(scattered(1), 0..0)]);
         rows * PREFIX_BYTES as u64 + rows.div_ceil(10) * len as u64

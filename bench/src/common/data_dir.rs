@@ -6,9 +6,9 @@ use tempfile::TempDir;
 
 /// A temporary data directory. It is removed at the end of the run, unless `--keep` was given or verification
 /// failed.
-pub struct Home(TempDir);
+pub struct DataDir(TempDir);
 
-impl Home {
+impl DataDir {
     /// Creates the directory under `dir`. The default is `./target` if that exists, and otherwise the working
     /// directory. With `keep`, the directory also survives an error.
     pub fn new(dir: Option<&Path>, keep: bool) -> Result<Self, BenchError> {

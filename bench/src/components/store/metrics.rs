@@ -24,7 +24,7 @@ pub fn bytes_of(tables: &[PathBuf]) -> u64 {
 
 /// The metrics that are available for both engines.
 #[derive(Default, Serialize)]
-pub struct Figures {
+pub struct PhaseMetrics {
     pub ops_per_second: f64,
     pub ops_per_cpu_second: f64,
     /// The bytes written to disk, including the WAL, per byte of the keys and values that were put.
@@ -34,7 +34,7 @@ pub struct Figures {
     pub table_bytes: u64,
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for PhaseMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -59,7 +59,9 @@ impl Meter {
     /// engine that ran less recently would be at a disadvantage.
     pub fn start(phase: Phase, tables: &[PathBuf]) -> Self {
         if !phase.puts() && bytes_of(tables) <= WARMED_BYTES_MAX {
-            tables.iter().flat_map(File::open).for_each(|mut file| _ = io::copy(&mut file, &mut io::sink()));
+            for mut file in tables.iter().flat_map(File::open) {
+                _ = io::copy(&mut file, &mut io::sink());
+            }
         }
         Self::now()
     }
@@ -75,10 +77,10 @@ impl Meter {
         ops: f64,
         seconds: f64,
         table_bytes: u64,
-    ) -> Figures {
+    ) -> PhaseMetrics {
         let now = Self::now();
         let put_bytes = ops * (KEY_BYTES as f64 + f64::from(options.payload));
-        Figures {
+        PhaseMetrics {
             ops_per_second: ops / seconds.max(1e-3),
             ops_per_cpu_second: ops / (now.cpu - self.cpu).as_secs_f64(),
             write_amplification: phase
@@ -93,9 +95,9 @@ impl Meter {
 
 /// The metrics of a phase on Floe, including those that RocksDB's side doesn't have.
 #[derive(Default, Serialize)]
-pub struct OfFloe {
+pub struct FloeMetrics {
     #[serde(flatten)]
-    pub common: Figures,
+    pub common: PhaseMetrics,
     pub timeline: Vec<Point>,
     pub worst_second: Option<f64>,
     /// How long the SSTables kept changing after the last request.
@@ -110,18 +112,19 @@ pub struct OfFloe {
 }
 
 #[derive(Serialize)]
-pub struct Compared {
+pub struct ComparedPhase {
     name: String,
     #[serde(flatten)]
-    floe: OfFloe,
-    rocksdb: Option<Figures>,
+    floe: FloeMetrics,
+    rocksdb: Option<PhaseMetrics>,
     /// Floe's operations per CPU second, divided by RocksDB's.
     ratio: Option<f64>,
 }
 
-impl Compared {
-    pub fn new(phase: Phase, floe: OfFloe, rocksdb: Option<Figures>) -> Self {
-        let ratio = rocksdb.as_ref().map(|it| floe.common.ops_per_cpu_second / it.ops_per_cpu_second);
+impl ComparedPhase {
+    pub fn new(phase: Phase, floe: FloeMetrics, rocksdb: Option<PhaseMetrics>) -> Self {
+        let ratio =
+            rocksdb.as_ref().map(|rocksdb| floe.common.ops_per_cpu_second / rocksdb.ops_per_cpu_second);
         Self { name: phase.name(), floe, rocksdb, ratio }
     }
 }
@@ -136,37 +139,38 @@ pub fn megabytes(bytes: u64) -> Option<String> {
 
 type Cell<T> = fn(&T) -> Option<String>;
 
-const OF_BOTH: [(&str, Cell<Figures>); 5] = [
-    ("per second", |it| Some(whole(it.ops_per_second))),
-    ("per CPU second", |it| Some(whole(it.ops_per_cpu_second))),
-    ("bytes written per byte", |it| it.write_amplification.map(fraction)),
-    ("reads per operation", |it| it.reads_per_op.map(fraction)),
-    ("tables", |it| megabytes(it.table_bytes)),
+const COMMON_ROWS: [(&str, Cell<PhaseMetrics>); 5] = [
+    ("per second", |metrics| Some(whole(metrics.ops_per_second))),
+    ("per CPU second", |metrics| Some(whole(metrics.ops_per_cpu_second))),
+    ("bytes written per byte", |metrics| metrics.write_amplification.map(fraction)),
+    ("reads per operation", |metrics| metrics.reads_per_op.map(fraction)),
+    ("SSTables", |metrics| megabytes(metrics.table_bytes)),
 ];
 
-const OF_FLOE: [(&str, Cell<OfFloe>); 6] = [
-    ("slowest second", |it| it.worst_second.map(whole)),
-    ("seconds until settled", |it| (it.settle_seconds > 0.0).then(|| whole(it.settle_seconds))),
-    ("most runs in a shard", |it| Some(it.runs_max.to_string())),
-    ("resident memory", |it| megabytes(it.rss_bytes)),
-    ("refused as busy", |it| Some(it.busy.to_string())),
-    ("wrong reads", |it| Some(it.wrong.to_string())),
+const FLOE_ROWS: [(&str, Cell<FloeMetrics>); 6] = [
+    ("slowest second", |metrics| metrics.worst_second.map(whole)),
+    ("seconds until settled", |metrics| {
+        (metrics.settle_seconds > 0.0).then(|| whole(metrics.settle_seconds))
+    }),
+    ("most runs in a shard", |metrics| Some(metrics.runs_max.to_string())),
+    ("resident memory", |metrics| megabytes(metrics.rss_bytes)),
+    ("rejected as Busy", |metrics| Some(metrics.busy.to_string())),
+    ("wrong reads", |metrics| Some(metrics.wrong.to_string())),
 ];
 
 /// Formats the results as a table with one column per phase.
-pub fn text_of(phases: &[Compared]) -> String {
-    let row = |name: &str, cell: &dyn Fn(&Compared) -> Option<String>| match phases
-        .iter()
-        .any(|it| cell(it).is_some())
-    {
-        true => table_row(name, phases.iter().map(|phase| cell(phase).unwrap_or_default())),
-        false => String::new(),
+pub fn format_table(phases: &[ComparedPhase]) -> String {
+    let row = |name: &str, cell: &dyn Fn(&ComparedPhase) -> Option<String>| {
+        if phases.iter().all(|phase| cell(phase).is_none()) {
+            return String::new();
+        }
+        table_row(name, phases.iter().map(|phase| cell(phase).unwrap_or_default()))
     };
-    let mut text = row("Floe", &|it| Some(it.name.clone()));
-    for (name, cell) in OF_BOTH {
-        text += &row(name, &|it| cell(&it.floe.common));
-        text += &row("  RocksDB", &|it| cell(it.rocksdb.as_ref()?));
+    let mut text = row("Floe", &|phase| Some(phase.name.clone()));
+    for (name, cell) in COMMON_ROWS {
+        text += &row(name, &|phase| cell(&phase.floe.common));
+        text += &row("  RocksDB", &|phase| cell(phase.rocksdb.as_ref()?));
     }
-    text.extend(OF_FLOE.map(|(name, cell)| row(name, &|it| cell(&it.floe))));
-    text + &row("Floe / RocksDB, per CPU", &|it| it.ratio.map(fraction))
+    text.extend(FLOE_ROWS.map(|(name, cell)| row(name, &|phase| cell(&phase.floe))));
+    text + &row("Floe / RocksDB, per CPU", &|phase| phase.ratio.map(fraction))
 }

@@ -1,5 +1,5 @@
-//! One thread's share of a phase, called a *shift*. It decides when operations start and which node they are sent
-//! to, and it records their results.
+//! A [`Worker`] is one thread's share of a phase. It decides when operations start and which node they are sent to,
+//! and it records their results.
 
 use crate::common::setup::Route;
 use crate::load::executor::Timers;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const BACK_OFF: Duration = Duration::from_millis(1);
 
 /// The cluster as callers see it.
-pub struct Site {
+pub struct Target {
     /// One embedded client per node, or the remote clients.
     pub clients: Vec<Client>,
     /// For each shard, the index in `clients` of its leader. The main thread updates this during a phase.
@@ -27,14 +27,14 @@ pub struct Site {
     pub payload: usize,
 }
 
-impl Site {
+impl Target {
     /// Returns the client for the next request to `shard`. `turn` is the caller's round-robin position.
-    pub fn client(&self, shard: u32, turn: &mut usize) -> &Client {
+    pub fn client(&self, shard: u32, next_client: &mut usize) -> &Client {
         let node = match self.route {
             Route::Leader => usize::from(self.leaders[shard as usize].load(Ordering::Relaxed)),
             Route::Any => {
-                *turn += 1;
-                *turn % self.clients.len()
+                *next_client += 1;
+                *next_client % self.clients.len()
             }
         };
         &self.clients[node]
@@ -82,34 +82,38 @@ impl Pacer {
 }
 
 /// A no-progress timeout for work of unknown length. It expires when nothing has succeeded for a while.
-pub struct Patience {
-    lasts: Duration,
+pub struct ProgressTimeout {
+    length: Duration,
     /// The time of the last success, or `None` once the timeout has expired.
     succeeded_at: Cell<Option<Instant>>,
 }
 
-impl Patience {
-    fn new(now: Instant, lasts: Duration) -> Self {
-        Self { lasts, succeeded_at: Cell::new(Some(now)) }
+impl ProgressTimeout {
+    fn new(now: Instant, length: Duration) -> Self {
+        Self { length, succeeded_at: Cell::new(Some(now)) }
     }
 
     /// Restarts the timeout after a success, unless it has already expired.
     pub fn renew(&self, now: Instant) {
-        self.succeeded_at.set(self.succeeded_at.get().map(|_| now));
+        if self.succeeded_at.get().is_some() {
+            self.succeeded_at.set(Some(now));
+        }
     }
 
     /// Whether to give up after a failure. Expiry is permanent, because otherwise the full timeout would be spent
     /// again on each remaining key.
-    pub fn has_run_out(&self, now: Instant) -> bool {
-        self.succeeded_at.set(self.succeeded_at.get().filter(|&at| now < at + self.lasts));
+    pub fn has_expired(&self, now: Instant) -> bool {
+        if self.succeeded_at.get().is_some_and(|at| now >= at + self.length) {
+            self.succeeded_at.set(None);
+        }
         self.succeeded_at.get().is_none()
     }
 }
 
 /// The state that all callers on one thread share during a phase.
-pub struct Shift<'a> {
+pub struct Worker<'a> {
     /// The cluster.
-    pub site: &'a Site,
+    pub target: &'a Target,
     /// This thread's timers.
     pub timers: Timers,
     /// This thread's counts.
@@ -121,18 +125,18 @@ pub struct Shift<'a> {
     /// The schedule, if this is an open loop.
     pub pacer: Option<Pacer>,
     /// The no-progress timeout of loading and verifying. It is as long as the measured window.
-    pub patience: Patience,
+    pub progress_timeout: ProgressTimeout,
     /// A buffer for building values. All callers share it, so it stays in the CPU cache.
     value: RefCell<Vec<u8>>,
 }
 
-impl<'a> Shift<'a> {
-    /// Creates a shift with an empty tally.
-    pub fn new(site: &'a Site, steps: &'a AtomicU64, window: Window, pacer: Option<Pacer>) -> Self {
-        let value = RefCell::new(vec![0; site.payload]);
-        let patience = Patience::new(window.start, window.end - window.begin);
+impl<'a> Worker<'a> {
+    /// Creates a worker with an empty tally.
+    pub fn new(target: &'a Target, steps: &'a AtomicU64, window: Window, pacer: Option<Pacer>) -> Self {
+        let value = RefCell::new(vec![0; target.payload]);
+        let progress_timeout = ProgressTimeout::new(window.start, window.end - window.begin);
         let (timers, tally) = Default::default();
-        Self { site, timers, tally, steps, window, pacer, patience, value }
+        Self { target, timers, tally, steps, window, pacer, progress_timeout, value }
     }
 
     /// Runs one caller's loop until the phase ends. Each operation starts after the previous one has finished, and
@@ -165,17 +169,17 @@ impl<'a> Shift<'a> {
     }
 
     /// Sends a put of the key's most recently issued version.
-    pub fn put(&self, state: &KeyState, turn: &mut usize) -> Call<u64, WriteError> {
+    pub fn put(&self, state: &KeyState, next_client: &mut usize) -> Call<u64, WriteError> {
         let mut value = self.value.borrow_mut();
         fill_value(state.id, state.issued, &mut value);
-        self.site.client(state.shard, turn).put(prefix::before(&key(state.id)), &*value)
+        self.target.client(state.shard, next_client).put(prefix::before(&key(state.id)), &*value)
     }
 
     /// Counts a failed write, and returns its kind.
     pub fn write_failed(&self, error: &WriteError) -> ErrorKind {
         let kind = match error {
             WriteError::Busy(_) => ErrorKind::Busy,
-            error if error.is_surely_not_done() => ErrorKind::Refused,
+            error if error.is_surely_not_done() => ErrorKind::Rejected,
             _ => ErrorKind::Unknown,
         };
         self.tally.borrow_mut().error(kind, error);
@@ -215,7 +219,8 @@ impl<'a> Shift<'a> {
         if in_window {
             tally.done(operation);
         }
-        if if self.pacer.is_some() { due >= self.window.begin } else { in_window } {
+        let counts_for_latency = if self.pacer.is_some() { due >= self.window.begin } else { in_window };
+        if counts_for_latency {
             tally.latency(operation, done - due);
         }
     }
@@ -226,21 +231,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_lasts_while_something_succeeds_and_ends_for_good() {
+    fn progress_timeout_is_renewed_by_success_and_expires_permanently() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let patience = Patience::new(start, Duration::from_secs(60));
+        let progress_timeout = ProgressTimeout::new(start, Duration::from_secs(60));
         for seconds in (50..1000).step_by(50) {
-            assert!(!patience.has_run_out(at(seconds)));
-            patience.renew(at(seconds));
+            assert!(!progress_timeout.has_expired(at(seconds)));
+            progress_timeout.renew(at(seconds));
         }
-        assert!(patience.has_run_out(at(1010)));
-        patience.renew(at(1011));
-        assert!(patience.has_run_out(at(1012)));
+        assert!(progress_timeout.has_expired(at(1010)));
+        progress_timeout.renew(at(1011));
+        assert!(progress_timeout.has_expired(at(1012)));
     }
 
     #[test]
-    fn threads_share_the_rate_without_a_gap() {
+    fn pacers_of_several_threads_interleave_evenly_at_the_target_rate() {
         let start = Instant::now();
         let window = Window { start, begin: start, end: start + Duration::from_secs(1) };
         let mut due: Vec<_> = (0..4)

@@ -1,6 +1,6 @@
 //! A [`Footprint`] records everything that a benchmark changes in an existing cluster, and can undo it.
 
-use super::{ASK_LIMIT, SET_UP_LIMIT, shards};
+use super::{REQUEST_TIMEOUT, SETUP_TIMEOUT, shards};
 use floe::remote::Connector;
 use floe::rows::escape;
 use floe::{Bytes, Client, ClusterError, ClusterVersion, KeyRange};
@@ -11,13 +11,13 @@ use std::io::Write;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const MERGES_AT_ONCE: usize = 32;
+const CONCURRENT_MERGES_MAX: usize = 32;
 /// How long to wait for writes that were still in flight when the benchmark stopped. It is also the polling
 /// interval.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// The original values of changed settings, by node address and setting name.
-pub(super) type FormerSettings = BTreeMap<String, BTreeMap<String, String>>;
+pub(super) type OriginalSettings = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The changes that a benchmark has made to a cluster. Each one is recorded before it is made, which is safe
 /// because undoing a change that never happened is harmless.
@@ -30,24 +30,27 @@ pub(super) struct Footprint {
     pub shards: u32,
     /// Whether to keep the rows and their shards, either on request or as evidence of a wrong value.
     pub keeps_rows: bool,
-    pub settings: FormerSettings,
+    pub settings: OriginalSettings,
 }
 
 impl Footprint {
     /// Undoes as much as possible, and prints a warning for whatever remains.
     pub fn undo(&self, connector: &Connector, client: Result<Client, String>) {
-        let mut left = self.restore_settings(connector);
-        let removed = match client {
-            _ if self.keeps_rows => Ok(()),
-            Ok(client) => self.remove(&client.with_timeout(SET_UP_LIMIT), &mut left),
-            Err(why) => Err(why.into()),
+        let mut warnings = self.restore_settings(connector);
+        let removed = if self.keeps_rows {
+            Ok(())
+        } else {
+            match client {
+                Ok(client) => self.remove(&client.with_timeout(SETUP_TIMEOUT), &mut warnings),
+                Err(why) => Err(why.into()),
+            }
         };
         if let Err(why) = &removed {
-            left.push(format!("the cleanup is incomplete: {why}"));
+            warnings.push(format!("the cleanup is incomplete: {why}"));
         }
         // Print last and ignore errors, because the terminal may be gone or a pipe may be full.
         let mut stderr = std::io::stderr();
-        for warning in left {
+        for warning in warnings {
             _ = writeln!(stderr, "{:>14}  {warning}", "WARNING");
         }
         if self.keeps_rows || removed.is_err() {
@@ -59,11 +62,12 @@ impl Footprint {
     /// Restores the original settings, and returns a warning for each node on which that failed.
     fn restore_settings(&self, connector: &Connector) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (address, former) in self.settings.iter().filter(|(_, former)| !former.is_empty()) {
-            let changes = Vec::from_iter(former.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-            if let Err(why) = connector.ask_to_tune(address, &changes, ASK_LIMIT) {
+        for (address, original) in self.settings.iter().filter(|(_, original)| !original.is_empty()) {
+            let changes =
+                Vec::from_iter(original.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+            if let Err(why) = connector.ask_to_tune(address, &changes, REQUEST_TIMEOUT) {
                 warnings.push(format!(
-                    "cannot restore {former:?} on the node at {address}; restart it to undo the change: {why}"
+                    "cannot restore {original:?} on the node at {address}; restart it to undo the change: {why}"
                 ));
             }
         }
@@ -78,7 +82,7 @@ impl Footprint {
         // Wait for pending splits, because one that finishes after the merges would leave a boundary behind.
         let began = Instant::now();
         let mut status = client.admin().status().wait()?;
-        while status.splits_pending > 0 && began.elapsed() < SET_UP_LIMIT {
+        while status.splits_pending > 0 && began.elapsed() < SETUP_TIMEOUT {
             thread::sleep(PAUSE);
             status = client.admin().status().wait()?;
         }
@@ -104,7 +108,7 @@ impl Footprint {
 /// Deletes the range repeatedly until it stays empty, because late writes may still arrive.
 fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> {
     let began = Instant::now();
-    while began.elapsed() < SET_UP_LIMIT {
+    while began.elapsed() < SETUP_TIMEOUT {
         client.exactly_once().delete_range_blocking(range.clone())?;
         thread::sleep(PAUSE);
         if client.scan_range(range.clone()).limit(1).into_iter().next().transpose()?.is_none() {
@@ -114,7 +118,7 @@ fn delete_rows(client: &Client, range: &KeyRange) -> Result<(), Box<dyn Error>> 
     Err("rows are still being written under the prefix".into())
 }
 
-/// Removes the boundaries in rounds. A shard can only take part in one merge at a time, so each round removes every
+/// Removes the boundaries in batches. A shard can only take part in one merge at a time, so each batch removes every
 /// second boundary.
 fn merge_all(
     client: &Client,
@@ -123,18 +127,20 @@ fn merge_all(
 ) -> Result<(), ClusterError> {
     // First mark the boundaries as automatic. If a merge fails or the cleanup is killed, the cluster can then merge
     // the shards later on its own.
-    for keys in Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(shards::AT_ONCE) {
+    for keys in
+        Vec::from_iter(boundaries.iter().map(|key| key.to_vec())).chunks(shards::BOUNDARIES_PER_REQUEST)
+    {
         client.make_automatic(keys).wait()?;
     }
 
     let merge = |key: &Bytes| client.admin().merge_blocking(key);
     while !boundaries.is_empty() {
-        let round = Vec::from_iter(boundaries.iter().step_by(2).take(MERGES_AT_ONCE).cloned());
+        let batch = Vec::from_iter(boundaries.iter().step_by(2).take(CONCURRENT_MERGES_MAX).cloned());
         let results = thread::scope(|scope| {
-            let merges = Vec::from_iter(round.iter().map(|key| scope.spawn(|| merge(key))));
+            let merges = Vec::from_iter(batch.iter().map(|key| scope.spawn(|| merge(key))));
             Vec::from_iter(merges.into_iter().map(|merge| merge.join().expect("a merge doesn't panic")))
         });
-        for (key, result) in round.iter().zip(results) {
+        for (key, result) in batch.iter().zip(results) {
             boundaries.remove(key);
             match result {
                 Err(ClusterError::Refused(why)) => {

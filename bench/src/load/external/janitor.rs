@@ -27,7 +27,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 
 /// A message to the janitor, which is sent as one line of JSON.
 #[derive(Serialize, Deserialize)]
-struct Orders {
+struct CleanupRequest {
     cluster: Endpoints,
     footprint: Footprint,
 }
@@ -66,8 +66,8 @@ impl Janitor {
 
     /// Sends the janitor the current footprint, which replaces the previous one.
     pub fn record(&self, footprint: &Footprint) -> Result<(), BenchError> {
-        let orders = Orders { cluster: self.cluster.clone(), footprint: footprint.clone() };
-        let line = serde_json::to_string(&orders).map_err(failed)? + "\n";
+        let request = CleanupRequest { cluster: self.cluster.clone(), footprint: footprint.clone() };
+        let line = serde_json::to_string(&request).map_err(failed)? + "\n";
         let mut pipe = self.process.stdin.as_ref().expect("it is piped");
         pipe.write_all(line.as_bytes())
             .map_err(|error| failed(format!("the cleanup process has exited: {error}")))
@@ -89,7 +89,7 @@ pub fn run() -> Result<bool, BenchError> {
     // If the benchmark died while writing a line, that line doesn't parse. Skipping it is safe, because the change
     // that it announces was never made.
     let lines = io::stdin().lock().lines().map_while(Result::ok);
-    if let Some(Orders { cluster, footprint }) =
+    if let Some(CleanupRequest { cluster, footprint }) =
         lines.filter_map(|line| serde_json::from_str(&line).ok()).last()
     {
         let connector = connector(&cluster)?;

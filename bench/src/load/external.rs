@@ -1,4 +1,4 @@
-//! Runs a benchmark against an existing cluster (`--endpoints`), which is called a [`Visit`].
+//! Runs a benchmark against an existing cluster (`--endpoints`), through an [`ExternalCluster`].
 //!
 //! The cluster may hold real data, so the benchmark only writes under a new, empty prefix. However the benchmark
 //! ends, its changes are undone: the nodes' settings are restored, the rows are deleted, and the prefix's shards
@@ -19,7 +19,7 @@ use crate::common::options::Endpoints;
 use crate::common::setup::{Route, Setup, Store};
 use crate::load::nodes::{Counters, Nodes};
 use crate::load::prefix;
-use crate::load::shift::Site;
+use crate::load::worker::Target;
 use floe::cli::signals::StopSignals;
 use floe::remote::Connector;
 use floe::{Client, ClusterNode, ClusterStatus, Member, NodeFigures, NodeId, NodeState, Setting, Settings};
@@ -29,11 +29,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 /// The timeout for fetching a node's metrics, or for reading or changing its settings.
-const ASK_LIMIT: Duration = Duration::from_secs(5);
-const SET_UP_LIMIT: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A benchmark's session with an existing cluster. Dropping it undoes the benchmark's changes.
-pub struct Visit {
+pub struct ExternalCluster {
     connector: Connector,
     client: Client,
     status: ClusterStatus,
@@ -41,15 +41,15 @@ pub struct Visit {
     nodes: Vec<ClusterNode>,
     /// The latest metrics for each node and boot epoch. Keeping earlier epochs ensures that the sums never
     /// decrease, even if a node stops or restarts.
-    figures: Mutex<BTreeMap<(u64, u64), NodeFigures>>,
+    metrics: Mutex<BTreeMap<(u64, u64), NodeFigures>>,
     footprint: Mutex<Footprint>,
     janitor: Janitor,
-    /// The settings from `--set`, which apply throughout the visit.
+    /// The settings from `--set`, which apply throughout the run.
     fixed: Vec<(String, String)>,
 }
 
 fn failed(error: impl Display) -> BenchError {
-    BenchError::Visit(error.to_string())
+    BenchError::ExternalCluster(error.to_string())
 }
 
 fn warn(text: impl Display) {
@@ -62,14 +62,14 @@ fn connector(cluster: &Endpoints) -> Result<Connector, BenchError> {
     Ok(connector.unwrap_or_default().for_one_cluster())
 }
 
-impl Visit {
+impl ExternalCluster {
     /// Connects to the cluster, chooses a prefix, and splits it into shards.
     ///
     /// Call this while the process still has only one thread. It blocks the stop signals, and all later threads
     /// must inherit that mask.
-    pub fn begin(setup: &Setup) -> Result<(Self, Site), BenchError> {
+    pub fn begin(setup: &Setup) -> Result<(Self, Target), BenchError> {
         let [shards] = setup.shards[..] else {
-            return Err(BenchError::NeedsOwnNodes("a sweep over --shards"));
+            return Err(BenchError::NeedsLocalCluster("a sweep over --shards"));
         };
 
         let signals = StopSignals::block().map_err(failed)?;
@@ -83,9 +83,9 @@ impl Visit {
             Ok(connector.connect(&setup.running.endpoints).map_err(failed)?.with_timeout(setup.timeout()))
         };
         let clients = (0..setup.clients).map(connect).collect::<Result<Vec<_>, BenchError>>()?;
-        let client = clients[0].with_timeout(SET_UP_LIMIT);
+        let client = clients[0].with_timeout(SETUP_TIMEOUT);
         let status = clients[0].admin().status().wait()?;
-        let nodes = Vec::from_iter(status.nodes.iter().filter(|it| it.state == NodeState::Up).cloned());
+        let nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.state == NodeState::Up).cloned());
 
         prefix::set(key_prefix::choose_prefix(&client, &status, &setup.running)?);
         eprintln!("{:>14}  {} nodes are up; keys begin with {}", "cluster", nodes.len(), prefix::get());
@@ -98,30 +98,35 @@ impl Visit {
             settings: BTreeMap::new(),
         };
         janitor.record(&footprint)?;
-        let visit = Self {
+        let external = Self {
             connector,
             client,
             status,
             nodes,
-            figures: Mutex::default(),
+            metrics: Mutex::default(),
             footprint: Mutex::new(footprint),
             janitor,
             fixed: setup.set.clone(),
         };
 
-        visit.ask_figures().map_err(failed)?;
-        visit.tune(&[])?;
-        shards::prepare(&visit.client, shards, visit.nodes.len())?;
-        Ok((visit, Site { clients, leaders: Vec::new(), route: Route::Any, payload: setup.payload as usize }))
+        external.fetch_metrics().map_err(failed)?;
+        external.tune(&[])?;
+        shards::prepare(&external.client, shards, external.nodes.len())?;
+        Ok((
+            external,
+            Target { clients, leaders: Vec::new(), route: Route::Any, payload: setup.payload as usize },
+        ))
     }
 
     /// Returns the options for the report, with the cluster's actual topology in place of the defaults.
     pub fn describe(&self, setup: &Setup) -> Setup {
-        let is_in_memory = self.own_settings().is_ok_and(|it| matches!(it.config.store, floe::Store::Memory));
+        let is_in_memory = self
+            .first_node_settings()
+            .is_ok_and(|settings| matches!(settings.config.store, floe::Store::Memory));
         Setup {
             nodes: self.nodes.len().try_into().unwrap_or(u8::MAX),
             replicas: self.status.policy.replication as u8,
-            cores: self.figures.lock().values().map(|it| it.cores.len() as u16).fold(0, u16::max),
+            cores: self.metrics.lock().values().map(|node| node.cores.len() as u16).fold(0, u16::max),
             store: if is_in_memory { Store::Memory } else { Store::Lsm },
             route: Route::Any,
             remote: true,
@@ -131,7 +136,7 @@ impl Visit {
     }
 
     /// All settings of the first node.
-    pub fn own_settings(&self) -> Result<Settings, BenchError> {
+    pub fn first_node_settings(&self) -> Result<Settings, BenchError> {
         self.settings_of(self.nodes.first().ok_or_else(|| failed("no node is up"))?)
     }
 
@@ -142,7 +147,7 @@ impl Visit {
 
     fn settings_of(&self, node: &ClusterNode) -> Result<Settings, BenchError> {
         let mut settings = Settings::default();
-        for status in self.connector.ask_settings(&node.address, &[], ASK_LIMIT).map_err(failed)? {
+        for status in self.connector.ask_settings(&node.address, &[], REQUEST_TIMEOUT).map_err(failed)? {
             // A newer node may have settings that this build doesn't know.
             if Setting::named(&status.name).is_ok() {
                 settings.set(&status.name, &status.value)?;
@@ -167,27 +172,29 @@ impl Visit {
     fn tune_node(&self, node: &ClusterNode, changes: &[(&str, &str)]) -> Result<(), BenchError> {
         let node_failed = |why| failed(format!("node {}: {why}", node.node));
         let mut footprint = self.footprint.lock();
-        let former = footprint.settings.entry(node.address.clone()).or_default();
+        let original = footprint.settings.entry(node.address.clone()).or_default();
         // Before a setting is changed for the first time, save its original value and tell the janitor.
-        if changes.iter().any(|(name, _)| !former.contains_key(*name)) {
-            for status in self.connector.ask_settings(&node.address, &[], ASK_LIMIT).map_err(node_failed)? {
+        if changes.iter().any(|(name, _)| !original.contains_key(*name)) {
+            for status in
+                self.connector.ask_settings(&node.address, &[], REQUEST_TIMEOUT).map_err(node_failed)?
+            {
                 if changes.iter().any(|(name, _)| *name == status.name) {
-                    former.entry(status.name).or_insert(status.value);
+                    original.entry(status.name).or_insert(status.value);
                 }
             }
             self.janitor.record(&footprint)?;
         }
 
-        let undone = footprint.settings[&node.address].iter().map(|(name, value)| (&**name, &**value));
-        let all = Vec::from_iter(undone.chain(changes.iter().copied()));
+        let reverted = footprint.settings[&node.address].iter().map(|(name, value)| (&**name, &**value));
+        let all = Vec::from_iter(reverted.chain(changes.iter().copied()));
         if !all.is_empty() {
             let _changing = self.janitor.change_lock.lock();
-            self.connector.ask_to_tune(&node.address, &all, ASK_LIMIT).map_err(node_failed)?;
+            self.connector.ask_to_tune(&node.address, &all, REQUEST_TIMEOUT).map_err(node_failed)?;
         }
         Ok(())
     }
 
-    /// Leaves the rows in the cluster when the visit ends.
+    /// Leaves the rows in the cluster when the run ends.
     pub fn keep_rows(&self) {
         let mut footprint = self.footprint.lock();
         footprint.keeps_rows = true;
@@ -196,63 +203,68 @@ impl Visit {
 
     /// The longest round-trip time between two nodes, if any has been measured.
     pub fn longest_round_trip(&self) -> Option<Duration> {
-        let figures = self.figures.lock();
-        figures
+        let metrics = self.metrics.lock();
+        metrics
             .values()
-            .flat_map(|it| &it.cores)
-            .flat_map(|it| &it.round_trips)
-            .map(|it| Duration::from_nanos(it.1))
+            .flat_map(|node| &node.cores)
+            .flat_map(|core| &core.round_trips)
+            .map(|round_trip| Duration::from_nanos(round_trip.1))
             .max()
     }
 
     /// Fetches the metrics of all nodes in parallel.
-    fn ask_figures(&self) -> Result<(), String> {
-        let ask = |ClusterNode { node, address, .. }: &ClusterNode| {
-            let told = self
+    fn fetch_metrics(&self) -> Result<(), String> {
+        let request = |ClusterNode { node, address, .. }: &ClusterNode| {
+            let metrics = self
                 .connector
-                .ask_figures(address, ASK_LIMIT)
+                .ask_figures(address, REQUEST_TIMEOUT)
                 .map_err(|why| format!("node {node}: {why}"))?;
-            let told = told
+            let metrics = metrics
                 .ok_or_else(|| format!("node {node} does not report metrics; upgrade it to release 0.4"))?;
-            self.figures.lock().insert((*node, told.boot_epoch), told);
+            self.metrics.lock().insert((*node, metrics.boot_epoch), metrics);
             Ok(())
         };
         std::thread::scope(|scope| {
-            let asked = Vec::from_iter(self.nodes.iter().map(|node| scope.spawn(|| ask(node))));
-            asked.into_iter().try_for_each(|it| it.join().expect("asking doesn't panic"))
+            let requests = Vec::from_iter(self.nodes.iter().map(|node| scope.spawn(|| request(node))));
+            requests.into_iter().try_for_each(|request| request.join().expect("a request doesn't panic"))
         })
     }
 }
 
-impl Nodes for Visit {
+impl Nodes for ExternalCluster {
     fn counters(&self) -> Counters {
-        self.ask_figures().unwrap_or_else(|why| warn(format!("the nodes' metrics are incomplete: {why}")));
+        self.fetch_metrics().unwrap_or_else(|why| warn(format!("the nodes' metrics are incomplete: {why}")));
         let mut sum = Counters::none();
         let mut resident = BTreeMap::new();
-        for ((node, _), figures) in &*self.figures.lock() {
-            sum.add(|name| figures.counter(name));
-            sum.cpu += Duration::from_nanos(figures.cpu_ns);
-            for &(ns, count) in figures.log_writes.iter() {
+        for ((node, _), metrics) in &*self.metrics.lock() {
+            sum.add(|name| metrics.counter(name));
+            sum.cpu += Duration::from_nanos(metrics.cpu_ns);
+            for &(ns, count) in metrics.log_writes.iter() {
                 sum.latency.saturating_record_n(ns, count);
             }
-            resident.insert(*node, figures.resident_bytes);
+            resident.insert(*node, metrics.resident_bytes);
         }
         Counters { rss_bytes: resident.values().sum(), ..sum }
     }
 
     fn driver(&self) -> String {
-        let driver =
-            self.nodes.iter().find_map(|it| self.connector.ask_driver(&it.address, ASK_LIMIT).ok()?);
-        driver.map_or_else(|| "unknown".into(), |it| it.to_string())
+        let driver = self
+            .nodes
+            .iter()
+            .find_map(|node| self.connector.ask_driver(&node.address, REQUEST_TIMEOUT).ok()?);
+        driver.map_or_else(|| "unknown".into(), |driver| driver.to_string())
     }
 
-    fn spread(&self) -> Vec<usize> {
-        let statuses = self.nodes.iter().map(|it| self.connector.ask_status(&it.address, ASK_LIMIT));
-        statuses.map(|it| it.map_or(0, |it| it.shards.iter().filter(|it| it.is_leader).count())).collect()
+    fn leaders_per_node(&self) -> Vec<usize> {
+        let shards_led = |node: &ClusterNode| {
+            let Ok(status) = self.connector.ask_status(&node.address, REQUEST_TIMEOUT) else { return 0 };
+            status.shards.iter().filter(|shard| shard.is_leader).count()
+        };
+        self.nodes.iter().map(shards_led).collect()
     }
 }
 
-impl Drop for Visit {
+impl Drop for ExternalCluster {
     fn drop(&mut self) {
         self.footprint.get_mut().undo(&self.connector, Ok(self.client.clone()));
     }

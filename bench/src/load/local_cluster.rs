@@ -4,7 +4,7 @@ use crate::common::error::BenchError;
 use crate::common::progress::Progress;
 use crate::common::setup::{Route, Setup};
 use crate::load::nodes::{Counters, Nodes};
-use crate::load::shift::Site;
+use crate::load::worker::Target;
 use floe::cli::authority::{Authority, DAY_S};
 use floe::remote::Connector;
 use floe::tls::Holder;
@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 
 const CLUSTER_ID: u128 = 0xF10E;
 /// Startup fails if no additional shard elects a leader for this long.
-const LEADERS_WAIT: Duration = Duration::from_secs(30);
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADERS_POLL: Duration = Duration::from_millis(20);
 /// These ports are below the kernel's ephemeral range. Otherwise a node that is reconnecting could happen to take
 /// another node's port for its outgoing connection.
 const PORTS: std::ops::Range<u16> = 17_000..32_000;
 /// Roughly how many open files a node needs, apart from its client connections.
-const FILES_OF_NODE: u64 = 300;
+const FILES_PER_NODE: u64 = 300;
 
 /// The directories, addresses and settings of the nodes. They are reused when the cluster is reopened.
-pub struct Places {
+pub struct NodeLayout {
     /// One directory per node.
     dirs: Vec<PathBuf>,
     /// One address per node. It is empty for a single node without remote clients.
@@ -37,7 +37,7 @@ pub struct Places {
     tls: Vec<Tls>,
 }
 
-impl Places {
+impl NodeLayout {
     /// Chooses directories under `dir` and free loopback ports, and creates certificates if TLS is enabled.
     pub fn choose(dir: &Path, options: &Setup) -> Result<Self, BenchError> {
         let nodes = options.nodes;
@@ -54,7 +54,7 @@ impl Places {
             members: (1..).zip(&ports).map(member).collect(),
             shared: options.settings()?,
             tls: if options.tls {
-                certify(dir, nodes).map_err(|said| BenchError::Command { said })?
+                issue_certificates(dir, nodes).map_err(|message| BenchError::Command { message })?
             } else {
                 Vec::new()
             },
@@ -80,15 +80,15 @@ impl Places {
         (1..=count).map(connect).collect()
     }
 
-    /// Returns the settings of the node with index `place`.
-    pub fn settings(&self, place: usize) -> Settings {
+    /// Returns the settings of the node with this index.
+    pub fn settings(&self, index: usize) -> Settings {
         let mut settings = self.shared.clone();
         let config = &mut settings.config;
-        config.dir = self.dirs[place].clone();
-        config.node = node_id(place);
+        config.dir = self.dirs[index].clone();
+        config.node = node_id(index);
         config.cluster = CLUSTER_ID;
         config.members = self.members.clone();
-        match self.tls.get(place) {
+        match self.tls.get(index) {
             Some(files) => settings.with_tls(files.clone()),
             None => settings,
         }
@@ -96,17 +96,17 @@ impl Places {
 }
 
 /// Creates a CA under `dir`, and issues a certificate for each node and one for the clients.
-fn certify(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
-    const LASTS_S: i64 = 365 * DAY_S;
-    let authority = Authority::create(&dir.join("certs"), LASTS_S)?;
+fn issue_certificates(dir: &Path, nodes: u8) -> Result<Vec<Tls>, String> {
+    const VALIDITY_S: i64 = 365 * DAY_S;
+    let authority = Authority::create(&dir.join("certs"), VALIDITY_S)?;
     let holders = (0..usize::from(nodes)).map(node_id).map(Holder::Node);
     let holders = holders.chain([Holder::Client { name: "bench".into(), role: None }]);
-    holders.map(|holder| authority.issue(&holder, &[], LASTS_S)).collect()
+    holders.map(|holder| authority.issue(&holder, &[], VALIDITY_S)).collect()
 }
 
 /// Raises the open file limit. This process holds both ends of a connection between every client and every node.
 fn raise_open_files(options: &Setup) -> Result<(), BenchError> {
-    let needed = u64::from(options.nodes) * (FILES_OF_NODE + 2 * u64::from(options.clients));
+    let needed = u64::from(options.nodes) * (FILES_PER_NODE + 2 * u64::from(options.clients));
     match floe::open_files::raise_limit() {
         Ok(limit) if limit < needed => Err(BenchError::TooFewFiles { needed, limit }),
         // If the limit can't be raised, it may still be enough. Otherwise the nodes will report it.
@@ -115,8 +115,8 @@ fn raise_open_files(options: &Setup) -> Result<(), BenchError> {
 }
 
 /// Converts a node's index, which starts at 0, to its id, which starts at 1.
-fn node_id(place: usize) -> NodeId {
-    NodeId(place as u64 + 1)
+fn node_id(index: usize) -> NodeId {
+    NodeId(index as u64 + 1)
 }
 
 /// Returns `count` ports that are currently free. They all stay bound until the last one has been found.
@@ -157,7 +157,7 @@ pub struct Activity {
 }
 
 /// The running cluster.
-pub struct Members {
+pub struct LocalCluster {
     engines: Vec<Engine>,
     /// The shard ids, sorted. Other tables refer to a shard by its index in this list.
     shards: Vec<ShardId>,
@@ -165,27 +165,27 @@ pub struct Members {
     changes_seen: AtomicU64,
 }
 
-impl Members {
+impl LocalCluster {
     /// Starts all nodes in parallel, and waits until every shard has a leader. `progress` receives the number of
     /// shards that have a leader, and the total.
     pub fn open(
-        places: &Places,
+        layout: &NodeLayout,
         options: &Setup,
         mut progress: impl FnMut(usize, usize),
     ) -> Result<Self, BenchError> {
-        let open = |place: usize| {
-            let node = node_id(place).0;
-            Engine::open_tuned(places.settings(place)).map_err(|source| BenchError::Open { node, source })
+        let open = |index: usize| {
+            let node = node_id(index).0;
+            Engine::open_tuned(layout.settings(index)).map_err(|source| BenchError::Open { node, source })
         };
         let engines = std::thread::scope(|scope| {
             let threads: Vec<_> =
-                (0..places.dirs.len()).map(|place| scope.spawn(move || open(place))).collect();
+                (0..layout.dirs.len()).map(|index| scope.spawn(move || open(index))).collect();
             let joined = threads.into_iter().map(|thread| thread.join().expect("Engine::open doesn't panic"));
             joined.collect::<Result<Vec<_>, _>>()
         })?;
-        let mut members = Self { engines, shards: Vec::new(), changes_seen: AtomicU64::new(0) };
-        members.await_leaders(options.shards() as usize, &mut progress)?;
-        Ok(members)
+        let mut cluster = Self { engines, shards: Vec::new(), changes_seen: AtomicU64::new(0) };
+        cluster.await_leaders(options.shards() as usize, &mut progress)?;
+        Ok(cluster)
     }
 
     fn await_leaders(
@@ -195,9 +195,9 @@ impl Members {
     ) -> Result<(), BenchError> {
         let mut changes_seen = 0;
         let mut led = 0;
-        let mut rose_at = Instant::now();
+        let mut progressed_at = Instant::now();
         loop {
-            let looked_at = Instant::now();
+            let polled_at = Instant::now();
             let changes = self.leader_changes();
             if changes != std::mem::replace(&mut changes_seen, changes) {
                 let leaders = self.leaders();
@@ -208,16 +208,16 @@ impl Members {
                 }
                 if led_now > led {
                     led = led_now;
-                    rose_at = Instant::now();
+                    progressed_at = Instant::now();
                 }
             }
             progress(led.min(shards), shards);
-            if rose_at.elapsed() > LEADERS_WAIT {
+            if progressed_at.elapsed() > LEADERS_TIMEOUT {
                 let missing = shards.saturating_sub(led).max(1);
-                return Err(BenchError::NoLeaders { seconds: LEADERS_WAIT.as_secs(), missing, shards });
+                return Err(BenchError::NoLeaders { seconds: LEADERS_TIMEOUT.as_secs(), missing, shards });
             }
             // Listing a very large number of shards is slow, so back off to leave the CPUs to the nodes.
-            std::thread::sleep(LEADERS_POLL.max(10 * looked_at.elapsed()));
+            std::thread::sleep(LEADERS_POLL.max(10 * polled_at.elapsed()));
         }
     }
 
@@ -230,11 +230,11 @@ impl Members {
     /// believe.
     fn leaders(&self) -> BTreeMap<ShardId, Option<usize>> {
         let mut leaders = BTreeMap::new();
-        for (place, engine) in self.engines.iter().enumerate() {
+        for (index, engine) in self.engines.iter().enumerate() {
             for (shard, leader) in engine.leaders() {
                 let leader = leader.map(|node| node.0 as usize - 1);
                 let known = leaders.entry(shard).or_insert(leader);
-                if known.is_none() || leader == Some(place) {
+                if known.is_none() || leader == Some(index) {
                     *known = leader;
                 }
             }
@@ -243,26 +243,26 @@ impl Members {
     }
 
     /// Creates the clients and the leader table that callers use.
-    pub fn site(&self, places: &Places, options: &Setup) -> Result<Site, BenchError> {
+    pub fn target(&self, layout: &NodeLayout, options: &Setup) -> Result<Target, BenchError> {
         let (clients, route) = match options.remote_clients() {
             // A remote client routes to the leader on its own.
-            Some(count) => (places.connect(count)?, Route::Any),
+            Some(count) => (layout.connect(count)?, Route::Any),
             None => (self.engines.iter().map(Engine::client).collect(), options.route),
         };
-        let site = Site {
+        let target = Target {
             clients: clients.iter().map(|client| client.with_timeout(options.timeout())).collect(),
             leaders: self.shards.iter().map(|_| AtomicU8::new(0)).collect(),
             route,
             payload: options.payload as usize,
         };
-        self.record_leaders(&site);
-        Ok(site)
+        self.record_leaders(&target);
+        Ok(target)
     }
 
-    fn record_leaders(&self, site: &Site) {
-        for (slot, leader) in site.leaders.iter().zip(self.leaders().into_values()) {
-            if let Some(place) = leader.and_then(|place| u8::try_from(place).ok()) {
-                slot.store(place, Ordering::Relaxed);
+    fn record_leaders(&self, target: &Target) {
+        for (slot, leader) in target.leaders.iter().zip(self.leaders().into_values()) {
+            if let Some(index) = leader.and_then(|index| u8::try_from(index).ok()) {
+                slot.store(index, Ordering::Relaxed);
             }
         }
     }
@@ -299,12 +299,12 @@ impl Members {
     }
 }
 
-impl Nodes for Members {
+impl Nodes for LocalCluster {
     fn counters(&self) -> Counters {
         let mut sum = Counters::none();
         for metrics in self.engines.iter().map(Engine::metrics) {
             let all = metrics.counters();
-            sum.add(|name| all.iter().find(|it| it.0 == name).expect("nodes have that metric").2);
+            sum.add(|name| all.iter().find(|counter| counter.0 == name).expect("the metric exists").2);
             sum.latency += metrics.wal_write_latency;
             sum.apply += metrics.apply_latency;
         }
@@ -315,26 +315,26 @@ impl Nodes for Members {
         self.engines[0].driver().to_string()
     }
 
-    fn spread(&self) -> Vec<usize> {
-        let mut spread = vec![0; self.engines.len()];
-        for place in self.leaders().into_values().flatten() {
-            spread[place] += 1;
+    fn leaders_per_node(&self) -> Vec<usize> {
+        let mut leaders_per_node = vec![0; self.engines.len()];
+        for index in self.leaders().into_values().flatten() {
+            leaders_per_node[index] += 1;
         }
-        spread
+        leaders_per_node
     }
 
     fn shard_of(&self, key: &[u8]) -> u32 {
         let shard = self.engines[0].client().shard_of(key);
-        let place = self.shards.binary_search(&shard).expect("leaders() names every shard");
-        u32::try_from(place).expect("--shards is a u32")
+        let index = self.shards.binary_search(&shard).expect("leaders() names every shard");
+        u32::try_from(index).expect("--shards is a u32")
     }
 
     /// Lists the shards only if a leader has changed, because this thread's CPU time is included in the
     /// measurement.
-    fn refresh(&self, site: &Site) {
+    fn refresh(&self, target: &Target) {
         let changes = self.leader_changes();
         if self.changes_seen.swap(changes, Ordering::Relaxed) != changes {
-            self.record_leaders(site);
+            self.record_leaders(target);
         }
     }
 }

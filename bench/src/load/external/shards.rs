@@ -1,6 +1,6 @@
 //! Splits a benchmark's prefix evenly into shards, just as a new cluster pre-splits the whole key space.
 
-use super::{SET_UP_LIMIT, warn};
+use super::{SETUP_TIMEOUT, warn};
 use crate::common::progress::Progress;
 use crate::load::prefix;
 use floe::{Client, ClusterError, NodeId};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The maximum number of boundaries in one request.
-pub(super) const AT_ONCE: usize = 256;
+pub(super) const BOUNDARIES_PER_REQUEST: usize = 256;
 
 /// Returns the keys at which to split the prefix into `shards` shards.
 pub(super) fn boundaries(prefix: &str, shards: u32) -> Vec<Vec<u8>> {
@@ -35,17 +35,17 @@ pub(super) fn prepare(client: &Client, shards: u32, nodes: usize) -> Result<(), 
     }
     let admin = client.admin();
     let progress = Progress::new("splitting", shards.into());
-    for (done, some) in boundaries(prefix::get(), shards).chunks(AT_ONCE).enumerate() {
-        progress.at((done * AT_ONCE) as u64, String::new);
-        admin.split_all_blocking(some).inspect_err(|_| warn("--shards 1 needs no split"))?;
-        client.make_automatic(some).wait()?;
+    for (done, batch) in boundaries(prefix::get(), shards).chunks(BOUNDARIES_PER_REQUEST).enumerate() {
+        progress.at((done * BOUNDARIES_PER_REQUEST) as u64, String::new);
+        admin.split_all_blocking(batch).inspect_err(|_| warn("--shards 1 needs no split"))?;
+        client.make_automatic(batch).wait()?;
     }
 
     let began = Instant::now();
     while let status = admin.status().wait()?
         && !status.is_settled
     {
-        if began.elapsed() > SET_UP_LIMIT {
+        if began.elapsed() > SETUP_TIMEOUT {
             warn("replicas are still moving, which slows the benchmark");
             break;
         }

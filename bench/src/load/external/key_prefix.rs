@@ -16,7 +16,7 @@ use std::hash::{BuildHasher, RandomState};
 const DEFAULT_PREFIXES: [&str; 2] = ["floe-bench/", "~floe-bench/"];
 /// The most data that may follow the prefix in its shard. This is half of what a merge can absorb, because sizes
 /// are estimates and the data may grow during the run.
-const ROWS_BEHIND_BYTES_MAX: u64 = 4 << 20;
+const BYTES_AFTER_PREFIX_MAX: u64 = 4 << 20;
 
 /// Returns an unused prefix whose shard boundaries can be removed afterwards. Warns if there is no such prefix.
 pub(super) fn choose_prefix(
@@ -29,7 +29,7 @@ pub(super) fn choose_prefix(
     let candidates = Vec::from_iter(starts.iter().map(|start| format!("{start}{number:08x}/")));
     let mut suitable = None;
     for prefix in &candidates {
-        if has_few_rows_behind(client, prefix).map_err(failed)? {
+        if has_few_rows_after(client, prefix).map_err(failed)? {
             suitable = Some(prefix);
             break;
         }
@@ -57,7 +57,7 @@ pub(super) fn choose_prefix(
     Ok(prefix.clone())
 }
 
-fn has_few_rows_behind(client: &Client, prefix: &str) -> Result<bool, ReadError> {
+fn has_few_rows_after(client: &Client, prefix: &str) -> Result<bool, ReadError> {
     let admin = client.admin();
     let shard = admin.shards().into_iter().find(|(_, range)| range.contains(prefix.as_bytes()));
     let end = shard.map(|(_, range)| range.end).unwrap_or_default();
@@ -65,6 +65,6 @@ fn has_few_rows_behind(client: &Client, prefix: &str) -> Result<bool, ReadError>
         // A role that is limited to a prefix can't see other rows. It can't merge either, so the run won't split
         // anything.
         Err(ReadError::Denied(_)) => Ok(true),
-        size => Ok(size?.bytes <= ROWS_BEHIND_BYTES_MAX),
+        size => Ok(size?.bytes <= BYTES_AFTER_PREFIX_MAX),
     }
 }
