@@ -53,7 +53,7 @@ fn wal_verify_detects_corruption_and_inspect_lists_contents() {
     assert_eq!((finding["file"].as_str(), finding["offset"].as_u64()), (Some(&*segment), Some(8192)));
     assert_eq!(finding["shards"][0], 1, "{finding}");
     let text = floe_wal("verify", dir.path(), &[]);
-    assert!(String::from_utf8_lossy(&text.stdout).contains(&format!("DAMAGED: {segment} at offset 8192")));
+    assert!(String::from_utf8_lossy(&text.stdout).contains(&format!("CORRUPT: {segment} at offset 8192")));
 
     fs::remove_file(dir.path().join("node.floe")).expect("the file exists");
     let no_node = floe_wal("verify", dir.path(), &[]);

@@ -217,7 +217,7 @@ impl ExternalCluster {
         let request = |ClusterNode { node, address, .. }: &ClusterNode| {
             let metrics = self
                 .connector
-                .ask_figures(address, REQUEST_TIMEOUT)
+                .ask_load_metrics(address, REQUEST_TIMEOUT)
                 .map_err(|why| format!("node {node}: {why}"))?;
             let metrics = metrics
                 .ok_or_else(|| format!("node {node} does not report metrics; upgrade it to release 0.4"))?;

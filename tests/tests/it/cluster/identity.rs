@@ -186,7 +186,7 @@ fn a_node_that_waits_to_join_ends_on_ctrl_c() {
     node.begin();
     let _waits = silent.accept().unwrap();
     node.signal("INT");
-    node.await_line("stopped before it served (SIGINT)");
+    node.await_line("stopped before it started serving (SIGINT)");
     assert!(node.await_end().1.success());
 }
 

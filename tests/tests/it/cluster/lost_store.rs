@@ -84,7 +84,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
     cluster[1].kill();
     write_and_read(&cluster, 3);
     let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
-    for part in ["16 shards are left, and there is no progress", "node 1 doesn't answer at", "start it"] {
+    for part in ["16 shards are left, and there is no progress", "node 1 doesn't respond at", "start it"] {
         assert!(refused.contains(part), "two of three can't lose one: {refused}");
     }
     assert!(cluster.fails(&["admit", "1"]).contains("start it first"));

@@ -45,7 +45,7 @@ The file also accepts [`members`](operating.md#setting-up-a-cluster) or [`join`]
 {commands}
 ## Metrics
 
-`floe node --metrics ADDRESS` serves these at `/metrics`. [Operating](operating.md#watching-it) says which to watch.
+`floe node --metrics ADDRESS` serves these at `/metrics`. [Operating](operating.md#monitoring) says which to watch.
 
 - `floe_cluster_*` is served while the node can reach the meta shard, and `floe_tls_*` if it uses TLS.
 - One more gauge, `floe_damage_found`, appears once the node has found [corruption](damage.md#what-you-see).

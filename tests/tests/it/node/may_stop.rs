@@ -29,12 +29,12 @@ fn no_other_node_may_stop_until_one_that_has_lost_its_volume_is_replaced() {
         assert!(cluster[4].page(path)[9..].starts_with("503"));
         cluster[4].await_page(path, "503", "floe drain 3");
     }
-    cluster[2].await_page("/may-stop", "503", "node 3 doesn't answer");
+    cluster[2].await_page("/may-stop", "503", "node 3 doesn't respond");
     cluster[2].await_page("/ready", "200", "");
     says(&first, &["may-stop", "4", "--wait", "60"]);
     cluster[2].start();
     cluster[2].await_page("/health", "200", "");
-    cluster[2].await_page("/ready", "503", "node 3 doesn't answer");
+    cluster[2].await_page("/ready", "503", "node 3 doesn't respond");
 
     says(&first, &["drain", "3"]);
     cluster[4].await_page("/ready", "200", "");

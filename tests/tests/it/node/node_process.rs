@@ -53,12 +53,12 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
             puts += 1;
             assert!(puts < 1000, "10 MB find no room where there are no segments");
         }
-        node.log().contains("the node can't go on")
+        node.log().contains("the node can't continue")
     });
     let (_, status) = node.await_end();
     let errors = node.log();
     let last = errors.lines().last().unwrap_or_default();
-    assert!(last.starts_with("floe: the node can't go on: core 0 has ended: "), "{errors}");
+    assert!(last.starts_with("floe: the node can't continue: core 0 has ended: "), "{errors}");
     assert!(last.contains(".seg"), "it names the file: {last}");
     assert_eq!(status.code(), Some(2));
 }

@@ -68,7 +68,7 @@ fn a_program_is_built_from_the_packed_crates_alone() {
         assert!(packed(name, "LICENSE").contains("Apache License"));
         assert!(packed(name, "README.md").starts_with(&format!("# {name}\n")));
     }
-    assert!(packed(BENCHMARK, "src/raft/trio.rs").contains("struct Trio"));
+    assert!(packed(BENCHMARK, "src/components/raft/trio.rs").contains("struct Trio"));
     let example = packed("floe", "examples/embed.rs");
     let (_, code) = example.split_once("\n\n").unwrap();
     assert!(packed("floe", "README.md").contains(code), "engine/README.md shows another example");

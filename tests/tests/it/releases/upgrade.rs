@@ -64,7 +64,7 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
     said(&addresses[1], "drain 1");
     assert_eq!(newcomer.status().shards.len(), 4);
     next_round(&newcomer.client().with_consistency(Consistency::LinearizableLocal), 7);
-    assert!(said(&addresses[1], "balance").contains("by hand only"));
+    assert!(said(&addresses[1], "balance").contains("only manually"));
     said(&addresses[1], "split 0 P");
     let scan = before().args(["scan", "--endpoints", &addresses[1]]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&scan.stdout).lines().count(), 17, "{scan:?}");

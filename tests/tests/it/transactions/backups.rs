@@ -131,7 +131,7 @@ fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break(
         String::from_utf8(output.stderr).unwrap()
     };
     assert!(refusal("restore").contains("is not a backup"));
-    assert!(run(&source, "backup --verify").contains("is whole: 5 rows in 4 files"));
+    assert!(run(&source, "backup --verify").contains("is intact: 5 rows in 4 files"));
     assert!(refusal("backup").contains("already contains a complete backup"));
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         let whole = fs::read(&path).unwrap();

@@ -38,7 +38,7 @@ fn named(root: &str) -> BTreeMap<String, BTreeSet<String>> {
 fn modules_depend_on_each_other_in_one_direction() {
     assert_no_circle(named("engine/src/"), "driver", "mailbox");
     assert_no_circle(named(CORE), "worker", "seam");
-    assert_no_circle(named("bench/src/"), "cluster", "load");
+    assert_no_circle(named("bench/src/"), "read_write", "load");
 }
 
 /// Asserts that the imports have no cycle. `from` is known to import `to`, which confirms that imports are detected.

@@ -109,7 +109,7 @@ fn dead_links_are_recognised() {
     assert_eq!(links("[a](b.md) `[c](d)` [e](f#g)\n```\n[h](i)\n```\n[j](k)"), ["b.md", "f#g", "k"]);
     for (link, dead) in [
         ("tuning.md", false),
-        ("#watching-it", false),
+        ("#monitoring", false),
         ("promises.md#what-is-promised", false),
         ("https://example.com/none", false),
         ("nowhere.md", true),

@@ -112,7 +112,7 @@ impl Node {
         node.checkpoints = connector.ask_checkpoints(address, limit).ok().flatten();
         node.contended = connector.ask_contended_keys(address, limit).unwrap_or_default();
         node.locked = connector.ask_locked_keys(address, limit).unwrap_or_default();
-        node.load_metrics = connector.ask_figures(address, limit).ok().flatten();
+        node.load_metrics = connector.ask_load_metrics(address, limit).ok().flatten();
         node.release = connector.ask_release(address, limit).ok();
         node
     }

@@ -60,10 +60,10 @@ impl Load<'_> {
         let mut warnings = Vec::new();
         let times = self.nodes.iter().map(|(node, metrics)| {
             let trips = links.iter().filter(|(pair, _)| pair.contains(node)).map(|(_, ns)| *ns);
-            (*node, Times::of(trips, metrics.cores.iter().filter_map(|core| core.log_write_ns)))
+            (*node, NodeLatencies::of(trips, metrics.cores.iter().filter_map(|core| core.log_write_ns)))
         });
-        for Slowness { node, what, own_ns, median_ns: usual_ns } in slow_nodes(&times.collect()) {
-            let [own, others] = [own_ns, usual_ns].map(ms);
+        for Slowness { node, what, own_ns, median_ns } in slow_nodes(&times.collect()) {
+            let [own, others] = [own_ns, median_ns].map(ms);
             warnings.push(format!("node {node} is slow: its {what} take {own}, and the others' {others}"));
         }
         let allowed = self.nodes.values().map(|metrics| metrics.round_trip_ns_max).min().unwrap_or(u64::MAX);

@@ -89,7 +89,7 @@ fn health(out: &mut String, engine: &Engine) {
 }
 
 fn corruption(out: &mut String, engine: &Engine) {
-    let found = engine.damage_found();
+    let found = engine.corruption_found();
     if !found.is_empty() {
         let help = "1 for each replica that was recently found to be corrupt on this node.";
         describe(out, "damage_found", help, "gauge");
