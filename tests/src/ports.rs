@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_free_while_another_thread_starts_processes() {
+    fn allocated_port_is_free_while_another_thread_spawns_processes() {
         let start = || std::process::Command::new("true").status().expect("it is installed");
         let starter = std::thread::spawn(move || std::iter::repeat_with(start).take(200).count());
         // Use at most half of the range, so that the counter doesn't wrap around to another test's ports.

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_piece_is_lost_repeated_or_damaged_and_the_next_arrives() {
+    fn stream_fault_affects_only_the_next_chunk() {
         let target = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy::start("127.0.0.1:0", &target.local_addr().unwrap().to_string()).unwrap();
         let mut client = TcpStream::connect(proxy.address()).unwrap();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_holds_bytes_back_one_way_until_it_is_healed_and_a_reset_ends_the_connection() {
+    fn one_way_cut_holds_bytes_until_healed_and_reset_closes_connection() {
         let target = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy::start("127.0.0.1:0", &target.local_addr().unwrap().to_string()).unwrap();
         let mut client = TcpStream::connect(proxy.address()).unwrap();

@@ -9,7 +9,7 @@ fn with_checksum(body: &str) -> String {
 /// Parses the input twice: once with its checksum fixed up, and once unchanged.
 pub fn run(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
-    for text in [with_checksum(text.rsplit_once('.').map_or(&text, |it| it.0)), text] {
+    for text in [with_checksum(text.rsplit_once('.').map_or(&text, |parts| parts.0)), text] {
         if let Ok(cursor) = text.parse::<Cursor>() {
             assert_eq!(cursor.to_string().parse(), Ok(cursor), "it changed on its way");
         }

@@ -106,7 +106,7 @@ impl Cluster {
     /// The position of the shard's leader in `nodes`.
     pub fn leader(&self) -> usize {
         let leads =
-            |node: &Node| node.engine().leaders().values().any(|it| *it == Some(node.engine().node()));
+            |node: &Node| node.engine().leaders().values().any(|leader| *leader == Some(node.engine().node()));
         eventually(|| self.nodes.iter().position(leads).ok_or("no leader"))
     }
 

@@ -56,7 +56,7 @@ fn symptom(fault: Fault, target: Target) -> String {
 }
 
 #[test]
-fn every_fault_of_every_file_is_reported_and_loses_no_acknowledged_write() {
+fn every_disk_fault_is_reported_and_loses_no_acknowledged_write() {
     let run = |faults: &[Fault]| {
         let cells = faults.iter().flat_map(|&fault| TARGETS.map(|target| (fault, target)));
         side_by_side(cells.flat_map(|(fault, target)| [(fault, target, 1), (fault, target, 3)]), run_cell);
@@ -120,7 +120,7 @@ fn await_report(cluster: &mut Cluster, victim: usize, kind: ProblemKind, symptom
         let node = &cluster.nodes[victim];
         holds(node.engine().health(), |problems| problems.iter().any(|problem| problem.kind == kind))?;
         holds(node.health(), |health| health.contains(symptom))?;
-        holds(cluster.status_faults(victim), |faults| faults.as_ref().is_some_and(|it| it.contains(symptom)))
+        holds(cluster.status_faults(victim), |faults| faults.as_ref().is_some_and(|text| text.contains(symptom)))
     });
 }
 
@@ -131,13 +131,13 @@ fn a_hang_of_all_disks_causes_no_election() {
     eventually(|| holds(cluster.nodes[leader].engine().metrics().store_disk_bytes, |bytes| *bytes > 0));
     std::thread::sleep(Duration::from_secs(2));
     let elections =
-        |cluster: &Cluster| cluster.nodes.iter().map(|it| it.engine().metrics().elections).sum::<u64>();
+        |cluster: &Cluster| cluster.nodes.iter().map(|node| node.engine().metrics().elections).sum::<u64>();
     let before = elections(&cluster);
     for node in &cluster.nodes {
         node.switch.set(Some((Fault::Hang, Target::Everything)));
     }
     ask_until(GUARD, PAUSE, || cluster.get().err().ok_or("gets still succeed"));
-    ask_until(GUARD, PAUSE, || holds(cluster.nodes[leader].health(), |it| it.contains("does not respond")));
+    ask_until(GUARD, PAUSE, || holds(cluster.nodes[leader].health(), |health| health.contains("does not respond")));
 
     // This is twice as long as a congested core keeps its leaderships.
     let until = Instant::now() + Duration::from_secs(5);

@@ -55,25 +55,25 @@ fn cost(shards: u32, callers: u64, puts: u64, shortcuts: Shortcuts) -> Cost {
 }
 
 #[test]
-fn a_put_that_is_alone_in_its_shard_stays_cheap() {
+fn put_cost_with_many_shards_stays_within_budget() {
     let cost = cost(1000, 256, 40_000, Shortcuts::default());
     assert!(cost.replica_turns <= 3.9 && cost.slow_visits <= 0.1 && cost.allocations <= 1.9, "{cost:?}");
 }
 
 #[test]
-fn puts_to_few_shards_share_their_turns() {
+fn puts_to_few_shards_share_replica_turns() {
     let cost = cost(48, 1024, 40_000, Shortcuts::default());
     assert!(cost.replica_turns <= 0.22 && cost.slow_visits <= 0.1 && cost.allocations <= 0.6, "{cost:?}");
 }
 
 #[test]
-fn a_single_caller_stays_cheap() {
+fn put_cost_with_single_caller_stays_within_budget() {
     let cost = cost(48, 1, 2000, Shortcuts::default());
     assert!(cost.replica_turns <= 6.2 && cost.slow_visits <= 0.1 && cost.allocations <= 30.0, "{cost:?}");
 }
 
 #[test]
-fn the_counts_notice_when_the_fast_path_is_off() {
+fn slow_visits_rise_when_fast_path_is_disabled() {
     let cost = cost(48, 1, 200, Shortcuts { fast_path: false, ..Shortcuts::default() });
     assert!(cost.slow_visits >= 7.0, "{cost:?}");
 }
@@ -91,7 +91,7 @@ fn put_with_paused_disks(of_leader: bool) -> (Trio, usize) {
 }
 
 #[test]
-fn a_put_waits_for_the_disks_of_the_leader_and_a_follower_and_for_nothing_else() {
+fn put_needs_only_the_disks_of_leader_and_one_follower() {
     for of_leader in [true, false] {
         let (mut trio, leader) = put_with_paused_disks(of_leader);
         assert_eq!(trio.counts.acknowledged_puts, 0);
@@ -103,7 +103,7 @@ fn a_put_waits_for_the_disks_of_the_leader_and_a_follower_and_for_nothing_else()
 }
 
 #[test]
-fn a_lost_connection_drops_the_held_acknowledgement_and_the_leader_asks_again() {
+fn reconnect_drops_pending_acknowledgement_and_leader_retries() {
     let (mut trio, leader) = put_with_paused_disks(false);
     let follower = (leader + 1) % 3;
     trio.reconnect(follower, leader);

@@ -78,7 +78,7 @@ fn connect(engine: &Engine, files: &Tls) -> Client {
 }
 
 #[test]
-fn values_of_any_size_pass_between_all_drivers_and_to_clients() {
+fn values_of_all_sizes_pass_over_tls_with_every_driver() {
     let ca = Ca::new();
     let mut all = ca.settings(3);
     all[0].config.cores = 2;
@@ -101,7 +101,7 @@ fn values_of_any_size_pass_between_all_drivers_and_to_clients() {
 }
 
 #[test]
-fn a_node_joins_under_the_number_that_its_certificate_names() {
+fn node_joins_only_under_the_id_in_its_certificate() {
     let ca = Ca::new();
     let founder = Config { listen: Some(address()), shards: 4, ..Config::embedded(ca.dir().join("1")) };
     let first = Engine::open_tuned(small(founder).tls(ca.node(1))).unwrap();
@@ -127,7 +127,7 @@ fn a_node_joins_under_the_number_that_its_certificate_names() {
 }
 
 #[test]
-fn certificates_are_renewed_while_nodes_and_clients_run() {
+fn certificates_can_be_renewed_while_nodes_and_clients_run() {
     let ca = Ca::new();
     let settings = ca.settings(2);
     let app = ca.client("app", None);

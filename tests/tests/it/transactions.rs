@@ -40,7 +40,7 @@ fn number(value: &[u8]) -> i64 {
 }
 
 #[test]
-fn a_lone_node_takes_a_transaction_as_its_first_call() {
+fn single_node_accepts_transaction_as_first_call() {
     let dir = temp_dir();
     for start in 1..=2 {
         let engine = Engine::builder(dir.path()).open().unwrap();
@@ -54,7 +54,7 @@ fn a_lone_node_takes_a_transaction_as_its_first_call() {
 }
 
 #[test]
-fn a_batch_across_shards_is_written_whole_or_names_its_condition() {
+fn cross_shard_batch_is_atomic_and_reports_failed_condition() {
     let cluster = cluster(3, "lsm");
     for client in clients(&cluster) {
         let across = |batch: &WriteBatch| client.write_across_blocking(batch);
@@ -84,7 +84,7 @@ fn a_batch_across_shards_is_written_whole_or_names_its_condition() {
 /// Runs random operations, including savepoints and rollbacks, on both a transaction and a `BTreeMap`. Every read must
 /// agree with the map.
 #[test]
-fn a_transaction_sees_its_own_writes_as_a_map_would() {
+fn transaction_reads_its_own_writes_like_a_map() {
     for store in ["lsm", "memory"] {
         let cluster = cluster(1, store);
         let mut random = Random::new(7);
@@ -106,13 +106,13 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
                         tx.add(&key, 3);
                         map.insert(
                             key.clone(),
-                            (map.get(&key).map_or(0, |it| number(it)) + 3).to_string().into(),
+                            (map.get(&key).map_or(0, |value| number(value)) + 3).to_string().into(),
                         );
                     }
                     8 => assert_eq!(tx.get_blocking(&key).unwrap().as_ref(), map.get(&key)),
                     9 => assert_eq!(
                         tx.get_many_blocking([&end, &key]).unwrap(),
-                        [end, key].map(|it| map.get(&it).cloned())
+                        [end, key].map(|key| map.get(&key).cloned())
                     ),
                     10 => saved.push((tx.savepoint(), map.clone())),
                     11 => {
@@ -122,7 +122,7 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
                     }
                     _ => {
                         let [start, end] =
-                            [key, end].map(|it| if random.percent(30) { Bytes::new() } else { it });
+                            [key, end].map(|bound| if random.percent(30) { Bytes::new() } else { bound });
                         let range = KeyRange { start, end };
                         let limit = random.index(6);
                         let reverse = random.percent(50);
@@ -145,7 +145,7 @@ fn a_transaction_sees_its_own_writes_as_a_map_would() {
 }
 
 #[test]
-fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns() {
+fn conflict_fails_later_reads_and_reruns_closure_whatever_it_returns() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let mut runs = 0;
@@ -174,7 +174,7 @@ fn a_conflict_fails_every_later_call_and_runs_the_body_again_whatever_it_returns
 }
 
 #[test]
-fn a_change_in_any_page_of_a_scan_fails_the_commit_however_many_rows_were_deleted() {
+fn change_in_any_scanned_page_fails_commit_despite_many_deleted_rows() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let mut puts = WriteBatch::new();
@@ -201,7 +201,7 @@ fn a_change_in_any_page_of_a_scan_fails_the_commit_however_many_rows_were_delete
 }
 
 #[test]
-fn a_transaction_works_at_its_limits_and_names_the_one_that_it_breaks() {
+fn transaction_works_at_its_limits_and_reports_the_exceeded_one() {
     let cluster = cluster(3, "lsm");
     let client = cluster.connect().unwrap().with_timeout(GUARD);
     let run = |body: &dyn Fn(&floe::Transaction)| {
@@ -244,7 +244,7 @@ fn a_transaction_works_at_its_limits_and_names_the_one_that_it_breaks() {
 }
 
 #[test]
-fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys() {
+fn snapshot_is_stable_through_writes_and_splits_and_rejects_outside_keys() {
     let mut cluster = cluster(3, "lsm");
     let range = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
     for (client, boundary) in clients(&cluster).into_iter().zip(["c", "i"]) {
@@ -259,16 +259,16 @@ fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys()
         let reversed = pairs(snapshot.scan_blocking(ScanOptions::range("", "k").reverse().limit(4)).unwrap());
         assert!(reversed.iter().rev().eq(&before[1..5]));
         assert_eq!(
-            [snapshot.get_blocking("z"), snapshot.get_blocking("c")].map(|it| it.unwrap().is_some()),
+            [snapshot.get_blocking("z"), snapshot.get_blocking("c")].map(|value| value.unwrap().is_some()),
             [true, false]
         );
         assert!(
             matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"))
         );
-        let held = || cluster.engines().map(|it| it.metrics().snapshots_held).sum::<u64>();
+        let held = || cluster.engines().map(|engine| engine.metrics().snapshots_held).sum::<u64>();
         await_that("it is counted", || held() > 0);
         drop(snapshot);
-        ask_until(Duration::from_secs(20), Duration::from_millis(20), || holds(held(), |it| *it == 0));
+        ask_until(Duration::from_secs(20), Duration::from_millis(20), || holds(held(), |count| *count == 0));
     }
     let snapshot = cluster.connect().unwrap().snapshot_blocking(&[KeyRange::all()]).unwrap();
     for node in 1..=3 {
@@ -278,7 +278,7 @@ fn a_snapshot_keeps_its_state_through_writes_and_splits_and_refuses_other_keys()
 }
 
 #[test]
-fn a_state_machine_of_ones_own_takes_no_transactions() {
+fn custom_state_machine_rejects_transactions() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path())
         .machine_factory(std::sync::Arc::new(|_| Box::new(Plain(Default::default()))))

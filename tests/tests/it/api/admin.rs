@@ -5,7 +5,7 @@ use crate::fixture::{await_cluster, block_on, start_cluster};
 use floe::{ClusterError, NodeId, NodeState, RangePin, SettingSource, ShardId};
 
 #[test]
-fn an_admin_splits_pins_moves_and_drains() -> Result<(), floe::Error> {
+fn admin_can_split_pin_move_and_drain() -> Result<(), floe::Error> {
     let cluster = start_cluster(3, |node| node.set("replication", 2));
     let client = cluster.connect()?;
     let admin = client.admin();
@@ -23,7 +23,7 @@ fn an_admin_splits_pins_moves_and_drains() -> Result<(), floe::Error> {
 }
 
 #[test]
-fn an_admin_tunes_any_one_node() {
+fn admin_tune_changes_only_the_given_node() {
     let mut cluster = start_cluster(3, |node| node);
     let mut value = 1000;
     for admin in clients(&cluster).map(|client| client.admin()) {

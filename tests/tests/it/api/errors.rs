@@ -22,7 +22,7 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, floe::Error>) -> Result<T, floe:
 }
 
 #[test]
-fn the_manual_shows_the_retry_loop_that_is_tested() {
+fn retry_loop_in_manual_matches_tested_code() {
     let code = include_str!("errors.rs");
     let manual = include_str!("../../../../docs/src/embedding.md");
     let function = &code[code.find("fn retry").unwrap()..code.find("#[test]").unwrap()];
@@ -30,7 +30,7 @@ fn the_manual_shows_the_retry_loop_that_is_tested() {
 }
 
 #[test]
-fn a_failed_condition_becomes_an_error() {
+fn written_turns_failed_condition_into_final_error() {
     let lock = |client: &Client| -> Result<u64, Error> {
         Ok(client
             .write_blocking(WriteBatch::new().if_absent("x").if_absent("lock").put("lock", "me"))?
@@ -47,7 +47,7 @@ fn a_failed_condition_becomes_an_error() {
 }
 
 #[test]
-fn the_retry_loop_ends_at_once_on_a_permanent_error() {
+fn retry_loop_does_not_retry_permanent_errors() {
     fn fails_once<T, E: Into<Error>>(call: impl Fn() -> Result<T, E>) {
         let mut calls = 0;
         let outcome = retry(|| {
@@ -81,7 +81,7 @@ fn the_retry_loop_ends_at_once_on_a_permanent_error() {
 }
 
 #[test]
-fn the_retry_loop_outlasts_an_outage_and_adds_once() {
+fn retry_loop_survives_outage_and_applies_add_once() {
     let mut cluster = start_cluster(1, |node| node);
     let remote = cluster.connect().unwrap();
     cluster.stop(1);
@@ -102,7 +102,7 @@ fn the_retry_loop_outlasts_an_outage_and_adds_once() {
 }
 
 #[test]
-fn an_unknown_outcome_is_retryable_only_where_a_second_call_does_no_harm() {
+fn unknown_outcome_is_retryable_only_for_idempotent_calls() {
     let unknown = UnknownReason::Disconnected;
     let cases: [(Error, _, _); 6] = [
         (WriteError::OutcomeUnknown(unknown).into(), false, false),

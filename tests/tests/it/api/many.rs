@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[test]
-fn get_many_answers_in_the_order_of_its_keys() {
+fn get_many_returns_values_in_request_order() {
     let cluster = start_cluster(1, |node| node.boundaries([numbered(1000), numbered(4000)]));
     fill_numbered(&cluster.client(1), 5000);
     // The keys are out of order, a sixth of them do not exist, and each is requested twice.
@@ -28,7 +28,7 @@ fn get_many_answers_in_the_order_of_its_keys() {
 }
 
 #[test]
-fn get_many_slows_down_where_its_own_gets_are_too_many() {
+fn get_many_succeeds_with_more_keys_than_requests_max() {
     // Without leases each get goes through the core's queue.
     let cluster = start_cluster(1, |node| node.set("requests_max", 16).set("leases", false));
     fill_numbered(&cluster.client(1), 1000);
@@ -39,7 +39,7 @@ fn get_many_slows_down_where_its_own_gets_are_too_many() {
 }
 
 #[test]
-fn a_range_delete_crosses_shards_and_keeps_to_its_bounds() {
+fn range_delete_spans_shards_and_respects_its_bounds() {
     let cluster = start_cluster(1, |node| node.boundaries(["b", "b/2", "c", "d"]));
     let longest = "e".repeat(KEY_BYTES_MAX);
     let [embedded, remote] = clients(&cluster);
@@ -61,7 +61,7 @@ fn a_range_delete_crosses_shards_and_keeps_to_its_bounds() {
 }
 
 #[test]
-fn a_range_delete_leaves_nothing_while_shards_split() {
+fn range_delete_misses_no_rows_during_splits() {
     let cluster = start_cluster(1, |node| node);
     let keys = || (0..40).map(numbered);
     // These clients connect before the split, so their routing tables have only one shard.
@@ -90,7 +90,7 @@ fn a_range_delete_leaves_nothing_while_shards_split() {
 }
 
 #[test]
-fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
+fn remote_range_delete_reaches_shards_missing_from_routing_table() {
     // Boundaries this long fill the first page of ranges, so the client's routing table ends with a gap.
     let boundaries = Vec::from_iter((0..24).map(|at| numbered(at) + &"x".repeat(15 << 10)));
     let cluster = start_cluster(1, |node| node);
@@ -106,7 +106,7 @@ fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
 }
 
 #[test]
-fn a_range_delete_that_stops_says_what_remains() {
+fn partial_range_delete_reports_remaining_range() {
     // Node 1 has the first shard, and node 2 the second.
     let mut cluster = start_cluster(2, |node| node.set("replication", 1).boundaries(["m"]));
     fill(&cluster.client(1), ["a", "z"]);
@@ -121,7 +121,7 @@ fn a_range_delete_that_stops_says_what_remains() {
 }
 
 #[test]
-fn the_new_calls_keep_to_a_certificates_role() {
+fn scans_get_many_range_deletes_and_tune_enforce_tls_role() {
     let ca = Ca::new();
     let cluster = start_cluster(1, |node| node.tls(ca.node(1)).boundaries(["b/5", "b0"]));
     fill(&cluster.client(1), ["a/1", "b/1", "b/7", "c/1"]);
@@ -149,7 +149,7 @@ fn the_new_calls_keep_to_a_certificates_role() {
 }
 
 #[test]
-fn size_bytes_is_what_the_limit_of_a_batch_counts() {
+fn batch_size_bytes_matches_the_enforced_limit() {
     let batch_with = |last: usize| {
         let mut batch = WriteBatch::new();
         batch.if_absent("a").if_equals("b", "b").delete("c").delete_range("d", "e");

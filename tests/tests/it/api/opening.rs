@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::TcpStream;
 
 #[test]
-fn a_builder_founds_a_cluster_and_another_joins_it() {
+fn builder_bootstraps_cluster_that_second_node_joins() {
     let dir = temp_dir();
     let builder = |name| Engine::builder(dir.path().join(name)).set("timeout", "60s");
     let first = builder("1").listen("127.0.0.1:0").set("shards", 3).set("cores", 2).open().unwrap();
@@ -26,7 +26,7 @@ fn a_builder_founds_a_cluster_and_another_joins_it() {
 }
 
 #[test]
-fn a_builder_names_its_first_bad_setting_and_touches_nothing() {
+fn builder_reports_first_invalid_setting_without_creating_directory() {
     let dir = temp_dir();
     let builder = || Engine::builder(dir.path().join("node"));
     for (builder, named) in [
@@ -46,7 +46,7 @@ fn a_builder_names_its_first_bad_setting_and_touches_nothing() {
 }
 
 #[test]
-fn a_builder_takes_a_state_machine_and_a_config() {
+fn builder_accepts_config_and_custom_state_machine() {
     let dir = temp_dir();
     let builder = EngineBuilder::from(Config { shards: 2, ..Config::embedded(dir.path()) });
     let engine = builder.clone().state_machine(|_| Box::new(Plain(MemoryStore::new()))).open().unwrap();
@@ -58,7 +58,7 @@ fn a_builder_takes_a_state_machine_and_a_config() {
 }
 
 #[test]
-fn a_test_cluster_stops_restarts_and_splits() -> Result<(), floe::Error> {
+fn test_cluster_supports_stop_restart_and_split() -> Result<(), floe::Error> {
     let mut cluster = Cluster::start(3)?;
     cluster.stop(1);
     let client = cluster.connect()?.exactly_once();
@@ -79,7 +79,7 @@ fn a_test_cluster_stops_restarts_and_splits() -> Result<(), floe::Error> {
 }
 
 #[test]
-fn the_port_of_a_stopped_test_node_is_given_to_nobody() {
+fn stopped_test_node_keeps_its_port_reserved() {
     use rustix::net::{AddressFamily, SocketType, bind, socket};
     let mut cluster = start_cluster(1, |node| node);
     cluster.stop(1);
@@ -90,7 +90,7 @@ fn the_port_of_a_stopped_test_node_is_given_to_nobody() {
 }
 
 #[test]
-fn test_clusters_start_in_parallel() {
+fn parallel_test_clusters_get_distinct_addresses() {
     let clusters = std::thread::scope(|scope| {
         [(); 8].map(|()| scope.spawn(|| start_cluster(2, |node| node))).map(|thread| thread.join().unwrap())
     });

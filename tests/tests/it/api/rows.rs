@@ -24,7 +24,7 @@ fn streamed<T: Send>(scan: Scan<T>) -> Vec<Result<T, ReadError>> {
 }
 
 #[test]
-fn every_pair_of_bounds_selects_what_it_selects_in_rust() {
+fn scan_range_matches_rust_range_semantics_for_all_bounds() {
     let cluster = start_cluster(1, |node| node.boundaries(["b", "c"]));
     let longest = vec![b'b'; KEY_BYTES_MAX];
     let highest = vec![0xFF; KEY_BYTES_MAX];
@@ -51,7 +51,7 @@ fn every_pair_of_bounds_selects_what_it_selects_in_rust() {
 }
 
 #[test]
-fn ranges_prefixes_and_limits_are_written_as_in_rust() {
+fn scan_accepts_range_syntax_prefixes_and_limits() {
     let cluster = start_cluster(1, |node| node.boundaries(["b/2"]));
     fill(&cluster.client(1), ["a", "b/1", "b/2", "b0", "c"]);
     for client in clients(&cluster) {
@@ -76,7 +76,7 @@ fn ranges_prefixes_and_limits_are_written_as_in_rust() {
 }
 
 #[test]
-fn an_iterator_and_a_stream_yield_all_rows_of_many_pages() {
+fn scan_iterator_and_stream_yield_all_rows_across_pages() {
     const ROWS: usize = 50_000;
     let cluster = start_cluster(1, |node| node.boundaries([numbered(7000), numbered(30_000)]));
     fill_numbered(&cluster.client(1), ROWS);
@@ -95,7 +95,7 @@ fn an_iterator_and_a_stream_yield_all_rows_of_many_pages() {
 }
 
 #[test]
-fn small_pages_are_of_one_view_and_an_error_is_the_last_item() {
+fn paged_scan_reads_one_view_and_ends_after_an_error() {
     let mut cluster = start_cluster(1, |node| node);
     let [embedded, remote] = clients(&cluster);
     for client in [&embedded, &remote] {
@@ -116,7 +116,7 @@ fn small_pages_are_of_one_view_and_an_error_is_the_last_item() {
 }
 
 #[test]
-fn keys_only_sends_no_values_between_nodes() {
+fn keys_only_scan_sends_no_values_between_nodes() {
     const VALUE_BYTES: u64 = 100 << 10;
     for store in ["lsm", "memory"] {
         // Only node 1 has the shard, so node 2 forwards.

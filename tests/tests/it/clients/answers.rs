@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const AT_ONCE: Duration = Duration::from_secs(4);
 
 #[test]
-fn what_can_never_be_done_is_refused_for_good_by_every_client() {
+fn impossible_requests_fail_at_once_with_their_cause() {
     let cluster = cluster(4);
     for client in [cluster.client(1), cluster.connect().unwrap()] {
         let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
@@ -41,7 +41,7 @@ fn what_can_never_be_done_is_refused_for_good_by_every_client() {
 }
 
 #[test]
-fn a_node_that_the_others_dont_know_is_told_so() {
+fn node_missing_from_member_list_reports_it() {
     let cluster = cluster(3);
     let dir = temp_dir();
     let own = address();

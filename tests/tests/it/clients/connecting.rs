@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 #[test]
-fn a_client_tries_again_if_its_first_connection_is_dropped() {
+fn client_reconnects_if_first_connection_is_dropped() {
     let dir = temp_dir();
     let address = address();
     let overloaded = TcpListener::bind(&address).unwrap();
@@ -22,7 +22,7 @@ fn a_client_tries_again_if_its_first_connection_is_dropped() {
 }
 
 #[test]
-fn a_burst_of_connections_fits_into_the_backlog() {
+fn connection_burst_fits_into_listen_backlog() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path()).listen(address()).open().unwrap();
     let address = engine.local_addr().unwrap();

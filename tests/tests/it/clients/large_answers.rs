@@ -35,7 +35,7 @@ fn all_at_once<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
 /// Asserts that at least one read succeeded, and that all failures are the error `busy`.
 #[track_caller]
 fn assert_served_or_busy<E: PartialEq + std::fmt::Debug>(outcomes: &[std::result::Result<(), E>], busy: &E) {
-    assert_eq!(outcomes.iter().find_map(|it| it.as_ref().err().filter(|error| *error != busy)), None);
+    assert_eq!(outcomes.iter().find_map(|outcome| outcome.as_ref().err().filter(|error| *error != busy)), None);
     assert!(outcomes.contains(&Ok(())));
 }
 
@@ -50,7 +50,7 @@ fn put_rows(client: &Client) {
 }
 
 #[test]
-fn reads_in_transactions_take_bounded_memory() {
+fn concurrent_transaction_scans_use_bounded_memory() {
     let dir = temp_dir();
     let (node, address) = node(dir.path());
     let client = client_at(&address);
@@ -129,7 +129,7 @@ impl Files for Wordy {
 }
 
 #[test]
-fn own_queries_take_bounded_memory() {
+fn concurrent_custom_queries_use_bounded_memory() {
     let peaks = [("memory", true), ("memory", false), ("disk", true)].map(|(query, has_leases)| {
         let machine = Wordy::default();
         let dir = temp_dir();
@@ -160,7 +160,7 @@ fn frames_dropped(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn no_answer_is_dropped_on_its_way_to_a_follower() {
+fn large_responses_to_forwarding_node_are_not_dropped() {
     let cluster = pair();
     cluster.client(1).put_blocking("large", vec![7; 500_000]).unwrap();
     put_rows(&cluster.client(1));
@@ -173,7 +173,7 @@ fn no_answer_is_dropped_on_its_way_to_a_follower() {
 }
 
 #[test]
-fn no_request_is_dropped_on_its_way_to_a_leader() {
+fn large_requests_forwarded_to_leader_are_not_dropped() {
     let cluster = pair();
     cluster.client(1).put_blocking("key", "").unwrap();
     // The built-in store rejects these queries, but only on the leader, so the follower has to forward them.
@@ -187,7 +187,7 @@ fn no_request_is_dropped_on_its_way_to_a_leader() {
 }
 
 #[test]
-fn a_first_page_that_finds_no_room_holds_no_view() {
+fn scan_rejected_as_busy_holds_no_view() {
     let cluster = start_cluster(1, |node| node.set("shards", 1));
     let client = cluster.client(1);
     put_rows(&client);

@@ -12,7 +12,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 #[test]
-fn hundreds_of_clients_take_no_threads_of_a_node() {
+fn node_does_not_need_a_thread_per_client() {
     const CLIENTS: usize = 200;
     let dir = temp_dir();
     let file = dir.path().join("node.toml");
@@ -44,7 +44,7 @@ pub fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
 }
 
 #[test]
-fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
+fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
     const GETS: u64 = 100;
     let cluster = cluster_with(1, |node| node.set("cores", 1).set("shards", 1));
     // The node has one core, so the same client poller serves both clients.
@@ -82,7 +82,7 @@ fn a_client_that_takes_no_answers_holds_up_nobody_and_has_a_bounded_queue() {
 }
 
 #[test]
-fn clients_are_served_with_each_driver_and_on_every_core() {
+fn clients_are_served_with_every_driver_on_every_core() {
     for driver in drivers() {
         let cluster = cluster_with(1, |node| node.set("driver", driver));
         for turn in 0..4_u8 {
@@ -96,7 +96,7 @@ fn clients_are_served_with_each_driver_and_on_every_core() {
 }
 
 #[test]
-fn the_number_of_clients_is_counted_and_its_bound_changes_while_the_node_runs() {
+fn clients_are_counted_and_clients_max_can_be_raised_live() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 1));
     let _first = cluster.connect().unwrap();
     await_that("one is counted", || cluster.engine(1).metrics().clients == 1);

@@ -60,7 +60,7 @@ impl Name {
 }
 
 #[test]
-fn clients_and_joining_nodes_pass_addresses_that_hang() {
+fn clients_and_joining_nodes_skip_unresponsive_addresses() {
     let Some(pods) = Name::new() else { return };
     let _first = pods.node(&format!("--dir 1 --new --listen {}", pods.free));
     pods.succeeds("put key value");
@@ -69,7 +69,7 @@ fn clients_and_joining_nodes_pass_addresses_that_hang() {
 }
 
 #[test]
-fn a_client_passes_a_node_that_hangs_after_its_hello() {
+fn client_skips_node_that_hangs_after_hello() {
     let Some(mut pods) = Name::new() else { return };
     let _node = pods.node(&format!("--dir 1 --new --listen {}", pods.free));
     let first = pods.hung.remove(0);
@@ -88,7 +88,7 @@ fn a_client_passes_a_node_that_hangs_after_its_hello() {
 }
 
 #[test]
-fn peers_pass_addresses_that_hang() {
+fn peers_skip_unresponsive_addresses() {
     let Some(pods) = Name::new() else { return };
     let first = address();
     let name = &pods.name;

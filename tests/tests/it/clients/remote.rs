@@ -46,7 +46,7 @@ fn is_closed(mut socket: TcpStream) -> bool {
 }
 
 #[test]
-fn a_remote_client_does_what_one_on_a_node_does() {
+fn remote_client_behaves_like_embedded_client() {
     let cluster = cluster(3);
     // The client is given one endpoint, and discovers the others.
     let client = Client::connect(&cluster.addresses()[..1]).unwrap();
@@ -72,7 +72,7 @@ fn a_remote_client_does_what_one_on_a_node_does() {
 }
 
 #[test]
-fn a_burst_of_all_kinds_of_calls_keeps_its_writes_in_order_and_gives_each_get_its_own_row() {
+fn pipelined_writes_stay_ordered_and_each_get_returns_its_own_row() {
     let cluster = cluster(1);
     let client = cluster.connect().unwrap().with_timeout(GUARD);
     let keys = Vec::from_iter(keys(200));
@@ -99,7 +99,7 @@ fn a_burst_of_all_kinds_of_calls_keeps_its_writes_in_order_and_gives_each_get_it
 }
 
 #[test]
-fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
+fn remote_client_survives_rolling_restarts() {
     let mut cluster = cluster(3);
     let client = cluster.connect().unwrap();
     for round in 0..6_u8 {
@@ -117,7 +117,7 @@ fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
 }
 
 #[test]
-fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_not_done() {
+fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
     let cluster = cluster(3);
     // A fake node of protocol 5, which relays a real node's hello and shard map, but never responds to a request.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -154,7 +154,7 @@ fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_
 }
 
 #[test]
-fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
+fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let cluster = cluster(3);
     let address = cluster.address(1);
     let client = Client::connect(&[address]).unwrap();
@@ -202,7 +202,7 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
 }
 
 #[test]
-fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
+fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
     let held = [greeted(address), greeted(address)];
@@ -233,7 +233,7 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
 }
 
 #[test]
-fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
+fn idle_clients_do_not_lock_out_administrators() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
     // These send the same hello as clients of older builds and the commands do, which the node accepts beyond its
@@ -263,7 +263,7 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
 }
 
 #[test]
-fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
+fn stopping_node_sends_farewell_to_clients() {
     let mut cluster = cluster(1);
     let mut socket = greeted(cluster.address(1));
     let stops = thread::spawn(move || cluster.stop(1));
@@ -276,7 +276,7 @@ fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
 }
 
 #[test]
-fn a_node_tells_how_it_stands_and_a_wrong_address_what_to_do() {
+fn status_lists_replicas_and_connect_error_gives_advice() {
     let mut cluster = cluster(3);
     let client = Client::connect(&cluster.addresses()).unwrap();
     assert!(keys(64).all(|key| client.put_blocking(key, "value").is_ok()));

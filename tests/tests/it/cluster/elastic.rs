@@ -16,7 +16,7 @@ fn refusal(config: Config) -> String {
 }
 
 #[test]
-fn a_cluster_grows_from_one_node_outlives_it_and_comes_back_at_other_addresses() {
+fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
     let temp = temp_dir();
     let dir = temp.path();
     let first = Engine::open(founder(dir)).unwrap();
@@ -44,7 +44,7 @@ fn a_cluster_grows_from_one_node_outlives_it_and_comes_back_at_other_addresses()
 /// Node 2 is stopped and declared dead, and its replicas are replaced. Meanwhile three nodes join, and both nodes that
 /// it knew are drained. When it restarts, it must still find the cluster and accept a replica.
 #[test]
-fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
+fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     let temp = temp_dir();
     let dir = temp.path();
     let first = Engine::open(founder(dir)).unwrap();
@@ -59,12 +59,12 @@ fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
     drop(second);
     let others = ["4", "5", "6"].map(|name| join(dir, name, &third));
     let client = others[0].client();
-    await_cluster(&client, |it| it.nodes[1].state == NodeState::Dead && it.nodes[1].replicas == 0);
+    await_cluster(&client, |status| status.nodes[1].state == NodeState::Dead && status.nodes[1].replicas == 0);
     drain(&client, first);
     drain(&client, third);
     next_round(&client, 1);
     let second = Engine::open(away).unwrap();
-    await_cluster(&client, |it| it.nodes[1].state == NodeState::Up && second.leaders().is_empty());
+    await_cluster(&client, |status| status.nodes[1].state == NodeState::Up && second.leaders().is_empty());
     next_round(&second.client(), 2);
     client.move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
     await_rest(&client, 4);
@@ -72,7 +72,7 @@ fn a_dead_node_is_repaired_around_and_finds_nodes_that_it_has_never_heard_of() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_its_reason() {
+fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
     let temp = temp_dir();
     let dir = temp.path();
 

@@ -23,7 +23,7 @@ fn moved(cluster: &Processes) {
 }
 
 #[test]
-fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their_shard() {
+fn evicted_and_wiped_founders_do_not_bootstrap_their_shard_again() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
     moved(&cluster);
@@ -63,7 +63,7 @@ fn founders_that_have_left_and_lost_their_directories_found_nothing_beside_their
 
 /// Without a new handshake, the peers would otherwise accept this node after it has lost its directory.
 #[test]
-fn peers_record_the_directory_of_a_node_that_is_readmitted_without_a_restart() {
+fn peers_record_directory_of_node_readmitted_without_restart() {
     let dir = temp_dir();
     let cluster = Processes::start(dir.path(), 3, "shards = 1");
     cluster.client().put_blocking("greeting", "hello").unwrap();
@@ -73,7 +73,7 @@ fn peers_record_the_directory_of_a_node_that_is_readmitted_without_a_restart() {
 }
 
 #[test]
-fn a_shard_that_all_its_founders_have_left_is_found_through_any_node() {
+fn shard_moved_off_all_founders_is_reachable_through_a_founder() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
     moved(&cluster);
@@ -88,7 +88,7 @@ fn a_shard_that_all_its_founders_have_left_is_found_through_any_node() {
 }
 
 #[test]
-fn a_new_cluster_waits_for_all_its_nodes_and_says_for_whom() {
+fn bootstrap_waits_for_all_founders_and_names_the_missing_one() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
     cluster[1].start();

@@ -20,7 +20,7 @@ fn grown(dir: &Path, count: usize) -> (Processes, Vec<String>) {
         nodes.add_joining(SETTINGS).start();
     }
     let at = nodes.addresses();
-    await_cluster(&client_at(&at[0]), |it| it.is_settled && it.under_replicated == 0);
+    await_cluster(&client_at(&at[0]), |status| status.is_settled && status.under_replicated == 0);
     (nodes, at)
 }
 
@@ -43,19 +43,19 @@ fn await_part(at: &str) {
 }
 
 #[test]
-fn a_node_that_has_lost_its_directory_joins_anew_at_its_old_address() {
+fn wiped_node_joins_with_new_id_at_its_old_address() {
     let dir = temp_dir();
     let (mut nodes, at) = grown(dir.path(), 3);
     nodes[3].kill();
     start_at(nodes.add_joining(SETTINGS), &at[2]);
     await_that("it is mistaken for node 3", || nodes[1].log().contains("n4 answers at this address"));
     client_at(&at[0]).drain(floe::NodeId(3)).wait().unwrap();
-    await_cluster(&client_at(&at[0]), |it| it.nodes[2].state == NodeState::Gone);
+    await_cluster(&client_at(&at[0]), |status| status.nodes[2].state == NodeState::Gone);
     await_part(&at[2]);
 }
 
 #[test]
-fn nodes_that_swap_their_addresses_take_part() {
+fn nodes_keep_working_after_swapping_addresses() {
     let dir = temp_dir();
     let (mut nodes, at) = grown(dir.path(), 3);
     next_round(&client_at(&at[0]), 0);
@@ -72,7 +72,7 @@ fn nodes_that_swap_their_addresses_take_part() {
 /// An outdated copy of node 3's data directory is started at another address. The copy must be rejected, and the
 /// cluster must keep the original's address for node 3.
 #[test]
-fn a_copy_that_is_refused_takes_no_address_from_its_original() {
+fn rejected_directory_copy_does_not_take_over_original_address() {
     let dir = temp_dir();
     let (mut nodes, at) = grown(dir.path(), 3);
     nodes[3].kill();
@@ -99,7 +99,7 @@ fn a_copy_that_is_refused_takes_no_address_from_its_original() {
 }
 
 #[test]
-fn a_node_that_an_earlier_release_has_shut_out_is_let_in_again_with_its_data() {
+fn recheck_readmits_node_excluded_by_earlier_release() {
     let dir = temp_dir();
     let (mut nodes, at) = grown(dir.path(), 2);
     next_round(&client_at(&at[0]), 0);
@@ -121,7 +121,7 @@ fn a_node_that_an_earlier_release_has_shut_out_is_let_in_again_with_its_data() {
 }
 
 #[test]
-fn a_node_of_another_cluster_at_a_dead_address_is_neither_believed_nor_blamed() {
+fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
     let dir = temp_dir();
     let (mut nodes, a) = grown(dir.path(), 3);
     nodes[3].kill();
@@ -148,7 +148,7 @@ fn a_node_of_another_cluster_at_a_dead_address_is_neither_believed_nor_blamed() 
 }
 
 #[test]
-fn a_client_stays_with_its_cluster_when_its_only_node_is_founded_anew() {
+fn client_ignores_new_cluster_at_its_nodes_address() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     add_new(&mut nodes, "").start();
@@ -166,7 +166,7 @@ fn a_client_stays_with_its_cluster_when_its_only_node_is_founded_anew() {
 }
 
 #[test]
-fn a_directory_that_is_told_to_join_another_cluster_says_so() {
+fn node_warns_if_join_address_belongs_to_another_cluster() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     for _ in 1..=2 {
@@ -178,7 +178,7 @@ fn a_directory_that_is_told_to_join_another_cluster_says_so() {
 }
 
 #[test]
-fn a_node_that_waits_to_join_ends_on_ctrl_c() {
+fn node_waiting_to_join_exits_on_sigint() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     let silent = TcpListener::bind(address()).unwrap();
@@ -191,7 +191,7 @@ fn a_node_that_waits_to_join_ends_on_ctrl_c() {
 }
 
 #[test]
-fn a_node_does_not_ask_itself_to_join() {
+fn node_skips_own_address_when_joining() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     let own = nodes.add(SETTINGS).address.clone();
@@ -203,7 +203,7 @@ fn a_node_does_not_ask_itself_to_join() {
 }
 
 #[test]
-fn a_node_prints_the_address_that_it_has_bound() {
+fn node_prints_actual_port_when_listening_on_port_zero() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     add_new(&mut nodes, "").address = "localhost:0".into();

@@ -64,7 +64,7 @@ fn replay(node: &Engine, sent: &[u8]) {
 }
 
 #[test]
-fn late_copies_of_a_policy_and_of_pins_have_no_effect() {
+fn replayed_policy_and_pin_requests_have_no_effect() {
     let temp = temp_dir();
     let node =
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(temp.path()) })).unwrap();
@@ -87,7 +87,7 @@ fn late_copies_of_a_policy_and_of_pins_have_no_effect() {
 }
 
 #[test]
-fn a_cancelled_drain_does_not_come_back() {
+fn replayed_request_does_not_revive_cancelled_drain() {
     let temp = temp_dir();
     let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
     let first = Engine::open(small(founder)).unwrap();
@@ -108,7 +108,7 @@ fn a_cancelled_drain_does_not_come_back() {
 }
 
 #[test]
-fn a_cancelled_split_does_not_come_back() {
+fn replayed_request_does_not_revive_cancelled_split() {
     let temp = temp_dir();
     let founder = Config { listen: Some(address()), ..Config::embedded(temp.path().join("1")) };
     let first = Engine::open(small(founder)).unwrap();
@@ -128,7 +128,7 @@ fn a_cancelled_split_does_not_come_back() {
     let pending = || client.cluster().wait().unwrap().splits_pending;
     let sent = record(&first, |tapped| {
         let tapped = tapped.with_timeout(Duration::from_secs(2));
-        await_cluster(&client, |it| it.splits_pending == 1 || tapped.split_blocking("m").is_ok());
+        await_cluster(&client, |status| status.splits_pending == 1 || tapped.split_blocking("m").is_ok());
     });
     assert_eq!(pending(), 1);
     client.cancel_order(ShardId(1)).wait().unwrap();

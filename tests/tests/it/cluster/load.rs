@@ -3,12 +3,12 @@
 use crate::fixture::{eventually, holds, run_line, start_cluster};
 
 #[test]
-fn status_names_the_hot_shard_and_all_round_trips() {
-    let cluster = start_cluster(3, |it| it.boundaries(["h", "i"]));
+fn status_reports_hot_shard_core_load_and_link_latencies() {
+    let cluster = start_cluster(3, |node| node.boundaries(["h", "i"]));
     eventually(|| {
         Vec::from_iter((0..2000).map(|_| cluster.client(1).put("hot", "")))
             .into_iter()
-            .for_each(|it| drop(it.wait()));
+            .for_each(|put| drop(put.wait()));
         let status = serde_json::from_slice::<serde_json::Value>(
             &run_line(cluster.address(1), "status --json").stdout,
         );
@@ -20,8 +20,8 @@ fn status_names_the_hot_shard_and_all_round_trips() {
 }
 
 #[test]
-fn a_client_with_one_endpoint_comes_to_ask_the_leaders_themselves() {
-    let cluster = start_cluster(6, |it| it.set("shards", 12).set("replication", 1));
+fn client_with_one_endpoint_learns_to_contact_leaders_directly() {
+    let cluster = start_cluster(6, |node| node.set("shards", 12).set("replication", 1));
     let client = floe::Client::connect(&[cluster.address(1)]).unwrap();
     let forwarded = || cluster.engines().map(|engine| engine.metrics().forwarded).sum::<u64>();
     // Measure across several heartbeats, because a heartbeat's response must not make the client forget the leaders.

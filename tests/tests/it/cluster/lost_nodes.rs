@@ -52,11 +52,11 @@ impl Site {
         await_rest(&first.client(), 3);
         for node in [&first, &second, &third] {
             await_that("all know all", || {
-                node.cluster().is_some_and(|it| it.is_settled && it.nodes.len() == 3)
+                node.cluster().is_some_and(|status| status.is_settled && status.nodes.len() == 3)
             });
         }
         put(&first, "before");
-        (Self { dir, first_addresses: [&first, &second, &third].map(|it| at(it).into()) }, first)
+        (Self { dir, first_addresses: [&first, &second, &third].map(|node| at(node).into()) }, first)
     }
 
     fn after_recovery() -> (Self, Engine) {
@@ -88,7 +88,7 @@ impl Site {
 }
 
 #[test]
-fn lost_nodes_that_reach_a_survivor_serve_nothing_and_never_start_again() {
+fn lost_nodes_stop_serving_permanently_after_reaching_a_survivor() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let lost = site.open_lost_side();
@@ -109,7 +109,7 @@ fn lost_nodes_that_reach_a_survivor_serve_nothing_and_never_start_again() {
 }
 
 #[test]
-fn a_survivor_at_a_new_address_tells_one_lost_node_and_that_tells_the_other() {
+fn news_of_recovery_spreads_from_moved_survivor_to_all_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let second = site.open_in_place(2);
@@ -120,7 +120,7 @@ fn a_survivor_at_a_new_address_tells_one_lost_node_and_that_tells_the_other() {
 }
 
 #[test]
-fn a_node_that_has_joined_after_the_recovery_tells_lost_nodes_too() {
+fn node_that_joined_after_recovery_also_bars_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     let newcomer = join(site.dir.path(), "4", &survivor);
     await_that("the newcomer has noted the recovery", || site.dir.path().join("4/lost.floe").exists());
@@ -130,7 +130,7 @@ fn a_node_that_has_joined_after_the_recovery_tells_lost_nodes_too() {
 }
 
 #[test]
-fn a_node_that_has_joined_the_lost_nodes_is_lost_with_them() {
+fn node_that_joined_the_lost_side_is_barred_too() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let lost = site.open_lost_side();
@@ -140,7 +140,7 @@ fn a_node_that_has_joined_the_lost_nodes_is_lost_with_them() {
 }
 
 #[test]
-fn a_client_that_hears_both_sides_believes_the_recovery_and_tells_the_lost_nodes() {
+fn client_reaching_both_sides_follows_recovery_and_notifies_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let lost = site.open_lost_side();
@@ -151,7 +151,7 @@ fn a_client_that_hears_both_sides_believes_the_recovery_and_tells_the_lost_nodes
 }
 
 #[test]
-fn a_client_that_has_seen_the_recovery_never_falls_back_on_lost_nodes() {
+fn client_that_saw_recovery_never_falls_back_to_lost_nodes() {
     let (site, survivor) = Site::after_loss();
     let client = Client::connect(&site.first_addresses).unwrap().with_timeout(GUARD);
     recover(&survivor, [2, 3]);
@@ -165,7 +165,7 @@ fn a_client_that_has_seen_the_recovery_never_falls_back_on_lost_nodes() {
 }
 
 #[test]
-fn of_two_recoveries_that_give_each_other_up_the_later_one_counts() {
+fn later_of_two_conflicting_recoveries_wins() {
     let (site, first) = Site::after_recovery();
     drop(first);
     let second = site.open_in_place(2);
@@ -175,6 +175,6 @@ fn of_two_recoveries_that_give_each_other_up_the_later_one_counts() {
     await_barred(&first);
     let client = Client::connect(&[at(&first), at(&second)]).unwrap().with_timeout(GUARD);
     assert_eq!(client.get_blocking("k").unwrap().unwrap(), "later");
-    await_cluster(&client, |it| it.is_settled);
+    await_cluster(&client, |status| status.is_settled);
     assert_eq!(second.notice(), None);
 }

@@ -24,7 +24,7 @@ fn write_and_read(cluster: &Processes, round: u8) {
 }
 
 #[test]
-fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_back() {
+fn wiped_node_is_rejected_until_evicted_and_admitted() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 16");
     write_and_read(&cluster, 0);
@@ -93,7 +93,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
 }
 
 #[test]
-fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_brings_it_back() {
+fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 16");
     let [data, old] = ["3", "old"].map(|name| dir.path().join(name));
@@ -135,7 +135,7 @@ fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_b
 /// A node that crashes during an eviction may not have saved the newer registry yet. It then rejects the readmitted
 /// node, without which it cannot reach the meta shard. Split seed 1798858846296 found this.
 #[test]
-fn a_node_whose_registry_predates_an_eviction_gets_a_newer_one_from_the_readmitted_node() {
+fn node_with_outdated_registry_gets_newer_one_from_readmitted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
     write_and_read(&cluster, 0);
@@ -163,7 +163,7 @@ fn a_node_whose_registry_predates_an_eviction_gets_a_newer_one_from_the_readmitt
 }
 
 #[test]
-fn an_eviction_does_not_wait_for_a_node_that_was_evicted_before() {
+fn evict_does_not_wait_for_previously_evicted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     await_rest(&cluster.client(), 3);
@@ -175,7 +175,7 @@ fn an_eviction_does_not_wait_for_a_node_that_was_evicted_before() {
 /// Both nodes are voters of the meta shard, so that shard loses its majority when node 2 is wiped. By then, only node 1
 /// has the other shard.
 #[test]
-fn a_node_is_evicted_and_admitted_without_the_meta_shard() {
+fn evict_and_admit_work_without_meta_shard_majority() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 2, "shards = 1");
     let client = cluster.client();

@@ -19,7 +19,7 @@ pub fn keys(client: &Client) -> Vec<String> {
 }
 
 #[test]
-fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_follows() {
+fn merge_keeps_rows_and_versions_across_restart_and_stale_clients_follow() {
     let (mut cluster, client) = start(3);
     // This is enough data to cause a flush before the split, so that row "n" remains in the left shard's SSTables.
     client.put_blocking("n", vec![7; 300 << 10]).unwrap();
@@ -32,7 +32,7 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
 
     assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
     assert_eq!(keys(&early), ["a", "x"]);
-    await_cluster(&client, |it| it.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
+    await_cluster(&client, |status| status.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
     for node in 1..=3 {
         cluster.stop(node);
     }
@@ -45,7 +45,7 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
 }
 
 #[test]
-fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
+fn additions_apply_exactly_once_during_splits_and_merges() {
     let (cluster, client) = start(3);
     let goes_on = &AtomicBool::new(true);
     std::thread::scope(|scope| {
@@ -73,7 +73,7 @@ fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
 }
 
 #[test]
-fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
+fn rejected_merge_names_oversized_shard_or_pin() {
     let (_cluster, client) = start(1);
     let refusal = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
     client.split_all_blocking(&["g", "m"]).unwrap();
@@ -98,21 +98,21 @@ fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
 }
 
 #[test]
-fn idle_shards_merge_by_themselves_but_not_across_a_boundary_that_was_made_by_hand() {
+fn idle_shards_merge_automatically_except_at_manual_boundaries() {
     let (mut cluster, client) = start(1);
     said(cluster.address(1), "balance --split-size 1");
     client.split_blocking("m").unwrap();
     (0..60).for_each(|row| _ = client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap());
-    await_cluster(&client, |it| it.shards >= 4);
+    await_cluster(&client, |status| status.shards >= 4);
     cluster.restart(1).unwrap();
     assert!(said(cluster.address(1), "balance --split-size 512 --merge-after 1").contains("merge after 1 s"));
-    await_cluster(&client, |it| it.shards <= 2 && it.is_settled);
+    await_cluster(&client, |status| status.shards <= 2 && status.is_settled);
     assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);
 }
 
 #[test]
-fn a_custom_machine_merges_only_if_it_says_how() {
+fn custom_machine_shards_merge_only_if_it_implements_merge() {
     for has_files in [false, true] {
         let dir = temp_dir();
         let open = |merges: bool| {
@@ -131,7 +131,7 @@ fn a_custom_machine_merges_only_if_it_says_how() {
             assert_eq!(["a", "x"].map(|name| client.execute_blocking(name, name).unwrap().reply), [sum; 2]);
             let refusal = client.admin().merge_blocking("m").err().map(|error| error.to_string());
             assert_eq!(
-                refusal.as_ref().map(|it| it.contains("does not implement `merge`")),
+                refusal.as_ref().map(|reason| reason.contains("does not implement `merge`")),
                 (!merges).then_some(true),
                 "{refusal:?}"
             );

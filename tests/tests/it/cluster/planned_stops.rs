@@ -91,12 +91,12 @@ fn check(rounds: usize) {
 }
 
 #[test]
-fn planned_stops_leave_no_outcome_unknown_and_leaders_spread_again() {
+fn planned_stops_cause_no_unknown_outcomes_and_leaders_rebalance() {
     check(4);
 }
 
 #[test]
 #[ignore = "takes minutes"]
-fn nor_do_a_hundred() {
+fn hundred_planned_stops_cause_no_unknown_outcomes() {
     check(100);
 }

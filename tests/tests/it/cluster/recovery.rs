@@ -43,7 +43,7 @@ fn await_applied(nodes: &Processes) {
     for it in replicas() {
         committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)));
     }
-    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|it| it.commit >= committed[&it.shard]));
+    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|replica| replica.commit >= committed[&replica.shard]));
 }
 
 /// Returns keys that cover all eight shards.
@@ -57,8 +57,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     let dir = temp_dir();
     let goes_on = AtomicBool::new(true);
     let (mut nodes, client) = grown(dir.path(), count, 3);
-    let is_kept = |it: &Descriptor| {
-        client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
+    let is_kept = |descriptor: &Descriptor| {
+        client.explain(descriptor.shard).wait().unwrap().voters.iter().any(|&voter| !lost.contains(&(voter as usize)))
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
@@ -82,10 +82,10 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
 
     let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
     let empty = String::from_iter(
-        missing.iter().filter(|it| missing.iter().all(|left| left.shard.0 + 1 != it.shard.0)).map(|it| {
+        missing.iter().filter(|descriptor| missing.iter().all(|left| left.shard.0 + 1 != descriptor.shard.0)).map(|descriptor| {
             format!(
                 " --found-empty={}",
-                String::from_iter(it.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
+                String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
             )
         }),
     );
@@ -106,7 +106,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
     );
 
-    holds(outcome(&nodes, "ttl").1, |it| it.starts_with("no rows expire") && it.contains("logs/")).unwrap();
+    holds(outcome(&nodes, "ttl").1, |text| text.starts_with("no rows expire") && text.contains("logs/")).unwrap();
     // The ban on the lost nodes survives a crash, and a lost node that returns does no harm.
     nodes.kill(&[1]);
     for node in [1, lost[0]] {
@@ -116,22 +116,22 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
         nodes.add_joining(CORES).start();
     }
     let client = client_at(&nodes[1].address);
-    await_cluster(&client, |it| {
-        it.is_settled
-            && it.under_replicated == 0
-            && it.nodes.iter().all(|it| it.state == NodeState::Up || it.replicas == 0)
+    await_cluster(&client, |status| {
+        status.is_settled
+            && status.under_replicated == 0
+            && status.nodes.iter().all(|node| node.state == NodeState::Up || node.replicas == 0)
     });
     let cluster = client.cluster().wait().unwrap();
     assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
     assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
     for key in rows() {
-        let has_survived = kept.iter().any(|it| it.range.contains(&key));
+        let has_survived = kept.iter().any(|descriptor| descriptor.range.contains(&key));
         assert_eq!(client.get_blocking(key).unwrap().is_some(), has_survived, "{key:?}");
     }
 }
 
 #[test]
-fn two_of_three_nodes_are_lost_and_status_points_the_way() {
+fn status_suggests_recovery_that_works_after_losing_two_of_three_nodes() {
     lose_and_recover(3, &[2, 3], |nodes| {
         assert!(
             outcome(nodes, "recover --lost 2")
@@ -149,17 +149,17 @@ fn two_of_three_nodes_are_lost_and_status_points_the_way() {
 }
 
 #[test]
-fn three_of_five_nodes_are_lost() {
+fn cluster_recovers_from_losing_three_of_five_nodes() {
     lose_and_recover(5, &[2, 4, 5], |_| {});
 }
 
 #[test]
-fn one_of_two_nodes_is_lost() {
+fn cluster_recovers_from_losing_one_of_two_nodes() {
     lose_and_recover(2, &[2], |_| {});
 }
 
 #[test]
-fn a_mirror_gives_up_what_a_recovery_has_lost() {
+fn watch_reports_gap_for_writes_lost_in_recovery() {
     let dir = temp_dir();
     let mut mirror = Mirror::default();
     let (mut nodes, client) = grown(dir.path(), 3, 3);
@@ -178,11 +178,11 @@ fn a_mirror_gives_up_what_a_recovery_has_lost() {
     let client = client_at(&nodes[1].address);
     assert_eq!(client.get_blocking("lost").unwrap(), None);
     mirror.catch_up(&client);
-    assert!(mirror.gaps.iter().any(|it| it.contains(b"lost")), "{:?}", mirror.gaps);
+    assert!(mirror.gaps.iter().any(|gap| gap.contains(b"lost")), "{:?}", mirror.gaps);
 }
 
 #[test]
-fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
+fn range_without_surviving_replica_is_recreated_only_on_request() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 1, 1);
     said(&nodes[1].address, "balance --mode off");
@@ -201,13 +201,13 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
     said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
     assert!(client.put_blocking("\x01", "anew").unwrap() > version);
-    await_cluster(&client, |it| {
-        it.is_settled && it.shards == 8 && client.explain(ShardId(1)).wait().is_err()
+    await_cluster(&client, |status| {
+        status.is_settled && status.shards == 8 && client.explain(ShardId(1)).wait().is_err()
     });
 }
 
 #[test]
-fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
+fn versions_keep_increasing_when_restored_range_is_lost_twice() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 1, 1);
     let endpoint = nodes[1].address.clone();
@@ -237,12 +237,12 @@ fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
         let next = client.put_blocking("\x01", "recreated").unwrap();
         assert!(next > version, "{next} follows {version}");
         version = next;
-        await_cluster(&client, |it| it.is_settled && it.under_replicated == 0);
+        await_cluster(&client, |status| status.is_settled && status.under_replicated == 0);
     }
 }
 
 #[test]
-fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
+fn lost_meta_shard_is_rebuilt_from_registry_copy() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 4, 4);
     rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
@@ -255,8 +255,8 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
     nodes.add(&format!("--join {survivor} {CORES}")).start();
     let client = client_at(&survivor);
     client.split_blocking("m").unwrap();
-    await_cluster(&client, |it| {
-        it.shards == 9 && it.nodes.last().is_some_and(|it| it.node > 1000 && it.replicas == 9)
+    await_cluster(&client, |status| {
+        status.shards == 9 && status.nodes.last().is_some_and(|node| node.node > 1000 && node.replicas == 9)
     });
     assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
 }
@@ -264,7 +264,7 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
 /// Node 2 is down while shard 1 splits, and all replicas of the child are then lost. Node 2's replica of the parent
 /// still has the child's rows, so the recovery must take them from there.
 #[test]
-fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
+fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     let dir = temp_dir();
     let (mut nodes, client) = grown(dir.path(), 6, 5);
     let shard = ShardId(1);

@@ -60,7 +60,7 @@ fn assert_leaders_even_out(nodes: &Processes, after: &str) {
 
 #[test]
 #[ignore = "timed"]
-fn a_hundred_thousand_shards_start_idle_and_restart() {
+fn hundred_thousand_shards_idle_cheaply_after_start_and_restart() {
     const SHARDS: usize = 100_000;
     let small = temp_dir();
     let dir = temp_dir();
@@ -93,7 +93,7 @@ fn a_hundred_thousand_shards_start_idle_and_restart() {
 
 #[test]
 #[ignore = "timed"]
-fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
+fn ten_thousand_leaderships_fail_over_within_three_seconds() {
     const SHARDS: usize = 30_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
@@ -120,7 +120,7 @@ fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
 
 #[test]
 #[ignore = "timed, and needs release 0.2.0"]
-fn ten_thousand_shards_are_upgraded_from_0_2_without_a_failed_request() {
+fn upgrade_of_ten_thousand_shards_from_0_2_fails_no_request() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
@@ -138,7 +138,7 @@ fn ten_thousand_shards_are_upgraded_from_0_2_without_a_failed_request() {
 
 #[test]
 #[ignore = "timed"]
-fn leaders_spread_after_a_rolling_restart() {
+fn leaders_rebalance_after_rolling_restart() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
@@ -155,7 +155,7 @@ fn leaders_spread_after_a_rolling_restart() {
 
 #[test]
 #[ignore = "timed"]
-fn leaders_spread_after_an_import_that_splits() {
+fn leaders_rebalance_after_import_splits_shards() {
     let dir = temp_dir();
     let file = dir.path().join("rows.tsv");
     let mut rows = std::io::BufWriter::new(std::fs::File::create(&file).unwrap());
@@ -193,7 +193,7 @@ fn on_disks(dir: &Path) -> ([LoopDisk; 3], Processes) {
 
 #[test]
 #[ignore = "timed"]
-fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
+fn stall_of_all_disks_causes_no_election_or_failed_call() {
     with_mounts(|dir| {
         let (disks, nodes) = on_disks(dir);
         for seconds in [1, 5] {
@@ -201,10 +201,10 @@ fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
             let failures = under_load(&connect(&nodes), || {
                 sleep(2 * SECOND);
                 let stalls = std::thread::scope(|scope| {
-                    disks.each_ref().map(|disk| scope.spawn(|| disk.stall())).map(|it| it.join().unwrap())
+                    disks.each_ref().map(|disk| scope.spawn(|| disk.stall())).map(|thread| thread.join().unwrap())
                 });
                 sleep(seconds * SECOND);
-                std::thread::scope(|scope| stalls.into_iter().for_each(|it| _ = scope.spawn(|| drop(it))));
+                std::thread::scope(|scope| stalls.into_iter().for_each(|stall| _ = scope.spawn(|| drop(stall))));
                 sleep(2 * SECOND);
             });
             let risen = term_sum(&nodes) - terms;
@@ -216,7 +216,7 @@ fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
 
 #[test]
 #[ignore = "timed"]
-fn shards_leave_a_stalled_disk_and_return_afterwards() {
+fn leaderships_leave_stalled_disk_and_return_afterwards() {
     with_mounts(|dir| {
         let (disks, nodes) = on_disks(dir);
         let client = connect(&nodes);

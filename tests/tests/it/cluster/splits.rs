@@ -41,7 +41,7 @@ fn starts(client: &Client) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_lone_node_splits_by_hand_amid_a_scan_and_restarts_with_other_cores() {
+fn manual_split_keeps_open_scan_and_survives_core_count_change() {
     for store in [Config::embedded("").store, Store::Memory] {
         let dir = temp_dir();
         let open = |cores| {
@@ -68,7 +68,7 @@ fn a_lone_node_splits_by_hand_amid_a_scan_and_restarts_with_other_cores() {
 }
 
 #[test]
-fn the_longest_key_is_a_boundary_also_for_the_next_leader_of_the_meta_shard() {
+fn boundary_of_maximum_key_length_survives_restart() {
     let dir = temp_dir();
     let config = founder(dir.path());
     let longest = "m".repeat(floe_shard::KEY_BYTES_MAX);
@@ -84,7 +84,7 @@ fn the_longest_key_is_a_boundary_also_for_the_next_leader_of_the_meta_shard() {
 }
 
 #[test]
-fn remote_clients_with_old_maps_are_rerouted_or_told_the_boundary() {
+fn stale_remote_clients_are_rerouted_or_get_spans_shards_error() {
     let dir = temp_dir();
     let engine = Engine::open(founder(dir.path())).unwrap();
     fill(&engine.client(), 30);
@@ -107,7 +107,7 @@ fn remote_clients_with_old_maps_are_rerouted_or_told_the_boundary() {
 }
 
 #[test]
-fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
+fn growing_shard_splits_and_spreads_over_nodes_and_cores() {
     let dir = temp_dir();
     let first = Engine::open(founder(dir.path())).unwrap();
     said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
@@ -116,11 +116,11 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
     let replicas = || [&first, &second].into_iter().flat_map(|node| node.status().shards);
     // Repeatedly halving all rows gives 8 shards. If the first split key is chosen when only two thirds of the rows are
     // written, 6 shards are enough.
-    await_cluster(&first.client(), |it| {
+    await_cluster(&first.client(), |status| {
         let are_small = replicas().all(|replica| replica.size_bytes < 1 << 20);
         // The planner does not rebalance nodes whose loads differ by less than two shards.
-        let least = if it.shards < 8 { 2 } else { 3 };
-        it.shards >= 6 && are_small && it.is_settled && it.nodes.iter().all(|node| node.replicas >= least)
+        let least = if status.shards < 8 { 2 } else { 3 };
+        status.shards >= 6 && are_small && status.is_settled && status.nodes.iter().all(|node| node.replicas >= least)
     });
     assert_eq!(BTreeSet::from_iter(replicas().map(|replica| replica.core)).len(), 2);
     assert_whole(&second.client(), 1500);
@@ -128,18 +128,18 @@ fn one_shard_that_is_loaded_spreads_over_nodes_and_cores() {
 }
 
 #[test]
-fn a_busy_shard_splits_amid_its_load_and_one_hot_key_splits_nothing() {
+fn busy_shard_splits_by_load_but_single_hot_key_does_not() {
     let dir = temp_dir();
     let node = Engine::open(founder(dir.path())).unwrap();
     let client = node.client();
     client.split_blocking("table/").unwrap();
     said(node.address().unwrap(), "balance --split-load 20 --timeout 60");
-    await_cluster(&client, |it| {
+    await_cluster(&client, |status| {
         let calls = (0..100).flat_map(|row| [client.put("hot", "1"), client.put(key(row * 37 % 100), "1")]);
         for call in Vec::from_iter(calls) {
             assert_eq!(call.wait().err(), None);
         }
-        it.shards > 2 && starts(&client).len() > 2
+        status.shards > 2 && starts(&client).len() > 2
     });
     let starts = starts(&client);
     assert_eq!(starts[..2], ["", "table/"]);
@@ -147,12 +147,12 @@ fn a_busy_shard_splits_amid_its_load_and_one_hot_key_splits_nothing() {
 }
 
 #[test]
-fn a_voter_that_missed_the_birth_of_its_shard_is_created_for_a_quiet_leader() {
+fn voter_that_missed_split_gets_child_replica_from_quiet_leader() {
     miss_a_birth(false);
 }
 
 #[test]
-fn a_voter_that_missed_the_birth_of_its_shard_is_created_to_make_a_majority() {
+fn voter_that_missed_split_gets_child_replica_when_majority_needs_it() {
     miss_a_birth(true);
 }
 
@@ -187,7 +187,7 @@ fn miss_a_birth(is_needed: bool) {
 }
 
 #[test]
-fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
+fn initial_boundaries_are_enforced_and_split_and_pin_commands_work() {
     let dir = temp_dir();
     let open = |keys: &[&str]| Engine::open_tuned(Settings::from(founder(dir.path())).with_boundaries(keys));
     drop(open(&["users/", "a, \\b"]).unwrap());
@@ -211,7 +211,7 @@ fn a_cluster_begins_with_its_boundaries_and_commands_split_and_pin() {
 }
 
 #[test]
-fn a_machine_of_the_first_release_is_never_split_and_has_writes_that_count_once() {
+fn first_release_machine_cannot_split_but_supports_exactly_once_writes() {
     let dir = temp_dir();
     let engine =
         Engine::open_with(founder(dir.path()), Arc::new(|_| Box::new(Plain(MemoryStore::new())))).unwrap();

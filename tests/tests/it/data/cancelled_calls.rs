@@ -17,7 +17,7 @@ fn start_and_drop(future: impl Future) {
 }
 
 #[test]
-fn scans_that_are_dropped_during_their_first_page_release_their_views() {
+fn scan_dropped_during_first_page_releases_its_view() {
     let cluster = start_cluster(1, |node| node);
     let mut batch = WriteBatch::new();
     (0..20).for_each(|row| _ = batch.put(format!("rows/{row}"), vec![7; 1000]));
@@ -34,7 +34,7 @@ fn scans_that_are_dropped_during_their_first_page_release_their_views() {
 }
 
 #[test]
-fn a_snapshot_that_is_dropped_while_it_is_being_taken_is_released() {
+fn snapshot_dropped_while_being_taken_is_released() {
     let cluster = start_cluster(1, |node| node);
     let held = || cluster.engine(1).metrics().snapshots_held;
     let ranges = [KeyRange::all()];

@@ -46,13 +46,13 @@ fn load(client: &Client) {
 }
 
 #[test]
-fn no_future_reads_the_disk_on_the_thread_that_polls_it() {
+fn async_reads_do_no_disk_io_on_polling_thread() {
     // This is in the build directory, because the system's temporary directory may not be on a disk.
     let dir = temp_dir();
     // The high threshold keeps compactions from reading or writing SSTables during the test.
     let open = || {
         let builder = Engine::builder(dir.path()).set("cores", 1).set("store.compact_after_tables", 16);
-        builder.set("store.cache_bytes", "1MiB").configure(|it| it.flush_log_bytes = 1 << 20).open().unwrap()
+        builder.set("store.cache_bytes", "1MiB").configure(|config| config.flush_log_bytes = 1 << 20).open().unwrap()
     };
     load(&open().client().with_timeout(GUARD));
     let engine = open();

@@ -25,7 +25,7 @@ fn ends(call: Call<WriteOutcome, WriteError>) {
 
 /// Each write has one condition on a key that does not exist, and one on a row that may be in the middle of a flush.
 #[test]
-fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
+fn multi_condition_writes_complete_while_their_rows_are_flushed() {
     let dir = temp_dir();
     let engine = Engine::open(flushing(Config::embedded(dir.path().join("node")))).unwrap();
     let client = engine.client().with_timeout(GUARD);
@@ -52,7 +52,7 @@ fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
 fn damage_first_rows(data: &Path) {
     let table = crate::storage::damage::tables(data)
         .into_iter()
-        .max_by_key(|it| it.metadata().unwrap().len())
+        .max_by_key(|table| table.metadata().unwrap().len())
         .unwrap();
     let mut bytes = fs::read(&table).unwrap();
     bytes[0] ^= 1;
@@ -62,7 +62,7 @@ fn damage_first_rows(data: &Path) {
 /// A write's condition needs a corrupt block of the shard's only replica, so the replica stalls. `floe status`,
 /// `/health` and `/metrics` must all report that, and name the corrupt file.
 #[test]
-fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics() {
+fn stalled_replica_is_reported_by_status_health_and_metrics() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, "");
     let address = cluster[1].address.clone();
@@ -79,8 +79,8 @@ fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics(
     damage_first_rows(&data);
     cluster[1].with_metrics().start();
     let status = || cluster.run(&["status"]);
-    eventually(|| holds(status(), |it| it.status.success()));
-    eventually(|| holds(cluster[1].page("/health"), |it| it.starts_with("HTTP/1.1 200")));
+    eventually(|| holds(status(), |output| output.status.success()));
+    eventually(|| holds(cluster[1].page("/health"), |page| page.starts_with("HTTP/1.1 200")));
     let client = Client::connect(&[&address]).unwrap().with_timeout(Duration::from_secs(2));
     let mut batch = WriteBatch::new();
     batch.if_equals(row(0), "other").put("a", "b");

@@ -9,7 +9,7 @@ use floe_core::routing::routing_table::RoutingTable;
 use floe_shard::{CommandHead, Refusal, Split, UnknownReason, encode, pre_split};
 
 #[test]
-fn additions_see_the_effects_before_them_and_fail_as_conditions() {
+fn addition_sees_earlier_changes_in_batch_and_fails_like_a_condition() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let client = engine.client();
@@ -41,7 +41,7 @@ fn routed_request(batch: &WriteBatch) -> RoutedRequest {
 }
 
 #[test]
-fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
+fn forgotten_write_is_renumbered_unless_an_earlier_attempt_is_in_doubt() {
     let routing_table = RoutingTable::default();
     let handle = Handle::new(7);
     let mut routed_request = routed_request(WriteBatch::new().add("a", 1));
@@ -61,7 +61,7 @@ fn a_forgotten_write_gets_a_new_number_unless_a_copy_of_it_is_in_doubt() {
 }
 
 #[test]
-fn a_delete_up_to_the_end_of_a_shard_is_not_cut_short_by_a_split() {
+fn open_ended_range_delete_is_not_truncated_by_split() {
     let shards = pre_split(&[NodeId(1)], 1, 1);
     let halves = Split { shard: ShardId(1), range_epoch: 1, child: ShardId(2), key: "m".into() }
         .halves(&shards[0])

@@ -51,7 +51,7 @@ fn write(client: &Client, change: impl Fn(&mut WriteBatch, u32), rows: std::ops:
 }
 
 #[test]
-fn a_queue_costs_what_is_in_it_though_nobody_writes_to_it_any_more() {
+fn space_of_deleted_rows_is_reclaimed_without_further_writes() {
     let dir = temp_dir();
     let address = address();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];

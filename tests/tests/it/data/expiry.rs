@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 const SECOND: Duration = Duration::from_secs(1);
 
 fn await_keys(client: &Client, keys: &[&str]) {
-    let left = || client.scan_range(..).limit(9).into_iter().map(|row| row.map(|it| it.key)).collect();
+    let left = || client.scan_range(..).limit(9).into_iter().map(|row| row.map(|row| row.key)).collect();
     eventually(|| {
-        holds(left(), |left: &Result<Vec<_>, _>| left.as_ref().is_ok_and(|it| it == keys)).map(drop)
+        holds(left(), |left: &Result<Vec<_>, _>| left.as_ref().is_ok_and(|found| found == keys)).map(drop)
     });
 }
 
 #[test]
-fn rows_go_after_their_last_write_and_then_nothing_is_logged() {
-    let mut cluster = start_cluster(3, |it| it);
+fn rows_expire_after_last_write_and_wal_then_stays_idle() {
+    let mut cluster = start_cluster(3, |node| node);
     let client = cluster.connect().unwrap().exactly_once();
     ["a", "s/old", "s0"].into_iter().for_each(|key| _ = client.put_blocking(key, "").unwrap());
     let mut events = client.watch_prefix("s/renewed").changes_only().into_iter();
@@ -29,7 +29,7 @@ fn rows_go_after_their_last_write_and_then_nothing_is_logged() {
     cluster.split("s/p").unwrap();
     let (sent, last) = eventually(|| {
         let put = (Instant::now(), client.put_blocking("s/renewed", "").unwrap());
-        holds(client.get_blocking("s/old"), |it| *it == Ok(None)).map(|_| put)
+        holds(client.get_blocking("s/old"), |value| *value == Ok(None)).map(|_| put)
     });
     let gone = events.find_map(|event| match event.unwrap() {
         Event::Changes { version, changes } if version > last => Some(changes),
@@ -42,12 +42,12 @@ fn rows_go_after_their_last_write_and_then_nothing_is_logged() {
         std::thread::sleep(2 * SECOND);
         holds(cluster.engine(1).metrics().wal_entries, |after| *after == before)
     });
-    assert!(cluster.engines().any(|it| it.metrics().ttl_deleted_rows > 0));
+    assert!(cluster.engines().any(|engine| engine.metrics().ttl_deleted_rows > 0));
 }
 
 #[test]
-fn the_command_guards_rows_and_a_backup_has_the_rules() {
-    let [cluster, other] = [(); 2].map(|()| start_cluster(1, |it| it));
+fn ttl_command_validates_rules_and_backup_preserves_them() {
+    let [cluster, other] = [(); 2].map(|()| start_cluster(1, |node| node));
     let dir = temp_dir();
     let address = cluster.address(1);
     let saved = dir.path().join("saved").display().to_string();
@@ -76,7 +76,7 @@ fn the_command_guards_rows_and_a_backup_has_the_rules() {
 }
 
 #[test]
-fn rows_expire_from_a_disk_that_they_have_filled_and_their_space_comes_back() {
+fn expiry_frees_space_on_full_disk() {
     let Some(mount) = Mount::new(96 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
     let client = engine.client();
@@ -89,7 +89,7 @@ fn rows_expire_from_a_disk_that_they_have_filled_and_their_space_comes_back() {
             Vec::from_iter((0..8192).flat_map(|_| random.next_u64().to_le_bytes())),
         );
         rows += u32::from(put.is_ok());
-        holds(put, |it| rows > 200 && *it == Err(WriteError::Busy(BusyReason::DiskFull))).map(drop)
+        holds(put, |outcome| rows > 200 && *outcome == Err(WriteError::Busy(BusyReason::DiskFull))).map(drop)
     });
     client.admin().set_ttl_blocking(.., Some(SECOND)).unwrap();
     await_keys(&client, &[]);

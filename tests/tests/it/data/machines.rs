@@ -47,7 +47,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn commands_and_queries_work_through_every_node_and_follow_a_split() {
+fn commands_and_queries_work_through_every_node_and_follow_splits() {
     let dir = temp_dir();
     let addresses = [address(), address(), address()];
     let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
@@ -59,7 +59,7 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
         assert_eq!(executed.reply, count.to_string());
         versions.push(executed.version);
         for consistency in [Consistency::Linearizable, Consistency::LinearizableLocal] {
-            let reads = clients.iter().map(|it| it.with_consistency(consistency).query_blocking("z", ""));
+            let reads = clients.iter().map(|client| client.with_consistency(consistency).query_blocking("z", ""));
             for read in reads {
                 assert_eq!(read.unwrap(), count.to_string());
             }
@@ -88,7 +88,7 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
 }
 
 #[test]
-fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
+fn machine_errors_and_oversized_replies_fail_only_that_call() {
     let dir = temp_dir();
     let engine = node(dir.path(), false).listen(address()).open().unwrap();
     for client in [engine.client(), client_of(&engine), client_of(&engine).exactly_once()] {
@@ -116,9 +116,9 @@ fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
 }
 
 #[test]
-fn the_built_in_store_refuses_queries() {
+fn built_in_store_rejects_custom_queries() {
     let dir = temp_dir();
-    let engine = Engine::builder(dir.path()).listen(address()).configure(|it| *it = small(it.clone()));
+    let engine = Engine::builder(dir.path()).listen(address()).configure(|config| *config = small(config.clone()));
     let engine = engine.open().unwrap();
     engine.client().put_blocking("a", "1").unwrap();
     for client in [engine.client(), client_of(&engine)] {
@@ -152,7 +152,7 @@ fn send_copy(engine: &Engine) -> Answer {
 }
 
 #[test]
-fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restart() {
+fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
     for has_files in [false, true] {
         let dir = temp_dir();
         let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
@@ -172,7 +172,7 @@ fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restar
 }
 
 #[test]
-fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restart() {
+fn follower_state_from_snapshot_survives_split_and_restart() {
     for has_files in [false, true] {
         let dir = temp_dir();
         let addresses = [address(), address(), address()];
@@ -208,7 +208,7 @@ fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restar
 }
 
 #[test]
-fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted() {
+fn machine_with_files_reads_from_disk_and_old_flushes_are_deleted() {
     let dir = temp_dir();
     let open = || node(dir.path(), true).open();
     let shard_dir = dir.path().join("tally/1");
@@ -223,7 +223,7 @@ fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted
     assert_eq!([(); 2].map(|()| client.execute_blocking("a", "a cold").unwrap().reply), ["1", "2"]);
     fill_log(&client, "b", 30);
     await_that("a flush is read", || {
-        client.query_blocking("a", "flushed").is_ok_and(|it| it.starts_with(b"a 2"))
+        client.query_blocking("a", "flushed").is_ok_and(|reply| reply.starts_with(b"a 2"))
     });
     await_that(
         "one flush and `CURRENT` are left",
@@ -240,7 +240,7 @@ fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted
 /// A flush becomes the current one before the WAL has its record, so a crash in between leaves the files ahead of the
 /// WAL. The test simulates this by preventing the snapshot from being saved.
 #[test]
-fn files_that_are_ahead_of_the_log_get_no_command_twice() {
+fn commands_are_not_reapplied_to_files_that_are_ahead_of_the_wal() {
     let dir = temp_dir();
     let open = || node(dir.path(), true).listen(address()).open().unwrap();
     let engine = open();
@@ -252,7 +252,7 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
     let first = send_copy(&engine);
     fill_log(&engine.client(), "a", 10);
     let flushed = || engine.client().query_blocking("a", "flushed");
-    await_that("the files have the command", || flushed().is_ok_and(|it| it.ends_with(b"once 1\n")));
+    await_that("the files have the command", || flushed().is_ok_and(|reply| reply.ends_with(b"once 1\n")));
     assert_eq!(engine.status().shards[0].flushed, saved);
     drop(engine);
     std::fs::rename(hidden.join("dump"), dir.path().join("dump")).unwrap();

@@ -72,17 +72,17 @@ fn pages_are_one_snapshot(store: &str) {
 }
 
 #[test]
-fn pages_of_a_shard_are_one_snapshot_whoever_reads_them() {
+fn memory_store_pages_form_one_snapshot_on_every_read_path() {
     pages_are_one_snapshot("memory");
 }
 
 #[test]
-fn pages_of_a_shard_in_tables_are_one_snapshot() {
+fn lsm_store_pages_form_one_snapshot_on_every_read_path() {
     pages_are_one_snapshot("lsm");
 }
 
 #[test]
-fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
+fn scan_view_survives_leader_change_but_not_stop_of_its_node() {
     let mut cluster = start_cluster(3, |node| node.set("store.kind", "memory"));
     let writer = cluster.client(1);
     write(&writer, 1);
@@ -104,7 +104,7 @@ fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
 }
 
 #[test]
-fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run() {
+fn scan_on_callers_thread_yields_to_executor_between_pages() {
     struct Woken(AtomicU32);
     impl Wake for Woken {
         fn wake(self: Arc<Self>) {

@@ -18,7 +18,7 @@ fn leader(addresses: &[String]) -> usize {
 
 /// Keeps each handle's additions in flight, and kills the leader twice in the meantime.
 #[test]
-fn four_handles_with_a_thousand_open_additions_each_know_all_outcomes_after_two_kills() {
+fn exactly_once_additions_have_known_outcomes_despite_leader_kills() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     let client = cluster.client();
@@ -52,7 +52,7 @@ fn four_handles_with_a_thousand_open_additions_each_know_all_outcomes_after_two_
 }
 
 #[test]
-fn results_of_short_lived_handles_outlast_a_restart_and_then_expire() {
+fn session_results_survive_restart_and_then_expire() {
     let dir = temp_dir();
     let config = small(Config { shards: 1, flush_log_bytes: 16 << 10, ..Config::embedded(dir.path()) });
     let engine = Engine::open(config.clone()).unwrap();
@@ -71,7 +71,7 @@ fn results_of_short_lived_handles_outlast_a_restart_and_then_expire() {
 
 #[test]
 #[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn sessions_expire_only_when_the_upgrade_is_complete() {
+fn sessions_expire_only_after_upgrade_is_complete() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 1");
     cluster[3].start_with(earlier_floe("FLOE_0_2"));

@@ -25,7 +25,7 @@ impl Mirror {
         let mut events = self
             .cursor
             .iter()
-            .map(|it| it.parse().unwrap())
+            .map(|cursor| cursor.parse().unwrap())
             .fold(client.watch("b".."y"), Watch::resume)
             .into_iter();
         for event in events.by_ref().map(Result::unwrap) {
@@ -35,7 +35,7 @@ impl Mirror {
                     self.rows.retain(|key, _| !range.contains(key));
                     self.rows.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
                 }
-                Event::Changes { changes, .. } => changes.into_iter().for_each(|it| self.apply(it)),
+                Event::Changes { changes, .. } => changes.into_iter().for_each(|change| self.apply(change)),
                 Event::Gap { range } => self.gaps.push(range),
                 _ => {}
             }
@@ -87,7 +87,7 @@ fn write_any(client: &Client, random: &mut Random) {
 /// One thread writes at random, and another follows a watch that it often closes and resumes. Meanwhile shards are
 /// split, moved and merged, and nodes are killed. Only the merge may cause a gap.
 #[test]
-fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
+fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
     let dir = temp_dir();
     let mut nodes = Processes::start(dir.path(), 3, "cores = 1");
     let client = &nodes.client().exactly_once();
@@ -125,7 +125,7 @@ fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
         client.admin().merge_blocking("t").unwrap();
     });
     mirror.catch_up(client);
-    assert!(mirror.changes > 100 && mirror.gaps.iter().map(|it| &it.start).eq(["t"]), "{:?}", mirror.gaps);
+    assert!(mirror.changes > 100 && mirror.gaps.iter().map(|gap| &gap.start).eq(["t"]), "{:?}", mirror.gaps);
     let lines =
         mirror.rows.iter().map(|(key, value)| format!("{}\t{}\n", key.escape_ascii(), value.escape_ascii()));
     assert_eq!(
@@ -135,9 +135,9 @@ fn a_mirror_outlasts_kills_splits_moves_and_merges_and_equals_an_export() {
 }
 
 #[test]
-fn a_consumer_that_stops_gets_a_gap_and_holds_no_memory() {
+fn stalled_watch_consumer_gets_gap_and_buffer_is_freed() {
     side_by_side(["lsm", "memory"], |store| {
-        let cluster = start_cluster(1, |it| it.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
+        let cluster = start_cluster(1, |node| node.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
         let client = cluster.client(1);
         let mut mirror = Mirror::default();
         let mut bare = client.watch("b".."y").changes_only().into_iter();
@@ -154,13 +154,13 @@ fn a_consumer_that_stops_gets_a_gap_and_holds_no_memory() {
             assert!(matches!(next(&mut bare), Event::Changes { changes, .. } if changes == [sum]));
         }
         client.admin().tune_blocking(NodeId(1), &[("watch.keep_for", "1s")]).unwrap();
-        eventually(|| holds(metrics(), |it| (it.watch_buffer_bytes, it.watch_gaps) == (0, 2)));
+        eventually(|| holds(metrics(), |metrics| (metrics.watch_buffer_bytes, metrics.watch_gaps) == (0, 2)));
     });
 }
 
 #[test]
-fn a_thousand_parked_watchers_take_no_writers_place_and_all_get_their_event() {
-    let cluster = start_cluster(1, |it| it.set("requests_max", 64));
+fn parked_watchers_do_not_block_writes_and_all_get_the_event() {
+    let cluster = start_cluster(1, |node| node.set("requests_max", 64));
     for client in [cluster.client(1), cluster.connect().unwrap()] {
         let streams = Vec::from_iter((0..1000).map(|_| {
             let mut stream = client.watch_prefix("key").changes_only().stream();
@@ -170,15 +170,15 @@ fn a_thousand_parked_watchers_take_no_writers_place_and_all_get_their_event() {
         }));
         let put = client.put_blocking("key", "").unwrap();
         for mut stream in streams {
-            let event = std::iter::from_fn(|| block_on(stream.next())).find(|it| *it != Ok(Event::Progress));
+            let event = std::iter::from_fn(|| block_on(stream.next())).find(|event| *event != Ok(Event::Progress));
             assert!(matches!(event, Some(Ok(Event::Changes { version, .. })) if version == put), "{event:?}");
         }
     }
 }
 
 #[test]
-fn a_cursor_outlasts_a_restart_and_any_other_is_refused_by_name() {
-    let [mut cluster, other] = [(); 2].map(|()| start_cluster(1, |it| it));
+fn cursor_survives_restart_and_foreign_or_corrupt_cursor_is_rejected() {
+    let [mut cluster, other] = [(); 2].map(|()| start_cluster(1, |node| node));
     let mut mirror = Mirror::default();
     mirror.catch_up(&cluster.client(1));
     cluster.client(1).put_blocking("c", "").unwrap();
@@ -195,8 +195,8 @@ fn a_cursor_outlasts_a_restart_and_any_other_is_refused_by_name() {
 }
 
 #[test]
-fn a_stream_says_that_its_shard_is_silent_and_goes_on() {
-    let mut cluster = start_cluster(1, |it| it);
+fn watch_reports_unresponsive_shard_and_then_resumes() {
+    let mut cluster = start_cluster(1, |node| node);
     let mut events = cluster.connect().unwrap().with_timeout(Duration::from_secs(1)).watch(..).into_iter();
     assert!(events.any(|event| event == Ok(Event::CaughtUp)));
     cluster.stop(1);
@@ -207,8 +207,8 @@ fn a_stream_says_that_its_shard_is_silent_and_goes_on() {
 }
 
 #[test]
-fn the_command_prints_events_and_resumes_from_its_last_line() {
-    let cluster = start_cluster(1, |it| it);
+fn watch_command_prints_events_and_resumes_from_printed_cursor() {
+    let cluster = start_cluster(1, |node| node);
     let dir = temp_dir();
     let client = cluster.client(1);
     let address = cluster.address(1);
@@ -242,8 +242,8 @@ fn the_command_prints_events_and_resumes_from_its_last_line() {
 }
 
 #[test]
-fn expired_keys_do_not_pass_through_the_placement_driver() {
-    let cluster = start_cluster(3, |it| it.set("shards", 1));
+fn expiry_deletes_are_not_routed_through_placement_driver() {
+    let cluster = start_cluster(3, |node| node.set("shards", 1));
     let client = cluster.connect().unwrap();
     await_rest(&client, 3);
     said(cluster.address(1), "balance --mode off");
@@ -265,6 +265,6 @@ fn expired_keys_do_not_pass_through_the_placement_driver() {
     // Under load the leadership may move while a few batches are in flight, but all ten are never forwarded.
     assert!(metrics().forwarded < forwarded + 10, "the driver's node has sent the deletes");
     eventually(|| {
-        holds(cluster.engines().map(|it| it.metrics().ttl_deleted_rows).sum::<u64>(), |rows| *rows > 0)
+        holds(cluster.engines().map(|engine| engine.metrics().ttl_deleted_rows).sum::<u64>(), |rows| *rows > 0)
     });
 }

@@ -126,13 +126,13 @@ impl StatefulSet {
         }
         let client = Client::connect(&[format!("{}:{}", pods[0].ip, self.port)]).unwrap().with_timeout(GUARD);
         await_rest(&client, 3);
-        await_cluster(&client, |it| it.nodes.len() == 3 && it.under_replicated == 0);
+        await_cluster(&client, |status| status.nodes.len() == 3 && status.under_replicated == 0);
         client
     }
 }
 
 #[test]
-fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() {
+fn pods_bootstrap_through_one_dns_name_and_survive_address_changes() {
     let mut set = StatefulSet::new();
     // The founder starts last.
     let Some(mut pods) = [2, 1, 0].map(|pod| set.start(pod)).into_iter().rev().collect::<Option<Vec<_>>>()
@@ -166,7 +166,7 @@ fn pods_that_know_one_name_found_a_cluster_and_find_it_again_at_new_addresses() 
 }
 
 #[test]
-fn the_first_pod_founds_nothing_on_an_empty_volume_once_no_founder_is_named() {
+fn first_pod_with_empty_volume_does_not_bootstrap_without_founder_variable() {
     let mut set = StatefulSet { founder: "", ..StatefulSet::new() };
     let Some(pod) = set.start(0) else { return };
     await_that("it asks to join", || set.dir.path().join("volume0/floe/join.floe").exists());

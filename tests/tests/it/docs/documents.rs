@@ -20,7 +20,7 @@ pub fn named_in_table(page: &str) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn the_settings_that_the_guide_names_exist() {
+fn settings_named_in_tuning_guide_exist() {
     let printed = floe().arg("config").output().unwrap();
     let printed = String::from_utf8(printed.stdout).unwrap();
     for name in named_in_table("tuning.md") {
@@ -43,7 +43,7 @@ fn run(example: &str) -> String {
 }
 
 #[test]
-fn examples_do_what_they_say_and_are_shown_as_they_are() {
+fn examples_print_expected_output_and_match_the_manual() {
     // tests/examples/released_*.rs are the releases' examples, byte for byte. 64bff7d changed only `custom`, and
     // 891da4f only added `cache`. fa894f9a changed none of them.
     for release in ["9cf9372", "b15f867"] {

@@ -9,7 +9,7 @@ use std::path::Path;
 const REWRITE: &str = "REWRITE_REFERENCE=1 cargo test --workspace reference::";
 
 #[test]
-fn the_reference_page_says_what_the_code_does() {
+fn reference_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/src/reference.md");
     let made = page();
     if std::env::var_os("REWRITE_REFERENCE").is_some() {
@@ -73,10 +73,10 @@ fn escaped(text: &str) -> String {
 }
 
 fn settings() -> String {
-    let rows = Settings::list().iter().map(|it| {
-        let name = format!("`{}`", it.name());
-        let bounds = it.bounds().unwrap_or_default();
-        row(&[&name, &it.default_value(), &bounds, &it.changes(), it.meaning()])
+    let rows = Settings::list().iter().map(|setting| {
+        let name = format!("`{}`", setting.name());
+        let bounds = setting.bounds().unwrap_or_default();
+        row(&[&name, &setting.default_value(), &bounds, &setting.changes(), setting.meaning()])
     });
     table(&["setting", "default", "bounds", "may change", "meaning"], rows)
 }

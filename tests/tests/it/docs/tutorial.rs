@@ -139,7 +139,7 @@ fn localized_page(dir: &Path, first_port: u16) -> String {
 }
 
 #[test]
-fn the_tutorial_prints_what_it_shows() {
+fn tutorial_commands_print_the_output_shown() {
     let dir = temp_dir();
     let first_port = consecutive_ports(4);
     let connect = || client_at(&format!("127.0.0.1:{first_port}"));
@@ -166,13 +166,13 @@ fn the_tutorial_prints_what_it_shows() {
 
     // The page says that a replica moves to the new node.
     let admin = connect().admin();
-    let is_on_node_4 = |shard| admin.explain(ShardId(shard)).wait().is_ok_and(|it| it.voters.contains(&4));
+    let is_on_node_4 = |shard| admin.explain(ShardId(shard)).wait().is_ok_and(|explanation| explanation.voters.contains(&4));
     await_that("a replica moves to node 4", || is_on_node_4(1) || is_on_node_4(2));
     terminal.stop_jobs();
 }
 
 #[test]
-fn the_tutorial_shows_the_function_that_is_tested() {
+fn function_in_tutorial_matches_tested_code() {
     let code = include_str!("tutorial.rs");
     let function = &code[code.find("async fn greet").unwrap()..];
     let function = &function[..function.find("\n}\n").unwrap()];

@@ -47,7 +47,7 @@ fn damage(bytes: &mut Vec<u8>, random: &mut Random) {
 }
 
 #[test]
-fn no_bytes_make_a_reader_panic_or_forget_what_it_has_read() {
+fn parsers_never_panic_and_round_trip_on_mutated_input() {
     let seed = std::env::var("FLOE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let failures: Vec<_> = TARGETS.iter().filter_map(|target| try_out(target, seed)).collect();
     assert!(failures.is_empty(), "seed {seed}: {failures:#?}");

@@ -128,7 +128,7 @@ impl Operator {
 
     /// A restart resets a node's metrics, so this is also called before each stop.
     fn assert_no_healthy_replica_is_replaced(&self) {
-        for engine in self.cluster.engines().filter(|it| !self.corrupted.contains(&it.node().0)) {
+        for engine in self.cluster.engines().filter(|engine| !self.corrupted.contains(&engine.node().0)) {
             let counts = ["replicas_damaged", "replicas_repaired"].map(|name| metric(engine, name));
             assert_eq!(counts, [0, 0], "node {} was not corrupted: {:?}", engine.node(), engine.status());
         }
@@ -153,7 +153,7 @@ impl Operator {
                 0 | 1 => format!("split at {key}: {:?}", self.admin.split_blocking(&key)),
                 2 => format!("merge of {shard}: {:?}", self.admin.merge_blocking(&range.start)),
                 3 => {
-                    let voters = self.admin.explain(shard).wait().map(|it| it.voters).unwrap_or_default();
+                    let voters = self.admin.explain(shard).wait().map(|explanation| explanation.voters).unwrap_or_default();
                     let to = NodeId((1..=NODES).find(|node| !voters.contains(node)).unwrap_or(node));
                     format!(
                         "move of {shard} from {node} to {to}: {:?}",
@@ -225,7 +225,7 @@ impl Operator {
         }
         let findings = self.admin.check_blocking(&CheckOptions::default(), |_| {})?.findings;
         assert!(
-            findings.iter().all(|it| it.kind == FindingKind::Unchecked || Some(it.node) == victim),
+            findings.iter().all(|finding| finding.kind == FindingKind::Unchecked || Some(finding.node) == victim),
             "{findings:?}"
         );
         if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}").into()) }
@@ -259,14 +259,14 @@ fn run(seed: u64) -> bool {
         && has_run
         && catch_unwind(AssertUnwindSafe(|| operator.assert_tidy())).is_ok();
     if !passes {
-        let statuses = Vec::from_iter(operator.cluster.engines().map(|it| format!("{:?}", it.status())));
+        let statuses = Vec::from_iter(operator.cluster.engines().map(|engine| format!("{:?}", engine.status())));
         eprintln!("seed {seed} FAILED:\n  {}", [operator.story, statuses].concat().join("\n  "));
     }
     passes
 }
 
 #[test]
-fn a_harmed_minority_costs_no_row_and_heals() {
+fn corrupted_minority_loses_no_rows_and_is_repaired() {
     let setting = |name, default: &str| std::env::var(name).unwrap_or(default.into());
     let ends =
         Vec::from_iter(setting("HARM_SEEDS", "0..1").split("..").map(|end| end.parse::<u64>().unwrap()));

@@ -178,18 +178,18 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
 }
 
 #[test]
-fn what_was_acknowledged_survives_power_cuts_with_tables_on_disk() {
+fn acknowledged_writes_survive_power_cuts_with_lsm_store() {
     with_mounts(|dir| cut_power(dir, TABLES, 4));
 }
 
 #[test]
-fn what_was_acknowledged_survives_power_cuts_with_the_state_in_memory() {
+fn acknowledged_writes_survive_power_cuts_with_frequent_snapshots() {
     with_mounts(|dir| cut_power(dir, SNAPSHOTS, 2));
 }
 
 #[test]
 #[ignore = "some minutes long: cargo test -p floe-tests --test it -- --ignored --nocapture many_power_cuts"]
-fn many_power_cuts() {
+fn acknowledged_writes_survive_many_power_cuts() {
     with_mounts(|dir| {
         cut_power(&dir.join("tables"), TABLES, 50);
         cut_power(&dir.join("memory"), SNAPSHOTS, 50);
@@ -205,7 +205,7 @@ fn fill(disk: &LoopDisk) -> PathBuf {
 }
 
 #[test]
-fn full_disks_refuse_writes_by_name_lose_nothing_and_recover() {
+fn full_disks_reject_writes_lose_nothing_and_recover() {
     with_mounts(|dir| {
         let (disks, mut cluster) = start_on_disks(dir, 64, TABLES);
         let client = cluster.client().with_timeout(DEADLINE);

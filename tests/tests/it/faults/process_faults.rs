@@ -187,14 +187,14 @@ fn compare_and_set(
 }
 
 #[test]
-fn clients_of_killed_stopped_and_cut_off_processes_see_a_linearizable_store() {
+fn history_is_linearizable_under_kills_pauses_and_network_faults() {
     let dir = temp_dir();
     // Inject each kind of fault twice.
     judge_under(dir.path(), "", (0..2 * KINDS).map(|at| at % KINDS).collect());
 }
 
 #[test]
-fn killed_processes_with_tables_on_disk_lose_nothing() {
+fn history_is_linearizable_under_kills_with_frequent_flushes() {
     let dir = temp_dir();
     judge_under(dir.path(), TABLES, vec![KILL, KILL, KILL, KILL, KILL, KILL_ALL, KILL_ALL]);
     for node in 1..=NODES {

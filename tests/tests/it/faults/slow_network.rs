@@ -59,6 +59,6 @@ fn large_values_cost_no_leadership(driver: &str) {
 }
 
 #[test]
-fn large_values_cost_no_leadership_on_a_slow_network() {
+fn large_values_on_slow_network_cause_no_election() {
     side_by_side(drivers(), |driver| large_values_cost_no_leadership(driver));
 }

@@ -76,7 +76,7 @@ fn put_rows(client: &Client) {
 }
 
 #[test]
-fn every_metric_moves_under_its_load() {
+fn every_metric_increases_under_matching_load() {
     let mut cluster = start_cluster(3, |builder| {
         let builder = builder.boundaries(["m"]).set("flush_log_bytes", "128KiB").set("cores", 1);
         builder.set("store.background_bytes_per_second", "1MiB").set("store.compression", "none")
@@ -127,12 +127,12 @@ fn every_metric_moves_under_its_load() {
     let is_needed = |name: &str| !Metrics::is_gauge(name) || dashboard.contains(&format!("floe_{name}{{"));
     let is_checked = |name: &str| moved.0.contains(name) || ELSEWHERE.iter().any(|(other, _)| *other == name);
     let unchecked =
-        Vec::from_iter(totals(&cluster, &[1]).into_keys().filter(|it| is_needed(it) && !is_checked(it)));
+        Vec::from_iter(totals(&cluster, &[1]).into_keys().filter(|name| is_needed(name) && !is_checked(name)));
     assert_eq!(unchecked, [""; 0]);
 }
 
 #[test]
-fn every_read_is_counted_once_however_it_is_served() {
+fn each_read_is_counted_once_on_every_read_path() {
     let cluster = start_cluster(1, |builder| builder.set("shards", 1));
     let engine = cluster.engine(1);
     let local = engine.client().with_timeout(GUARD);
@@ -161,7 +161,7 @@ fn every_read_is_counted_once_however_it_is_served() {
 }
 
 #[test]
-fn every_request_that_is_rejected_as_busy_is_counted() {
+fn busy_metric_counts_every_rejected_request() {
     let cluster = start_cluster(1, |builder| builder.set("cores", 1).set("requests_max", 16));
     let client = cluster.client(1).with_timeout(GUARD);
     client.put_blocking("a", "1").unwrap();

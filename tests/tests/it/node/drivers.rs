@@ -21,7 +21,7 @@ fn node_without_io_uring(dir: &Path, setting: &str) -> (Command, String) {
 }
 
 #[test]
-fn without_io_uring_a_node_runs_on_epoll_and_says_so_once() {
+fn without_io_uring_node_falls_back_to_epoll_and_warns_once() {
     for (setting, warnings) in [("", 1), ("driver = \"epoll\"", 0)] {
         let dir = temp_dir();
         let (mut command, address) = node_without_io_uring(dir.path(), setting);
@@ -38,7 +38,7 @@ fn without_io_uring_a_node_runs_on_epoll_and_says_so_once() {
 }
 
 #[test]
-fn without_io_uring_a_node_that_names_a_driver_on_it_is_refused() {
+fn without_io_uring_explicit_io_uring_driver_is_rejected() {
     for driver in ["ring", "glommio"] {
         let dir = temp_dir();
         let output = node_without_io_uring(dir.path(), &format!("driver = {driver:?}")).0.output().unwrap();
@@ -48,7 +48,7 @@ fn without_io_uring_a_node_that_names_a_driver_on_it_is_refused() {
 }
 
 #[test]
-fn a_file_that_names_the_ring_still_gives_a_config() {
+fn config_parser_accepts_ring_driver_but_rejects_epoll() {
     let file = |driver| format!("driver = {driver:?}\n[[members]]\nnode = 1\naddress = \"127.0.0.1:1\"\n");
     assert_eq!(floe::config_file::parse(&file("ring")).unwrap().driver, floe::Driver::Ring);
     assert!(floe::config_file::parse(&file("epoll")).unwrap_err().contains("would ignore it"));

@@ -82,7 +82,7 @@ fn read_all(client: &Client, value: &[u8]) {
 }
 
 #[test]
-fn every_operation_works_on_every_node() {
+fn basic_operations_work_through_every_node() {
     let cluster = cluster(1);
     write_all(&cluster.client(1), b"one");
     for engine in cluster.engines() {
@@ -128,7 +128,7 @@ fn local_reads_see_every_write_and_are_not_forwarded() {
 /// With a staleness bound that any healthy replica meets, reads contact no other node. With a bound of zero, they see
 /// every write.
 #[test]
-fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
+fn stale_reads_are_local_within_bound_and_fresh_with_zero_bound() {
     let cluster = cluster(2);
     let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
     write_all(&cluster.client(1), b"first");
@@ -155,7 +155,7 @@ fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
 }
 
 #[test]
-fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine() {
+fn lease_reads_need_no_round_see_every_write_and_fail_after_shutdown() {
     let mut cluster = cluster(2);
     let client = cluster.client(1);
     write_all(&client, b"first");
@@ -187,7 +187,7 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
 }
 
 #[test]
-fn a_restart_with_another_core_count_loses_nothing() {
+fn restart_with_different_core_count_loses_no_rows() {
     let mut cluster = cluster(1);
     for (round, cores) in (1..).zip([3, 2, 2, 1]) {
         write_all(&cluster.client(1), &[round; 200]);
@@ -213,12 +213,12 @@ fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
 }
 
 #[test]
-fn shards_move_to_another_node_and_stay_there_after_a_restart() {
+fn memory_store_replicas_move_and_survive_restart() {
     shards_move("memory");
 }
 
 #[test]
-fn shards_in_tables_move_to_another_node_as_whole_snapshots() {
+fn lsm_store_replicas_move_and_survive_restart() {
     shards_move("lsm");
 }
 
@@ -245,7 +245,7 @@ fn shards_move(store: &str) {
 }
 
 #[test]
-fn a_leader_sends_its_tables_without_a_flush() {
+fn leader_sends_snapshot_without_flushing_its_memtable() {
     let cluster = start_cluster(4, |node| node.configure(|config| config.flush_log_bytes = 2 << 20));
     let client = cluster.client(1);
     let begun = Instant::now();
@@ -274,7 +274,7 @@ fn a_leader_sends_its_tables_without_a_flush() {
 }
 
 #[test]
-fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
+fn installing_large_snapshot_stays_within_write_buffer() {
     let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
     let cluster = start_cluster(4, |node| node.configure(|config| config.store = Store::Lsm(settings)));
     let client = cluster.client(1);
@@ -315,7 +315,7 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
 }
 
 #[test]
-fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tables() {
+fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
     let dir = temp_dir();
     let mut config = small(Config::embedded(dir.path()));
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
@@ -352,7 +352,7 @@ fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tab
 }
 
 #[test]
-fn random_bytes_on_the_port_stop_nothing() {
+fn random_bytes_on_node_port_do_not_disrupt_cluster() {
     let cluster = cluster(1);
     let mut random = floe_checker::random::Random::new(0xBAD);
     for at in 0..40 {
@@ -387,7 +387,7 @@ fn connect_as(dir: &Path, to: &str) -> TcpStream {
 }
 
 #[test]
-fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() {
+fn truncated_peer_frame_closes_only_its_connection() {
     let mut cluster = cluster(1);
     write_all(&cluster.client(3), b"before");
     let first = cluster.dir(1);
@@ -418,7 +418,7 @@ fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() 
 }
 
 #[test]
-fn a_node_of_another_cluster_is_kept_out() {
+fn node_of_another_cluster_cannot_form_quorum() {
     let mut cluster = start_cluster(3, |node| node.set("timeout", "10s"));
     let dir = temp_dir();
     cluster.client(1).put_blocking("founded", "v").unwrap();
@@ -447,7 +447,7 @@ fn a_node_of_another_cluster_is_kept_out() {
 }
 
 #[test]
-fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
+fn directory_with_other_cluster_node_or_shard_count_is_rejected() {
     let dir = temp_dir();
     Engine::open(small(Config::embedded(dir.path()))).unwrap().shutdown();
     let other = Engine::open(Config { cluster: 7, ..small(Config::embedded(dir.path())) }).err().unwrap();
@@ -462,7 +462,7 @@ fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
 }
 
 #[test]
-fn another_list_of_members_is_refused_and_other_addresses_are_not() {
+fn changed_member_list_is_rejected_but_changed_addresses_are_accepted() {
     let mut cluster = cluster(1);
     write_all(&cluster.client(1), b"founded");
     for node in 1..=3 {
@@ -481,7 +481,7 @@ fn another_list_of_members_is_refused_and_other_addresses_are_not() {
 }
 
 #[test]
-fn tables_without_a_log_are_no_new_node() {
+fn directory_with_sstables_but_no_wal_is_rejected_and_left_intact() {
     let dir = temp_dir();
     let mut config = small(Config::embedded(dir.path()));
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
@@ -505,7 +505,7 @@ fn tables_without_a_log_are_no_new_node() {
 }
 
 #[test]
-fn a_second_open_of_a_directory_is_refused_and_names_the_holder() {
+fn second_open_of_directory_fails_and_names_owning_process() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let second = Engine::open(small(Config::embedded(dir.path()))).err().unwrap();
@@ -515,7 +515,7 @@ fn a_second_open_of_a_directory_is_refused_and_names_the_holder() {
 }
 
 #[test]
-fn limits_are_named_and_what_breaks_one_does_nothing() {
+fn invalid_sizes_are_rejected_and_maximum_sizes_survive_restart() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let client = engine.client();

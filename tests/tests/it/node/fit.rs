@@ -31,7 +31,7 @@ fn allowed(thread: &Path) -> Vec<usize> {
 }
 
 #[test]
-fn a_new_node_takes_its_processors_and_a_directory_keeps_its_cores_until_it_is_told() {
+fn core_count_defaults_to_cpus_and_persists_until_changed() {
     // This memory budget allows at most three cores, which keeps the test small on a large machine.
     let new = |options: &str| node(&format!("--new --set log_memory_bytes=24MiB{options}"));
     let auto = std::thread::available_parallelism().unwrap().get().min(3);
@@ -52,7 +52,7 @@ fn a_new_node_takes_its_processors_and_a_directory_keeps_its_cores_until_it_is_t
 }
 
 #[test]
-fn cores_are_pinned_within_the_given_processors() {
+fn cores_are_pinned_within_cpu_affinity_mask() {
     let all = allowed(Path::new("/proc/self"));
     for given in [&all[all.len() - 1..], &all[all.len().saturating_sub(2)..]] {
         let dir = temp_dir();
@@ -74,7 +74,7 @@ fn cores_are_pinned_within_the_given_processors() {
 
 /// The test mounts its own files over those of the node's cgroup, to simulate CPU and memory limits.
 #[test]
-fn a_node_keeps_to_its_quota_and_warns_of_too_little_memory_and_of_tmpfs() {
+fn node_respects_cpu_quota_and_warns_about_low_memory_and_tmpfs() {
     let start = |memory_mib: u64, more: &str| {
         let dir = temp_dir();
         let script = format!(
@@ -98,7 +98,7 @@ fn a_node_keeps_to_its_quota_and_warns_of_too_little_memory_and_of_tmpfs() {
 }
 
 #[test]
-fn a_node_takes_writes_on_a_file_system_that_reports_no_size() {
+fn node_accepts_writes_on_file_system_that_reports_no_size() {
     let dir = temp_dir();
     let at = address();
     let script = format!(

@@ -70,7 +70,7 @@ fn await_leaders(cluster: &Processes, shards: usize) -> BTreeMap<u64, (u64, u64)
 }
 
 #[test]
-fn a_move_and_a_failover_can_be_reconstructed_from_the_logs() {
+fn move_and_failover_can_be_reconstructed_from_logs() {
     let dir = temp_dir();
     let mut cluster = start(dir.path(), 3, 2, "info");
     await_line(&cluster, json!({ "message": "cluster registry loaded", "node": 2 }));
@@ -123,7 +123,7 @@ fn a_move_and_a_failover_can_be_reconstructed_from_the_logs() {
 }
 
 #[test]
-fn a_failover_of_many_shards_writes_few_lines_and_summarizes_the_rest() {
+fn failover_of_many_shards_logs_few_lines_and_summarizes_the_rest() {
     const SHARDS: usize = 300;
     let dir = temp_dir();
     let mut cluster = start(dir.path(), 3, SHARDS, "info,floe_core::worker::shard_log=debug");
@@ -158,7 +158,7 @@ fn a_failover_of_many_shards_writes_few_lines_and_summarizes_the_rest() {
 }
 
 #[test]
-fn a_node_logs_its_start_a_split_a_merge_and_its_shutdown() {
+fn node_logs_start_split_merge_and_shutdown_without_row_data() {
     let dir = temp_dir();
     let mut cluster = start(dir.path(), 1, 1, "info,floe_store=debug");
     assert!(await_line(&cluster, json!({ "message": "node started", "node": 1 }))["recovery_ms"].is_u64());
@@ -178,7 +178,7 @@ fn a_node_logs_its_start_a_split_a_merge_and_its_shutdown() {
 }
 
 #[test]
-fn a_fatal_error_is_json_too() {
+fn json_log_format_applies_to_fatal_errors() {
     let output = floe().arg("node").env("FLOE_LOG_FORMAT", "json").output().unwrap();
     let line: Value = serde_json::from_slice(&output.stderr).unwrap();
     assert_eq!((output.status.code(), line["level"].as_str()), (Some(2), Some("ERROR")));
@@ -186,7 +186,7 @@ fn a_fatal_error_is_json_too() {
 }
 
 #[test]
-fn standard_output_is_json_too() {
+fn json_log_format_applies_to_standard_output() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
     cluster.add("--new --set cores=1 --log-format json").start();
@@ -198,7 +198,7 @@ fn standard_output_is_json_too() {
 }
 
 #[test]
-fn a_leadership_transfer_can_be_told_from_an_election() {
+fn logs_distinguish_leadership_transfer_from_election() {
     let dir = temp_dir();
     let mut cluster = start(dir.path(), 3, 1, "info");
     let (_, old) = await_leaders(&cluster, 1)[&1];
@@ -219,7 +219,7 @@ fn a_leadership_transfer_can_be_told_from_an_election() {
 }
 
 #[test]
-fn port_checks_are_not_logged_and_an_empty_filter_is_the_default() {
+fn port_probes_are_not_logged_and_empty_filter_means_default() {
     let dir = temp_dir();
     let cluster = start(dir.path(), 1, 1, "");
     for _ in 0..10 {

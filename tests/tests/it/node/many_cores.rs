@@ -12,20 +12,20 @@ fn with_cores(node: EngineBuilder, cores: u16) -> EngineBuilder {
 }
 
 #[test]
-fn splits_fill_the_emptiest_cores() {
-    let cluster = start_cluster(1, |it| with_cores(it, 16));
+fn split_places_new_shards_on_emptiest_cores() {
+    let cluster = start_cluster(1, |node| with_cores(node, 16));
     await_rest(&cluster.client(1), 1);
     cluster.client(1).admin().split_all_blocking(&Vec::from_iter((1..48).map(|key| [key]))).unwrap();
     let mut counts = [0; 16];
     eventually(|| holds(cluster.engine(1).leaders(), |all| all.len() == 48))
         .keys()
-        .for_each(|it| counts[usize::from(it.core(16))] += 1);
+        .for_each(|shard| counts[usize::from(shard.core(16))] += 1);
     assert!(counts.iter().all(|count| (2..=4).contains(count)), "{counts:?}");
 }
 
 #[test]
-fn a_follower_that_misses_four_times_a_cores_log_memory_needs_no_snapshot() {
-    let mut cluster = start_cluster(3, |it| with_cores(it, 32).set("log_memory_bytes", "256MiB"));
+fn follower_lagging_beyond_one_cores_log_memory_needs_no_snapshot() {
+    let mut cluster = start_cluster(3, |node| with_cores(node, 32).set("log_memory_bytes", "256MiB"));
     let client = cluster.client(1).exactly_once().with_timeout(GUARD);
     client.put_blocking("first", "").unwrap();
     cluster.stop(3);
@@ -38,9 +38,9 @@ fn a_follower_that_misses_four_times_a_cores_log_memory_needs_no_snapshot() {
 }
 
 #[test]
-fn the_segments_of_all_cores_stay_within_twice_their_bound() {
-    let cluster = start_cluster(1, |it| {
-        with_cores(it, 16)
+fn wal_of_many_cores_stays_within_twice_bytes_max() {
+    let cluster = start_cluster(1, |node| {
+        with_cores(node, 16)
             .set("shards", 64)
             .set("wal.segment_bytes_max", "32MiB")
             .set("wal.bytes_max", "128MiB")
@@ -54,29 +54,29 @@ fn the_segments_of_all_cores_stay_within_twice_their_bound() {
 }
 
 #[test]
-fn each_lane_has_a_connection_and_keeps_the_order_of_its_writes() {
-    let cluster = start_cluster(1, |it| with_cores(it, 4).set("shards", 8).set("clients_max", 4));
+fn each_client_lane_has_own_connection_and_keeps_write_order() {
+    let cluster = start_cluster(1, |node| with_cores(node, 4).set("shards", 8).set("clients_max", 4));
     let client =
         Connector::default().with_lanes(4).connect(&cluster.addresses()).unwrap().with_timeout(GUARD);
     assert!(cluster.connect().is_err());
     let keys = || (0..=255).step_by(32).map(|key| [key]);
     keys().for_each(|key| _ = client.put_blocking(key, "").unwrap());
     let puts = Vec::from_iter(
-        (0..=200).flat_map(|value| keys().map(move |key| (key, [value]))).map(|it| client.put(it.0, it.1)),
+        (0..=200).flat_map(|value| keys().map(move |key| (key, [value]))).map(|row| client.put(row.0, row.1)),
     );
     puts.into_iter().for_each(|put| _ = put.wait().unwrap());
     assert!(keys().all(|key| client.get_blocking(key).unwrap().unwrap()[..] == [200]));
 }
 
 #[test]
-fn a_pin_keeps_its_leaders_label_apart_from_the_others() {
-    let cluster = start_cluster(1, |it| it.set("labels", "disk=ssd"));
+fn pin_keeps_leader_label_separate_from_replica_labels() {
+    let cluster = start_cluster(1, |node| node.set("labels", "disk=ssd"));
     await_rest(&cluster.client(1), 1);
     assert!(
         said(cluster.address(1), "pin a --label disk=ssd --leader zone=a")
             .contains("led from zone=a, on disk=ssd")
     );
-    await_cluster(&cluster.client(1), |it| {
-        it.pins == [RangePin::prefix("a").label("disk=ssd").leader("zone=a")]
+    await_cluster(&cluster.client(1), |status| {
+        status.pins == [RangePin::prefix("a").label("disk=ssd").leader("zone=a")]
     });
 }

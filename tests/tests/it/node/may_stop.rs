@@ -5,7 +5,7 @@ use crate::fixture::{Processes, await_cluster, client_at, next_round, run, says,
 /// Node 3 is killed, and a new node 4 starts in its place, as if node 3 had lost its volume. Node 2 may not stop until
 /// node 3 has been drained and its replicas are replaced.
 #[test]
-fn no_other_node_may_stop_until_one_that_has_lost_its_volume_is_replaced() {
+fn may_stop_is_denied_until_node_with_lost_volume_is_replaced() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
     cluster.add("--new --set cores=1 --set shards=4").with_metrics().start();
@@ -14,7 +14,7 @@ fn no_other_node_may_stop_until_one_that_has_lost_its_volume_is_replaced() {
     }
     let first = cluster[1].address.clone();
     let client = client_at(&first);
-    await_cluster(&client, |it| it.is_settled && it.under_replicated == 0 && it.meta_voters.len() == 3);
+    await_cluster(&client, |status| status.is_settled && status.under_replicated == 0 && status.meta_voters.len() == 3);
     says(&first, &["balance", "--mode", "repair-only"]);
     next_round(&client, 0);
     let status = |line: &[&str]| run(&first, line).status.code();

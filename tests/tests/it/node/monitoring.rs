@@ -120,7 +120,7 @@ fn promtool(check: &[&str], text: &str) {
 }
 
 #[test]
-fn names_keep_to_the_conventions_of_prometheus() {
+fn metric_names_follow_prometheus_conventions() {
     let served = served();
     let mut families = served.split("# HELP ");
     assert_eq!(families.next(), Some(""));
@@ -130,7 +130,7 @@ fn names_keep_to_the_conventions_of_prometheus() {
 }
 
 #[test]
-fn older_names_are_served_with_the_same_numbers() {
+fn legacy_metric_names_have_same_values_as_current_ones() {
     let served = served();
     let samples = samples(&served);
     let counters: Vec<_> = samples.keys().filter_map(|name| name.strip_suffix("_total")).collect();
@@ -149,7 +149,7 @@ fn older_names_are_served_with_the_same_numbers() {
 }
 
 #[test]
-fn buckets_hold_all_that_took_no_longer() {
+fn histogram_buckets_are_cumulative_and_consistent_with_sum() {
     let served = served();
     let buckets =
         served.lines().filter_map(|line| line.strip_prefix("floe_request_duration_seconds_bucket{le=\""));
@@ -177,7 +177,7 @@ fn buckets_hold_all_that_took_no_longer() {
 }
 
 #[test]
-fn dashboard_and_alerts_use_only_what_is_served() {
+fn dashboard_and_alerts_use_only_served_metrics() {
     let served = served();
     let samples: BTreeSet<&str> = served.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     for file in ["grafana.json", "alerts.yml"] {
@@ -191,7 +191,7 @@ fn dashboard_and_alerts_use_only_what_is_served() {
 }
 
 #[test]
-fn every_panel_of_the_dashboard_says_what_it_shows() {
+fn every_dashboard_panel_has_query_and_description() {
     let dashboard: Value = serde_json::from_str(&docs("grafana.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter().filter(|panel| panel["type"] != "row");
     for panel in panels {
@@ -203,7 +203,7 @@ fn every_panel_of_the_dashboard_says_what_it_shows() {
 }
 
 #[test]
-fn alerts_fire_when_they_should_and_only_then() {
+fn alert_rules_pass_their_promtool_tests() {
     let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts.test.yml");
     promtool(&["test", "rules", cases.to_str().unwrap()], "");
 }
@@ -216,7 +216,7 @@ fn watched(dir: &Path, options: &str) -> Processes {
 }
 
 #[test]
-fn a_drained_node_is_not_healthy() {
+fn drained_node_is_unhealthy() {
     let dir = temp_dir();
     let mut cluster = watched(dir.path(), "--set replication=1");
     cluster.add_joining("--set cores=1").with_metrics().start();
@@ -227,7 +227,7 @@ fn a_drained_node_is_not_healthy() {
 }
 
 #[test]
-fn a_node_that_nobody_reaches_is_not_healthy() {
+fn unreachable_node_is_unhealthy() {
     let dir = temp_dir();
     let wrong = address();
     let mut cluster = watched(dir.path(), "");
@@ -241,7 +241,7 @@ fn a_node_that_nobody_reaches_is_not_healthy() {
 }
 
 #[test]
-fn a_hangup_leaves_a_node_running_and_the_unit_restarts_it_after_any_end() {
+fn node_ignores_sighup_and_systemd_unit_always_restarts() {
     let dir = temp_dir();
     let mut cluster = watched(dir.path(), "");
     cluster[1].signal("HUP");
@@ -252,7 +252,7 @@ fn a_hangup_leaves_a_node_running_and_the_unit_restarts_it_after_any_end() {
 }
 
 #[test]
-fn the_unit_allows_openat2() {
+fn systemd_unit_does_not_block_openat2() {
     // systemd implements the first by rejecting every call of openat2, and the second implies the first.
     for directive in ["RestrictSUIDSGID=", "DynamicUser="] {
         assert!(!docs("floe.service").lines().any(|line| line.starts_with(directive)), "{directive}");
@@ -260,7 +260,7 @@ fn the_unit_allows_openat2() {
 }
 
 #[test]
-fn a_pin_takes_labels_as_the_setting_spells_them() {
+fn pin_command_accepts_labels_in_syntax_of_labels_setting() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
     let node = cluster.add("--new --set cores=1");
@@ -275,7 +275,7 @@ fn a_pin_takes_labels_as_the_setting_spells_them() {
 }
 
 #[test]
-fn a_node_that_is_starting_says_what_it_waits_for() {
+fn starting_node_reports_what_it_waits_for_over_http() {
     let dir = temp_dir();
     let mut cluster = Processes::new(dir.path());
     let node = cluster.add(&format!("--join {} --set timeout=60s", address())).with_metrics();
@@ -287,7 +287,7 @@ fn a_node_that_is_starting_says_what_it_waits_for() {
 }
 
 #[test]
-fn the_metrics_name_the_kind_of_problem_that_health_reports() {
+fn health_problem_metric_is_labeled_with_problem_kind() {
     let dir = temp_dir();
     let mut cluster = watched(dir.path(), "--set replication=1");
     cluster.add_joining("--set cores=1").with_metrics().start();

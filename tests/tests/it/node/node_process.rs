@@ -35,7 +35,7 @@ fn block_segments(data: &Path) {
 }
 
 #[test]
-fn a_node_whose_core_has_ended_ends_and_says_why() {
+fn node_exits_with_cause_when_a_core_fails() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
     let node = cluster[1].with_metrics();
@@ -64,7 +64,7 @@ fn a_node_whose_core_has_ended_ends_and_says_why() {
 }
 
 #[test]
-fn an_address_for_metrics_that_cannot_be_had_is_refused_before_the_node_serves() {
+fn unusable_metrics_address_fails_start_before_creating_data() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
     let node = cluster[1].with_metrics();
@@ -81,7 +81,7 @@ fn an_address_for_metrics_that_cannot_be_had_is_refused_before_the_node_serves()
 }
 
 #[test]
-fn whoever_asks_for_health_waits_for_nobody_who_says_nothing() {
+fn silent_http_connections_do_not_delay_health_checks() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
     let node = cluster[1].with_metrics();
@@ -111,7 +111,7 @@ fn whoever_asks_for_health_waits_for_nobody_who_says_nothing() {
 }
 
 #[test]
-fn a_node_that_waits_for_other_members_is_not_healthy_and_names_them() {
+fn node_waiting_for_other_founders_is_unhealthy_and_names_them() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 2, SHORT_LOG);
     let node = cluster[1].with_metrics();
@@ -122,7 +122,7 @@ fn a_node_that_waits_for_other_members_is_not_healthy_and_names_them() {
 
 /// The open file limit is so low that silent connections use up all remaining descriptors until they are closed.
 #[test]
-fn a_node_without_file_descriptors_waits_for_them_and_goes_on() {
+fn node_survives_running_out_of_file_descriptors() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, SHORT_LOG);
     let node = cluster[1].with_metrics();

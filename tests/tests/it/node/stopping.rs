@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_node_whose_file_call_hangs_exits_after_a_second_signal_or_within_thirty_seconds() {
+fn node_with_hung_file_call_exits_on_second_signal_or_stop_timeout() {
     side_by_side([1, 2], |signals| {
         // Reading a FIFO hangs like a disk, for as long as its writer stays silent.
         let dir = temp_dir();
@@ -30,7 +30,7 @@ fn a_node_whose_file_call_hangs_exits_after_a_second_signal_or_within_thirty_sec
 }
 
 #[test]
-fn a_watch_ends_with_its_reader() {
+fn watch_command_exits_when_its_output_is_closed() {
     let dir = temp_dir();
     let (_node, address) = node(dir.path());
     let mut watch = floe().args(["watch", "--endpoints", &address]).stdout(Stdio::piped()).spawn().unwrap();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 #[test]
-fn an_engine_takes_all_changes_or_none_and_its_cores_obey() {
+fn tune_is_all_or_nothing_and_takes_effect_on_cores() {
     let dir = temp_dir();
     let mut settings =
         Settings::from(Config { cores: 2, shards: 2, timeout: GUARD, ..Config::embedded(dir.path()) });
@@ -57,7 +57,7 @@ fn start(dir: &Path, members: &[Member], node: u64) -> Process {
 }
 
 #[test]
-fn the_command_shows_and_changes_the_settings_of_all_nodes_or_of_some() {
+fn tune_command_shows_and_changes_settings_of_all_or_selected_nodes() {
     let dir = temp_dir();
     let member = |(node, port)| Member { node: NodeId(node), address: format!("127.0.0.1:{port}") };
     let members: Vec<Member> = (1..).zip(free_ports(2)).map(member).collect();

@@ -56,7 +56,7 @@ fn write_program(dir: &Path) {
 
 #[test]
 #[ignore = "builds the crates once more: cargo test --workspace packages -- --ignored"]
-fn a_program_is_built_from_the_packed_crates_alone() {
+fn application_builds_from_packaged_crates_alone() {
     let dir = tempfile::tempdir().unwrap();
     let data = temp_dir();
     pack_into(dir.path());

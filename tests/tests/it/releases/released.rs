@@ -82,7 +82,7 @@ pub fn unpacked(name: &str) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
+fn first_release_cluster_opens_grows_and_survives_draining_a_founder() {
     let dir = unpacked("directories.tar.gz");
     let mut engines = open_cluster(&dir.path().join("cluster"));
     let newcomer = join(dir.path(), "newcomer", &engines[0]);
@@ -103,7 +103,7 @@ fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
 }
 
 #[test]
-fn a_registry_from_before_splits_keeps_its_settings() {
+fn registry_from_before_splits_keeps_its_policy() {
     let dir = unpacked("floemet1.tar.gz");
     for shards in [5, 6] {
         let engine = Engine::open(config(Config::embedded(dir.path().join("node-1")))).unwrap();
@@ -119,7 +119,7 @@ fn a_registry_from_before_splits_keeps_its_settings() {
 }
 
 #[test]
-fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
+fn second_release_cluster_opens_intact_at_new_addresses() {
     let temp = unpacked("64bff7d.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -141,7 +141,7 @@ fn assert_has_rows_and_pin(client: &Client) {
 }
 
 #[test]
-fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_told() {
+fn third_release_cluster_opens_intact_and_keeps_version_until_upgrade_finish() {
     let temp = unpacked("b15f867.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -155,7 +155,7 @@ fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_
 }
 
 #[test]
-fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_newest_version() {
+fn third_release_backup_restores_into_newest_version_cluster() {
     let temp = unpacked("b15f867.tar.gz");
     let cluster = start_cluster(3, |node| node);
     let client = cluster.client(2).with_timeout(GUARD);
@@ -166,7 +166,7 @@ fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_ne
 }
 
 #[test]
-fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor() {
+fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features() {
     let temp = unpacked("891da4f.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -219,7 +219,7 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
 }
 
 #[test]
-fn a_backup_of_the_fourth_release_is_restored() {
+fn fourth_release_backup_can_be_restored() {
     let temp = unpacked("891da4f.tar.gz");
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
@@ -229,7 +229,7 @@ fn a_backup_of_the_fourth_release_is_restored() {
 }
 
 #[test]
-fn a_cluster_of_the_fifth_release_opens_with_its_staged_commits_and_keeps_its_rules_for_mutations() {
+fn fifth_release_cluster_resolves_staged_commits_and_keeps_old_mutation_rules() {
     let temp = unpacked("fa894f9a.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -254,7 +254,7 @@ fn a_cluster_of_the_fifth_release_opens_with_its_staged_commits_and_keeps_its_ru
 }
 
 #[test]
-fn a_backup_of_the_fifth_release_is_restored() {
+fn fifth_release_backup_can_be_restored() {
     let temp = unpacked("fa894f9a.tar.gz");
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
@@ -279,7 +279,7 @@ fn assert_has_rows_of_the_fifth_release(client: &Client) {
 }
 
 #[test]
-fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
+fn embedded_node_finishes_upgrade_automatically_unless_disabled() {
     let temp = unpacked("b15f867.tar.gz");
     let newest = ClusterVersion::NEWEST;
     for (finishes, version) in [(false, ClusterVersion::V0_3), (true, newest), (false, newest)] {
@@ -296,7 +296,7 @@ fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
 }
 
 #[test]
-fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
+fn splits_stuck_in_second_release_complete_after_upgrade() {
     let temp = unpacked("64bff7d.tar.gz");
     let listen = Some(address());
     let dir = temp.path().join("stuck/1");
@@ -307,7 +307,7 @@ fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
 }
 
 #[test]
-fn directories_of_the_first_release_open_whole() {
+fn first_release_directories_open_with_all_rows() {
     let dir = unpacked("directories.tar.gz");
     for kind in ["tables", "memory", "cluster"] {
         let dir = dir.path().join(kind);
@@ -336,7 +336,7 @@ fn directories_of_the_first_release_open_whole() {
 }
 
 #[test]
-fn every_flag_of_the_first_release_is_there() {
+fn all_first_release_flags_still_exist() {
     let mut flags: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in list("flags.txt") {
         let (command, flag) = line.rsplit_once(' ').unwrap();
@@ -355,7 +355,7 @@ fn every_flag_of_the_first_release_is_there() {
 }
 
 #[test]
-fn a_file_of_settings_of_the_first_release_starts_a_node_with_its_metrics() {
+fn first_release_config_file_starts_node_with_all_old_metrics() {
     let dir = temp_dir();
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);

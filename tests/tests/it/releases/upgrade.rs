@@ -29,7 +29,7 @@ fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) ->
 
 #[test]
 #[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
-fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
+fn first_release_cluster_survives_rolling_upgrade_and_grows() {
     let dir = temp_dir();
     let before = || earlier_floe("FLOE_0_1");
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
@@ -74,7 +74,7 @@ fn a_cluster_is_upgraded_node_by_node_and_then_grows() {
 
 #[test]
 #[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both_commands() {
+fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
     let dir = temp_dir();
     let last = || earlier_floe("FLOE_0_2");
     let mut cluster = grown(dir.path(), last, "--set shards=4", "");
@@ -129,7 +129,7 @@ fn a_grown_cluster_of_the_second_release_is_upgraded_node_by_node_and_obeys_both
 
 #[test]
 #[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn an_older_node_is_sent_no_request_that_it_does_not_know() {
+fn request_unknown_to_older_node_fails_with_its_reason() {
     let is_named = |why: &str| why.starts_with("node 1 runs an older release");
     for release in ["FLOE_0_1", "FLOE_0_2"] {
         let dir = temp_dir();
@@ -152,7 +152,7 @@ fn an_older_node_is_sent_no_request_that_it_does_not_know() {
 
 #[test]
 #[ignore = "needs two releases: FLOE_0_1=PATH FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
-fn an_older_client_that_scans_across_a_merge_gets_all_rows_or_is_told_what_it_needs() {
+fn older_client_scanning_across_merge_gets_all_rows_or_upgrade_hint() {
     for release in ["FLOE_0_1", "FLOE_0_2"] {
         let cluster = Cluster::start_with(1, |_, node| node.set("shards", "1")).unwrap();
         let client = cluster.client(1).with_timeout(GUARD);
@@ -173,7 +173,7 @@ fn an_older_client_that_scans_across_a_merge_gets_all_rows_or_is_told_what_it_ne
         client.admin().merge_blocking("t").unwrap();
         for (process, may_fail) in [(early, true), (scan(), false)] {
             let Output { status, stdout, stderr } = process.wait_with_output().unwrap();
-            let [rows, why] = [stdout, stderr].map(|it| String::from_utf8(it).unwrap());
+            let [rows, why] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
             match status.success() {
                 true => assert_eq!(rows.lines().count(), keys.len(), "{release}"),
                 false => assert!(may_fail && why.contains("a release with protocol 6"), "{release}: {why}"),

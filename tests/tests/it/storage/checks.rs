@@ -58,7 +58,7 @@ fn findings(cluster: &Cluster, repair: bool) -> Vec<(u64, u64, FindingKind)> {
     let mut options = CheckOptions::default();
     options.repair = repair;
     let report = cluster.client(1).admin().check_blocking(&options, |_| {}).unwrap();
-    let mut all = Vec::from_iter(report.findings.iter().map(|it| (it.shard, it.node, it.kind)));
+    let mut all = Vec::from_iter(report.findings.iter().map(|finding| (finding.shard, finding.node, finding.kind)));
     all.sort_by_key(|&(shard, node, _)| (shard, node));
     all
 }
@@ -72,7 +72,7 @@ fn await_repair(cluster: &Cluster, node: u64) {
 }
 
 #[test]
-fn a_leader_that_differs_from_its_followers_is_named_and_replaced_if_that_is_wanted() {
+fn check_reports_diverged_leader_and_repairs_it_on_request() {
     let cluster = forgetful_cluster();
     assert!(
         said(cluster.address(1), "check")
@@ -92,7 +92,7 @@ fn a_leader_that_differs_from_its_followers_is_named_and_replaced_if_that_is_wan
 }
 
 #[test]
-fn without_a_majority_nothing_is_replaced_and_the_status_says_so() {
+fn check_repairs_nothing_without_majority_and_status_reports_it() {
     let mut cluster = forgetful_cluster();
     cluster.stop(3);
     cluster.client(1).exactly_once().put_blocking("z", "not on 2").unwrap();
@@ -111,7 +111,7 @@ fn without_a_majority_nothing_is_replaced_and_the_status_says_so() {
 }
 
 #[test]
-fn the_scrub_repairs_a_replica_without_an_operator() {
+fn scrub_repairs_diverged_replica_automatically() {
     let cluster = forgetful_cluster();
     cluster.client(1).exactly_once().put_blocking("z", "not on 3").unwrap();
     for engine in cluster.engines() {
@@ -121,7 +121,7 @@ fn the_scrub_repairs_a_replica_without_an_operator() {
 }
 
 #[test]
-fn sound_replicas_agree_under_writes_however_their_tables_differ() {
+fn check_finds_no_difference_between_healthy_replicas_under_writes() {
     let mut cluster = start_cluster(3, |node| node.set("shards", 70).set("cores", 2));
     cluster.restart_with(2, |node| node.set("flush_log_bytes", "16KiB")).unwrap();
     let client = cluster.client(1).exactly_once();

@@ -66,7 +66,7 @@ pub fn tables(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn largest_table(cluster: &Cluster, node: u64) -> PathBuf {
-    tables(&cluster.dir(node)).into_iter().max_by_key(|it| it.metadata().map_or(0, |it| it.len())).unwrap()
+    tables(&cluster.dir(node)).into_iter().max_by_key(|table| table.metadata().map_or(0, |metadata| metadata.len())).unwrap()
 }
 
 fn tree_of(table: &Path) -> &Path {
@@ -88,7 +88,7 @@ fn remove(path: &Path) {
 }
 
 pub fn metric(engine: &Engine, name: &str) -> u64 {
-    engine.metrics().counters().into_iter().find(|it| it.0 == name).map_or(0, |it| it.2)
+    engine.metrics().counters().into_iter().find(|counter| counter.0 == name).map_or(0, |counter| counter.2)
 }
 
 /// While this exists, opening any file of a node's store fails with `ELOOP`. Unlike missing permissions, that also
@@ -151,7 +151,7 @@ fn assert_heals(cluster: &mut Cluster) {
 }
 
 #[test]
-fn reads_that_meet_a_bad_block_get_their_rows_from_a_sound_replica() {
+fn reads_of_corrupt_block_are_served_by_healthy_replica() {
     let mut cluster = filled(3, &[]);
     lead(&cluster, "a", 1);
     flip(&largest_table(&cluster, 1));
@@ -170,7 +170,7 @@ fn reads_that_meet_a_bad_block_get_their_rows_from_a_sound_replica() {
 }
 
 #[test]
-fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
+fn node_starts_and_repairs_replica_whichever_file_is_corrupt() {
     let harms: [fn(&Cluster, &Path); 8] = [
         |cluster, table| _ = fs::copy(largest_table(cluster, 2), table).unwrap(),
         |_, table| remove(table),
@@ -178,12 +178,12 @@ fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
         |_, table| lists_of(table).iter().for_each(|list| fs::write(list, [7; 4096]).unwrap()),
         |_, table| fs::remove_dir_all(tree_of(table)).unwrap(),
         // The replica has just been repaired, and a snapshot from a leader always gets a file.
-        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| flip(it)),
-        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|it| remove(it)),
+        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|file| flip(file)),
+        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|file| remove(file)),
         |_, table| {
             // Corrupt the section count, for which the reader must not allocate memory.
             let mut bytes = fs::read(table).unwrap();
-            let contents = bytes.windows(4).rposition(|it| it == b"TOC!").unwrap();
+            let contents = bytes.windows(4).rposition(|window| window == b"TOC!").unwrap();
             bytes[contents + 7] = 0xFF;
             fs::write(table, bytes).unwrap();
         },
@@ -199,7 +199,7 @@ fn whichever_file_of_a_replica_is_harmed_its_node_starts_and_heals() {
 }
 
 #[test]
-fn a_table_that_is_overwritten_with_a_peers_while_it_is_open_is_noticed() {
+fn open_sstable_overwritten_with_peers_copy_is_detected() {
     let mut cluster = filled(3, &[]);
     lead(&cluster, "a", 1);
     cluster.client(1).get_blocking(key(0)).unwrap();
@@ -209,7 +209,7 @@ fn a_table_that_is_overwritten_with_a_peers_while_it_is_open_is_noticed() {
 }
 
 #[test]
-fn snapshots_of_the_memory_store_and_the_meta_shard_are_replaced() {
+fn corrupt_snapshots_of_memory_store_and_meta_shard_are_repaired() {
     let mut cluster = filled(3, &[("store.kind", "memory")]);
     cluster.engine(1).tune(&[("flush_log_bytes", "4KiB")]).unwrap();
     let mut boundaries = (0..).map(|at| format!("x{at:01000}"));
@@ -227,7 +227,7 @@ fn snapshots_of_the_memory_store_and_the_meta_shard_are_replaced() {
 }
 
 #[test]
-fn the_scrub_finds_damage_that_nobody_reads() {
+fn scrub_finds_corruption_in_unread_sstable() {
     let mut cluster = filled(3, &[]);
     flip(&largest_table(&cluster, 1));
     cluster.engine(1).tune(&[("scrub_period", "1s")]).unwrap();
@@ -235,7 +235,7 @@ fn the_scrub_finds_damage_that_nobody_reads() {
 }
 
 #[test]
-fn a_compaction_finds_damage_on_a_follower() {
+fn compaction_finds_corruption_on_follower() {
     let mut cluster = filled(3, &[("store.compact_after_tables", "2")]);
     lead(&cluster, "a", 2);
     flip(&largest_table(&cluster, 1));
@@ -247,7 +247,7 @@ fn a_compaction_finds_damage_on_a_follower() {
 }
 
 #[test]
-fn a_split_of_a_replica_that_lacks_a_table_leaves_two_sound_ones() {
+fn split_of_replica_with_missing_sstable_yields_two_healthy_replicas() {
     let mut cluster = filled(3, &[]);
     lead(&cluster, "a", 2);
     remove(&largest_table(&cluster, 1));
@@ -256,7 +256,7 @@ fn a_split_of_a_replica_that_lacks_a_table_leaves_two_sound_ones() {
 }
 
 #[test]
-fn a_leader_that_finds_damage_while_it_repairs_another_is_repaired_as_well() {
+fn repair_succeeds_although_leaders_sstable_is_corrupt_too() {
     let mut cluster = filled(3, &[]);
     cluster.stop(1);
     lead(&cluster, "a", 2);
@@ -267,7 +267,7 @@ fn a_leader_that_finds_damage_while_it_repairs_another_is_repaired_as_well() {
 }
 
 #[test]
-fn the_last_copies_serve_what_they_can_and_name_the_rest() {
+fn without_healthy_copy_intact_rows_are_served_and_errors_name_the_file() {
     for nodes in [1, 3] {
         let cluster = filled(nodes, &[]);
         let damaged = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
@@ -288,7 +288,7 @@ fn the_last_copies_serve_what_they_can_and_name_the_rest() {
 }
 
 #[test]
-fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again() {
+fn sole_replica_with_missing_file_recovers_when_file_is_restored() {
     const LSM: &[(&str, &str)] = &[
         ("cores", "1"),
         ("wal.segment_bytes_min", "1MiB"),
@@ -319,7 +319,7 @@ fn an_only_copy_that_cant_be_opened_keeps_its_files_until_they_are_whole_again()
 }
 
 #[test]
-fn stray_files_and_one_spoilt_list_cost_nothing() {
+fn stray_files_and_one_corrupt_table_list_are_harmless() {
     let mut cluster = filled(1, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
@@ -334,7 +334,7 @@ fn stray_files_and_one_spoilt_list_cost_nothing() {
 }
 
 #[test]
-fn a_shard_that_cant_flush_leaves_write_buffer_to_the_others() {
+fn shard_that_cannot_flush_leaves_write_buffer_for_other_shards() {
     let cluster = filled(1, &[("store.write_buffer_bytes", "8MiB")]);
     let table = largest_table(&cluster, 1);
     // Block the names of the next table lists in both formats, because a cluster's first flushes may happen before its
@@ -349,7 +349,7 @@ fn a_shard_that_cant_flush_leaves_write_buffer_to_the_others() {
 }
 
 #[test]
-fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
+fn snapshot_keeps_sstables_of_merged_away_shard_readable() {
     let cluster = filled(1, &[]);
     let client = cluster.client(1);
     cluster.split("a").unwrap();
@@ -359,7 +359,7 @@ fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
     let before = trees();
     client.admin().merge_blocking("a").unwrap();
     eventually("the shard is gone", || {
-        cluster.engine(1).status().shards.iter().all(|it| it.shard != child.0)
+        cluster.engine(1).status().shards.iter().all(|replica| replica.shard != child.0)
     });
     // These writes take long enough that a premature removal of the tree would have begun.
     fill(&client);
@@ -370,7 +370,7 @@ fn a_snapshot_reads_the_tables_of_a_shard_that_is_gone() {
 }
 
 #[test]
-fn a_client_that_outlives_its_node_removes_no_file() {
+fn client_dropped_after_node_stops_deletes_no_files() {
     let mut cluster = filled(1, &[("store.compact_after_tables", "2")]);
     let client = cluster.client(1);
     let dir = cluster.dir(1);
@@ -390,7 +390,7 @@ fn a_client_that_outlives_its_node_removes_no_file() {
 }
 
 #[test]
-fn a_leader_with_io_errors_transfers_its_leaderships_reports_the_cause_and_recovers() {
+fn leader_with_io_errors_transfers_leaderships_reports_cause_and_recovers() {
     let mut cluster = filled(3, &[]);
     // After a restart, no SSTable is open.
     cluster.restart(1).unwrap();
@@ -406,9 +406,9 @@ fn a_leader_with_io_errors_transfers_its_leaderships_reports_the_cause_and_recov
     eventually("its core leaves leading to others", || metric(node, "cores_unfit") > 0);
 
     let report = cluster.client(2).admin().check_blocking(&CheckOptions::default(), |_| {}).unwrap();
-    let is_unchecked = |it: &floe::Finding| it.kind == FindingKind::Unchecked;
+    let is_unchecked = |finding: &floe::Finding| finding.kind == FindingKind::Unchecked;
     assert!(report.findings.iter().all(is_unchecked), "{report:?}");
-    assert!(report.findings.iter().any(|it| it.node == 1 && it.reason.contains("I/O errors")), "{report:?}");
+    assert!(report.findings.iter().any(|finding| finding.node == 1 && finding.reason.contains("I/O errors")), "{report:?}");
 
     drop(errors);
     eventually("it recovers", || faults(node).is_empty() && metric(node, "replicas_with_io_errors") == 0);
@@ -418,7 +418,7 @@ fn a_leader_with_io_errors_transfers_its_leaderships_reports_the_cause_and_recov
 }
 
 #[test]
-fn an_only_copy_with_io_errors_takes_writes_and_recovers() {
+fn sole_replica_with_io_errors_accepts_writes_and_recovers() {
     let mut cluster = filled(1, &[]);
     cluster.restart(1).unwrap();
     let client = cluster.client(1);
@@ -432,7 +432,7 @@ fn an_only_copy_with_io_errors_takes_writes_and_recovers() {
 }
 
 #[test]
-fn an_io_error_at_the_start_stops_the_node_instead_of_condemning_a_replica() {
+fn io_error_at_startup_fails_start_instead_of_marking_replica_corrupt() {
     let mut cluster = filled(1, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
@@ -447,7 +447,7 @@ fn an_io_error_at_the_start_stops_the_node_instead_of_condemning_a_replica() {
 }
 
 #[test]
-fn a_merge_that_meets_a_bad_block_is_retried_on_a_healthy_replica() {
+fn merge_that_hits_corrupt_block_is_retried_on_healthy_replica() {
     let cluster = filled(3, &[]);
     cluster.split("a").unwrap();
     lead(&cluster, "a", 1);
@@ -467,7 +467,7 @@ fn salvage(cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn an_operator_drops_the_unreadable_range_of_an_only_copy_and_carries_on() {
+fn salvage_drops_only_unreadable_range_of_sole_replica() {
     let mut cluster = filled(1, &[]);
     // A restart replays this condition, and gets stuck once its row is corrupt.
     cluster
@@ -493,7 +493,7 @@ fn an_operator_drops_the_unreadable_range_of_an_only_copy_and_carries_on() {
 }
 
 #[test]
-fn nothing_is_dropped_from_a_shard_with_other_replicas() {
+fn salvage_drops_nothing_from_replicated_shard() {
     let mut cluster = filled(3, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);

@@ -14,7 +14,7 @@ fn found(dir: &Path) -> Engine {
 }
 
 #[test]
-fn a_node_serves_on_whatever_has_become_of_its_notes() {
+fn node_serves_despite_corrupt_or_missing_metadata_files() {
     let temp = temp_dir();
     let dir = temp.path();
     let first = found(temp.path());
@@ -51,7 +51,7 @@ fn a_node_serves_on_whatever_has_become_of_its_notes() {
 }
 
 #[test]
-fn a_node_joins_under_a_number_of_its_own_whatever_its_request_says() {
+fn node_with_corrupt_or_copied_join_file_gets_its_own_id() {
     let temp = temp_dir();
     let dir = temp.path();
     let first = found(temp.path());

@@ -29,7 +29,7 @@ fn assert_filled(dir: &Path) {
 }
 
 #[test]
-fn a_directory_may_be_renamed_while_its_node_runs() {
+fn directory_can_be_renamed_while_node_runs() {
     side_by_side(drivers(), |driver| {
         let parent = temp_dir();
         let [old, new] = ["old", "new"].map(|name| parent.path().join(name));
@@ -51,7 +51,7 @@ fn run_alone(test: &str, dir: &Path) {
 }
 
 #[test]
-fn a_relative_path_does_not_follow_the_working_directory() {
+fn relative_data_path_is_unaffected_by_working_directory_change() {
     let dir = temp_dir();
     run_alone("change_the_working_directory", dir.path());
     assert_filled(&dir.path().join("data"));
@@ -69,7 +69,7 @@ fn change_the_working_directory() {
 }
 
 #[test]
-fn a_forked_child_leaves_the_directory_to_its_parent() {
+fn dropping_engine_in_forked_child_does_not_affect_parent() {
     run_alone("drop_the_engine_in_a_child", temp_dir().path());
 }
 
@@ -97,7 +97,7 @@ fn drop_the_engine_in_a_child() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_wal_or_its_directory_stops_acknowledging_writes() {
+fn node_stops_acknowledging_writes_when_wal_or_directory_is_removed() {
     let harms: [fn(PathBuf); 3] = [
         |dir| eventually(|| fs::remove_dir_all(&dir)),
         |dir| eventually(|| fs::remove_dir_all(dir.join("wal"))),
@@ -117,7 +117,7 @@ fn a_node_that_has_lost_its_wal_or_its_directory_stops_acknowledging_writes() {
 }
 
 #[test]
-fn a_node_stops_if_its_state_machines_can_no_longer_find_their_directory() {
+fn node_stops_when_custom_machine_directory_is_moved() {
     let parent = temp_dir();
     let [old, new] = ["old", "new"].map(|name| parent.path().join(name));
     let open = |dir: &Path| {
@@ -131,7 +131,7 @@ fn a_node_stops_if_its_state_machines_can_no_longer_find_their_directory() {
     client.execute_blocking("a", &command).unwrap();
     fs::rename(&old, &new).unwrap();
     let acknowledged = 1 + (0..1000).take_while(|_| client.execute_blocking("a", &command).is_ok()).count();
-    eventually(|| holds(engine.failure(), |it| it.as_ref().is_some_and(|it| it.contains("with_files"))));
+    eventually(|| holds(engine.failure(), |failure| failure.as_ref().is_some_and(|reason| reason.contains("with_files"))));
     engine.shutdown();
 
     assert!(!old.exists());

@@ -40,8 +40,8 @@ fn a_drained_node_keeps_no_table_open() {
     }
     let second = join(temp.path(), "2", &first);
     second.client().drain(first.node()).wait().unwrap();
-    await_cluster(&second.client(), |it| {
-        it.node(first.node().0).unwrap().state == NodeState::Gone && !has_tables(&store)
+    await_cluster(&second.client(), |status| {
+        status.node(first.node().0).unwrap().state == NodeState::Gone && !has_tables(&store)
     });
     await_cluster(&second.client(), |_| open_below(&store).is_empty());
 }

@@ -59,13 +59,13 @@ fn save(dir: &Path, has_files: bool, word: &str) {
     await_that("shard 1 is saved twice", || {
         engine.client().execute_blocking("key", [0; 100_000]).unwrap();
         let mut names =
-            fs::read_dir(dir.join("dump")).into_iter().flatten().map(|it| it.unwrap().file_name());
+            fs::read_dir(dir.join("dump")).into_iter().flatten().map(|entry| entry.unwrap().file_name());
         names.any(|name| name.to_str().is_some_and(|name| name.contains("01-r") && !name.contains("-g1")))
     });
 }
 
 #[test]
-fn a_node_refuses_to_take_the_name_of_its_files_for_its_state() {
+fn open_without_with_files_fails_if_state_was_saved_in_files() {
     let dir = temp_dir();
     drop(open(dir.path(), false).unwrap());
     save(dir.path(), true, "precious");
@@ -75,7 +75,7 @@ fn a_node_refuses_to_take_the_name_of_its_files_for_its_state() {
 }
 
 #[test]
-fn a_state_may_look_like_such_a_name() {
+fn snapshot_that_resembles_file_reference_is_restored_normally() {
     let dir = temp_dir();
     let word = "0123456789abcdef-0123456789abcdef";
     save(dir.path(), false, word);
@@ -83,7 +83,7 @@ fn a_state_may_look_like_such_a_name() {
 }
 
 #[test]
-fn a_node_refuses_to_take_its_state_for_the_name_of_files() {
+fn open_with_with_files_fails_if_state_was_saved_as_snapshot() {
     let dir = temp_dir();
     save(dir.path(), false, "precious");
     let error = open(dir.path(), true).map(drop).unwrap_err().to_string();

@@ -60,7 +60,7 @@ fn free(filler: &Path) {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
+fn full_disk_rejects_writes_but_serves_reads_until_space_is_freed() {
     let Some(mount) = Mount::new(6 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
     let client = engine.client().with_timeout(Duration::from_secs(5));
@@ -93,7 +93,7 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
 }
 
 #[test]
-fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_place() {
+fn deleting_rows_frees_space_on_full_disk() {
     let Some(mount) = Mount::new(96 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
     let client = engine.client().with_timeout(GUARD);
@@ -131,7 +131,7 @@ fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_p
 }
 
 #[test]
-fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
+fn full_disk_fails_first_start_but_not_restarts() {
     let Some(mount) = Mount::new(16 << 20) else { return };
     let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
     // A new node cannot start on a full disk.
@@ -162,7 +162,7 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
 /// Each start uses up a spare segment, so it has to free an old one. The split puts the shards' snapshots into the WAL,
 /// and the later rows would need a file to be saved.
 #[test]
-fn a_node_with_snapshots_in_its_wal_starts_on_a_full_disk_any_number_of_times() {
+fn node_with_snapshots_in_wal_restarts_repeatedly_on_full_disk() {
     let Some(mount) = Mount::new(32 << 20) else { return };
     let data = Path::new(mount.path()).join("data");
     let open = || Engine::builder(&data).set("cores", "1").open().unwrap();
@@ -186,7 +186,7 @@ fn a_node_with_snapshots_in_its_wal_starts_on_a_full_disk_any_number_of_times() 
 }
 
 #[test]
-fn a_start_that_fails_keeps_the_reserve_for_the_next_one() {
+fn failed_start_keeps_reserved_disk_space() {
     let dir = temp_dir();
     let reserve = || fs::metadata(dir.path().join("spare.floe")).map_or(0, |file| file.len());
     Engine::builder(dir.path()).open().unwrap().shutdown();
@@ -197,7 +197,7 @@ fn a_start_that_fails_keeps_the_reserve_for_the_next_one() {
 }
 
 #[test]
-fn a_read_only_directory_is_refused_by_name() {
+fn read_only_directory_fails_start_with_path_and_cause() {
     let Some(mount) = Mount::new(16 << 20) else { return };
     let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
     Engine::open(config()).unwrap().shutdown();
@@ -210,7 +210,7 @@ fn a_read_only_directory_is_refused_by_name() {
 }
 
 #[test]
-fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
+fn status_health_and_metrics_report_full_disk_until_space_is_freed() {
     let Some(mount) = Mount::new(48 << 20) else { return };
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
@@ -259,7 +259,7 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
 /// Overwriting a file can fail for lack of space on btrfs, and on XFS if files share blocks. The test simulates this by
 /// punching holes into the WAL segments and shrinking the file system.
 #[test]
-fn a_log_whose_overwrites_find_no_room_waits_and_goes_on() {
+fn wal_resumes_after_overwrite_fails_for_lack_of_space() {
     for driver in drivers().iter() {
         overwrite_without_room(driver);
     }

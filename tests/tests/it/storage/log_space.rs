@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const SEGMENT_BYTES: u64 = 1 << 20;
 const LOG_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 #[test]
-fn a_log_that_can_not_be_cut_refuses_writes_and_takes_them_again_once_it_can() {
+fn full_wal_rejects_writes_until_it_can_be_truncated() {
     let base = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let dir = tempfile::tempdir_in(base).unwrap();
     let mut config = Config::embedded(dir.path().join("node"));
@@ -87,7 +87,7 @@ fn files_in(dir: &Path, name: &str) -> usize {
 }
 
 #[test]
-fn small_shards_keep_their_snapshots_in_the_wal_while_they_are_idle_and_when_they_change_cores() {
+fn small_shards_keep_snapshots_in_wal_while_idle_and_across_core_changes() {
     let dir = temp_dir();
     let mut config = small_wal(dir.path(), 64);
     let keys = Vec::from_iter((0..64).map(|shard| 4 * shard + 1));
@@ -111,7 +111,7 @@ fn small_shards_keep_their_snapshots_in_the_wal_while_they_are_idle_and_when_the
 }
 
 #[test]
-fn snapshots_that_would_fill_the_wal_go_into_files() {
+fn snapshots_that_would_fill_the_wal_are_saved_as_files() {
     // A quarter of the WAL has room for about 16 of the 64 snapshots. Those that are saved together all see the same
     // free space, so they can overshoot it, and then all go into files in the next lap. A run may end at that moment.
     let has_both_kinds = || {
@@ -131,7 +131,7 @@ fn snapshots_that_would_fill_the_wal_go_into_files() {
 }
 
 #[test]
-fn a_wal_of_overwrites_stays_well_below_its_limit() {
+fn wal_stays_well_below_limit_under_overwrites() {
     let dir = temp_dir();
     let mut config = small_wal(dir.path(), 1);
     config.wal.bytes_max = 30 * SEGMENT_BYTES;
@@ -154,7 +154,7 @@ fn a_wal_of_overwrites_stays_well_below_its_limit() {
 }
 
 #[test]
-fn a_clean_shutdown_leaves_almost_no_wal_to_replay() {
+fn clean_shutdown_leaves_almost_no_wal_to_replay() {
     const ROUNDS: u8 = 200;
     for store in [Store::default(), Store::Memory] {
         let dir = temp_dir();

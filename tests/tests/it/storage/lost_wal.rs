@@ -47,7 +47,7 @@ fn assert_has_row(dir: &Path) {
 }
 
 #[test]
-fn a_node_without_the_frames_of_one_stream_refuses_to_start_until_they_are_back() {
+fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
     const HEADER_BYTES: usize = 8 << 10;
     type Loss = fn(&Path);
     let losses: [(&str, Loss); 4] = [
@@ -81,7 +81,7 @@ fn a_node_without_the_frames_of_one_stream_refuses_to_start_until_they_are_back(
 
 /// The boot record may be outdated, for example because the disk was full when the node settled.
 #[test]
-fn sstables_prove_that_there_was_a_wal_even_if_the_boot_record_does_not() {
+fn lost_wal_is_detected_from_sstables_despite_outdated_boot_record() {
     let dir = temp_dir();
     let aside = temp_dir();
     write_row(dir.path());

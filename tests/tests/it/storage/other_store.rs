@@ -38,7 +38,7 @@ fn fill(engine: &Engine, rows: u32) {
 }
 
 #[test]
-fn another_kind_of_store_is_named_and_nothing_is_lost() {
+fn opening_with_other_store_kind_fails_clearly_and_loses_nothing() {
     side_by_side([(1, true), (2000, true), (2000, false)], |(rows, has_note)| {
         for ((store, name), (other, other_name)) in stores().into_iter().zip(stores().into_iter().rev()) {
             let dir = temp_dir();
@@ -103,7 +103,7 @@ impl StateMachine for Counter {
 }
 
 #[test]
-fn another_state_machine_is_named_and_nothing_is_lost() {
+fn opening_with_other_state_machine_fails_clearly_and_loses_nothing() {
     let open = |dir: &Path, name| {
         Engine::open_with(config(dir, &Store::Memory), Arc::new(move |_| Box::new(Counter(name, 0))))
     };

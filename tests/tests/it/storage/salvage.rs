@@ -47,7 +47,7 @@ fn with_corrupt_table(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn listing_the_damage_changes_no_file() {
+fn salvage_without_drop_changes_no_file() {
     let dir = temp_dir();
     let table = with_corrupt_table(dir.path());
     // A start would move the first aside, delete the second, and rewrite the third.
@@ -61,7 +61,7 @@ fn listing_the_damage_changes_no_file() {
 }
 
 #[test]
-fn root_leaves_all_files_to_the_user_of_the_node() {
+fn salvage_as_root_preserves_file_ownership() {
     const NOBODY: u32 = 65534;
     let dir = temp_dir();
     with_corrupt_table(dir.path());
@@ -86,7 +86,7 @@ fn with_corrupt_wal_snapshot(cluster: &mut Cluster) -> String {
     client.admin().split_blocking("m").unwrap();
     let dir = cluster.dir(1);
     let shard =
-        eventually(|| wal_snapshots(&dir).into_iter().find(|it| *it > ShardId(1)).ok_or("no snapshot"));
+        eventually(|| wal_snapshots(&dir).into_iter().find(|shard| *shard > ShardId(1)).ok_or("no snapshot"));
     client.put_blocking("a", "kept").unwrap();
     cluster.stop(1);
 
@@ -102,7 +102,7 @@ fn with_corrupt_wal_snapshot(cluster: &mut Cluster) -> String {
 }
 
 #[test]
-fn a_corrupt_snapshot_in_the_wal_costs_a_single_node_only_that_shard() {
+fn salvage_of_corrupt_wal_snapshot_loses_only_that_shard() {
     let mut cluster = Cluster::start_with(1, |_, builder| builder.set("shards", 1).set("cores", 1)).unwrap();
     let shard = with_corrupt_wal_snapshot(&mut cluster);
     let before = contents(&cluster.dir(1));
@@ -122,7 +122,7 @@ fn a_corrupt_snapshot_in_the_wal_costs_a_single_node_only_that_shard() {
 }
 
 #[test]
-fn a_corrupt_snapshot_of_a_replicated_shard_is_left_alone() {
+fn salvage_keeps_corrupt_wal_snapshot_of_replicated_shard() {
     let mut cluster = Cluster::start_with(3, |_, builder| builder.set("shards", 1).set("cores", 1)).unwrap();
     let shard = with_corrupt_wal_snapshot(&mut cluster);
     let (status, said) = salvage(&cluster.dir(1), &["--drop", &shard]);

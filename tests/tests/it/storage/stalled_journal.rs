@@ -11,7 +11,7 @@ fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_small_write_to_the_log_does_not_hold_its_core_in_the_file_system() {
+fn core_keeps_running_while_file_system_journal_is_stalled() {
     with_mounts(|dir| {
         let disk = LoopDisk::create(&dir.join("disk"), 256).unwrap();
         let engine = Engine::open(Config::embedded(disk.path().join("node"))).unwrap();

@@ -6,7 +6,7 @@ use crate::fixture::{await_that, eventually, fails, holds, said, start_cluster, 
 use floe::{Client, Engine, ScanOptions, WriteBatch};
 
 fn metric(engine: &Engine, name: &str) -> u64 {
-    engine.metrics().counters().into_iter().find(|it| it.0 == name).unwrap().2
+    engine.metrics().counters().into_iter().find(|counter| counter.0 == name).unwrap().2
 }
 
 /// Puts 1,000 rows of 1,000 bytes.
@@ -19,10 +19,10 @@ fn fill(client: &Client, prefix: &str) {
 }
 
 #[test]
-fn the_size_of_a_range_is_estimated_over_shards_in_both_stores() {
+fn size_of_estimates_ranges_across_shards_in_both_stores() {
     for kind in ["lsm", "memory"] {
-        let cluster = start_cluster(3, |it| {
-            it.boundaries(["b", "b500"]).set("store.kind", kind).set("flush_log_bytes", "300KiB")
+        let cluster = start_cluster(3, |node| {
+            node.boundaries(["b", "b500"]).set("store.kind", kind).set("flush_log_bytes", "300KiB")
         });
         for prefix in ["a", "b", "c"] {
             fill(&cluster.client(1), prefix);
@@ -36,7 +36,7 @@ fn the_size_of_a_range_is_estimated_over_shards_in_both_stores() {
                 (admin.size_of_blocking("c".."a"), 0),
             ];
             for (size, rows) in sizes.map(|(size, rows)| (size.unwrap(), rows)) {
-                let is_close = [size.rows, size.bytes / 1000].iter().all(|it| it.abs_diff(rows) <= rows / 15);
+                let is_close = [size.rows, size.bytes / 1000].iter().all(|estimate| estimate.abs_diff(rows) <= rows / 15);
                 assert!(is_close, "{kind}: {size:?} for {rows} rows");
             }
         }
@@ -44,9 +44,9 @@ fn the_size_of_a_range_is_estimated_over_shards_in_both_stores() {
 }
 
 #[test]
-fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
-    let mut cluster = start_cluster(3, |it| {
-        let never_merged = it.set("store.compact_after_tables", "16").set("store.compression", "none");
+fn compact_shrinks_replicas_of_range_and_reports_down_node() {
+    let mut cluster = start_cluster(3, |node| {
+        let never_merged = node.set("store.compact_after_tables", "16").set("store.compression", "none");
         never_merged.boundaries(["b"]).set("flush_log_bytes", "600KiB")
     });
     let address = cluster.engine(1).local_addr().unwrap().to_string();
@@ -55,7 +55,7 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
     }
     let await_megabytes = |range: std::ops::Range<u64>| {
         let of_node = |node| metric(cluster.engine(node), "store_disk_bytes") / 1_000_000;
-        eventually(|| holds([1, 2, 3].map(of_node), |all| all.iter().all(|it| range.contains(it))));
+        eventually(|| holds([1, 2, 3].map(of_node), |all| all.iter().all(|megabytes| range.contains(megabytes))));
     };
     await_megabytes(4..7);
     assert_eq!(said(&address, "compact --prefix a"), "replicas compacted: 3\n");
@@ -70,7 +70,7 @@ fn compact_merges_the_replicas_of_a_range_and_names_a_node_that_is_down() {
 }
 
 #[test]
-fn writers_are_slowed_and_not_refused_while_scans_hold_most_of_the_write_buffer() {
+fn writers_are_throttled_not_rejected_while_scans_pin_write_buffer() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path()).set("store.write_buffer_bytes", "4MiB").open().unwrap();
     let client = engine.client();
@@ -93,12 +93,12 @@ fn writers_are_slowed_and_not_refused_while_scans_hold_most_of_the_write_buffer(
 }
 
 #[test]
-fn a_node_shares_the_memory_that_it_is_given_and_keeps_what_was_set() {
+fn memory_bytes_is_divided_among_budgets_that_are_not_set_explicitly() {
     let dir = temp_dir();
     let builder = Engine::builder(dir.path()).set("memory_bytes", "512MiB").set("log_memory_bytes", "32MiB");
     let engine = builder.open().unwrap();
     let budgets = ["store.write_buffer_bytes", "store.cache_bytes", "log_memory_bytes"];
-    assert_eq!(budgets.map(|it| engine.settings().get(it).unwrap()), ["128 MiB", "224 MiB", "32 MiB"]);
+    assert_eq!(budgets.map(|name| engine.settings().get(name).unwrap()), ["128 MiB", "224 MiB", "32 MiB"]);
     assert!(engine.tune(&[("log_memory_bytes", "auto")]).unwrap_err().to_string().contains("restart"));
     engine.tune(&[("log_memory_bytes", "512MiB")]).unwrap();
 }

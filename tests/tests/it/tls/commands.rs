@@ -100,7 +100,7 @@ pub fn https(address: &str, ca: &Path, path: &str) -> String {
 }
 
 #[test]
-fn status_and_metrics_follow_a_renewed_certificate() {
+fn status_and_metrics_reflect_renewed_unusable_and_revoked_certificates() {
     let mut shell = Shell::new();
     let metrics = address();
     let _node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));
@@ -135,7 +135,7 @@ fn status_and_metrics_follow_a_renewed_certificate() {
 }
 
 #[test]
-fn commands_take_their_files_and_say_what_is_missing() {
+fn commands_use_tls_files_and_report_missing_file_or_permission() {
     let mut shell = Shell::new();
     let _node = shell.follow_guide("");
     shell.run("printf 'a/1\\tone\\n' > rows.tsv; floe import --key 1 --value 2 --tls-key certs/client-admin.key rows.tsv");
@@ -166,7 +166,7 @@ fn commands_take_their_files_and_say_what_is_missing() {
 }
 
 #[test]
-fn floe_cert_overwrites_nothing_unasked_and_names_mistakes() {
+fn cert_command_never_overwrites_files_and_explains_errors() {
     let mut shell = Shell::new();
     shell.fails("floe cert node 1", "`floe cert ca` makes a CA");
     shell.run(
@@ -197,7 +197,7 @@ fn floe_cert_overwrites_nothing_unasked_and_names_mistakes() {
 }
 
 #[test]
-fn a_local_cluster_with_tls_says_how_to_get_in_and_grows() {
+fn local_tls_cluster_prints_client_variables_and_can_grow() {
     let mut shell = Shell::new();
     let port = consecutive_ports(3);
     let mut local =
@@ -210,13 +210,13 @@ fn a_local_cluster_with_tls_says_how_to_get_in_and_grows() {
     let mut added = shell.start("floe local --dir 'i c e' --add");
     added.await_line("serves on");
     eventually(|| {
-        holds(shell.try_run("floe status"), |it| it.as_ref().is_ok_and(|it| it.contains("node 3: TLS only")))
+        holds(shell.try_run("floe status"), |result| result.as_ref().is_ok_and(|status| status.contains("node 3: TLS only")))
     })
     .unwrap();
 }
 
 #[test]
-fn a_node_that_others_can_reach_without_tls_says_so_once() {
+fn node_exposed_without_tls_warns_once() {
     let mut shell = Shell::new();
     shell.run("floe cert ca; floe cert node 1");
     let tls = "--ca certs/ca.crt --cert certs/node-1.crt --key certs/node-1.key";
@@ -234,7 +234,7 @@ fn a_node_that_others_can_reach_without_tls_says_so_once() {
             .await_line("serves on");
         let log = shell.run("cat log");
         let said = Vec::from_iter(
-            log.lines().filter_map(|line| line.split_once("anybody who reaches ")).map(|it| it.1),
+            log.lines().filter_map(|line| line.split_once("anybody who reaches ")).map(|parts| parts.1),
         );
         let wanted = remedy.map(|remedy| format!("{listen} may read, write and delete everything: {remedy}"));
         assert_eq!(said, Vec::from_iter(wanted), "{log}");

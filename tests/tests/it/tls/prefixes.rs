@@ -10,7 +10,7 @@ use floe_core::views::held_views::VIEWS_MAX;
 use std::sync::Arc;
 
 #[test]
-fn a_scan_that_is_dropped_releases_its_view() {
+fn dropped_scan_releases_its_view_under_prefix_role() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     for (key, len) in [("shop/1", 1), ("shop/2", 1 << 20), ("shop/3", 1)] {
@@ -24,7 +24,7 @@ fn a_scan_that_is_dropped_releases_its_view() {
 }
 
 #[test]
-fn the_first_command_and_the_first_query_after_a_split_find_their_shard() {
+fn prefix_role_can_look_up_shard_after_split() {
     let ca = Ca::new();
     let machines = Machines::new(|_| Tally::default()).with_splits().build();
     let engine = Engine::open_tuned_with(ca.settings(1).remove(0), Arc::new(machines)).unwrap();
@@ -37,7 +37,7 @@ fn the_first_command_and_the_first_query_after_a_split_find_their_shard() {
 }
 
 #[test]
-fn a_role_watches_only_its_prefix_and_sets_no_ttl() {
+fn prefix_role_can_watch_only_its_prefix_and_cannot_set_ttl() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     let client = connect(&engine, &ca.client("shop", Some("write:shop/")));
@@ -52,7 +52,7 @@ fn a_role_watches_only_its_prefix_and_sets_no_ttl() {
 }
 
 #[test]
-fn mutations_and_appends_need_write_access_to_every_key_that_they_could_write() {
+fn mutations_and_appends_need_write_access_to_all_possible_keys() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     for (role, key, is_allowed) in [

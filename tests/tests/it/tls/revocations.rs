@@ -24,7 +24,7 @@ fn node_command(dir: &str, address: &str) -> String {
 }
 
 #[test]
-fn show_names_each_list_and_refuses_one_that_is_no_pem() {
+fn cert_show_lists_revocations_and_rejects_non_pem_data() {
     let mut shell = Shell::new();
     shell.run("floe cert ca; cp certs/ca.crt bare.crt; floe cert revoke --serial 7 --serial 8");
     let said = shell.run("floe cert show certs/ca.crt");
@@ -37,7 +37,7 @@ fn show_names_each_list_and_refuses_one_that_is_no_pem() {
 }
 
 #[test]
-fn floe_cert_signs_nothing_under_a_name_that_it_cannot_write() {
+fn cert_command_refuses_to_sign_for_ca_name_it_cannot_encode() {
     let mut shell = Shell::new();
     openssl_ca(&mut shell, "certs", "/DC=com/DC=example", "");
     let before = shell.run("ls certs; cat certs/*");
@@ -55,7 +55,7 @@ fn floe_cert_signs_nothing_under_a_name_that_it_cannot_write() {
 }
 
 #[test]
-fn two_cas_of_one_name_beside_a_list_are_named_as_the_cause() {
+fn revocation_list_with_two_cas_of_same_name_is_rejected_with_cause() {
     let mut shell = Shell::new();
     for dir in ["old", "new"] {
         openssl_ca(&mut shell, dir, "/CN=ours", "");
@@ -71,7 +71,7 @@ fn two_cas_of_one_name_beside_a_list_are_named_as_the_cause() {
 }
 
 #[test]
-fn a_revoked_intermediate_is_not_trusted_although_it_stands_in_the_ca_file() {
+fn revoked_intermediate_is_distrusted_even_if_in_ca_file() {
     let mut shell = Shell::new();
     let address = address();
     openssl_ca(&mut shell, "root", "/CN=root", "");
@@ -90,14 +90,14 @@ fn a_revoked_intermediate_is_not_trusted_although_it_stands_in_the_ca_file() {
     shell.run("floe cert revoke --dir root --serial 7");
     for dir in ["team", "desk"] {
         let is_out =
-            |got: &Result<_, String>| got.as_ref().is_err_and(|it| it.contains("certificate is refused"));
+            |got: &Result<_, String>| got.as_ref().is_err_and(|error| error.contains("certificate is refused"));
         drop(eventually(|| holds(shell.try_run(&put(dir)), is_out)));
     }
     shell.run(&put("root"));
 }
 
 #[test]
-fn a_client_leaves_a_revoked_node_that_it_is_connected_to() {
+fn client_disconnects_from_node_whose_certificate_is_revoked() {
     let ca = Ca::new();
     let mut settings = ca.settings(1).remove(0);
     let app = ca.client("app", Some("write"));
@@ -117,7 +117,7 @@ fn a_client_leaves_a_revoked_node_that_it_is_connected_to() {
 }
 
 #[test]
-fn a_renewal_says_when_the_ca_caps_it() {
+fn renewal_warns_when_ca_expiry_shortens_validity() {
     let mut shell = Shell::new();
     shell.run("floe cert ca --days 2");
     assert!(!shell.run("floe cert node 1 --days 1 2>&1").contains("outlast"));
@@ -126,7 +126,7 @@ fn a_renewal_says_when_the_ca_caps_it() {
 }
 
 #[test]
-fn clients_get_a_role_and_a_node_names_once_the_one_that_has_none() {
+fn client_certificates_get_a_role_and_node_warns_once_about_missing_one() {
     let mut shell = Shell::new();
     let _node = shell.follow_guide("");
     assert!(shell.run("floe cert show certs/client-admin.crt").contains("with role admin"));

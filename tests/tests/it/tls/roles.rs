@@ -27,7 +27,7 @@ fn denied<T: std::fmt::Debug>(outcome: Result<T, impl std::fmt::Display>, lacks:
 }
 
 #[test]
-fn rows_are_read_and_written_within_the_prefixes_of_a_role() {
+fn role_limits_reads_and_writes_to_its_prefixes() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     ["a/1", "b/1", "c/1"].into_iter().for_each(|key| _ = engine.client().put_blocking(key, "7").unwrap());
@@ -62,7 +62,7 @@ fn rows_are_read_and_written_within_the_prefixes_of_a_role() {
 }
 
 #[test]
-fn a_command_of_a_custom_machine_needs_its_whole_shard() {
+fn write_to_custom_machine_needs_access_to_whole_shard() {
     let ca = Ca::new();
     let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0"]);
     let machines = Arc::new(|_| Box::new(Plain(MemoryStore::new())) as Box<_>);
@@ -73,7 +73,7 @@ fn a_command_of_a_custom_machine_needs_its_whole_shard() {
 }
 
 #[test]
-fn a_query_needs_read_and_a_command_needs_write_on_the_whole_shard() {
+fn custom_query_needs_read_and_command_needs_write_on_whole_shard() {
     let ca = Ca::new();
     let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0", "c/", "c0"]);
     let machines = Machines::new(|_| Tally::default()).build();
@@ -87,7 +87,7 @@ fn a_query_needs_read_and_a_command_needs_write_on_the_whole_shard() {
 }
 
 #[test]
-fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
+fn cluster_and_node_changes_need_admin_role_on_all_keys() {
     const LACKS: &str = "lacks `admin` on all keys";
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
@@ -131,7 +131,7 @@ fn only_an_admin_of_all_keys_changes_the_cluster_or_a_node() {
 }
 
 #[test]
-fn the_default_role_can_be_narrowed() {
+fn default_role_can_be_restricted() {
     let ca = Ca::new();
     let mut settings = ca.settings(1).remove(0);
     let plain = ca.client("first-try", None);
@@ -168,12 +168,12 @@ fn frame_of(message: PeerMessage) -> Vec<u8> {
 }
 
 #[test]
-fn transactions_keep_to_a_role_and_no_client_sends_their_steps() {
+fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
     let client = connect(&engine, &ca.client("shop", Some("read:a/,write:b/")));
     let copy = |from, to: &'static str| {
-        client.transact_blocking(|tx| tx.get_blocking(from).map(|it| tx.put(to, it.unwrap_or_default())))
+        client.transact_blocking(|tx| tx.get_blocking(from).map(|value| tx.put(to, value.unwrap_or_default())))
     };
     copy("a/1", "b/1").unwrap();
     denied(copy("c/1", "b/1"), "`read` on key \"c/1\"");
@@ -236,7 +236,7 @@ fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlRe
 }
 
 #[test]
-fn only_members_tell_a_node_where_its_peers_are_and_which_are_lost() {
+fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
     let ca = Ca::new();
     let founder = Config { listen: Some(address()), ..Config::embedded(ca.dir().join("1")) };
     let files = [1, 2, 3].map(|node| ca.node(node));

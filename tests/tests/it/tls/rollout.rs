@@ -65,7 +65,7 @@ impl Drop for End<'_> {
 }
 
 #[test]
-fn a_running_cluster_changes_to_tls_without_a_failed_request() {
+fn running_cluster_migrates_to_tls_without_failed_requests() {
     let mut shell = Shell::new();
     let mut cluster = Processes::prepare(shell.dir(), 3, SETTINGS);
     let addresses = cluster.addresses();

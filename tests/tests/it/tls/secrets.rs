@@ -47,7 +47,7 @@ fn has(all: &[u8], part: &[u8]) -> bool {
 }
 
 #[test]
-fn a_key_is_neither_told_nor_left_in_memory() {
+fn private_key_appears_neither_in_output_nor_as_leftover_in_memory() {
     let mut shell = Shell::new();
     let metrics = address();
     let node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));

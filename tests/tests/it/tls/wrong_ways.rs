@@ -115,7 +115,7 @@ fn await_end(socket: &mut TcpStream) {
 }
 
 #[test]
-fn an_expired_certificate() {
+fn expired_certificate_is_rejected() {
     let target = Target::new(1);
     let late = Holder::Client { name: "late".into(), role: None };
     target.refuses(&target.ca.authority.issue(&late, &[], -DAY_S).unwrap(), "because it has expired");
@@ -123,7 +123,7 @@ fn an_expired_certificate() {
 }
 
 #[test]
-fn a_certificate_of_another_ca() {
+fn certificate_of_another_ca_is_rejected() {
     let target = Target::new(1);
     let other = Ca::new();
     let foreign = other.client("app", None);
@@ -139,7 +139,7 @@ fn a_certificate_of_another_ca() {
 }
 
 #[test]
-fn a_client_as_a_node() {
+fn client_certificate_cannot_impersonate_node() {
     let target = Target::new(2);
     for name in ["app", "node-1"] {
         let why = format!("the certificate of client {name:?} can't speak as node 1");
@@ -151,7 +151,7 @@ fn a_client_as_a_node() {
 }
 
 #[test]
-fn a_node_as_another_node() {
+fn node_certificate_cannot_impersonate_another_node() {
     let target = Target::new(3);
     let second = target.engines[1].settings().tls().unwrap();
     target.refuses_hello(
@@ -196,7 +196,7 @@ fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
 }
 
 #[test]
-fn no_certificate() {
+fn client_without_certificate_is_rejected() {
     let target = Target::new(1);
     let said = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
     assert!(said.contains("CertificateRequired"), "{said}");
@@ -207,7 +207,7 @@ fn no_certificate() {
 }
 
 #[test]
-fn plain_text_to_a_port_with_tls() {
+fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     let target = Target::new(2);
     let said = Client::connect(&[target.address()]).err().unwrap().to_string();
     assert!(said.contains("takes only TLS: a command needs --ca, --cert and --key"), "{said}");
@@ -221,7 +221,7 @@ fn plain_text_to_a_port_with_tls() {
 }
 
 #[test]
-fn tls_to_a_plain_port() {
+fn tls_connection_to_plain_port_fails_without_fallback() {
     let ca = Ca::new();
     let dir = temp_dir();
     let engine =
@@ -237,7 +237,7 @@ fn tls_to_a_plain_port() {
 }
 
 #[test]
-fn half_a_handshake() {
+fn incomplete_handshake_is_closed() {
     let target = Target::new(1);
     let mut in_a_record = target.half_handshake();
     let mut between_records = target.dial(None);
@@ -249,7 +249,7 @@ fn half_a_handshake() {
 }
 
 #[test]
-fn many_half_handshakes() {
+fn flood_of_incomplete_handshakes_does_not_lock_out_clients() {
     let target = Target::new(1);
     // This is three times the limit on pending handshakes. The client connects while the limit is reached, and tries
     // only once.
@@ -260,7 +260,7 @@ fn many_half_handshakes() {
 }
 
 #[test]
-fn a_revoked_number() {
+fn revoked_client_and_node_are_disconnected_and_rejected() {
     let target = Target::new(3);
     let gone = target.ca.client("gone", None);
     let first = target.engines[0].settings().tls().unwrap();

@@ -46,10 +46,10 @@ pub(super) fn checkpoints_in(dir: &Path) -> usize {
 /// Threads transfer amounts between 200 accounts. A backup is interrupted, and resumed after a split, a move and
 /// restarts. The restored accounts must add up to the original total, and lack a row that was written later.
 #[test]
-fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
+fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
     for store in ["lsm", "memory"] {
-        let configure = |it: floe::EngineBuilder| {
-            it.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
+        let configure = |builder: floe::EngineBuilder| {
+            builder.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
         };
         let mut source = start_cluster(4, configure);
         let dir = temp_dir();
@@ -81,7 +81,7 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
             }
             let done = backup::create(client, &dir, options, |_| {});
             is_over.store(true, Relaxed);
-            assert_eq!(done.map(|it| (it.files, it.rows)).unwrap(), (4, 200));
+            assert_eq!(done.map(|progress| (progress.files, progress.rows)).unwrap(), (4, 200));
         });
         eventually(|| {
             holds("checkpoints stay", |_| (1..=4).all(|node| checkpoints_in(&source.dir(node)) == 0))
@@ -96,7 +96,7 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
 }
 
 #[test]
-fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest() {
+fn backup_fails_without_manifest_after_repeated_checkpoint_loss() {
     let mut cluster = cluster(1, "lsm");
     let dir = temp_dir();
     let client = cluster.connect().unwrap();
@@ -115,7 +115,7 @@ fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest
 }
 
 #[test]
-fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break() {
+fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption() {
     let [source, target, other] = [(); 3].map(|()| cluster(1, "lsm"));
     let home = temp_dir();
     let dir = home.path().join("all");

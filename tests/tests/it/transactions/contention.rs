@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
+fn contended_transactions_need_few_retries_and_status_names_hot_key() {
     let cluster = cluster(3, "lsm");
     let attempts = AtomicU64::new(0);
-    let clients = clients(&cluster).map(|it| it.with_timeout(GUARD).exactly_once());
+    let clients = clients(&cluster).map(|client| client.with_timeout(GUARD).exactly_once());
     side_by_side(0..24, |caller| {
         let client = &clients[caller % 2];
         let keys = [["a-hot", "z-hot"], ["z-hot", "a-hot"]][caller / 12];
@@ -19,7 +19,7 @@ fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
             let raise = |tx: floe::Transaction| {
                 attempts.fetch_add(1, Relaxed);
                 for (key, value) in keys.into_iter().zip(tx.get_many_blocking(keys)?) {
-                    tx.put(key, (value.map_or(0, |it| number(&it)) + 1).to_string());
+                    tx.put(key, (value.map_or(0, |value| number(&value)) + 1).to_string());
                 }
                 Ok::<_, TransactError>(())
             };
@@ -33,7 +33,7 @@ fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
     });
     let status = String::from_utf8(run(cluster.address(1), &["status"]).stdout).unwrap();
     assert!(
-        status.lines().any(|it| it.starts_with("most contended keys") && it.contains("-hot")),
+        status.lines().any(|line| line.starts_with("most contended keys") && line.contains("-hot")),
         "{status}"
     );
     assert_eq!(
@@ -42,13 +42,13 @@ fn a_crowd_on_two_keys_takes_few_attempts_and_the_status_names_a_key() {
     );
     let retries = attempts.into_inner() - 120;
     assert!((1..=3 * 120).contains(&retries), "{retries}");
-    let counted = |of: fn(floe::Metrics) -> u64| cluster.engines().map(|it| of(it.metrics())).sum::<u64>();
-    eventually(|| holds(counted(|it| it.transaction_retries), |it| *it > retries / 2));
-    assert!(counted(|it| it.commit_retries) > 0);
+    let counted = |of: fn(floe::Metrics) -> u64| cluster.engines().map(|engine| of(engine.metrics())).sum::<u64>();
+    eventually(|| holds(counted(|metrics| metrics.transaction_retries), |count| *count > retries / 2));
+    assert!(counted(|metrics| metrics.commit_retries) > 0);
 }
 
 #[test]
-fn a_put_waits_for_a_claim_until_that_lapses() {
+fn put_waits_until_claim_on_its_key_expires() {
     let cluster = cluster(1, "lsm");
     for client in clients(&cluster) {
         client.write_across_blocking(WriteBatch::new().put("a", "")).unwrap().committed().unwrap();

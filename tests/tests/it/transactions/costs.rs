@@ -6,7 +6,7 @@ use floe::{ScanOptions, WriteBatch};
 use floe_checker::random::Random;
 
 #[test]
-fn a_commit_checks_long_rows_without_reading_their_values() {
+fn commit_validates_large_rows_without_reading_their_values() {
     const VALUE_BYTES: u64 = 200_000;
     let dir = temp_dir();
     let cluster =
@@ -37,7 +37,7 @@ fn a_commit_checks_long_rows_without_reading_their_values() {
 }
 
 #[test]
-fn a_scan_between_range_deletes_takes_linear_time() {
+fn scan_between_range_deletes_takes_linear_time() {
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
     let cpu_ns = || {

@@ -7,7 +7,7 @@ use crate::fixture::{GUARD, start_cluster};
 use floe::{Mutation, TransactError, Transaction};
 
 #[test]
-fn the_closure_of_transact_cant_commit() {
+fn commit_inside_transact_closure_is_rejected() {
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1);
     for ignores_the_error in [false, true] {
@@ -22,7 +22,7 @@ fn the_closure_of_transact_cant_commit() {
 }
 
 #[test]
-fn a_second_commit_repeats_the_outcome_of_the_first() {
+fn second_commit_returns_outcome_of_first() {
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1);
     let winner = client.begin();
@@ -42,7 +42,7 @@ fn a_second_commit_repeats_the_outcome_of_the_first() {
 /// The row `head` names the row to write, which is in another shard. Another writer makes that row unusable, and points
 /// `head` to a new one.
 #[test]
-fn a_failure_that_an_outdated_read_has_caused_is_a_conflict() {
+fn failure_caused_by_outdated_read_is_reported_as_conflict() {
     type Write = fn(&Transaction, &[u8]);
     let writes: [Write; 3] = [
         |tx, key| tx.mutate(key.to_vec(), Mutation::Append("x".into())),

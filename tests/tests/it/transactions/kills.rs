@@ -46,7 +46,7 @@ fn append(client: &Client, ticks: &AtomicUsize, random: &mut Random) -> Result<D
 /// Returns whether some serial order explains all reads and respects real time. The final contents of each list give
 /// the order of the writes to it.
 fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
-    let mut after = BTreeMap::from_iter(history.iter().map(|it| (it.began, BTreeSet::new())));
+    let mut after = BTreeMap::from_iter(history.iter().map(|done| (done.began, BTreeSet::new())));
     let mut appended = 0;
     for done in history {
         for (at, (seen, appends)) in &done.lists {
@@ -60,7 +60,7 @@ fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
         }
     }
     // Sort topologically: remove transactions that have no remaining predecessor, until none or only a cycle is left.
-    let mut ends = BTreeMap::from_iter(history.iter().map(|it| (it.began, it.ended)));
+    let mut ends = BTreeMap::from_iter(history.iter().map(|done| (done.began, done.ended)));
     while let Some(&first_end) = ends.values().min() {
         let is_free = |name: &usize| after[name].iter().all(|before| !ends.contains_key(before));
         let Some(free) = ends.range(..first_end).map(|(name, _)| *name).find(is_free) else { return false };
@@ -70,11 +70,11 @@ fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
 }
 
 #[test]
-fn the_judge_of_lists_finds_write_skew_and_a_stale_read() {
+fn list_append_checker_detects_write_skew_and_stale_read() {
     let done = |began, ended, lists: &[(u8, bool)]| Done {
         began,
         ended,
-        lists: lists.iter().map(|it| (it.0, (Vec::new(), it.1))).collect(),
+        lists: lists.iter().map(|list| (list.0, (Vec::new(), list.1))).collect(),
     };
     let skew = [done(0, 2, &[(0, true), (1, false)]), done(1, 3, &[(0, false), (1, true)])];
     assert!(!is_strictly_serializable(&skew, &[vec![0], vec![1]]));
@@ -85,7 +85,7 @@ fn the_judge_of_lists_finds_write_skew_and_a_stale_read() {
 /// Each transaction reads a few lists and appends its name to some, as in Jepsen's list-append workload. Meanwhile the
 /// nodes are killed one at a time, and then all at once. The history must be strictly serializable.
 #[test]
-fn lists_that_transactions_append_to_show_no_cycle_under_kills() {
+fn list_append_history_is_strictly_serializable_under_kills() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 5\ncores = 2\nflush_log_bytes = \"64KiB\"");
     let client = &cluster.client().exactly_once();

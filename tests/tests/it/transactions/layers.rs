@@ -38,7 +38,7 @@ fn conflict_of(tx: &Transaction) -> String {
 }
 
 #[test]
-fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() {
+fn reads_survive_splits_merges_and_leader_changes_unless_rows_changed() {
     let cluster = cluster(3, "lsm");
     for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
         for change in CHANGES {
@@ -72,7 +72,7 @@ fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() 
 }
 
 #[test]
-fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_changed() {
+fn commits_survive_splits_merges_and_leader_changes_unless_scanned_rows_changed() {
     let cluster = cluster(3, "lsm");
     // Every replica checks the smaller scan again, whereas only the leader validates the larger one.
     for (client, count) in clients(&cluster).into_iter().zip([10_200, 10]) {
@@ -109,7 +109,7 @@ fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_
 }
 
 #[test]
-fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
+fn row_inserted_and_deleted_again_conflicts_only_if_observed() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let [meets_it, misses_it] = [(); 2].map(|()| client.begin());
@@ -123,7 +123,7 @@ fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
 }
 
 #[test]
-fn a_version_that_was_read_can_be_required_later() {
+fn if_version_enforces_version_from_earlier_read() {
     let cluster = cluster(1, "lsm");
     for client in clients(&cluster) {
         let version = client.put_blocking("h", "1").unwrap();
@@ -154,7 +154,7 @@ fn a_version_that_was_read_can_be_required_later() {
 }
 
 #[test]
-fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
+fn conflicting_key_is_reported_by_commit_and_next_attempt() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let read_and_lose = |tx: &Transaction| {
@@ -180,7 +180,7 @@ fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
 
 /// Nobody has written `i` yet, but a call that is ahead in the queue is about to.
 #[test]
-fn a_transaction_that_is_overtaken_names_the_contended_key() {
+fn overtaken_transaction_reports_contended_key() {
     fn read_and_write(tx: &Transaction) {
         tx.get_many_blocking(["a", "h", "i", "j", "z"]).unwrap();
         tx.put("a", "");
@@ -217,7 +217,7 @@ fn a_transaction_that_is_overtaken_names_the_contended_key() {
 }
 
 #[test]
-fn a_closure_can_ask_for_retries_until_the_timeout() {
+fn closure_can_request_retries_until_timeout() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let mut reasons = Vec::new();
@@ -235,7 +235,7 @@ fn a_closure_can_ask_for_retries_until_the_timeout() {
 }
 
 #[test]
-fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
+fn try_write_beyond_limit_fails_and_other_writes_still_commit() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let tx = client.begin();
@@ -264,7 +264,7 @@ fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
 }
 
 #[test]
-fn prefixes_and_ranges_are_deleted_and_counted_by_the_conventions_of_rust() {
+fn transaction_deletes_and_counts_follow_rust_range_semantics() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let keys: [&'static [u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];

@@ -30,7 +30,7 @@ fn run(client: &Client, body: impl Fn(&Transaction)) -> Result<(), TransactError
 }
 
 #[test]
-fn concurrent_mutations_all_count_and_never_conflict() {
+fn concurrent_mutations_all_apply_without_conflicts() {
     for store in ["lsm", "memory"] {
         let cluster = cluster(3, store);
         let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
@@ -55,7 +55,7 @@ fn concurrent_mutations_all_count_and_never_conflict() {
 }
 
 #[test]
-fn a_write_with_mutations_returns_its_version_and_its_sums() {
+fn write_with_mutations_returns_version_and_sums() {
     for store in ["lsm", "memory"] {
         let cluster = cluster(3, store);
         let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
@@ -83,7 +83,7 @@ fn a_write_with_mutations_returns_its_version_and_its_sums() {
 }
 
 #[test]
-fn a_batch_with_mutations_can_be_filled_until_its_size_reaches_the_limit() {
+fn batch_with_mutations_succeeds_at_exact_size_limit() {
     let batch_with = |padding: usize| {
         let mut batch = WriteBatch::new();
         batch.mutate("a", INCREMENT).put("b", vec![0; 8 << 20]).put("c", vec![0; padding]);
@@ -101,7 +101,7 @@ fn a_batch_with_mutations_can_be_filled_until_its_size_reaches_the_limit() {
 }
 
 #[test]
-fn a_new_node_takes_a_mutation_as_its_first_call() {
+fn new_node_accepts_mutation_as_first_call() {
     let dir = temp_dir();
     for start in 1..=2 {
         let engine = Engine::builder(dir.path()).open().unwrap();
@@ -112,7 +112,7 @@ fn a_new_node_takes_a_mutation_as_its_first_call() {
 }
 
 #[test]
-fn a_write_with_mutations_follows_a_split_and_a_merge() {
+fn write_with_mutations_is_rerouted_after_split_and_merge() {
     let cluster = cluster(1, "lsm");
     let admin = cluster.client(1).with_timeout(GUARD).admin();
     let connect = || {
@@ -139,7 +139,7 @@ fn a_write_with_mutations_follows_a_split_and_a_merge() {
 
 /// The writes share their keys with transactions, so they also have to wait for locks.
 #[test]
-fn exactly_once_writes_with_mutations_count_once_under_kills_and_splits() {
+fn exactly_once_mutations_apply_once_under_kills_and_splits() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     let client = cluster.client().with_timeout(GUARD).exactly_once();
@@ -183,7 +183,7 @@ fn exactly_once_writes_with_mutations_count_once_under_kills_and_splits() {
 }
 
 #[test]
-fn a_transaction_sees_its_own_mutations() {
+fn transaction_reads_its_own_mutations() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     client.write_blocking(WriteBatch::new().put("a1", "x").put("a2", "y").put("a3", "b")).unwrap();
@@ -206,7 +206,7 @@ fn a_transaction_sees_its_own_mutations() {
 }
 
 #[test]
-fn a_mutation_whose_result_is_too_large_fails_the_whole_commit() {
+fn oversized_mutation_result_fails_whole_commit() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     client.put_blocking("z", vec![0; 1 << 20]).unwrap();
@@ -229,7 +229,7 @@ fn a_mutation_whose_result_is_too_large_fails_the_whole_commit() {
 }
 
 #[test]
-fn a_consumer_sees_all_appends_in_order_while_their_prefix_splits() {
+fn consumer_sees_all_appends_in_order_while_prefix_splits() {
     const PRODUCERS: usize = 50;
     const EACH: usize = 10;
     let cluster = cluster(3, "lsm");
@@ -255,7 +255,7 @@ fn a_consumer_sees_all_appends_in_order_while_their_prefix_splits() {
         let mut seen = Vec::<(Bytes, Bytes)>::new();
         let mut has_split = false;
         let mut is_last_scan = false;
-        while !std::mem::replace(&mut is_last_scan, producers.iter().all(|it| it.is_finished())) {
+        while !std::mem::replace(&mut is_last_scan, producers.iter().all(|producer| producer.is_finished())) {
             let cursor = seen.last().map_or(b"queue/".to_vec(), |(key, _)| [key, &[0][..]].concat());
             let rows = embedded.scan_blocking(ScanOptions::range(cursor, "queue0")).unwrap();
             seen.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
@@ -278,7 +278,7 @@ fn a_consumer_sees_all_appends_in_order_while_their_prefix_splits() {
 }
 
 #[test]
-fn an_append_that_cannot_be_written_says_why() {
+fn impossible_append_fails_with_reason() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let tx = client.begin();
@@ -300,7 +300,7 @@ fn an_append_that_cannot_be_written_says_why() {
 
 /// With a thousand evenly divided shards, every prefix of one byte has such boundaries.
 #[test]
-fn appends_continue_in_order_if_a_boundary_lies_within_their_prefix() {
+fn appends_stay_ordered_when_shard_boundary_is_inside_prefix() {
     let cluster = cluster(1, "lsm");
     let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
     let mut keys = vec![append(&embedded)];
@@ -312,7 +312,7 @@ fn appends_continue_in_order_if_a_boundary_lies_within_their_prefix() {
 }
 
 #[test]
-fn usage_shows_that_only_the_shard_of_the_appends_may_receive_more_than_four_mebibytes() {
+fn only_shard_of_appends_may_receive_more_than_four_mebibytes() {
     let cluster = cluster(1, "lsm");
     for (key, fits) in [("a", false), ("p", true)] {
         let tx = cluster.client(1).with_timeout(GUARD).begin();
@@ -327,7 +327,7 @@ fn usage_shows_that_only_the_shard_of_the_appends_may_receive_more_than_four_meb
 }
 
 #[test]
-fn a_mutation_that_changes_nothing_does_not_write_its_row() {
+fn no_op_mutation_does_not_change_row_version() {
     let cluster = cluster(1, "lsm");
     let no_ops = [
         Mutation::CompareAndDelete("another owner".into()),
@@ -360,7 +360,7 @@ fn a_mutation_that_changes_nothing_does_not_write_its_row() {
 }
 
 #[test]
-fn a_batch_counts_a_value_once_however_often_it_mutates_it() {
+fn repeated_mutations_of_one_key_count_once_toward_batch_size() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let mut batch = WriteBatch::new();
@@ -385,7 +385,7 @@ fn append(client: &Client) -> Bytes {
 }
 
 #[test]
-fn a_watch_sees_appended_keys_and_mutated_values_and_both_expire() {
+fn appended_and_mutated_rows_are_watched_and_expire() {
     let cluster = cluster(3, "lsm");
     let client = cluster.connect().unwrap().with_timeout(GUARD).exactly_once();
     client.put_blocking("quota", "t").unwrap();
@@ -411,7 +411,7 @@ fn a_watch_sees_appended_keys_and_mutated_values_and_both_expire() {
 }
 
 #[test]
-fn appends_stay_in_order_through_a_merge_a_split_and_a_restore() {
+fn appends_stay_ordered_through_merge_split_and_restore() {
     for store in ["lsm", "memory"] {
         let source = cluster(1, store);
         let client = source.client(1).with_timeout(GUARD);

@@ -16,11 +16,11 @@ fn fill(client: &Client, rows: usize) -> Vec<Bytes> {
 }
 
 #[test]
-fn transactions_and_snapshots_stream_any_number_of_rows_and_get_many_keys() {
+fn transactions_and_snapshots_support_large_scans_and_get_many() {
     let cluster = cluster(1, "lsm");
     let keys = fill(&cluster.client(1), 22_000);
     let wanted = Vec::from_iter(keys.iter().rev().step_by(30).cloned().chain(["absent".into()]));
-    let values = Vec::from_iter(wanted.iter().map(|key| Some(key.clone()).filter(|it| it != "absent")));
+    let values = Vec::from_iter(wanted.iter().map(|key| Some(key.clone()).filter(|key| key != "absent")));
     for client in clients(&cluster) {
         let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
         for tx in [client.begin(), snapshot.begin()] {
@@ -41,7 +41,7 @@ fn transactions_and_snapshots_stream_any_number_of_rows_and_get_many_keys() {
 }
 
 #[test]
-fn leaders_vouch_for_a_large_scan_only_if_nobody_has_written_into_it() {
+fn large_scan_conflicts_only_with_writes_inside_its_range() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     fill(&client, 12_000);
@@ -56,7 +56,7 @@ fn leaders_vouch_for_a_large_scan_only_if_nobody_has_written_into_it() {
 }
 
 #[test]
-fn a_rollback_keeps_its_reads_and_an_unchecked_read_is_no_condition() {
+fn rollback_keeps_read_conflicts_and_unchecked_reads_never_conflict() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     for (changed, outcome) in [("unchecked", Ok(())), ("checked", Err(TransactError::Conflict))] {
@@ -76,7 +76,7 @@ fn a_rollback_keeps_its_reads_and_an_unchecked_read_is_no_condition() {
 }
 
 #[test]
-fn a_rollback_undoes_a_rejected_write_only_if_that_came_after_the_savepoint() {
+fn rollback_clears_rejected_write_only_if_it_followed_the_savepoint() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let statements: [fn(&Transaction); 5] = [
@@ -111,7 +111,7 @@ fn a_rollback_undoes_a_rejected_write_only_if_that_came_after_the_savepoint() {
 }
 
 #[test]
-fn deleting_an_empty_range_does_nothing() {
+fn deleting_empty_range_does_nothing() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     client.put_blocking("log/7", "kept").unwrap();
@@ -126,7 +126,7 @@ fn deleting_an_empty_range_does_nothing() {
 }
 
 #[test]
-fn an_unchecked_scan_sees_a_new_row_where_an_earlier_scan_found_none() {
+fn unchecked_scan_sees_row_inserted_after_earlier_scan() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let tx = client.begin();
@@ -137,7 +137,7 @@ fn an_unchecked_scan_sees_a_new_row_where_an_earlier_scan_found_none() {
 }
 
 #[test]
-fn a_transaction_does_not_read_its_own_deleted_rows_again() {
+fn transaction_does_not_refetch_rows_it_deleted() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     for reverse in [false, true] {
@@ -157,14 +157,14 @@ fn a_transaction_does_not_read_its_own_deleted_rows_again() {
 }
 
 #[test]
-fn callers_that_share_a_snapshot_see_their_own_writes_and_release_only_their_own() {
+fn shared_snapshots_include_each_callers_writes_and_are_released_separately() {
     let cluster = cluster(3, "lsm");
-    let clients = clients(&cluster).map(|it| it.exactly_once());
+    let clients = clients(&cluster).map(|client| client.exactly_once());
     side_by_side(0..8, |caller| {
         let client = &clients[caller % 2];
         let key = format!("{}{caller}", ["a", "z"][caller / 4]);
         let mut kept = Vec::new();
-        for round in (0..20).map(|it| Bytes::from(it.to_string())) {
+        for round in (0..20).map(|number| Bytes::from(number.to_string())) {
             client.put_blocking(&key, &round).unwrap();
             let snapshot = client.snapshot_blocking(&[KeyRange::prefix(key.clone().into())]).unwrap();
             kept.extend((caller % 4 < 2).then_some((snapshot, round)));
@@ -176,7 +176,7 @@ fn callers_that_share_a_snapshot_see_their_own_writes_and_release_only_their_own
 }
 
 #[test]
-fn beyond_their_budget_younger_snapshots_end_and_the_oldest_stays() {
+fn newer_snapshots_are_evicted_over_budget_and_oldest_is_kept() {
     let cluster =
         start_cluster(1, |builder| builder.set("shards", 1).set("store.write_buffer_bytes", "8MiB"));
     let client = cluster.client(1);
@@ -184,7 +184,7 @@ fn beyond_their_budget_younger_snapshots_end_and_the_oldest_stays() {
         eventually(|| client.put_blocking("a", vec![round; 1 << 20]));
         client.snapshot_blocking(&[KeyRange::all()]).unwrap()
     }));
-    let gone = || snapshots.iter().filter(|it| it.get_blocking("a") == Err(ReadError::SnapshotGone)).count();
+    let gone = || snapshots.iter().filter(|snapshot| snapshot.get_blocking("a") == Err(ReadError::SnapshotGone)).count();
     eventually(|| holds(gone(), |count| *count >= 5));
     assert_eq!(snapshots[0].get_blocking("a").unwrap().unwrap()[0], 0);
 }

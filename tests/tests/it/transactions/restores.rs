@@ -37,18 +37,18 @@ fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
 }
 
 #[test]
-fn no_version_comes_again_after_a_restore() {
+fn versions_are_never_reused_after_restore() {
     for store in ["lsm", "memory"] {
         let source = cluster(1, store);
         let edit =
-            |it: &Cluster| (0..20).map(|_| it.client(1).put_blocking("page", "").unwrap()).max().unwrap();
+            |cluster: &Cluster| (0..20).map(|_| cluster.client(1).put_blocking("page", "").unwrap()).max().unwrap();
         edit(&source);
         let first = backup_of(&source.client(1));
         let mut highest = edit(&source);
         let mut latest = None;
         // Restore the same backup twice, and then a backup of a restored cluster.
         for round in 0..3 {
-            let mut target = start_cluster(1, |it| it.boundaries(["c", "x"]).set("store.kind", store));
+            let mut target = start_cluster(1, |node| node.boundaries(["c", "x"]).set("store.kind", store));
             let dir = latest.as_ref().filter(|_| round == 2).unwrap_or(&first);
             backup::restore(&target.connect().unwrap(), dir, &Options::default(), |_| {}).unwrap();
             target.restart(1).unwrap();
@@ -65,12 +65,12 @@ fn no_version_comes_again_after_a_restore() {
 }
 
 #[test]
-fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
+fn restore_pins_no_split_range_as_one_shard_before_writing_rows() {
     let source = cluster(1, "lsm");
     let pin = RangePin::range("g", "n").no_split();
     source.client(1).pin(pin.clone()).wait().unwrap();
     let dir = backup_of(&source.client(1));
-    let target = start_cluster(1, |it| it.boundaries(["c", "k"]));
+    let target = start_cluster(1, |node| node.boundaries(["c", "k"]));
     let client = target.client(1);
     cut_off("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
     assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
@@ -79,9 +79,9 @@ fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
 }
 
 #[test]
-fn a_restore_keeps_the_clusters_own_pins_and_settings_and_says_what_differs() {
+fn restore_keeps_target_pins_and_settings_and_reports_differences() {
     let source = cluster(1, "lsm");
-    let target = start_cluster(1, |it| it.boundaries(["f", "h"]));
+    let target = start_cluster(1, |node| node.boundaries(["f", "h"]));
     for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
         said(source.address(1), line);
     }
@@ -105,8 +105,8 @@ fn long_boundaries_are_restored() {
 }
 
 #[test]
-fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
-    let source = start_cluster(1, |it| it.boundaries(["b"]).set("store.kind", "memory"));
+fn only_automatic_boundaries_merge_automatically_after_restore() {
+    let source = start_cluster(1, |node| node.boundaries(["b"]).set("store.kind", "memory"));
     let mut random = Random::new(1);
     said(source.address(1), "split c");
     said(source.address(1), "balance --split-size 1");
@@ -124,7 +124,7 @@ fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
 }
 
 #[test]
-fn a_prefix_without_rows_is_no_success() {
+fn prefix_without_rows_fails_restore_and_warns_in_backup() {
     let source = cluster(1, "lsm");
     let dir = temp_dir();
     let dir = dir.path().display();
@@ -137,7 +137,7 @@ fn a_prefix_without_rows_is_no_success() {
 }
 
 #[test]
-fn a_command_empties_the_range_that_a_restore_asks_for() {
+fn delete_command_validates_range_and_clears_it_for_restore() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     ["a", "b1", "b2", "c", "h", "o", "u", "z"]
@@ -177,7 +177,7 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
 }
 
 #[test]
-fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_release_does() {
+fn backup_and_restore_keep_old_format_until_upgrade_is_finished() {
     let temp = crate::releases::released::unpacked("b15f867.tar.gz");
     let options = Options::default();
     let theirs = temp.path().join("backup");

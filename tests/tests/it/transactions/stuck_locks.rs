@@ -26,7 +26,7 @@ fn staged_batch() -> WriteBatch {
 }
 
 #[test]
-fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
+fn stuck_lock_is_reported_by_status_and_metrics() {
     let dir = temp_dir();
     let cluster = two_nodes(dir.path());
     let primary = &cluster[2];
@@ -60,7 +60,7 @@ fn a_key_that_stays_locked_shows_in_the_status_and_the_metrics() {
 }
 
 #[test]
-fn a_staged_commit_that_times_out_unlocks_its_healthy_shards() {
+fn timed_out_staged_commit_unlocks_its_healthy_shards() {
     let dir = temp_dir();
     let cluster = two_nodes(dir.path());
     let client = client_at(&cluster[1].address);
@@ -70,7 +70,7 @@ fn a_staged_commit_that_times_out_unlocks_its_healthy_shards() {
         cluster[2].signal("STOP");
         // A node that has not learned the cluster version yet takes two rounds, and then knows that it has failed.
         let outcome = client.with_timeout(Duration::from_millis(500)).write_across_blocking(&staged_batch());
-        holds(outcome, |it| matches!(it, Err(WriteError::OutcomeUnknown(_)))).map(drop)
+        holds(outcome, |outcome| matches!(outcome, Err(WriteError::OutcomeUnknown(_)))).map(drop)
     });
     client.put_blocking("a", "unlocked").unwrap();
 }
@@ -97,19 +97,19 @@ fn with_abandoned_commit(dir: &Path) -> Processes {
 }
 
 #[test]
-fn the_status_names_the_shard_that_a_dead_coordinators_staged_commit_waits_for() {
+fn status_names_shard_that_blocks_abandoned_staged_commit() {
     let dir = temp_dir();
     let cluster = with_abandoned_commit(dir.path());
     eventually(|| {
         let said = String::from_utf8(run(&cluster[1].address, &["status"]).stderr).unwrap();
-        holds(said, |it| it.contains("key \"a\" in shard 1: locked") && it.contains("waits for shard 2"))
+        holds(said, |text| text.contains("key \"a\" in shard 1: locked") && text.contains("waits for shard 2"))
     });
     cluster[2].signal("CONT");
     assert_eq!(client_at(&cluster[1].address).get_blocking("a"), Ok(None));
 }
 
 #[test]
-fn a_recovery_reports_and_aborts_a_staged_commit_whose_other_part_is_lost() {
+fn recovery_reports_and_aborts_staged_commit_with_lost_part() {
     let dir = temp_dir();
     let mut cluster = with_abandoned_commit(dir.path());
     cluster[2].kill();

@@ -41,7 +41,7 @@ fn with_patience(patience: Duration) -> Options {
 }
 
 #[test]
-fn a_second_run_says_that_it_goes_on_and_all_commands_name_the_moment() {
+fn resumed_backup_says_so_and_all_commands_print_same_timestamp() {
     let source = cluster(1, "lsm");
     let target = cluster(1, "lsm");
     let dir = broken_backup(&source);
@@ -57,7 +57,7 @@ fn a_second_run_says_that_it_goes_on_and_all_commands_name_the_moment() {
 }
 
 #[test]
-fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
+fn unresumable_backup_starts_over_without_old_state() {
     let harms: [fn(&Path, &Path); 3] = [
         |node, _| fs::remove_dir_all(node.join("checkpoints")).unwrap(),
         |_, backup| fs::remove_file(files_in(backup).iter().min().unwrap()).unwrap(),
@@ -87,7 +87,7 @@ fn a_backup_that_cannot_go_on_begins_anew_and_keeps_nothing_of_the_old_state() {
 }
 
 #[test]
-fn a_backup_does_without_a_node_that_is_drained_or_dead() {
+fn backup_completes_when_checkpoint_holder_is_drained_or_dead() {
     side_by_side([(false, Duration::from_secs(10)), (true, GUARD)], |(is_drained, patience)| {
         let mut cluster = cluster(4, "lsm");
         let dir = broken_backup(&cluster);
@@ -98,15 +98,15 @@ fn a_backup_does_without_a_node_that_is_drained_or_dead() {
         let node = last.rsplit('\t').nth(1).unwrap().parse().unwrap();
         if is_drained {
             client.drain(NodeId(node)).wait().unwrap();
-            let state = || client.cluster().wait().map(|it| it.node(node).unwrap().state);
+            let state = || client.cluster().wait().map(|status| status.node(node).unwrap().state);
             eventually(|| holds(state(), |state| *state == Ok(NodeState::Gone))).unwrap();
         }
         cluster.stop(node);
         let mut waits = Vec::new();
-        backup::create(&client, &dir, &with_patience(patience), |it| waits.extend(it.waits_for.clone()))
+        backup::create(&client, &dir, &with_patience(patience), |progress| waits.extend(progress.waits_for.clone()))
             .unwrap();
         let names = |why: &String| {
-            [shard - 1, shard].iter().any(|it| why.contains(&format!("shard {it} on node {node}")))
+            [shard - 1, shard].iter().any(|shard| why.contains(&format!("shard {it} on node {node}")))
         };
         assert!(is_drained || waits.iter().any(names), "{waits:?}");
         assert_eq!(values_in(&dir), ["new", "new"]);
@@ -114,8 +114,8 @@ fn a_backup_does_without_a_node_that_is_drained_or_dead() {
 }
 
 #[test]
-fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
-    let mut cluster = start_cluster(3, |it| it.boundaries(["g", "n"]).set("replication", "1"));
+fn backup_reports_leaderless_shard_and_waits_for_it() {
+    let mut cluster = start_cluster(3, |node| node.boundaries(["g", "n"]).set("replication", "1"));
     let dir = temp_dir();
     let client = cluster.connect().unwrap();
     drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
@@ -140,16 +140,16 @@ fn a_backup_names_the_shard_without_a_leader_and_waits_for_it() {
 }
 
 #[test]
-fn more_shards_than_a_core_takes_requests_are_backed_up() {
+fn backup_succeeds_with_more_shards_than_requests_max() {
     let cluster =
-        start_cluster(1, |it| it.set("shards", "150").set("requests_max", "16").set("store.kind", "memory"));
+        start_cluster(1, |node| node.set("shards", "150").set("requests_max", "16").set("store.kind", "memory"));
     let client = cluster.connect().unwrap();
     drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
     assert_eq!(backup::create(&client, temp_dir(), &with_patience(GUARD), |_| {}).unwrap().files, 150);
 }
 
 #[test]
-fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
+fn status_shows_checkpoints_of_unfinished_backup() {
     let cluster = cluster(1, "lsm");
     let dir = broken_backup(&cluster);
     let status = |line| outcome(&cluster, line).1;
@@ -160,7 +160,7 @@ fn the_status_shows_the_checkpoints_that_a_backup_has_left() {
 }
 
 #[test]
-fn a_restart_keeps_the_time_for_which_a_backup_has_been_stopped() {
+fn idle_time_of_interrupted_backup_survives_restart() {
     let mut cluster = cluster(1, "lsm");
     let _stopped = broken_backup(&cluster);
     let another =
@@ -177,7 +177,7 @@ fn a_restart_keeps_the_time_for_which_a_backup_has_been_stopped() {
 }
 
 #[test]
-fn the_files_are_private_and_hardly_larger_than_values_that_do_not_compress() {
+fn backup_files_are_private_and_compressed_with_little_overhead() {
     let source = cluster(1, "lsm");
     let home = temp_dir();
     let mut random = Random::new(1);
@@ -196,11 +196,11 @@ fn the_files_are_private_and_hardly_larger_than_values_that_do_not_compress() {
 }
 
 #[test]
-fn a_backup_begins_anew_if_a_checkpoint_cannot_be_read() {
+fn backup_starts_over_if_checkpoint_is_unreadable() {
     fn large_files(path: &Path) -> Vec<PathBuf> {
         match path.is_dir() {
             true => files_in(path).iter().flat_map(|path| large_files(path)).collect(),
-            false => Vec::from_iter(path.metadata().is_ok_and(|it| it.len() > 100_000).then(|| path.into())),
+            false => Vec::from_iter(path.metadata().is_ok_and(|metadata| metadata.len() > 100_000).then(|| path.into())),
         }
     }
     let cluster = cluster(1, "lsm");

@@ -89,7 +89,7 @@ fn files_are_short() {
 
 /// Limits the width of comments, and of the documentation's lines outside tables and code blocks.
 #[test]
-fn prose_is_not_wide() {
+fn comment_and_documentation_lines_fit_width_limit() {
     let mut wide = Vec::new();
     let mut note = |path: &str, at: usize, line: &str| {
         if line.chars().count() > PROSE_CHARS_MAX {
@@ -177,7 +177,7 @@ fn offenders(is_bad: impl Fn(&Source, &str) -> bool) -> Vec<String> {
 }
 
 #[test]
-fn glommio_stays_in_its_driver() {
+fn glommio_is_used_only_in_its_driver() {
     let found = offenders(|source, code| {
         let names_it = code.contains("glommio::") || code.contains("use glommio");
         names_it && !source.path.starts_with("engine/src/driver") && !source.path.starts_with("tests/tidy")
@@ -186,7 +186,7 @@ fn glommio_stays_in_its_driver() {
 }
 
 #[test]
-fn unsafe_says_why_it_is_safe() {
+fn unsafe_code_has_safety_comment() {
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| !source.path.starts_with("tests/tidy")) {
         for (at, (number, line)) in source.lines.iter().enumerate() {
@@ -209,7 +209,7 @@ fn unsafe_says_why_it_is_safe() {
 }
 
 #[test]
-fn nothing_is_left_to_do_without_a_reason() {
+fn todo_comments_name_an_issue() {
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| !source.path.starts_with("tests/tidy")) {
         for (number, line) in &source.lines {
@@ -235,7 +235,7 @@ fn raft_and_shard_are_deterministic() {
 
 /// Leases rely on `CLOCK_MONOTONIC_RAW`, because time services slew all other clocks.
 #[test]
-fn nodes_read_one_clock() {
+fn nodes_use_only_the_raw_monotonic_clock() {
     // This code uses clocks only for its own waits and measurements, and never passes the time to a core.
     let others = [
         "src/bin/",
@@ -258,7 +258,7 @@ fn nodes_read_one_clock() {
 
 /// Otherwise a seed that runs the store would not replay exactly.
 #[test]
-fn the_store_takes_its_time_from_the_environment() {
+fn store_gets_time_and_threads_from_environment() {
     let found = offenders(|source, code| {
         let calls = ["Instant::now", ".elapsed()", "UNIX_EPOCH", "thread::sleep", "thread::spawn"];
         let is_simulated =
@@ -269,7 +269,7 @@ fn the_store_takes_its_time_from_the_environment() {
 }
 
 #[test]
-fn planted_bugs_are_never_a_default() {
+fn planted_feature_is_never_enabled_by_default() {
     for member in [
         "raft",
         "shard",

@@ -57,7 +57,7 @@ fn assert_no_circle(mut named: BTreeMap<String, BTreeSet<String>>, from: &str, t
 
 /// The simulator runs these modules unchanged.
 #[test]
-fn a_core_knows_no_clock_thread_or_unordered_map() {
+fn core_uses_no_clock_thread_or_unordered_map() {
     let words = [
         "HashMap",
         "HashSet",

@@ -75,7 +75,7 @@ fn is_dead(page: &Path, link: &str) -> bool {
 }
 
 #[test]
-fn no_link_is_dead() {
+fn documentation_has_no_dead_links() {
     let mut dead = Vec::new();
     let mut count = 0;
     for page in pages() {
@@ -92,7 +92,7 @@ fn no_link_is_dead() {
 
 /// The built book has only the files below docs/src, so any other relative link would be dead there.
 #[test]
-fn the_manual_links_to_no_file_outside_of_it() {
+fn manual_links_only_to_its_own_files() {
     let manual = workspace().join("docs/src").canonicalize().unwrap();
     for page in pages_below(&manual) {
         for link in links(&std::fs::read_to_string(&page).unwrap()) {
@@ -104,7 +104,7 @@ fn the_manual_links_to_no_file_outside_of_it() {
 }
 
 #[test]
-fn dead_links_are_recognised() {
+fn link_checker_detects_dead_links() {
     let page = workspace().join("docs/src/operating.md");
     assert_eq!(links("[a](b.md) `[c](d)` [e](f#g)\n```\n[h](i)\n```\n[j](k)"), ["b.md", "f#g", "k"]);
     for (link, dead) in [
@@ -121,7 +121,7 @@ fn dead_links_are_recognised() {
 }
 
 #[test]
-fn the_summary_names_every_page_of_the_guide() {
+fn summary_lists_every_manual_page() {
     let guide = workspace().join("docs/src");
     let summary = std::fs::read_to_string(guide.join("SUMMARY.md")).unwrap();
     for page in pages_below(&guide) {

@@ -41,7 +41,7 @@ pub fn connect(nodes: &Processes) -> Client {
 
 /// Returns how many shards each running node leads.
 pub fn leader_counts(nodes: &Processes) -> Vec<usize> {
-    nodes.running().map(|node| node.status().shards.iter().filter(|it| it.is_leader).count()).collect()
+    nodes.running().map(|node| node.status().shards.iter().filter(|replica| replica.is_leader).count()).collect()
 }
 
 /// Returns the sum of all replicas' terms, which any election raises.
@@ -58,7 +58,7 @@ pub fn await_leaders(nodes: &Processes, shards: usize) {
 
 /// Returns one key of each shard that the node leads.
 pub fn keys_led_by(node: &Node, client: &Client) -> Vec<Vec<u8>> {
-    let led = Vec::from_iter(node.status().shards.iter().filter(|it| it.is_leader).map(|it| it.shard));
+    let led = Vec::from_iter(node.status().shards.iter().filter(|replica| replica.is_leader).map(|replica| replica.shard));
     let ranges = client.shards().into_iter().filter(|(shard, _)| led.binary_search(&shard.0).is_ok());
     ranges.map(|(_, range)| [&range.start[..], b"\0probe"].concat()).collect()
 }

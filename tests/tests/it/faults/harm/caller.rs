@@ -101,10 +101,10 @@ impl Caller {
             30..60 => self.write_batch(number),
             60..68 => {
                 let read = insist("transaction", || {
-                    self.client.transact_blocking(|it| {
-                        let read = it.get_blocking(&key)?;
-                        it.delete(&key);
-                        it.put(&other, &value);
+                    self.client.transact_blocking(|tx| {
+                        let read = tx.get_blocking(&key)?;
+                        tx.delete(&key);
+                        tx.put(&other, &value);
                         Ok::<_, floe::TransactError>(read)
                     })
                 });

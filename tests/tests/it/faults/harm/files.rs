@@ -129,19 +129,19 @@ pub fn check_tidy(dir: &Path, status: &NodeStatus) -> Result<(), String> {
     };
     take("dump/s0000000000000000-");
     let in_wal = wal_snapshots(dir);
-    let is_saved = |it: &&ReplicaStatus| {
-        in_wal.contains(&ShardId(it.shard))
-            || take(&format!("dump/s{:016x}-r{}-", it.shard, it.replica)).is_some()
+    let is_saved = |replica: &&ReplicaStatus| {
+        in_wal.contains(&ShardId(replica.shard))
+            || take(&format!("dump/s{:016x}-r{}-", replica.shard, replica.replica)).is_some()
     };
     let saved = status.shards.iter().filter(is_saved).count();
-    let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|it| it.path().is_dir()).count();
+    let trees = fs::read_dir(dir.join("store")).unwrap().flatten().filter(|entry| entry.path().is_dir()).count();
     left.retain(|file| match Kind::of(file) {
         Kind::Table => trees > saved || !is_listed(&dir.join(file)),
         // A tree keeps its old table lists until its next compaction.
         Kind::List => trees > saved,
         Kind::Snapshot => true,
         Kind::Log | Kind::BootRecord | Kind::Note => {
-            file.extension().is_some_and(|it| it != "seg" && it != "floe")
+            file.extension().is_some_and(|extension| extension != "seg" && extension != "floe")
         }
     });
     if left.is_empty() {

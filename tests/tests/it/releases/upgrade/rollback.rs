@@ -22,13 +22,13 @@ mod last_release {
 
     #[test]
     #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace last_release -- --ignored"]
-    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
         upgrade_roll_back_and_finish(former, ClusterVersion::V0_5);
     }
 
     #[test]
     #[ignore = "needs release 0.5.0, as above"]
-    fn tables_move_from_the_former_release_to_this_one_and_back() {
+    fn sstables_transfer_unchanged_between_releases() {
         move_tables_both_ways(former);
     }
 }
@@ -42,13 +42,13 @@ mod release_0_4 {
 
     #[test]
     #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace release_0_4 -- --ignored"]
-    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
         upgrade_roll_back_and_finish(former, ClusterVersion::V0_4);
     }
 
     #[test]
     #[ignore = "needs release 0.4.0, as above"]
-    fn tables_move_from_the_former_release_to_this_one_and_back() {
+    fn sstables_transfer_unchanged_between_releases() {
         move_tables_both_ways(former);
     }
 }
@@ -62,13 +62,13 @@ mod release_0_3 {
 
     #[test]
     #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace release_0_3 -- --ignored"]
-    fn under_load_a_cluster_is_upgraded_taken_back_upgraded_and_finished() {
+    fn cluster_under_load_survives_upgrade_rollback_and_finish() {
         upgrade_roll_back_and_finish(former, ClusterVersion::V0_3);
     }
 
     #[test]
     #[ignore = "needs release 0.3.0, as above"]
-    fn tables_move_from_the_former_release_to_this_one_and_back() {
+    fn sstables_transfer_unchanged_between_releases() {
         move_tables_both_ways(former);
     }
 }
@@ -152,7 +152,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     }
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
     let says =
-        |part: &str| eventually(|| holds(status(), |it| String::from_utf8_lossy(&it.stdout).contains(part)));
+        |part: &str| eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)));
     says(&format!("cluster version: {version}\n"));
     says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
     check_watches_and_expiry(&cluster, version, &mut mirror);
@@ -180,7 +180,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
         );
     }
     let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
-    eventually(|| holds(older_client(), |it| it.status.success()));
+    eventually(|| holds(older_client(), |output| output.status.success()));
 }
 
 /// While releases are mixed, the request is rejected. The exception is a meta shard leader of release 0.4 or
@@ -200,7 +200,7 @@ fn check_mutations(cluster: &Processes, version: ClusterVersion) {
     if version < ClusterVersion::V0_5 {
         let client = cluster.client();
         let error = || client.write_blocking(&no_op).unwrap_err().to_string();
-        eventually(|| holds(error(), |it| it.contains("`floe upgrade finish`")));
+        eventually(|| holds(error(), |text| text.contains("`floe upgrade finish`")));
         return;
     }
     for address in cluster.addresses() {
@@ -253,7 +253,7 @@ fn move_tables_both_ways(former: fn() -> Command) {
         await_cluster(&client, |status| status.nodes[from - 1].state == NodeState::Gone);
         cluster[from].kill();
         assert!(
-            tables_in(&cluster[from + 1].data).iter().any(|it| sent.contains(it)),
+            tables_in(&cluster[from + 1].data).iter().any(|table| sent.contains(table)),
             "only rows left node {from}"
         );
         assert!(

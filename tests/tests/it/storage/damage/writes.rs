@@ -15,7 +15,7 @@ fn with_corrupt_row(nodes: u64) -> Cluster {
 }
 
 #[test]
-fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn addition_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let client = cluster.client(1);
 
@@ -33,7 +33,7 @@ fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
 }
 
 #[test]
-fn a_transaction_whose_addition_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn transactional_addition_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let transaction = cluster.client(1).begin();
     transaction.add(key(CORRUPT_ROW), 1);
@@ -49,7 +49,7 @@ fn extend_corrupt_row() -> WriteBatch {
 }
 
 #[test]
-fn a_mutation_that_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn mutation_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let error = cluster.client(1).write_blocking(&extend_corrupt_row()).unwrap_err();
     assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
@@ -59,7 +59,7 @@ fn a_mutation_that_meets_a_bad_block_does_not_stop_an_only_copy() {
 }
 
 #[test]
-fn a_mutation_that_meets_a_bad_block_applies_once_and_the_replica_is_repaired() {
+fn mutation_on_corrupt_row_applies_once_and_replica_is_repaired() {
     // The corrupt replica is first the leader, and then a follower.
     for leader in [1, 2] {
         let mut cluster = with_corrupt_row(3);

@@ -69,7 +69,7 @@ fn under_load(client: &Client, action: impl FnOnce(&dyn Fn() -> i64) + Send) -> 
 }
 
 #[test]
-fn mutations_count_once_while_the_only_replica_moves() {
+fn mutations_apply_once_while_sole_replica_moves() {
     let dir = temp_dir();
     let (nodes, client) = start(dir.path(), 1);
     let endpoint = &nodes[1].address;
@@ -86,7 +86,7 @@ fn mutations_count_once_while_the_only_replica_moves() {
 }
 
 #[test]
-fn a_backup_under_load_has_whole_batches_and_its_counters_continue() {
+fn backup_under_mutation_load_has_whole_batches_and_usable_counters() {
     let dir = temp_dir();
     let (_nodes, client) = start(dir.path(), 3);
     let mut taken = None;
@@ -108,7 +108,7 @@ fn a_backup_under_load_has_whole_batches_and_its_counters_continue() {
 
 /// The survivor restarts without a majority, so it cannot ask the meta shard whether mutations are allowed.
 #[test]
-fn mutations_continue_from_the_survivor_of_a_recovery() {
+fn mutations_apply_once_after_recovery_from_lone_survivor() {
     let dir = temp_dir();
     let (mut nodes, client) = start(dir.path(), 3);
     // Every majority now includes node 1, so it has all acknowledged writes.
