@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Run it before a change brings a new version of a format. The process ends as if it were killed: there are tables or
-//! snapshots, and a log that goes on behind them. `rows.tsv` beside them has what must be found: key, version, value.
+//! snapshots, and a WAL that continues after them. `rows.tsv` beside them has what must be found: key, version, value.
 
 use floe::{Client, Config, Engine, Member, NodeId, ScanOptions, Store, WriteBatch};
 use floe_tests::ports::free_ports;

@@ -58,8 +58,16 @@ pub const TARGETS: &[Target] = &[
     Target { name: "frame", run: frame, examples: frames },
     Target { name: "hello", run: hello, examples: || vec![Hello::of_client(7).encode().to_vec()] },
     Target { name: "wal_record", run: wal_record, examples: wal_records },
-    Target { name: "boot_record", run: boot_record, examples: || vec![a_boot_record().encode().to_vec()] },
-    Target { name: "dump", run: snapshot, examples: || vec![a_snapshot(), a_descriptor().encode().to_vec()] },
+    Target {
+        name: "boot_record",
+        run: boot_record,
+        examples: || vec![example_boot_record().encode().to_vec()],
+    },
+    Target {
+        name: "dump",
+        run: snapshot,
+        examples: || vec![example_snapshot(), example_descriptor().encode().to_vec()],
+    },
     Target { name: "table_manifest", run: table_manifest::run, examples: table_manifest::examples },
     Target { name: "peers", run: peers::run, examples: peers::examples },
     Target { name: "transaction", run: transaction::run, examples: transaction::examples },
@@ -79,7 +87,7 @@ fn aligned(bytes: &[u8]) -> Bytes {
 }
 
 /// Encodes a batch as a frame, including its header.
-fn on_the_wire(batch: &PeerBatch) -> Vec<u8> {
+fn encode_frame(batch: &PeerBatch) -> Vec<u8> {
     encode(batch).parts.concat()
 }
 
@@ -98,9 +106,9 @@ pub fn frame(bytes: &[u8]) {
     // Try the body as each kind of frame, whatever the header says.
     let body = aligned(body);
     if let Ok(batch) = decode(body.clone()) {
-        let again = on_the_wire(&batch);
+        let again = encode_frame(&batch);
         let again = decode(aligned(&again[codec::HEADER_LEN..])).expect("what was encoded can be decoded");
-        assert_eq!(again, batch, "a batch changed on its way");
+        assert_eq!(again, batch, "a batch does not round-trip");
     }
     for message in codec::decode_client_batch(body.clone()).map_or(Vec::new(), |batch| batch.messages) {
         if let codec::ClientMessage::Request { request, payload, .. } = message {
@@ -115,7 +123,7 @@ pub fn frame(bytes: &[u8]) {
         assert_eq!(
             ControlMessage::decode(&aligned(&again[codec::HEADER_LEN..])),
             Ok(message),
-            "a message changed on its way"
+            "a message does not round-trip"
         );
     }
     if let Ok(info) = decode_info(&body) {
@@ -123,7 +131,7 @@ pub fn frame(bytes: &[u8]) {
         assert_eq!(
             decode_info(&aligned(&again[codec::HEADER_LEN..])),
             Ok(info),
-            "an info changed on its way"
+            "an info does not round-trip"
         );
     }
 }
@@ -141,7 +149,7 @@ fn frames() -> Vec<Vec<u8>> {
     let nodes = MapInfo { nodes: vec![1], addresses: vec!["host:1".into()], ..MapInfo::default() };
     let infos = [Info::AskMap { known: 3 }, Info::Map(nodes), Info::Status(NodeStatus::default())];
     let infos = infos.iter().map(|info| encode_info(info).expect("it is small"));
-    infos.chain([on_the_wire(&batch), short_rows(), short_client_rows()]).chain(control_frames()).collect()
+    infos.chain([encode_frame(&batch), short_rows(), short_client_rows()]).chain(control_frames()).collect()
 }
 
 fn short_rows() -> Vec<u8> {
@@ -174,11 +182,11 @@ fn short_client_rows() -> Vec<u8> {
 
 fn control_frames() -> [Vec<u8>; 2] {
     let mut plan = Plan::default();
-    plan.orders.push((1, 2, RecoveryOrder::Found(a_descriptor().encode())));
+    plan.orders.push((1, 2, RecoveryOrder::Found(example_descriptor().encode())));
     let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
     let absorb = TransactionRequest::Leader(
         (1, 2),
-        LeaderRequest::Merge(MergeRequest::Absorb(a_snapshot().into())).into(),
+        LeaderRequest::Merge(MergeRequest::Absorb(example_snapshot().into())).into(),
     );
     [
         ControlMessage::Request { id: 1, remaining_ns: 2, request },
@@ -191,7 +199,7 @@ fn control_frames() -> [Vec<u8>; 2] {
 pub fn hello(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<HELLO_LEN>() else { return };
     if let Ok(hello) = Hello::parse(bytes) {
-        assert_eq!(Hello::parse(&hello.encode()), Ok(hello), "a hello changed on its way");
+        assert_eq!(Hello::parse(&hello.encode()), Ok(hello), "a hello does not round-trip");
     }
 }
 
@@ -213,7 +221,7 @@ pub fn wal_record(bytes: &[u8]) {
             let mut again = vec![0; item_len(&item)];
             encode_item(&item, 0, &mut again);
             let (back, ..) = parse_item(&again, 0).expect("what was encoded can be parsed");
-            assert_eq!(back, item, "a record changed on its way");
+            assert_eq!(back, item, "a record does not round-trip");
         }
     }
 }
@@ -232,17 +240,22 @@ fn wal_records() -> Vec<Vec<u8>> {
         shard,
         replica,
         home_epoch: 1,
-        descriptor: a_descriptor().encode(),
+        descriptor: example_descriptor().encode(),
         hard_state,
         flushed: Mark::new(1, 4),
         generation: 2,
         entries: vec![entry(5), entry(6)],
         lowest_replica: 4,
     };
-    let part =
-        floe_wal::record::ResetPart { state, snapshot: a_snapshot().into(), id: 1, part: 0, last: true };
+    let part = floe_wal::record::ResetPart {
+        state,
+        snapshot: example_snapshot().into(),
+        id: 1,
+        part: 0,
+        last: true,
+    };
     let mark = Mark::new(2, 9);
-    let descriptor = a_descriptor().encode();
+    let descriptor = example_descriptor().encode();
     let records = [
         Record::Entries { shard, replica, entries: vec![entry(7), entry(8)] },
         Record::HardState { shard, replica, state: hard_state },
@@ -269,11 +282,11 @@ pub fn boot_record(bytes: &[u8]) {
         bytes[body..].copy_from_slice(&crc.to_le_bytes());
     }
     if let Ok(record) = BootRecord::decode(&bytes) {
-        assert_eq!(BootRecord::decode(&record.encode()), Ok(record), "a boot record changed on its way");
+        assert_eq!(BootRecord::decode(&record.encode()), Ok(record), "a boot record does not round-trip");
     }
 }
 
-fn a_boot_record() -> BootRecord {
+fn example_boot_record() -> BootRecord {
     let sets = vec![StreamSet { first: 1, cores: 2 }, StreamSet { first: 3, cores: 1 }];
     BootRecord {
         cluster: 1,
@@ -304,17 +317,17 @@ pub fn snapshot(bytes: &[u8]) {
         assert_eq!(
             Descriptor::decode(&descriptor.encode()),
             Ok(descriptor),
-            "a descriptor changed on its way"
+            "a descriptor does not round-trip"
         );
     }
 }
 
-fn a_descriptor() -> Descriptor {
+fn example_descriptor() -> Descriptor {
     pre_split(&[NodeId(1), NodeId(2), NodeId(3)], 2, 3).remove(1)
 }
 
-fn a_snapshot() -> Vec<u8> {
-    let descriptor = a_descriptor();
+fn example_snapshot() -> Vec<u8> {
+    let descriptor = example_descriptor();
     let membership = descriptor.membership();
     let head = DumpHead { shard: descriptor.shard, mark: Mark::new(3, 9), descriptor, membership };
     let mut results = Results::default();
@@ -374,7 +387,7 @@ pub fn rows(bytes: &[u8]) {
             let body = written.strip_suffix('\n').expect("a line has an end");
             let shape =
                 Shape { value: Some(["2", "value"][usize::from(format == Format::Ndjson)].into()), ..shape };
-            assert_eq!(shape.row(body.as_bytes()), Ok((key, value)), "a row changed on its way");
+            assert_eq!(shape.row(body.as_bytes()), Ok((key, value)), "a row does not round-trip");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! delay.
 //!
 //! It can also inject faults that TCP is supposed to prevent: a part of the stream can be lost, duplicated or
-//! corrupted ([`Spoil`]).
+//! corrupted ([`StreamFault`]).
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -21,14 +21,14 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// A fault to inject into the next chunk of data in each direction, on whichever connection carries one first.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
-pub enum Spoil {
+pub enum StreamFault {
     /// The chunk is dropped, but later data still arrives.
     Lost = 1,
     /// The chunk's last byte is duplicated. Duplicating the whole chunk would often replay complete requests, and
     /// protocols on top of TCP are not designed to handle that.
-    Repeated = 2,
+    Duplicated = 2,
     /// One bit of the chunk is flipped.
-    Damaged = 3,
+    Corrupted = 3,
 }
 
 /// Forwards connections until it is dropped.
@@ -44,13 +44,13 @@ struct State {
     delay_ms: AtomicU64,
     /// The bandwidth limit for each direction of each connection, in bytes per second. 0 means unlimited.
     rate: AtomicU64,
-    /// The pending [`Spoil`] for each direction, or 0 for none.
-    spoil: [AtomicU8; 2],
+    /// The pending [`StreamFault`] for each direction, or 0 for none.
+    fault: [AtomicU8; 2],
     /// Incrementing this closes all connections that were accepted in an earlier generation.
     generation: AtomicU64,
     closed: AtomicBool,
     /// The total number of bytes forwarded in both directions.
-    passed: AtomicU64,
+    bytes_forwarded: AtomicU64,
 }
 
 impl Proxy {
@@ -74,10 +74,10 @@ impl Proxy {
         self.address.to_string()
     }
 
-    /// Sets whether data is held back on its way to the target (`there`) and on its way from it (`back`).
-    pub fn cut(&self, there: bool, back: bool) {
-        self.state.cut[0].store(there, Ordering::Release);
-        self.state.cut[1].store(back, Ordering::Release);
+    /// Sets whether data is held back on its way to the target (`to_target`) and on its way from it (`from_target`).
+    pub fn cut(&self, to_target: bool, from_target: bool) {
+        self.state.cut[0].store(to_target, Ordering::Release);
+        self.state.cut[1].store(from_target, Ordering::Release);
     }
 
     /// Delays each chunk of data by `delay`, in both directions.
@@ -91,9 +91,9 @@ impl Proxy {
     }
 
     /// Injects a fault into the next chunk of data in each direction.
-    pub fn spoil_next(&self, how: Spoil) {
-        for spoil in self.state.spoil.iter() {
-            spoil.store(how as u8, Ordering::Release);
+    pub fn inject_fault(&self, how: StreamFault) {
+        for fault in self.state.fault.iter() {
+            fault.store(how as u8, Ordering::Release);
         }
     }
 
@@ -110,8 +110,8 @@ impl Proxy {
     }
 
     /// The number of bytes forwarded so far, in both directions.
-    pub fn passed(&self) -> u64 {
-        self.state.passed.load(Ordering::Acquire)
+    pub fn bytes_forwarded(&self) -> u64 {
+        self.state.bytes_forwarded.load(Ordering::Acquire)
     }
 }
 
@@ -131,51 +131,51 @@ fn accept_all(listener: &TcpListener, target: &str, state: &Arc<State>) {
         // If the target is down, drop the client's connection so that it sees the failure.
         let Ok(server) = TcpStream::connect(target) else { continue };
         let generation = state.generation.load(Ordering::Acquire);
-        for (way, from, to) in [(0, &client, &server), (1, &server, &client)] {
+        for (direction, from, to) in [(0, &client, &server), (1, &server, &client)] {
             let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { continue };
             let state = Arc::clone(state);
-            thread::spawn(move || pump(way, &from, &to, generation, &state));
+            thread::spawn(move || pump(direction, &from, &to, generation, &state));
         }
     }
 }
 
 /// Forwards data in one direction until either end closes the connection or the proxy resets it.
-fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, state: &State) {
-    // The extra byte leaves room for `Spoil::Repeated`.
+fn pump(direction: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, state: &State) {
+    // The extra byte leaves room for `StreamFault::Repeated`.
     let mut chunk = vec![0; CHUNK_BYTES + 1];
-    let lives = || state.generation.load(Ordering::Acquire) == generation;
+    let is_current = || state.generation.load(Ordering::Acquire) == generation;
     let is_set = from.set_nonblocking(false).and_then(|()| from.set_read_timeout(Some(POLL)));
     let _ = to.set_nodelay(true);
     let mut free_at = Instant::now();
-    while is_set.is_ok() && lives() {
-        if state.cut[way].load(Ordering::Acquire) {
+    while is_set.is_ok() && is_current() {
+        if state.cut[direction].load(Ordering::Acquire) {
             thread::sleep(POLL);
             continue;
         }
         match from.read(&mut chunk[..CHUNK_BYTES]) {
             Ok(0) => break,
-            Ok(got) => {
+            Ok(len) => {
                 let delay = state.delay_ms.load(Ordering::Acquire);
                 thread::sleep(Duration::from_millis(delay));
                 if let rate @ 1.. = state.rate.load(Ordering::Acquire) {
                     // Give credit for up to `POLL` of oversleeping, so that it doesn't lower the rate.
                     let earliest = free_at.max(Instant::now() - POLL);
-                    free_at = earliest + Duration::from_secs(got as u64) / rate as u32;
+                    free_at = earliest + Duration::from_secs(len as u64) / rate as u32;
                     thread::sleep(free_at.saturating_duration_since(Instant::now()));
                 }
 
                 // If a partition began in the meantime, it also holds back this chunk.
-                while state.cut[way].load(Ordering::Acquire) && lives() {
+                while state.cut[direction].load(Ordering::Acquire) && is_current() {
                     thread::sleep(POLL);
                 }
-                if !lives() {
+                if !is_current() {
                     break;
                 }
 
                 // Count the bytes before the other end can see them.
-                state.passed.fetch_add(got as u64, Ordering::AcqRel);
-                let spoil = state.spoil[way].swap(0, Ordering::AcqRel);
-                if to.write_all(corrupted(spoil, &mut chunk, got)).is_err() {
+                state.bytes_forwarded.fetch_add(len as u64, Ordering::AcqRel);
+                let fault = state.fault[direction].swap(0, Ordering::AcqRel);
+                if to.write_all(corrupted(fault, &mut chunk, len)).is_err() {
                     break;
                 }
             }
@@ -188,18 +188,18 @@ fn pump(way: usize, mut from: &TcpStream, mut to: &TcpStream, generation: u64, s
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// Applies the fault `how` to the first `got` bytes of `chunk`, and returns the bytes to forward.
-fn corrupted(how: u8, chunk: &mut [u8], got: usize) -> &[u8] {
+/// Applies the fault `how` to the first `len` bytes of `chunk`, and returns the bytes to forward.
+fn corrupted(how: u8, chunk: &mut [u8], len: usize) -> &[u8] {
     match how {
-        0 => &chunk[..got],
-        how if how == Spoil::Lost as u8 => &[],
-        how if how == Spoil::Repeated as u8 => {
-            chunk[got] = chunk[got - 1];
-            &chunk[..=got]
+        0 => &chunk[..len],
+        how if how == StreamFault::Lost as u8 => &[],
+        how if how == StreamFault::Duplicated as u8 => {
+            chunk[len] = chunk[len - 1];
+            &chunk[..=len]
         }
         _ => {
-            chunk[got / 2] ^= 0x10;
-            &chunk[..got]
+            chunk[len / 2] ^= 0x10;
+            &chunk[..len]
         }
     }
 }
@@ -216,13 +216,15 @@ mod tests {
         let (mut server, _) = target.accept().unwrap();
         // Time out instead of hanging if the data never arrives.
         server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        for (how, arrives) in
-            [(Spoil::Lost, &b"next"[..]), (Spoil::Repeated, b"pieceenext"), (Spoil::Damaged, b"pi\x75cenext")]
-        {
-            let before = proxy.passed();
-            proxy.spoil_next(how);
+        for (how, arrives) in [
+            (StreamFault::Lost, &b"next"[..]),
+            (StreamFault::Duplicated, b"pieceenext"),
+            (StreamFault::Corrupted, b"pi\x75cenext"),
+        ] {
+            let before = proxy.bytes_forwarded();
+            proxy.inject_fault(how);
             client.write_all(b"piece").unwrap();
-            while proxy.passed() < before + 5 {
+            while proxy.bytes_forwarded() < before + 5 {
                 thread::sleep(POLL);
             }
             client.write_all(b"next").unwrap();
@@ -230,7 +232,7 @@ mod tests {
             let end = server.read_exact(&mut read);
             assert_eq!(read, arrives, "{how:?}: {end:?}");
             // Nothing was sent in the other direction, so its fault is still pending. Clear it.
-            proxy.state.spoil[1].store(0, Ordering::Release);
+            proxy.state.fault[1].store(0, Ordering::Release);
         }
     }
 
@@ -254,7 +256,7 @@ mod tests {
         proxy.heal();
         server.read_exact(&mut byte).unwrap();
         assert_eq!(&byte, b"b");
-        assert_eq!(proxy.passed(), 3);
+        assert_eq!(proxy.bytes_forwarded(), 3);
         proxy.reset();
         assert_eq!(client.read(&mut byte).unwrap_or(0), 0);
     }

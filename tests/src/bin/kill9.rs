@@ -70,7 +70,7 @@ fn main() -> ExitCode {
 
 /// The bounds on the value that one writer's key may hold.
 #[derive(Clone, Copy, Default)]
-struct Book {
+struct ValueBounds {
     acknowledged: u64,
     tried: u64,
 }
@@ -79,7 +79,8 @@ fn parent(args: &Args) -> Result<(), Box<dyn Error>> {
     if args.dir.exists() {
         std::fs::remove_dir_all(&args.dir)?;
     }
-    let mut books: BTreeMap<u32, Book> = (0..args.writers).map(|writer| (writer, Book::default())).collect();
+    let mut all_bounds: BTreeMap<u32, ValueBounds> =
+        (0..args.writers).map(|writer| (writer, ValueBounds::default())).collect();
     let mut total = 0;
     for round in 0..=args.rounds {
         // Switch the number of cores on every tenth restart, so that recovery from another core count is tested
@@ -89,7 +90,7 @@ fn parent(args: &Args) -> Result<(), Box<dyn Error>> {
         let stdout = child.stdout.take().ok_or("the child has no standard output")?;
         let delay = Duration::from_millis(150 + u64::from(round * 37 % 400));
         let last = round == args.rounds;
-        let acknowledged = follow(&mut child, stdout, delay, last, &mut books)
+        let acknowledged = follow(&mut child, stdout, delay, last, &mut all_bounds)
             .map_err(|error| format!("round {round}: {error}"))?;
         total += acknowledged;
         eprintln!("round {round}: {acknowledged} writes acknowledged, {total} in all, none lost");
@@ -129,7 +130,7 @@ fn follow(
     stdout: ChildStdout,
     delay: Duration,
     last: bool,
-    books: &mut BTreeMap<u32, Book>,
+    all_bounds: &mut BTreeMap<u32, ValueBounds>,
 ) -> Result<u64, Box<dyn Error>> {
     let mut acknowledged = 0;
     let mut kill_at = None;
@@ -161,36 +162,36 @@ fn follow(
         else {
             continue;
         };
-        let book = books.get_mut(&writer).ok_or_else(|| format!("unknown writer {writer}"))?;
+        let bounds = all_bounds.get_mut(&writer).ok_or_else(|| format!("unknown writer {writer}"))?;
         match kind {
-            "t" => book.tried = book.tried.max(value),
+            "t" => bounds.tried = bounds.tried.max(value),
             "a" => {
-                book.acknowledged = book.acknowledged.max(value);
+                bounds.acknowledged = bounds.acknowledged.max(value);
                 acknowledged += 1;
             }
-            "r" if value < book.acknowledged => {
+            "r" if value < bounds.acknowledged => {
                 return Err(format!(
                     "LOST: writer {writer} had {} acknowledged, reads {value}",
-                    book.acknowledged
+                    bounds.acknowledged
                 )
                 .into());
             }
-            "r" if value > book.tried => {
+            "r" if value > bounds.tried => {
                 return Err(format!(
                     "WRONG: writer {writer} tried {} at the most, reads {value}",
-                    book.tried
+                    bounds.tried
                 )
                 .into());
             }
             // A value that has been read must survive later restarts, as if it had been acknowledged.
-            "r" => *book = Book { acknowledged: value, tried: book.tried.max(value) },
+            "r" => *bounds = ValueBounds { acknowledged: value, tried: bounds.tried.max(value) },
             _ => {}
         }
     }
 
     child.wait()?;
     if !killed {
-        return Err("the child ended by itself".into());
+        return Err("the child exited before it was killed".into());
     }
     Ok(acknowledged)
 }
@@ -214,8 +215,10 @@ fn child(args: &Args) -> Result<(), Box<dyn Error>> {
 
     let start: Vec<u64> =
         (0..args.writers).map(|writer| read(&engines[0].client(), writer)).collect::<Result<_, _>>()?;
-    say(&start.iter().enumerate().map(|(writer, value)| format!("r {writer} {value}\n")).collect::<String>());
-    say("ready\n");
+    report(
+        &start.iter().enumerate().map(|(writer, value)| format!("r {writer} {value}\n")).collect::<String>(),
+    );
+    report("ready\n");
 
     let writers: Vec<_> = (0..args.writers)
         .map(|writer| {
@@ -264,16 +267,16 @@ fn write(client: &Client, writer: u32, from: u64) {
     let mut value = vec![0xF1; 128];
     for n in from + 1.. {
         value[..8].copy_from_slice(&n.to_le_bytes());
-        say(&format!("t {writer} {n}\n"));
+        report(&format!("t {writer} {n}\n"));
         match client.put_blocking(key(writer), &value) {
-            Ok(_) => say(&format!("a {writer} {n}\n")),
+            Ok(_) => report(&format!("a {writer} {n}\n")),
             Err(error) => eprintln!("writer {writer}: {error}"),
         }
     }
 }
 
 /// Writes whole lines to the parent and flushes them. A pipe accepts up to 4 KiB atomically.
-fn say(lines: &str) {
+fn report(lines: &str) {
     for chunk in lines.as_bytes().chunks(4096) {
         if std::io::stdout().lock().write_all(chunk).and_then(|()| std::io::stdout().flush()).is_err() {
             std::process::exit(1); // the parent is gone

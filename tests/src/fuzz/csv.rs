@@ -16,7 +16,7 @@ pub fn run(bytes: &[u8]) {
         let quoted =
             rows.iter().map(|row| Vec::from_iter(row.iter().map(|cell| quote(cell))).join(&separator));
         let text = Vec::from_iter(quoted).join(&b"\r\n"[..]);
-        assert_eq!(read(&text[..], layout), Some((rows, text.len() as u64)), "a row changed on its way");
+        assert_eq!(read(&text[..], layout), Some((rows, text.len() as u64)), "a row does not round-trip");
     }
 }
 

@@ -11,7 +11,7 @@ pub fn run(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
     for text in [with_checksum(text.rsplit_once('.').map_or(&text, |parts| parts.0)), text] {
         if let Ok(cursor) = text.parse::<Cursor>() {
-            assert_eq!(cursor.to_string().parse(), Ok(cursor), "it changed on its way");
+            assert_eq!(cursor.to_string().parse(), Ok(cursor), "the value does not round-trip");
         }
     }
 }

@@ -13,7 +13,11 @@ pub fn run(bytes: &[u8]) {
     let Ok(mut peers) = PeerIncarnations::decode(&[body, &checksum(body).to_le_bytes()].concat()) else {
         return;
     };
-    assert_eq!(PeerIncarnations::decode(&peers.encode()).as_ref(), Ok(&peers), "it changed on its way");
+    assert_eq!(
+        PeerIncarnations::decode(&peers.encode()).as_ref(),
+        Ok(&peers),
+        "the value does not round-trip"
+    );
     peers.begin(9);
     if peers.judge(&peers.introduce(hello_of(1), NodeId(2)), &hello_of(2)).is_ok() {
         peers.record(&hello_of(2));

@@ -1,6 +1,6 @@
 //! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
-use super::{a_descriptor, aligned};
+use super::{aligned, example_descriptor};
 use floe_core::op::{HeldView, HolderRequest, Line, Op, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
@@ -17,14 +17,16 @@ use rkyv::rancor;
 /// Parses the input both as the payload of a commit step and as the body of a control frame.
 pub fn run(bytes: &[u8]) {
     if let Some(step) = TransactionStep::decode(bytes) {
-        assert_eq!(TransactionStep::decode(&payload_of(&step)), Some(step), "a step changed on its way");
+        assert_eq!(TransactionStep::decode(&payload_of(&step)), Some(step), "a step does not round-trip");
     }
     let Ok(ControlMessage::Transactions(messages)) = ControlMessage::decode(&aligned(bytes)) else { return };
     for message in messages {
         match &message {
             TransactionMessage::Request(_, _, TransactionRequest::Transact(transact)) => commit(transact),
             TransactionMessage::Request(_, _, TransactionRequest::Snapshot { spans, .. }) => {
-                spans.iter().for_each(clip)
+                for span in spans.iter() {
+                    clip(span);
+                }
             }
             TransactionMessage::Request(_, _, TransactionRequest::Leader(_, request))
                 if let LeaderRequest::Read { span, .. } = &**request =>
@@ -36,7 +38,7 @@ pub fn run(bytes: &[u8]) {
             _ => {}
         }
         let again = ControlMessage::decode(&aligned(&body_of(message.clone())));
-        assert_eq!(again, Ok(ControlMessage::Transactions(vec![message])), "a message changed on its way");
+        assert_eq!(again, Ok(ControlMessage::Transactions(vec![message])), "a message does not round-trip");
     }
 }
 
@@ -54,7 +56,7 @@ fn commit(Transact { batch, primary, .. }: &Transact) {
 }
 
 fn clip(span: &Span) {
-    let shard = a_descriptor().range;
+    let shard = example_descriptor().range;
     assert!(span.clip(&shard).is_none_or(|part| shard.covers(&part)), "{span:?} reaches beyond its shard");
 }
 
@@ -108,7 +110,7 @@ pub(super) fn examples() -> Vec<Vec<u8>> {
         Ok(TransactionReply::Leader(LeaderReply::Pages(Pages::undated(vec![page.clone()])))),
         Ok(TransactionReply::Leader(LeaderReply::Page(page))),
         Ok(TransactionReply::Snapshot(7, vec![view])),
-        Err(Failure::WrongEpoch(a_descriptor().encode())),
+        Err(Failure::WrongEpoch(example_descriptor().encode())),
         Err(Failure::Denied("the role lacks a right".into())),
     ];
     let steps = [

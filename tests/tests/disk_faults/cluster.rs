@@ -91,7 +91,9 @@ impl Cluster {
                 Config::member(dir.path().join(member.node.0.to_string()), member.node, members.clone());
             Node::new(Config { shards: 1, replication: size as usize, ..config }, store)
         }));
-        nodes.iter_mut().for_each(Node::restart);
+        for node in &mut nodes {
+            node.restart();
+        }
         let addresses = Vec::from_iter(members.into_iter().map(|member| member.address));
         let client = eventually(|| Client::connect(&addresses)).with_timeout(Duration::from_secs(2));
         await_rest(&client, size as usize);
@@ -105,8 +107,9 @@ impl Cluster {
 
     /// The position of the shard's leader in `nodes`.
     pub fn leader(&self) -> usize {
-        let leads =
-            |node: &Node| node.engine().leaders().values().any(|leader| *leader == Some(node.engine().node()));
+        let leads = |node: &Node| {
+            node.engine().leaders().values().any(|leader| *leader == Some(node.engine().node()))
+        };
         eventually(|| self.nodes.iter().position(leads).ok_or("no leader"))
     }
 
@@ -147,7 +150,9 @@ impl Cluster {
         for node in &mut self.nodes {
             node.engine = None;
         }
-        self.nodes.iter_mut().for_each(Node::restart);
+        for node in &mut self.nodes {
+            node.restart();
+        }
         let client = self.nodes[0].engine().client().with_timeout(GUARD);
         for &row in &self.acknowledged {
             let found = client.get_blocking(row.to_be_bytes()).unwrap();

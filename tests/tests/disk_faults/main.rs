@@ -3,7 +3,7 @@
 //! This is a binary of its own, because a lack of file descriptors makes all nodes of a process unhealthy. For the same
 //! reason, one test runs all cases, and those with `EMFILE` come last.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod cluster;
 mod faulty_disk;
@@ -15,7 +15,7 @@ use cluster::Cluster;
 use faulty_disk::{Fault, Target};
 use floe_core::health::ProblemKind;
 use std::time::{Duration, Instant};
-use waiting::{GUARD, ask_until, eventually, holds, side_by_side};
+use waiting::{GUARD, eventually, holds, retry_until, side_by_side};
 
 const PAUSE: Duration = Duration::from_millis(100);
 const TARGETS: [Target; 5] =
@@ -63,7 +63,7 @@ fn every_disk_fault_is_reported_and_loses_no_acknowledged_write() {
     };
     std::thread::scope(|scope| {
         scope.spawn(|| run(&[Fault::Hang]));
-        scope.spawn(a_hang_of_all_disks_causes_no_election);
+        scope.spawn(hang_of_all_disks_causes_no_election);
         scope.spawn(failing_compactions_show_in_the_metrics);
         run(&[Fault::Io, Fault::ReadOnly]);
         run(&[Fault::NoSpace, Fault::Quota, Fault::Missing]);
@@ -97,7 +97,7 @@ fn run_cell((fault, target, size): (Fault, Target, u64)) {
     }
     if size == 3 {
         // The other two nodes keep the shard available.
-        ask_until(GUARD, PAUSE, || (0..5).try_for_each(|_| cluster.put().and(cluster.get())));
+        retry_until(GUARD, PAUSE, || (0..5).try_for_each(|_| cluster.put().and(cluster.get())));
     }
 
     let node = &mut cluster.nodes[victim];
@@ -107,25 +107,27 @@ fn run_cell((fault, target, size): (Fault, Target, u64)) {
         assert!(health.contains("restart"), "{health}");
         node.restart();
     }
-    ask_until(GUARD, PAUSE, || holds(node.health(), String::is_empty));
-    ask_until(GUARD, PAUSE, || cluster.put().and(cluster.get()));
+    retry_until(GUARD, PAUSE, || holds(node.health(), String::is_empty));
+    retry_until(GUARD, PAUSE, || cluster.put().and(cluster.get()));
     cluster.verify_after_restart();
 }
 
 /// Keeps the cluster busy until the victim's health and `floe status` name the fault. The alert follows the kind.
 fn await_report(cluster: &mut Cluster, victim: usize, kind: ProblemKind, symptom: &str) {
-    ask_until(GUARD, PAUSE, || {
+    retry_until(GUARD, PAUSE, || {
         _ = cluster.put();
         _ = cluster.get();
         let node = &cluster.nodes[victim];
         holds(node.engine().health(), |problems| problems.iter().any(|problem| problem.kind == kind))?;
         holds(node.health(), |health| health.contains(symptom))?;
-        holds(cluster.status_faults(victim), |faults| faults.as_ref().is_some_and(|text| text.contains(symptom)))
+        holds(cluster.status_faults(victim), |faults| {
+            faults.as_ref().is_some_and(|text| text.contains(symptom))
+        })
     });
 }
 
 /// Only the leader notices at first, because it serves a get and nobody writes.
-fn a_hang_of_all_disks_causes_no_election() {
+fn hang_of_all_disks_causes_no_election() {
     let mut cluster = Cluster::start(3, "lsm");
     let leader = cluster.leader();
     eventually(|| holds(cluster.nodes[leader].engine().metrics().store_disk_bytes, |bytes| *bytes > 0));
@@ -136,8 +138,10 @@ fn a_hang_of_all_disks_causes_no_election() {
     for node in &cluster.nodes {
         node.switch.set(Some((Fault::Hang, Target::Everything)));
     }
-    ask_until(GUARD, PAUSE, || cluster.get().err().ok_or("gets still succeed"));
-    ask_until(GUARD, PAUSE, || holds(cluster.nodes[leader].health(), |health| health.contains("does not respond")));
+    retry_until(GUARD, PAUSE, || cluster.get().err().ok_or("gets still succeed"));
+    retry_until(GUARD, PAUSE, || {
+        holds(cluster.nodes[leader].health(), |health| health.contains("does not respond"))
+    });
 
     // This is twice as long as a congested core keeps its leaderships.
     let until = Instant::now() + Duration::from_secs(5);

@@ -2,7 +2,7 @@
 //!
 //! The limits are about a tenth above the measured counts, which `--nocapture` prints. Lower them after a gain.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod allocator;
 mod trio;

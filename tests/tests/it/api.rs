@@ -17,7 +17,9 @@ pub fn clients(cluster: &Cluster) -> [Client; 2] {
 /// Writes each key with itself as its value.
 fn fill(client: &Client, keys: impl IntoIterator<Item: AsRef<[u8]>>) {
     let puts = Vec::from_iter(keys.into_iter().map(|key| client.put(&key, &key)));
-    puts.into_iter().for_each(|put| _ = put.wait().unwrap());
+    for put in puts {
+        put.wait().unwrap();
+    }
 }
 
 fn numbered(number: usize) -> String {
@@ -29,7 +31,9 @@ fn numbered(number: usize) -> String {
 fn fill_numbered(client: &Client, count: usize) {
     for first in (0..count).step_by(1000) {
         let mut batch = WriteBatch::new();
-        (first..count.min(first + 1000)).for_each(|at| _ = batch.put(numbered(at), numbered(at)));
+        for at in first..count.min(first + 1000) {
+            batch.put(numbered(at), numbered(at));
+        }
         client.write_blocking(&batch).unwrap().written().unwrap();
     }
 }

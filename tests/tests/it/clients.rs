@@ -1,8 +1,8 @@
 //! Tests remote clients, and the responses that callers get.
 
-mod answers;
 mod connecting;
-mod large_answers;
+mod large_responses;
 pub mod many_clients;
 mod names;
+mod permanent_errors;
 pub mod remote;

@@ -1,7 +1,7 @@
 //! Tests bootstrapping, membership, placement, splits, merges and recovery.
 
+mod bootstrap;
 mod elastic;
-mod founding;
 mod identity;
 mod late_changes;
 mod load;

@@ -27,9 +27,10 @@ pub fn copy_dir(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let from = entry.path();
         let to = to.join(entry.file_name());
-        match from.is_dir() {
-            true => copy_dir(&from, &to),
-            false => assert!(fs::copy(&from, &to).is_ok()),
+        if from.is_dir() {
+            copy_dir(&from, &to);
+        } else {
+            fs::copy(&from, &to).unwrap();
         }
     }
 }
@@ -41,8 +42,8 @@ pub fn address() -> String {
 
 /// Finds `count` consecutive ports on which nothing is listening, and that no other test gets. Returns the first.
 pub fn consecutive_ports(count: usize) -> u16 {
-    let tries = std::iter::repeat_with(|| free_ports(count)).take(1000);
-    tries.into_iter().find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
+    let mut attempts = std::iter::repeat_with(|| free_ports(count)).take(1000);
+    attempts.find(|ports| ports.windows(2).all(|pair| pair[1] == pair[0] + 1)).unwrap()[0]
 }
 
 /// Connects a remote client with this node as its only initial endpoint.

@@ -1,6 +1,6 @@
 //! The integration tests with real nodes, which are built as one binary.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod api;
 mod cli;

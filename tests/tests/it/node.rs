@@ -3,11 +3,11 @@
 mod counters;
 mod drivers;
 pub mod engine;
-mod fit;
 mod logs;
 mod many_cores;
 mod may_stop;
 mod monitoring;
 mod node_process;
+mod sizing;
 mod stopping;
 mod tuning;

@@ -2,11 +2,11 @@
 
 mod commands;
 mod prefixes;
+mod rejections;
 mod revocations;
 mod roles;
 mod rollout;
 mod secrets;
-mod wrong_ways;
 
 use crate::fixture::{
     GUARD, address, await_rest, drain, drivers, eventually, holds, next_round, small, temp_dir,
@@ -56,7 +56,7 @@ impl Ca {
             Vec::from_iter((1..=nodes).map(|node| Member { node: NodeId(node), address: address() }));
         let of = |&Member { node, .. }: &Member| {
             let config = Config::member(self.dir().join(node.to_string()), node, members.clone());
-            patient(Config { shards: 4, ..config }).tls(self.node(node.0))
+            with_long_elections(Config { shards: 4, ..config }).tls(self.node(node.0))
         };
         members.iter().map(of).collect()
     }
@@ -67,7 +67,7 @@ impl Ca {
 }
 
 /// Lengthens the election timeouts, so that load from other tests does not cause elections.
-fn patient(config: Config) -> Config {
+fn with_long_elections(config: Config) -> Config {
     let election_timeout_min = Duration::from_secs(1);
     let election_timeout_max = Duration::from_secs(2);
     small(Config { election_timeout_min, election_timeout_max, ..config })
@@ -91,7 +91,9 @@ fn values_of_all_sizes_pass_over_tls_with_every_driver() {
     let lens = [0, 1, 16 << 10, (64 << 10) + 1, 1_000_000, 8 << 20];
     let key = |at: usize| [(at * 50) as u8];
     let calls = Vec::from_iter(lens.iter().enumerate().map(|(at, &len)| client.put(key(at), value(len))));
-    calls.into_iter().for_each(|call| _ = call.wait().unwrap());
+    for call in calls {
+        call.wait().unwrap();
+    }
     for engine in &engines {
         let local = engine.client().with_consistency(Consistency::LinearizableLocal);
         assert!((0..lens.len()).all(|at| local.get_blocking(key(at)).unwrap().unwrap() == value(lens[at])));
@@ -113,7 +115,7 @@ fn node_joins_only_under_the_id_in_its_certificate() {
     };
     let early = join("2", ca.node(3)).err().unwrap();
     assert!(early.contains("the next node gets number 2") && early.contains("`floe cert node 2`"), "{early}");
-    assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "nobody was noted");
+    assert_eq!(client.cluster().wait().unwrap().nodes.len(), 1, "the rejected node must not be registered");
     let second = join("2", ca.node(2)).unwrap();
     let third = join("3", ca.node(3)).unwrap();
     await_rest(&client, 3);
@@ -142,8 +144,9 @@ fn certificates_can_be_renewed_while_nodes_and_clients_run() {
     ca.client("app", None);
     for (engine, files) in [(&first, ca.node(1)), (&second, ca.node(2))] {
         let new = Certificate::read(&files.cert).unwrap().remove(0);
-        let told = eventually(|| holds(engine.tls_status().unwrap(), |status| status.serial == new.serial));
-        assert_eq!(told.expires_at, new.expires_at);
+        let reported =
+            eventually(|| holds(engine.tls_status().unwrap(), |status| status.serial == new.serial));
+        assert_eq!(reported.expires_at, new.expires_at);
     }
     next_round(&client, 1);
     // From here on, only the new certificates are accepted, and a majority needs both nodes.
@@ -151,7 +154,7 @@ fn certificates_can_be_renewed_while_nodes_and_clients_run() {
     drop(second);
     let _second = open(1);
     next_round(&client.exactly_once(), 2);
-    let told = connector.ask_tls(first.address().unwrap(), GUARD).unwrap().unwrap();
+    let reported = connector.ask_tls(first.address().unwrap(), GUARD).unwrap().unwrap();
     let own = first.tls_status().unwrap();
-    assert_eq!(told, own);
+    assert_eq!(reported, own);
 }

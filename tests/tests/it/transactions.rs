@@ -13,7 +13,9 @@ mod stuck_locks;
 mod unattended_backups;
 
 use crate::api::clients;
-use crate::fixture::{GUARD, Plain, ask_until, await_that, block_on, holds, start_cluster, temp_dir};
+use crate::fixture::{
+    GUARD, MinimalMachine, await_that, block_on, holds, retry_until, start_cluster, temp_dir,
+};
 use floe::testing::Cluster;
 use floe::{
     Bytes, Client, CommandError, CommitOutcome, Engine, KeyRange, ReadError, Row, ScanOptions, TransactError,
@@ -99,15 +101,22 @@ fn transaction_reads_its_own_writes_like_a_map() {
                 let [key, end] =
                     [first, first + 1 + random.below(12) as u8].map(|byte| Bytes::from(vec![byte]));
                 match random.below(16) {
-                    0..4 => (tx.put(&key, round.to_string()), map.insert(key, round.to_string().into())).0,
-                    4 => (tx.delete(&key), map.remove(&key)).0,
-                    5 => (tx.delete_range(&key, &end), map.retain(|it, _| *it < key || *it >= end)).0,
+                    0..4 => {
+                        tx.put(&key, round.to_string());
+                        map.insert(key, round.to_string().into());
+                    }
+                    4 => {
+                        tx.delete(&key);
+                        map.remove(&key);
+                    }
+                    5 => {
+                        tx.delete_range(&key, &end);
+                        map.retain(|row, _| *row < key || *row >= end);
+                    }
                     6 | 7 => {
                         tx.add(&key, 3);
-                        map.insert(
-                            key.clone(),
-                            (map.get(&key).map_or(0, |value| number(value)) + 3).to_string().into(),
-                        );
+                        let sum = map.get(&key).map_or(0, |value| number(value)) + 3;
+                        map.insert(key, sum.to_string().into());
                     }
                     8 => assert_eq!(tx.get_blocking(&key).unwrap().as_ref(), map.get(&key)),
                     9 => assert_eq!(
@@ -117,8 +126,9 @@ fn transaction_reads_its_own_writes_like_a_map() {
                     10 => saved.push((tx.savepoint(), map.clone())),
                     11 => {
                         saved.truncate(1 + random.index(saved.len()));
-                        let (savepoint, then) = saved.last().unwrap();
-                        map = tx.rollback_to(savepoint).map(|()| then.clone()).unwrap();
+                        let (savepoint, map_at_savepoint) = saved.last().unwrap();
+                        tx.rollback_to(savepoint).unwrap();
+                        map.clone_from(map_at_savepoint);
                     }
                     _ => {
                         let [start, end] =
@@ -179,9 +189,16 @@ fn change_in_any_scanned_page_fails_commit_despite_many_deleted_rows() {
     let client = cluster.client(1);
     let mut puts = WriteBatch::new();
     let mut deletes = WriteBatch::new();
-    (0..100_000).for_each(|at| _ = (puts.put(format!("b{at}"), ""), deletes.delete(format!("b{at}"))));
-    ["a", "c", "d", "e"].into_iter().for_each(|key| _ = puts.put(key, vec![0; 600 << 10]));
-    [puts, deletes].iter().for_each(|batch| _ = client.write_blocking(batch).unwrap());
+    for at in 0..100_000 {
+        puts.put(format!("b{at}"), "");
+        deletes.delete(format!("b{at}"));
+    }
+    for key in ["a", "c", "d", "e"] {
+        puts.put(key, vec![0; 600 << 10]);
+    }
+    for batch in [puts, deletes].iter() {
+        client.write_blocking(batch).unwrap();
+    }
     for (changed, reverse) in
         [("f", false), ("a", false), ("e", false), ("f", true), ("a", true), ("d", true)]
     {
@@ -210,33 +227,34 @@ fn transaction_works_at_its_limits_and_reports_the_exceeded_one() {
             Ok::<_, TransactError>(())
         })
     };
-    let refusal = |body: &dyn Fn(&floe::Transaction)| run(body).unwrap_err().to_string();
+    let rejection = |body: &dyn Fn(&floe::Transaction)| run(body).unwrap_err().to_string();
     run(&|tx| (0..=10_000).for_each(|at| tx.put(format!("{}{at}", ["a", "h"][at % 2]), vec![1; 370])))
         .unwrap();
     let rewrite = |tx: &floe::Transaction, limit| {
         tx.put("z".repeat(floe::KEY_BYTES_MAX), "");
-        tx.scan_blocking(ScanOptions::default().limit(limit))
-            .into_iter()
-            .flatten()
-            .for_each(|row| tx.put(row.key, "x"));
+        for row in tx.scan_blocking(ScanOptions::default().limit(limit)).into_iter().flatten() {
+            tx.put(row.key, "x");
+        }
     };
     run(&|tx| rewrite(tx, 10_000)).unwrap();
     run(&|tx| rewrite(tx, 0)).unwrap();
     let fill = |tx: &floe::Transaction, keys: &[&'static str]| {
-        keys.iter().for_each(|key| tx.put(*key, vec![0; 3 << 20]))
+        for key in keys.iter() {
+            tx.put(*key, vec![0; 3 << 20]);
+        }
     };
     run(&|tx| fill(tx, &["c", "o1", "o2", "o3", "o4"])).unwrap();
     assert!(
-        refusal(&|tx| fill(tx, &["c1", "c2", "o1", "o2"]))
+        rejection(&|tx| fill(tx, &["c1", "c2", "o1", "o2"]))
             .contains("only one shard may receive more than 4194304")
     );
-    assert!(refusal(&|tx| fill(tx, &["1", "2", "3", "4", "5", "6"])).contains("at most 16777216"));
-    assert!(refusal(&|tx| tx.put("a", vec![0; floe::VALUE_BYTES_MAX + 1])).starts_with("too large"));
+    assert!(rejection(&|tx| fill(tx, &["1", "2", "3", "4", "5", "6"])).contains("at most 16777216"));
+    assert!(rejection(&|tx| tx.put("a", vec![0; floe::VALUE_BYTES_MAX + 1])).starts_with("too large"));
     assert!(
-        refusal(&|tx| (0..5000).for_each(|at| tx.delete_prefix(format!("{at}/")))).contains("at most 4096")
+        rejection(&|tx| (0..5000).for_each(|at| tx.delete_prefix(format!("{at}/")))).contains("at most 4096")
     );
-    assert!(refusal(&|tx| (0..2000).for_each(|at| tx.add(at.to_string(), 1))).contains("at most 1024"));
-    assert!(refusal(&|tx| tx.put("", "")).contains("at least one byte"));
+    assert!(rejection(&|tx| (0..2000).for_each(|at| tx.add(at.to_string(), 1))).contains("at most 1024"));
+    assert!(rejection(&|tx| tx.put("", "")).contains("at least one byte"));
     assert_eq!(
         run(&|tx| ["z", "a0", "b"].into_iter().for_each(|key| tx.add(key, 1))),
         Err(TransactError::NotACounter("a0".into()))
@@ -248,9 +266,9 @@ fn snapshot_is_stable_through_writes_and_splits_and_rejects_outside_keys() {
     let mut cluster = cluster(3, "lsm");
     let range = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
     for (client, boundary) in clients(&cluster).into_iter().zip(["c", "i"]) {
-        ["a", "b", "d", "h", "j", "z"]
-            .into_iter()
-            .for_each(|key| _ = client.put_blocking(key, vec![1; 600 << 10]).unwrap());
+        for key in ["a", "b", "d", "h", "j", "z"] {
+            client.put_blocking(key, vec![1; 600 << 10]).unwrap();
+        }
         let before = all_rows(&client);
         let snapshot = block_on(client.snapshot(&[range("y", ""), range("e", "k"), range("", "f")])).unwrap();
         client.write_across_blocking(WriteBatch::new().delete_range("", "zz")).unwrap().committed().unwrap();
@@ -266,9 +284,11 @@ fn snapshot_is_stable_through_writes_and_splits_and_rejects_outside_keys() {
             matches!(snapshot.get_blocking("k"), Err(ReadError::Refused(why)) if why.contains("outside"))
         );
         let held = || cluster.engines().map(|engine| engine.metrics().snapshots_held).sum::<u64>();
-        await_that("it is counted", || held() > 0);
+        await_that("the snapshot is counted", || held() > 0);
         drop(snapshot);
-        ask_until(Duration::from_secs(20), Duration::from_millis(20), || holds(held(), |count| *count == 0));
+        retry_until(Duration::from_secs(20), Duration::from_millis(20), || {
+            holds(held(), |count| *count == 0)
+        });
     }
     let snapshot = cluster.connect().unwrap().snapshot_blocking(&[KeyRange::all()]).unwrap();
     for node in 1..=3 {
@@ -281,7 +301,7 @@ fn snapshot_is_stable_through_writes_and_splits_and_rejects_outside_keys() {
 fn custom_state_machine_rejects_transactions() {
     let dir = temp_dir();
     let engine = Engine::builder(dir.path())
-        .machine_factory(std::sync::Arc::new(|_| Box::new(Plain(Default::default()))))
+        .machine_factory(std::sync::Arc::new(|_| Box::new(MinimalMachine(Default::default()))))
         .open()
         .unwrap();
     let refused = engine.client().write_across_blocking(WriteBatch::new().put("a", ""));

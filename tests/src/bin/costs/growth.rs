@@ -30,45 +30,63 @@ impl Growth {
     }
 }
 
-/// An operation, the size that could affect its cost, the smaller value of that size, how the cost may grow, and the
-/// function that measures it at a given size.
-struct Line(&'static str, &'static str, usize, Growth, fn(usize) -> Result<Cost>);
+/// One line of the table: an operation, and how its cost may grow.
+struct Case {
+    operation: &'static str,
+    /// The size that could affect the cost.
+    size: &'static str,
+    /// The smaller of the two values of that size.
+    n: usize,
+    growth: Growth,
+    /// Measures the operation at a given size.
+    measure: fn(usize) -> Result<Cost>,
+}
 
-const TABLE: &[Line] = &[
-    Line("get", "rows", 20_000, Constant, op::get_among_rows),
-    Line("put", "rows", 20_000, Constant, op::put_among_rows),
-    Line("conditional write", "rows", 20_000, Constant, op::conditional_write_among_rows),
-    Line("scan of ten rows", "rows", 20_000, Constant, op::short_scan_among_rows),
-    Line("scan of all rows", "rows", 20_000, Linear, op::full_scan),
-    Line("size_of", "rows", 20_000, Constant, op::size_of_rows),
-    Line("count", "rows", 10_000, Linear, op::count_rows),
-    Line("get_many", "keys", 500, Linear, op::get_many),
-    Line("batch", "keys", 500, Linear, op::batch),
-    Line("scan of the first row", "deleted rows", 5_000, Linear, op::scan_past_deleted_rows),
-    Line("get", "range deletes", 1_000, Constant, op::get_among_range_deletes),
-    Line("delete_prefix", "range deletes", 1_000, Constant, op::delete_among_range_deletes),
-    Line("scan of all rows", "range deletes", 1_000, Linear, op::scan_among_range_deletes),
-    Line("transaction of gets", "keys", 500, Linear, op::transaction_of_gets),
-    Line("transaction of puts", "keys", 1_000, Linear, op::transaction_of_puts),
-    Line("transaction of appends", "keys", 100, Linear, op::transaction_of_appends),
+const fn case(
+    operation: &'static str,
+    size: &'static str,
+    n: usize,
+    growth: Growth,
+    measure: fn(usize) -> Result<Cost>,
+) -> Case {
+    Case { operation, size, n, growth, measure }
+}
+
+const TABLE: &[Case] = &[
+    case("get", "rows", 20_000, Constant, op::get_among_rows),
+    case("put", "rows", 20_000, Constant, op::put_among_rows),
+    case("conditional write", "rows", 20_000, Constant, op::conditional_write_among_rows),
+    case("scan of ten rows", "rows", 20_000, Constant, op::short_scan_among_rows),
+    case("scan of all rows", "rows", 20_000, Linear, op::full_scan),
+    case("size_of", "rows", 20_000, Constant, op::size_of_rows),
+    case("count", "rows", 10_000, Linear, op::count_rows),
+    case("get_many", "keys", 500, Linear, op::get_many),
+    case("batch", "keys", 500, Linear, op::batch),
+    case("scan of the first row", "deleted rows", 5_000, Linear, op::scan_past_deleted_rows),
+    case("get", "range deletes", 1_000, Constant, op::get_among_range_deletes),
+    case("delete_prefix", "range deletes", 1_000, Constant, op::delete_among_range_deletes),
+    case("scan of all rows", "range deletes", 1_000, Linear, op::scan_among_range_deletes),
+    case("transaction of gets", "keys", 500, Linear, op::transaction_of_gets),
+    case("transaction of puts", "keys", 1_000, Linear, op::transaction_of_puts),
+    case("transaction of appends", "keys", 100, Linear, op::transaction_of_appends),
     // Each mutation copies the key's earlier ones, of which there are at most 1,024.
-    Line("transaction of mutations of one key", "mutations", 100, Quadratic, op::transaction_of_mutations),
-    Line("transaction with savepoints", "keys", 1_000, Linear, op::transaction_with_savepoints),
-    Line("scan of a transaction's own puts", "keys", 1_000, Linear, op::scan_of_own_puts),
-    Line("scan in a transaction", "range deletes", 400, Linear, op::scan_among_own_range_deletes),
-    Line("add to one key", "waiting callers", 4, Falling, op::contended_add),
-    Line("transaction on one key", "waiting callers", 4, Constant, op::contended_transaction),
-    Line("transaction with a shared counter", "waiting callers", 4, Falling, op::counter_beside_first_key),
-    Line("get", "shards", 50, Constant, op::get_among_shards),
-    Line("put", "shards", 50, Constant, op::put_among_shards),
-    Line("transaction in two shards", "shards", 50, Constant, op::transfer_among_shards),
-    Line("write_across in all shards", "shards", 50, Linear, op::write_across_all_shards),
-    Line("scan of all rows", "shards", 50, Linear, op::scan_of_all_shards),
-    Line("snapshot", "shards", 50, Linear, op::snapshot_of_all_shards),
-    Line("put", "watches of other keys", 100, Constant, op::put_beside_watches),
-    Line("watch", "watches of other keys", 100, Constant, op::watch_beside_watches),
-    Line("put", "open snapshots", 100, Constant, op::put_beside_snapshots),
-    Line("snapshot", "open snapshots", 100, Constant, op::snapshot_beside_snapshots),
+    case("transaction of mutations of one key", "mutations", 100, Quadratic, op::transaction_of_mutations),
+    case("transaction with savepoints", "keys", 1_000, Linear, op::transaction_with_savepoints),
+    case("scan of a transaction's own puts", "keys", 1_000, Linear, op::scan_of_own_puts),
+    case("scan in a transaction", "range deletes", 400, Linear, op::scan_among_own_range_deletes),
+    case("add to one key", "waiting callers", 4, Falling, op::contended_add),
+    case("transaction on one key", "waiting callers", 4, Constant, op::contended_transaction),
+    case("transaction with a shared counter", "waiting callers", 4, Falling, op::counter_beside_first_key),
+    case("get", "shards", 50, Constant, op::get_among_shards),
+    case("put", "shards", 50, Constant, op::put_among_shards),
+    case("transaction in two shards", "shards", 50, Constant, op::transfer_among_shards),
+    case("write_across in all shards", "shards", 50, Linear, op::write_across_all_shards),
+    case("scan of all rows", "shards", 50, Linear, op::scan_of_all_shards),
+    case("snapshot", "shards", 50, Linear, op::snapshot_of_all_shards),
+    case("put", "watches of other keys", 100, Constant, op::put_beside_watches),
+    case("watch", "watches of other keys", 100, Constant, op::watch_beside_watches),
+    case("put", "open snapshots", 100, Constant, op::put_beside_snapshots),
+    case("snapshot", "open snapshots", 100, Constant, op::snapshot_beside_snapshots),
 ];
 
 /// Measures and prints the lines that contain `filter`. Fails if a cost grows too fast.
@@ -79,7 +97,7 @@ pub fn check(filter: &str) -> Result {
     );
     let mut measured = 0;
     let mut failed = Vec::new();
-    for &Line(operation, size, n, growth, measure) in TABLE {
+    for &Case { operation, size, n, growth, measure } in TABLE {
         let name = format!("{operation}, by {size}");
         if !name.contains(filter) {
             continue;

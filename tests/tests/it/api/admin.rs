@@ -33,10 +33,10 @@ fn admin_tune_changes_only_the_given_node() {
             let settings = block_on(admin.tune(NodeId(node), &[("election_timeout_max", &text)])).unwrap();
             let setting = settings.iter().find(|setting| setting.name == "election_timeout_max").unwrap();
             assert_eq!(setting.source, SettingSource::Tuned);
-            let has_it =
+            let has_new_value =
                 |engine: &&floe::Engine| engine.settings().config.election_timeout_max.as_millis() == value;
             assert_eq!(
-                Vec::from_iter(cluster.engines().filter(has_it).map(floe::Engine::node)),
+                Vec::from_iter(cluster.engines().filter(has_new_value).map(floe::Engine::node)),
                 [NodeId(node)]
             );
             assert_eq!(admin.tune_blocking(NodeId(node), &[]), Ok(settings));

@@ -15,12 +15,13 @@ fn get_many_returns_values_in_request_order() {
     let cluster = start_cluster(1, |node| node.boundaries([numbered(1000), numbered(4000)]));
     fill_numbered(&cluster.client(1), 5000);
     // The keys are out of order, a sixth of them do not exist, and each is requested twice.
-    let asked = Vec::from_iter((0..12_000).map(|at| at * 7 % 6000));
-    let expected = Vec::from_iter(asked.iter().map(|&at| (at < 5000).then(|| numbered(at).into())));
+    let requested = Vec::from_iter((0..12_000).map(|at| at * 7 % 6000));
+    let expected = Vec::from_iter(requested.iter().map(|&at| (at < 5000).then(|| numbered(at).into())));
     for client in clients(&cluster) {
-        assert!(client.get_many_blocking(asked.iter().copied().map(numbered)).unwrap() == expected);
+        assert!(client.get_many_blocking(requested.iter().copied().map(numbered)).unwrap() == expected);
         assert!(
-            block_on(client.get_many(asked[..600].iter().copied().map(numbered))).unwrap() == expected[..600]
+            block_on(client.get_many(requested[..600].iter().copied().map(numbered))).unwrap()
+                == expected[..600]
         );
         assert_eq!(client.get_many_blocking([""; 0]), Ok(Vec::new()));
         assert_eq!(client.get_many_blocking(["a", ""]), Err(ReadError::Invalid(CommandError::EmptyKey)));
@@ -165,7 +166,9 @@ fn batch_size_bytes_matches_the_enforced_limit() {
     assert_eq!(client.write_blocking(&batch_with(room + 1)), Err(WriteError::Invalid(too_large)));
 
     let mut sums = WriteBatch::new();
-    (0..100).for_each(|at| _ = sums.if_version(numbered(at), 1).add(numbered(at), 1));
+    for at in 0..100 {
+        sums.if_version(numbered(at), 1).add(numbered(at), 1);
+    }
     let encoded = floe_shard::encode(&sums, 1).unwrap().len();
     assert!((encoded..=encoded + 16).contains(&sums.size_bytes()), "{encoded}, {}", sums.size_bytes());
 }

@@ -1,7 +1,7 @@
 //! Tests `Engine::builder` and `floe::testing::Cluster`.
 
 use super::{all_keys, fill};
-use crate::fixture::{Plain, start_cluster, temp_dir};
+use crate::fixture::{MinimalMachine, start_cluster, temp_dir};
 use floe::testing::Cluster;
 use floe::{Config, Engine, EngineBuilder, NodeId, OpenError};
 use floe_shard::MemoryStore;
@@ -49,7 +49,8 @@ fn builder_reports_first_invalid_setting_without_creating_directory() {
 fn builder_accepts_config_and_custom_state_machine() {
     let dir = temp_dir();
     let builder = EngineBuilder::from(Config { shards: 2, ..Config::embedded(dir.path()) });
-    let engine = builder.clone().state_machine(|_| Box::new(Plain(MemoryStore::new()))).open().unwrap();
+    let engine =
+        builder.clone().state_machine(|_| Box::new(MinimalMachine(MemoryStore::new()))).open().unwrap();
     fill(&engine.client(), ["a", "b"]);
     assert_eq!(all_keys(&engine.client()), ["a", "b"]);
     assert_eq!(engine.client().admin().shards().len(), 2);

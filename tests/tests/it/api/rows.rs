@@ -18,7 +18,7 @@ fn streamed<T: Send>(scan: Scan<T>) -> Vec<Result<T, ReadError>> {
         while let Some(item) = stream.next().await {
             items.push(item);
         }
-        assert!(stream.next().await.is_none(), "the end stays the end");
+        assert!(stream.next().await.is_none(), "a stream that has ended must yield nothing more");
         items
     })
 }

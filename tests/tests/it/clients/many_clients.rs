@@ -1,6 +1,6 @@
 //! Tests the resources that remote clients use on a node, and checks that no client can block another.
 
-use crate::clients::remote::{cluster_with, greeted};
+use crate::clients::remote::{cluster_with, connect_raw};
 use crate::fixture::{GUARD, Process, address, await_that, client_at, drivers, floe, temp_dir};
 use floe::{BusyReason, Consistency, NodeId, Query, ShardId};
 use floe_core::protocol::codec;
@@ -35,7 +35,7 @@ fn node_does_not_need_a_thread_per_client() {
     assert!(threads() < before + CLIENTS / 10, "{before} threads became {}", threads());
 }
 
-pub fn next_answers(socket: &mut TcpStream) -> Vec<PeerMessage> {
+pub fn next_responses(socket: &mut TcpStream) -> Vec<PeerMessage> {
     let mut header = [0; HEADER_LEN];
     socket.read_exact(&mut header).unwrap();
     let mut body = vec![0; codec::parse_header(&header).unwrap().body_len()];
@@ -57,28 +57,28 @@ fn client_that_reads_no_responses_blocks_nobody_and_has_bounded_queue() {
         let request = Request::Read { shard: ShardId(1), range_epoch: 1, query, consistency };
         PeerMessage::Request { id, origin: NodeId(0), remaining_ns: GUARD.as_nanos() as u64, request }
     };
-    let mut lazy = greeted(cluster.address(1));
+    let mut slow_reader = connect_raw(cluster.address(1));
     let batch = PeerBatch { messages: (1..=GETS).map(get).collect(), ..PeerBatch::default() };
-    lazy.write_all(&codec::encode(&batch).parts.concat()).unwrap();
-    lazy.peek(&mut [0]).unwrap();
+    slow_reader.write_all(&codec::encode(&batch).parts.concat()).unwrap();
+    slow_reader.peek(&mut [0]).unwrap();
     for round in 0..5 {
         other.put_blocking("small", [round]).unwrap();
         assert_eq!(other.get_blocking("small").unwrap().unwrap()[..], [round]);
     }
     let mut values = 0;
-    let mut refused = 0;
-    while values + refused < GETS {
-        for message in next_answers(&mut lazy) {
+    let mut rejected = 0;
+    while values + rejected < GETS {
+        for message in next_responses(&mut slow_reader) {
             match message {
                 PeerMessage::Answer { answer: Answer::Value(Some(_)), .. } => values += 1,
                 PeerMessage::Answer {
                     answer: Answer::Refused(Refusal::Busy(BusyReason::Transport)), ..
-                } => refused += 1,
+                } => rejected += 1,
                 other => panic!("{other:?}"),
             }
         }
     }
-    assert!(values >= 32 && refused > 0, "{values} values, {refused} refusals");
+    assert!(values >= 32 && rejected > 0, "{values} values, {rejected} refusals");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn clients_are_served_with_every_driver_on_every_core() {
 fn clients_are_counted_and_clients_max_can_be_raised_live() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 1));
     let _first = cluster.connect().unwrap();
-    await_that("one is counted", || cluster.engine(1).metrics().clients == 1);
+    await_that("the first client is counted", || cluster.engine(1).metrics().clients == 1);
     assert!(cluster.connect().is_err());
     cluster.engine(1).tune(&[("clients_max", "2")]).unwrap();
     cluster.connect().unwrap().put_blocking("second", "client").unwrap();

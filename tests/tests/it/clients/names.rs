@@ -1,7 +1,7 @@
 //! Tests a host name that resolves to several addresses, of which the first ones hang. Each command runs with its own
 //! `/etc/hosts`.
 
-use crate::docs::containers::contained;
+use crate::docs::containers::in_namespaces;
 use crate::fixture::{Process, address, says, temp_dir};
 use floe::transport::{HELLO_LEN, REPLY_LEN};
 use floe_tests::ports::free_ports;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const MOUNTS: &str =
     "mount --bind hosts /etc/hosts; mount --bind nss /etc/nsswitch.conf; export RESOLV_MULTI=on";
 
-struct Name {
+struct HostName {
     dir: TempDir,
     /// The host name and the port.
     name: String,
@@ -25,7 +25,7 @@ struct Name {
     free: String,
 }
 
-impl Name {
+impl HostName {
     fn new() -> Option<Self> {
         let dir = temp_dir();
         let port = free_ports(1)[0];
@@ -35,7 +35,7 @@ impl Name {
         // By default `getent` hides IPv4 addresses on a machine that has only a loopback interface. Older versions
         // can't turn that off, but don't filter as long as no address family is named.
         let lookup = "getent --no-addrconfig ahosts pods || getent ahosts pods";
-        let listed = contained(dir.path(), &format!("{MOUNTS}; {lookup}"))?.output().unwrap();
+        let listed = in_namespaces(dir.path(), &format!("{MOUNTS}; {lookup}"))?.output().unwrap();
         let lines = str::from_utf8(&listed.stdout).unwrap().lines().filter(|line| line.contains("STREAM"));
         let mut all = Vec::from_iter(lines.map(|line| format!("{}:{port}", line.split(' ').next().unwrap())));
         assert_eq!(all.len(), 4, "{listed:?}");
@@ -45,7 +45,7 @@ impl Name {
     }
 
     fn floe(&self, words: &str) -> Command {
-        contained(self.dir.path(), &format!("{MOUNTS}; exec floe {words}")).unwrap()
+        in_namespaces(self.dir.path(), &format!("{MOUNTS}; exec floe {words}")).unwrap()
     }
 
     fn node(&self, words: &str) -> Process {
@@ -61,7 +61,7 @@ impl Name {
 
 #[test]
 fn clients_and_joining_nodes_skip_unresponsive_addresses() {
-    let Some(pods) = Name::new() else { return };
+    let Some(pods) = HostName::new() else { return };
     let _first = pods.node(&format!("--dir 1 --new --listen {}", pods.free));
     pods.succeeds("put key value");
     pods.succeeds("status");
@@ -70,7 +70,7 @@ fn clients_and_joining_nodes_skip_unresponsive_addresses() {
 
 #[test]
 fn client_skips_node_that_hangs_after_hello() {
-    let Some(mut pods) = Name::new() else { return };
+    let Some(mut pods) = HostName::new() else { return };
     let _node = pods.node(&format!("--dir 1 --new --listen {}", pods.free));
     let first = pods.hung.remove(0);
     let node = pods.free.clone();
@@ -89,7 +89,7 @@ fn client_skips_node_that_hangs_after_hello() {
 
 #[test]
 fn peers_skip_unresponsive_addresses() {
-    let Some(pods) = Name::new() else { return };
+    let Some(pods) = HostName::new() else { return };
     let first = address();
     let name = &pods.name;
     let members =

@@ -29,13 +29,13 @@ fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
 }
 
 /// Opens a raw connection, sends a client's hello, and checks that the node accepts it.
-pub(crate) fn greeted(address: &str) -> TcpStream {
+pub(crate) fn connect_raw(address: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     socket.write_all(&Hello::of_client(0).encode()).unwrap();
     let mut reply = [0; floe::transport::REPLY_LEN];
     socket.read_exact(&mut reply).unwrap();
-    assert_eq!(reply[8..10], [0, 0], "accepted");
+    assert_eq!(reply[8..10], [0, 0], "the hello must be accepted");
     socket
 }
 
@@ -120,11 +120,11 @@ fn remote_client_survives_rolling_restarts() {
 fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
     let cluster = cluster(3);
     // A fake node of protocol 5, which relays a real node's hello and shard map, but never responds to a request.
-    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
+    let fake_node = TcpListener::bind("127.0.0.1:0").unwrap();
     let real = cluster.address(1).to_owned();
-    let mute_address = mute.local_addr().unwrap().to_string();
+    let fake_address = fake_node.local_addr().unwrap().to_string();
     let broken = thread::spawn(move || {
-        let (mut client, _) = mute.accept().unwrap();
+        let (mut client, _) = fake_node.accept().unwrap();
         let mut node = TcpStream::connect(real).unwrap();
         let mut hello = [0; floe::transport::HELLO_LEN];
         client.read_exact(&mut hello).unwrap();
@@ -133,9 +133,9 @@ fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
         node.read_exact(&mut reply).unwrap();
         let Ok(HelloReply::Accepted(hello)) = HelloReply::parse(&reply) else { panic!("refused") };
         client.write_all(&HelloReply::Accepted(Hello { protocol_max: 5, ..hello }).encode()).unwrap();
-        let ask = encode_info(&Info::AskMap { known: 0 }).unwrap();
-        let mut asked = vec![0; ask.len()];
-        client.read_exact(&mut asked).unwrap();
+        let map_request = encode_info(&Info::AskMap { known: 0 }).unwrap();
+        let mut received_request = vec![0; map_request.len()];
+        client.read_exact(&mut received_request).unwrap();
         // The map lists only this node, so that the client cannot find another.
         let map = floe::remote::ask_map(&node.peer_addr().unwrap().to_string(), GUARD).unwrap();
         let alone = floe::MapInfo { nodes: vec![1], addresses: vec!["127.0.0.1:1".into()], ..map };
@@ -143,13 +143,13 @@ fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
         // Close the connection after the first bytes of a request, which prove that the client has sent it.
         client.read_exact(&mut [0; 64]).unwrap();
     });
-    let client = Client::connect(&[mute_address]).unwrap().with_timeout(Duration::from_secs(2));
+    let client = Client::connect(&[fake_address]).unwrap().with_timeout(Duration::from_secs(2));
     let lost = client.put_blocking("key", "value");
     assert_eq!(lost, Err(WriteError::OutcomeUnknown(UnknownReason::Disconnected)));
     broken.join().unwrap();
     let begun = Instant::now();
-    let never_left = client.put_blocking("key", "value");
-    assert_eq!(never_left, Err(WriteError::TimedOut));
+    let unsent = client.put_blocking("key", "value");
+    assert_eq!(unsent, Err(WriteError::TimedOut));
     assert!(begun.elapsed() < GUARD / 4, "a deadline of 2 s took {:?}", begun.elapsed());
 }
 
@@ -175,8 +175,8 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let shard = floe::ShardId(1);
     let epoch = floe_shard::Epoch { range: 1, membership: 1 };
     let good = encode_info(&Info::AskMap { known: 0 }).unwrap();
-    let mut spoiled = good.clone();
-    *spoiled.last_mut().unwrap() ^= 1;
+    let mut corrupted = good.clone();
+    *corrupted.last_mut().unwrap() ^= 1;
     let bad = [
         floe_core::protocol::codec::encode(&beat).parts.concat(),
         frame(vec![floe_shard::peer::PeerMessage::Raft { shard, epoch, message: vote }]),
@@ -186,17 +186,17 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
         }]),
         encode_info(&Info::Status(floe::NodeStatus::default())).unwrap(),
         vec![0xFF; 4096],
-        spoiled,
+        corrupted,
     ];
     for (at, bytes) in bad.iter().enumerate() {
-        let mut socket = greeted(address);
+        let mut socket = connect_raw(address);
         socket.write_all(bytes).unwrap();
         assert!(is_closed(socket), "kind {at} of bad bytes ends the connection");
         assert_eq!(client.get_blocking("key").unwrap().as_deref(), Some(&b"value"[..]));
     }
     let refused: u64 = cluster.engines().map(|engine| engine.metrics().messages_refused).sum();
-    assert_eq!(refused, 0, "none of it came as far as a replica");
-    let mut socket = greeted(address);
+    assert_eq!(refused, 0, "no bad frame may reach a replica");
+    let mut socket = connect_raw(address);
     socket.write_all(&good).unwrap();
     socket.read_exact(&mut [0; 32]).unwrap();
 }
@@ -205,7 +205,7 @@ fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
 fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
-    let held = [greeted(address), greeted(address)];
+    let held = [connect_raw(address), connect_raw(address)];
     // The node counts a client shortly after it accepts the hello, and before it responds to any request. So wait for a
     // response on each connection.
     for mut socket in &held {
@@ -224,7 +224,10 @@ fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
         error.contains("too many clients: node 1 serves 2") && error.contains("`clients_max`"),
         "{error}"
     );
-    assert!(!error.contains("check that `floe node` runs"), "it is: {error}");
+    assert!(
+        !error.contains("check that `floe node` runs"),
+        "the node is running, so this advice is wrong: {error}"
+    );
     drop(held);
     let until = Instant::now() + GUARD;
     while let Err(error) = Client::connect(&[address]) {
@@ -238,7 +241,7 @@ fn idle_clients_do_not_lock_out_administrators() {
     let address = cluster.address(1);
     // These send the same hello as clients of older builds and the commands do, which the node accepts beyond its
     // limit.
-    let held: Vec<_> = (0..50).map(|_| greeted(address)).collect();
+    let held: Vec<_> = (0..50).map(|_| connect_raw(address)).collect();
     for socket in &held {
         socket.set_nonblocking(true).unwrap();
     }
@@ -246,7 +249,7 @@ fn idle_clients_do_not_lock_out_administrators() {
     let until = Instant::now() + GUARD;
     // Two connections may read and write rows, and eight spare ones are kept for administration.
     while held.iter().filter(|socket| is_closed(socket)).count() < 40 {
-        assert!(Instant::now() < until, "each newcomer takes the place of one that is silent");
+        assert!(Instant::now() < until, "each new connection must evict an idle one");
     }
     let admitted = floe().args(["admit", "1", "--endpoints", address]).output().unwrap();
     assert!(admitted.status.success(), "{admitted:?}");
@@ -258,21 +261,21 @@ fn idle_clients_do_not_lock_out_administrators() {
     assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("too many clients")), "{error}");
     drop(held);
     while let Err(error) = client.put_blocking("k", "v") {
-        assert!(Instant::now() < until, "there is room now: {error}");
+        assert!(Instant::now() < until, "a slot is free now: {error}");
     }
 }
 
 #[test]
 fn stopping_node_sends_farewell_to_clients() {
     let mut cluster = cluster(1);
-    let mut socket = greeted(cluster.address(1));
-    let stops = thread::spawn(move || cluster.stop(1));
+    let mut socket = connect_raw(cluster.address(1));
+    let stopper = thread::spawn(move || cluster.stop(1));
     let farewell = floe_core::protocol::control::ControlMessage::Farewell.encode().unwrap();
-    let mut said = vec![0; farewell.len()];
-    socket.read_exact(&mut said).expect("it says something before it closes the connection");
-    assert_eq!(said, farewell);
+    let mut received = vec![0; farewell.len()];
+    socket.read_exact(&mut received).expect("the node must send a farewell before it closes the connection");
+    assert_eq!(received, farewell);
     drop(socket);
-    stops.join().unwrap();
+    stopper.join().unwrap();
 }
 
 #[test]

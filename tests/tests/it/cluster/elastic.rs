@@ -7,19 +7,19 @@ use floe::{Balance, ClusterError, Config, Engine, NodeId, NodeState, ShardId, St
 use std::path::Path;
 use std::time::Duration;
 
-fn founder(dir: &Path) -> Config {
+fn founder_config(dir: &Path) -> Config {
     small(Config { listen: Some(address()), shards: 4, cluster: 7, ..Config::embedded(dir.join("1")) })
 }
 
-fn refusal(config: Config) -> String {
-    Engine::open(config).expect_err("it is refused").to_string()
+fn open_error(config: Config) -> String {
+    Engine::open(config).expect_err("the node must not open").to_string()
 }
 
 #[test]
 fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
     let temp = temp_dir();
     let dir = temp.path();
-    let first = Engine::open(founder(dir)).unwrap();
+    let first = Engine::open(founder_config(dir)).unwrap();
     let remote = client_at(first.address().unwrap());
     next_round(&remote, 0);
     let others = ["2", "3", "4"].map(|name| join(dir, name, &first));
@@ -33,7 +33,7 @@ fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
     // This client has been idle since the first node was the only one.
     next_round(&remote, 2);
     drop(others);
-    assert!(refusal(founder(dir)).contains("start it as they are started"));
+    assert!(open_error(founder_config(dir)).contains("start it as they are started"));
     let second = Engine::open(joining(dir, "2", &address())).unwrap();
     let others = ["3", "4"].map(|name| join(dir, name, &second));
     assert_eq!((second.node(), others[1].node()), (NodeId(2), NodeId(4)));
@@ -47,9 +47,9 @@ fn cluster_grows_survives_losing_its_founder_and_restarts_at_new_addresses() {
 fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     let temp = temp_dir();
     let dir = temp.path();
-    let first = Engine::open(founder(dir)).unwrap();
-    let away = joining(dir, "2", first.address().unwrap());
-    let second = Engine::open(away.clone()).unwrap();
+    let first = Engine::open(founder_config(dir)).unwrap();
+    let second_config = joining(dir, "2", first.address().unwrap());
+    let second = Engine::open(second_config.clone()).unwrap();
     let third = join(dir, "3", &first);
     next_round(&first.client(), 0);
     let mut policy = await_rest(&first.client(), 3).policy;
@@ -59,11 +59,13 @@ fn dead_node_is_replaced_and_rejoins_after_all_its_known_peers_left() {
     drop(second);
     let others = ["4", "5", "6"].map(|name| join(dir, name, &third));
     let client = others[0].client();
-    await_cluster(&client, |status| status.nodes[1].state == NodeState::Dead && status.nodes[1].replicas == 0);
+    await_cluster(&client, |status| {
+        status.nodes[1].state == NodeState::Dead && status.nodes[1].replicas == 0
+    });
     drain(&client, first);
     drain(&client, third);
     next_round(&client, 1);
-    let second = Engine::open(away).unwrap();
+    let second = Engine::open(second_config).unwrap();
     await_cluster(&client, |status| status.nodes[1].state == NodeState::Up && second.leaders().is_empty());
     next_round(&second.client(), 2);
     client.move_replica_blocking(ShardId(3), NodeId(5), NodeId(2)).unwrap();
@@ -76,7 +78,7 @@ fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
     let temp = temp_dir();
     let dir = temp.path();
 
-    let first = Engine::open(founder(dir)).unwrap();
+    let first = Engine::open(founder_config(dir)).unwrap();
     let client = first.client();
     let at = first.address().unwrap();
     let moved = |shard, from, to| client.move_replica_blocking(ShardId(shard), NodeId(from), NodeId(to));
@@ -90,14 +92,16 @@ fn invalid_drains_moves_and_joins_are_rejected_with_reason() {
     ] {
         assert!(matches!(&result, Err(ClusterError::Refused(why)) if why.contains(reason)), "{result:?}");
     }
-    assert!(refusal(Config { store: Store::Memory, ..joining(dir, "memory", at) }).contains("state machine"));
-    assert!(refusal(Config::joining(dir.join("2"), address(), &[""; 0])).contains("join: must be"));
+    assert!(
+        open_error(Config { store: Store::Memory, ..joining(dir, "memory", at) }).contains("state machine")
+    );
+    assert!(open_error(Config::joining(dir.join("2"), address(), &[""; 0])).contains("join: must be"));
     let impatient = Config { timeout: Duration::from_millis(1), ..joining(dir, "2", &address()) };
-    assert!(refusal(impatient).contains("Specify a running node"));
-    assert_eq!(join(dir, "2", &first).node(), NodeId(2), "no refused node has used up a number");
+    assert!(open_error(impatient).contains("Specify a running node"));
+    assert_eq!(join(dir, "2", &first).node(), NodeId(2), "a rejected node must not use up a node id");
     let later = [&b"floemet9"[..], &floe_core::protocol::codec::checksum(b"floemet9").to_le_bytes()].concat();
     std::fs::write(dir.join("2/cluster.floe"), later).unwrap();
-    assert!(refusal(joining(dir, "2", at)).contains("a newer release wrote cluster.floe"));
+    assert!(open_error(joining(dir, "2", at)).contains("a newer release wrote cluster.floe"));
     std::fs::remove_file(dir.join("2/cluster.floe")).unwrap();
     next_round(&join(dir, "2", &first).client(), 0);
 }

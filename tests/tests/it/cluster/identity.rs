@@ -13,7 +13,7 @@ use std::path::Path;
 const SETTINGS: &str = "--set cores=1 --set timeout=600s";
 
 /// Grows a cluster to `count` nodes, and waits until each has a replica of every shard. Also returns the addresses.
-fn grown(dir: &Path, count: usize) -> (Processes, Vec<String>) {
+fn grow_cluster(dir: &Path, count: usize) -> (Processes, Vec<String>) {
     let mut nodes = Processes::new(dir);
     add_new(&mut nodes, &format!("--set shards=2 --set replication={count}")).start();
     for _ in 1..count {
@@ -35,8 +35,8 @@ fn start_at(node: &mut Node, address: &str) {
 }
 
 /// Waits until the node at this address has replicas, and all of them are healthy and know a leader.
-fn await_part(at: &str) {
-    await_that("the node takes part", || {
+fn await_participating(at: &str) {
+    await_that("the node is participating", || {
         let shards = ask_status(at, GUARD).unwrap().shards;
         !shards.is_empty() && shards.iter().all(|shard| shard.leader > 0 && shard.fault.is_empty())
     });
@@ -45,26 +45,30 @@ fn await_part(at: &str) {
 #[test]
 fn wiped_node_joins_with_new_id_at_its_old_address() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     start_at(nodes.add_joining(SETTINGS), &at[2]);
-    await_that("it is mistaken for node 3", || nodes[1].log().contains("n4 answers at this address"));
+    await_that("node 1 finds another node at the address of node 3", || {
+        nodes[1].log().contains("n4 answers at this address")
+    });
     client_at(&at[0]).drain(floe::NodeId(3)).wait().unwrap();
     await_cluster(&client_at(&at[0]), |status| status.nodes[2].state == NodeState::Gone);
-    await_part(&at[2]);
+    await_participating(&at[2]);
 }
 
 #[test]
 fn nodes_keep_working_after_swapping_addresses() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     next_round(&client_at(&at[0]), 0);
     nodes.kill(&[2, 3]);
     start_at(&mut nodes[2], &at[2]);
-    await_that("it is mistaken for node 3", || nodes[1].log().contains("n2 answers at this address"));
+    await_that("node 1 finds another node at the address of node 3", || {
+        nodes[1].log().contains("n2 answers at this address")
+    });
     start_at(&mut nodes[3], &at[1]);
     for at in at.iter() {
-        await_part(at);
+        await_participating(at);
     }
     next_round(&client_at(&at[0]), 1);
 }
@@ -74,12 +78,12 @@ fn nodes_keep_working_after_swapping_addresses() {
 #[test]
 fn rejected_directory_copy_does_not_take_over_original_address() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     let elsewhere = nodes.add_joining(SETTINGS).address.clone();
     copy_dir(&nodes[3].data, &nodes[4].data);
     nodes[3].start();
-    await_part(&at[2]);
+    await_participating(&at[2]);
     nodes[3].kill();
     // These restarts give the copy a higher boot epoch than the original will have.
     for _ in 0..4 {
@@ -90,8 +94,10 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
     });
     nodes[4].kill();
     nodes[3].start();
-    await_part(&at[2]);
-    await_that("its address counts", || ask_map(&at[0], GUARD).unwrap().addresses == at);
+    await_participating(&at[2]);
+    await_that("the cluster lists the address of the original", || {
+        ask_map(&at[0], GUARD).unwrap().addresses == at
+    });
 
     nodes[4].options += " --recheck";
     nodes[4].start();
@@ -101,7 +107,7 @@ fn rejected_directory_copy_does_not_take_over_original_address() {
 #[test]
 fn recheck_readmits_node_excluded_by_earlier_release() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 2);
+    let (mut nodes, at) = grow_cluster(dir.path(), 2);
     next_round(&client_at(&at[0]), 0);
     nodes[2].kill();
     // Set the first bit of the flags, as that release did when it shut a node out.
@@ -116,14 +122,14 @@ fn recheck_readmits_node_excluded_by_earlier_release() {
     assert!(notice.contains("`--recheck`"), "{notice}");
     nodes[2].options += " --recheck";
     nodes[2].start();
-    await_part(&at[1]);
+    await_participating(&at[1]);
     next_round(&client_at(&at[0]), 1);
 }
 
 #[test]
 fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
     let dir = temp_dir();
-    let (mut nodes, a) = grown(dir.path(), 3);
+    let (mut nodes, a) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     start_at(add_new(&mut nodes, "--set shards=2"), &a[2]);
     for endpoints in [&a[..1], &[a[2].clone(), a[0].clone(), a[1].clone()]] {
@@ -133,15 +139,24 @@ fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
         }
         assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 256);
     }
-    assert_eq!(client_at(&a[2]).scan_blocking(ScanOptions::default()).unwrap().len(), 0, "rows went astray");
+    assert_eq!(
+        client_at(&a[2]).scan_blocking(ScanOptions::default()).unwrap().len(),
+        0,
+        "rows were written to the other cluster"
+    );
     let split = Client::connect(&a[1..]).err();
     assert!(matches!(split, Some(ConnectError::SeveralClusters(_))), "{split:?}");
 
     let status = run_line(&format!("{},{},{}", a[2], a[0], a[1]), "status");
-    let said = String::from_utf8_lossy(&status.stdout);
-    assert!(said.contains("node 1 of another cluster") && !said.contains("FAULTY"), "{status:?}");
-    assert!(!run_line(&a[0], "tune set leases=false").status.success(), "the stranger is tuned");
-    await_that("it is dialed", || nodes[2].log().contains("reached n1 of another cluster"));
+    let output = String::from_utf8_lossy(&status.stdout);
+    assert!(output.contains("node 1 of another cluster") && !output.contains("FAULTY"), "{status:?}");
+    assert!(
+        !run_line(&a[0], "tune set leases=false").status.success(),
+        "the node of the other cluster must not be tuned"
+    );
+    await_that("node 2 dials the node of the other cluster", || {
+        nodes[2].log().contains("reached n1 of another cluster")
+    });
     for at in &a {
         assert_eq!(ask_notice(at, GUARD).unwrap(), None);
     }
@@ -174,7 +189,9 @@ fn node_warns_if_join_address_belongs_to_another_cluster() {
     }
     nodes[2].options = format!("--join {} {SETTINGS}", nodes[1].address);
     nodes[2].start();
-    await_that("it says so", || nodes[2].log().contains("its directory belongs to another cluster"));
+    await_that("the node logs the mismatch", || {
+        nodes[2].log().contains("its directory belongs to another cluster")
+    });
 }
 
 #[test]
@@ -187,7 +204,7 @@ fn node_waiting_to_join_exits_on_sigint() {
     let _waits = silent.accept().unwrap();
     node.signal("INT");
     node.await_line("stopped before it served (SIGINT)");
-    assert!(node.await_end().1.success());
+    assert!(node.await_exit().1.success());
 }
 
 #[test]
@@ -198,7 +215,9 @@ fn node_skips_own_address_when_joining() {
     nodes[1].options += &format!(" --join {own},{}", own.replace("127.0.0.1", "localhost"));
     nodes[1].log_filter = "info";
     nodes[1].begin();
-    await_that("it says why it waits", || nodes[1].log().contains("that is this node's own address"));
+    await_that("the node logs why it is waiting", || {
+        nodes[1].log().contains("that is this node's own address")
+    });
     assert!(!nodes[1].log().contains("no complete hello"), "{}", nodes[1].log());
 }
 

@@ -6,9 +6,9 @@ use crate::fixture::{eventually, holds, run_line, start_cluster};
 fn status_reports_hot_shard_core_load_and_link_latencies() {
     let cluster = start_cluster(3, |node| node.boundaries(["h", "i"]));
     eventually(|| {
-        Vec::from_iter((0..2000).map(|_| cluster.client(1).put("hot", "")))
-            .into_iter()
-            .for_each(|put| drop(put.wait()));
+        for put in Vec::from_iter((0..2000).map(|_| cluster.client(1).put("hot", ""))) {
+            drop(put.wait());
+        }
         let status = serde_json::from_slice::<serde_json::Value>(
             &run_line(cluster.address(1), "status --json").stdout,
         );

@@ -9,9 +9,9 @@ use std::time::Duration;
 use floe::remote::Connector;
 use floe::{Client, Config, Engine, RecoveryOptions};
 
-const BRIEFLY: Duration = Duration::from_millis(500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn at(node: &Engine) -> &str {
+fn address_of(node: &Engine) -> &str {
     node.address().unwrap()
 }
 
@@ -20,20 +20,20 @@ fn put(node: &Engine, value: &str) {
 }
 
 fn recover(survivor: &Engine, lost: [u64; 2]) {
-    Connector::default().recover(&[at(survivor)], &RecoveryOptions::lost(lost), |_| {}).unwrap();
+    Connector::default().recover(&[address_of(survivor)], &RecoveryOptions::lost(lost), |_| {}).unwrap();
 }
 
 #[track_caller]
 fn await_barred(node: &Engine) {
     await_that("the node's cores have ended", || node.status().cores.iter().all(|core| !core.runs));
-    let client = node.client().with_timeout(BRIEFLY);
-    for said in [
+    let client = node.client().with_timeout(SHORT_TIMEOUT);
+    for message in [
         node.notice().unwrap().text,
         client.get_blocking("k").unwrap_err().to_string(),
         client.put_blocking("k", "late").unwrap_err().to_string(),
-        Client::connect(&[at(node)]).unwrap_err().to_string(),
+        Client::connect(&[address_of(node)]).unwrap_err().to_string(),
     ] {
-        assert!(said.contains("given up as lost"), "{said}");
+        assert!(message.contains("given up as lost"), "{message}");
     }
 }
 
@@ -51,12 +51,12 @@ impl Site {
         let [second, third] = ["2", "3"].map(|name| join(dir.path(), name, &first));
         await_rest(&first.client(), 3);
         for node in [&first, &second, &third] {
-            await_that("all know all", || {
+            await_that("every node knows all three nodes", || {
                 node.cluster().is_some_and(|status| status.is_settled && status.nodes.len() == 3)
             });
         }
         put(&first, "before");
-        (Self { dir, first_addresses: [&first, &second, &third].map(|node| at(node).into()) }, first)
+        (Self { dir, first_addresses: [&first, &second, &third].map(|node| address_of(node).into()) }, first)
     }
 
     fn after_recovery() -> (Self, Engine) {
@@ -70,17 +70,17 @@ impl Site {
         small(Config::joining(self.dir.path().join(node.to_string()), listen, &[listen]))
     }
 
-    fn open_in_place(&self, node: usize) -> Engine {
+    fn open_at_old_address(&self, node: usize) -> Engine {
         Engine::open(self.config(node, &self.first_addresses[node - 1])).unwrap()
     }
 
-    fn open_elsewhere(&self, node: usize) -> Engine {
+    fn open_at_new_address(&self, node: usize) -> Engine {
         Engine::open(self.config(node, &address())).unwrap()
     }
 
     /// Starts the two lost nodes at new addresses, where they form a majority without knowing of the recovery.
     fn open_lost_side(&self) -> [Engine; 2] {
-        let second = self.open_elsewhere(2);
+        let second = self.open_at_new_address(2);
         let third = join(self.dir.path(), "3", &second);
         put(&second, "stale");
         [second, third]
@@ -92,11 +92,13 @@ fn lost_nodes_stop_serving_permanently_after_reaching_a_survivor() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let lost = site.open_lost_side();
-    let connected = Client::connect(&[at(&lost[0])]).unwrap();
-    let survivor = site.open_in_place(1);
-    lost.iter().for_each(await_barred);
+    let connected = Client::connect(&[address_of(&lost[0])]).unwrap();
+    let survivor = site.open_at_old_address(1);
+    for node in &lost {
+        await_barred(node);
+    }
     assert_eq!(connected.with_timeout(GUARD).get_blocking("k").unwrap().unwrap(), "recovered");
-    let status = floe().args(["status", "--endpoints", at(&lost[1])]).output().unwrap();
+    let status = floe().args(["status", "--endpoints", address_of(&lost[1])]).output().unwrap();
     assert!(!status.status.success() && String::from_utf8_lossy(&status.stderr).contains("given up as lost"));
     assert_eq!(survivor.client().get_blocking("k").unwrap().unwrap(), "recovered");
     drop((survivor, lost));
@@ -112,21 +114,23 @@ fn lost_nodes_stop_serving_permanently_after_reaching_a_survivor() {
 fn news_of_recovery_spreads_from_moved_survivor_to_all_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
-    let second = site.open_in_place(2);
+    let second = site.open_at_old_address(2);
     let third = join(site.dir.path(), "3", &second);
     put(&third, "stale");
-    let _survivor = site.open_elsewhere(1);
-    [second, third].iter().for_each(await_barred);
+    let _survivor = site.open_at_new_address(1);
+    for node in [second, third].iter() {
+        await_barred(node);
+    }
 }
 
 #[test]
 fn node_that_joined_after_recovery_also_bars_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     let newcomer = join(site.dir.path(), "4", &survivor);
-    await_that("the newcomer has noted the recovery", || site.dir.path().join("4/lost.floe").exists());
+    await_that("the newcomer has recorded the recovery", || site.dir.path().join("4/lost.floe").exists());
     drop((survivor, newcomer));
-    let newcomer = site.open_elsewhere(4);
-    await_barred(&join_at(site.dir.path(), "2", at(&newcomer)));
+    let newcomer = site.open_at_new_address(4);
+    await_barred(&join_at(site.dir.path(), "2", address_of(&newcomer)));
 }
 
 #[test]
@@ -135,7 +139,7 @@ fn node_that_joined_the_lost_side_is_barred_too() {
     drop(survivor);
     let lost = site.open_lost_side();
     let newcomer = join(site.dir.path(), "4", &lost[0]);
-    let _survivor = site.open_in_place(1);
+    let _survivor = site.open_at_old_address(1);
     await_barred(&newcomer);
 }
 
@@ -144,9 +148,13 @@ fn client_reaching_both_sides_follows_recovery_and_notifies_lost_nodes() {
     let (site, survivor) = Site::after_recovery();
     drop(survivor);
     let lost = site.open_lost_side();
-    let survivor = site.open_elsewhere(1);
-    let client = Client::connect(&[at(&lost[0]), at(&lost[1]), at(&survivor)]).unwrap().with_timeout(GUARD);
-    lost.iter().for_each(await_barred);
+    let survivor = site.open_at_new_address(1);
+    let client = Client::connect(&[address_of(&lost[0]), address_of(&lost[1]), address_of(&survivor)])
+        .unwrap()
+        .with_timeout(GUARD);
+    for node in &lost {
+        await_barred(node);
+    }
     assert_eq!(client.get_blocking("k").unwrap().unwrap(), "recovered");
 }
 
@@ -157,9 +165,9 @@ fn client_that_saw_recovery_never_falls_back_to_lost_nodes() {
     recover(&survivor, [2, 3]);
     client.exactly_once().put_blocking("k", "recovered").unwrap();
     drop(survivor);
-    let lost = [2, 3].map(|node| site.open_in_place(node));
-    await_that("the client has met them", || {
-        client.with_timeout(BRIEFLY).get_blocking("k").unwrap_err();
+    let lost = [2, 3].map(|node| site.open_at_old_address(node));
+    await_that("the client has notified the lost nodes", || {
+        client.with_timeout(SHORT_TIMEOUT).get_blocking("k").unwrap_err();
         lost.iter().all(|node| node.notice().is_some())
     });
 }
@@ -168,12 +176,12 @@ fn client_that_saw_recovery_never_falls_back_to_lost_nodes() {
 fn later_of_two_conflicting_recoveries_wins() {
     let (site, first) = Site::after_recovery();
     drop(first);
-    let second = site.open_in_place(2);
+    let second = site.open_at_old_address(2);
     recover(&second, [1, 3]);
     put(&second, "later");
     let first = join(site.dir.path(), "1", &second);
     await_barred(&first);
-    let client = Client::connect(&[at(&first), at(&second)]).unwrap().with_timeout(GUARD);
+    let client = Client::connect(&[address_of(&first), address_of(&second)]).unwrap().with_timeout(GUARD);
     assert_eq!(client.get_blocking("k").unwrap().unwrap(), "later");
     await_cluster(&client, |status| status.is_settled);
     assert_eq!(second.notice(), None);

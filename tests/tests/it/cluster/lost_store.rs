@@ -36,7 +36,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
             ["a different data directory", "floe evict 3", "floe admit 3"]
                 .map(|part| cluster[node].log().contains(part))
         };
-        await_that("its peers say what to do", || said() == [true; 3]);
+        await_that("the peers log what to do", || said() == [true; 3]);
         let early = ask_to_forget_store(&cluster[node].address, NodeId(3), GUARD).unwrap_err();
         assert!(early.contains("has node 3 as a member of shard"), "{early}");
     }
@@ -53,7 +53,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     let status = cluster.fails(&["status"]);
     assert!(status.contains(lost.trim_end()), "{status}");
     let lost = cluster[3].status();
-    assert!(lost.shards.is_empty(), "it founds nothing by itself: {lost:?}");
+    assert!(lost.shards.is_empty(), "the wiped node must not bootstrap any shard: {lost:?}");
     let early = cluster.fails(&["admit", "--patience", "1", "3"]);
     assert!(
         early.contains("node 3 is a member of shard") && early.contains("run `floe evict 3` first"),
@@ -85,7 +85,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     write_and_read(&cluster, 3);
     let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
     for part in ["16 shards are left, and there is no progress", "node 1 doesn't answer at", "start it"] {
-        assert!(refused.contains(part), "two of three can't lose one: {refused}");
+        assert!(refused.contains(part), "the eviction must fail while node 1 is down: {refused}");
     }
     assert!(cluster.fails(&["admit", "1"]).contains("start it first"));
     assert!(cluster.fails(&["evict", "9"]).contains("there is no node 9; the cluster's nodes are 1, 2, 3"));
@@ -119,8 +119,11 @@ fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
         let status = cluster.fails(&["status"]);
         assert!(status.contains("n3 runs on an older copy"), "{status}");
         write_and_read(&cluster, round);
-        let apart = cluster[3].status();
-        assert!(apart.shards.iter().all(|shard| shard.leader == 0), "nobody talks to it: {apart:?}");
+        let isolated = cluster[3].status();
+        assert!(
+            isolated.shards.iter().all(|shard| shard.leader == 0),
+            "no peer may talk to the outdated node: {isolated:?}"
+        );
     }
 
     cluster.says(&["evict", "3"]);

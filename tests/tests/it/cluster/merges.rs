@@ -1,6 +1,6 @@
 //! Tests shard merges on real nodes.
 
-use crate::fixture::{GUARD, Tally, await_cluster, said, temp_dir};
+use crate::fixture::{GUARD, NamedCounters, await_cluster, said, temp_dir};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use floe::machine::Machines;
@@ -32,7 +32,9 @@ fn merge_keeps_rows_and_versions_across_restart_and_stale_clients_follow() {
 
     assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
     assert_eq!(keys(&early), ["a", "x"]);
-    await_cluster(&client, |status| status.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
+    await_cluster(&client, |status| {
+        status.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1)
+    });
     for node in 1..=3 {
         cluster.stop(node);
     }
@@ -47,12 +49,12 @@ fn merge_keeps_rows_and_versions_across_restart_and_stale_clients_follow() {
 #[test]
 fn additions_apply_exactly_once_during_splits_and_merges() {
     let (cluster, client) = start(3);
-    let goes_on = &AtomicBool::new(true);
+    let is_running = &AtomicBool::new(true);
     std::thread::scope(|scope| {
         for (key, client) in [("b", client.clone()), ("h", client.exactly_once()), ("t", cluster.client(2))] {
             let client = client.with_timeout(GUARD);
             scope.spawn(move || {
-                for count in (1..).take_while(|_| goes_on.load(Relaxed)) {
+                for count in (1..).take_while(|_| is_running.load(Relaxed)) {
                     assert_eq!(client.add_blocking(key, 1).unwrap(), count);
                     client
                         .write_across_blocking(WriteBatch::new().add("a", 1).add("z", -1))
@@ -66,7 +68,7 @@ fn additions_apply_exactly_once_during_splits_and_merges() {
             client.split_all_blocking(keys)?;
             keys.iter().try_for_each(|key| client.admin().merge_blocking(key))
         });
-        goes_on.store(false, Relaxed);
+        is_running.store(false, Relaxed);
         changed.unwrap();
     });
     assert_eq!(client.add_blocking("a", 0).unwrap(), -client.add_blocking("z", 0).unwrap());
@@ -75,12 +77,14 @@ fn additions_apply_exactly_once_during_splits_and_merges() {
 #[test]
 fn rejected_merge_names_oversized_shard_or_pin() {
     let (_cluster, client) = start(1);
-    let refusal = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
+    let rejection = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
     client.split_all_blocking(&["g", "m"]).unwrap();
     client.pin(RangePin::range("x", "y")).wait().unwrap();
-    assert!(refusal("x").contains("remove the pin first"));
-    (0..3).for_each(|row| _ = client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap());
-    assert!(refusal("g").contains("the right side, shard"));
+    assert!(rejection("x").contains("remove the pin first"));
+    for row in 0..3 {
+        client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap();
+    }
+    assert!(rejection("g").contains("the right side, shard"));
     client.delete_range_blocking("h1".."i").unwrap();
     client.admin().merge_blocking("g").unwrap();
 
@@ -88,11 +92,11 @@ fn rejected_merge_names_oversized_shard_or_pin() {
     let mut policy = client.cluster().wait().unwrap().policy;
     policy.split_bytes = 2 << 20;
     client.set_policy(policy).wait().unwrap();
-    assert!(refusal("m").contains("the left side, shard 1, is too large"));
+    assert!(rejection("m").contains("the left side, shard 1, is too large"));
     client.split_blocking("h").unwrap();
     let bytes = |at: usize| client.explain(client.shards()[at].0).wait().unwrap().bytes;
     await_cluster(&client, |_| bytes(0) < 2 << 20 && bytes(1) >= 2 << 20);
-    let said = refusal("h");
+    let said = rejection("h");
     assert!(said.contains("the right side") && said.contains("would split again"), "{said}");
     assert_eq!(keys(&client), ["h0"]);
 }
@@ -102,7 +106,9 @@ fn idle_shards_merge_automatically_except_at_manual_boundaries() {
     let (mut cluster, client) = start(1);
     said(cluster.address(1), "balance --split-size 1");
     client.split_blocking("m").unwrap();
-    (0..60).for_each(|row| _ = client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap());
+    for row in 0..60 {
+        client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap();
+    }
     await_cluster(&client, |status| status.shards >= 4);
     cluster.restart(1).unwrap();
     assert!(said(cluster.address(1), "balance --split-size 512 --merge-after 1").contains("merge after 1 s"));
@@ -116,7 +122,7 @@ fn custom_machine_shards_merge_only_if_it_implements_merge() {
     for has_files in [false, true] {
         let dir = temp_dir();
         let open = |merges: bool| {
-            let machines = Machines::new(|_| Tally::default()).with_splits();
+            let machines = Machines::new(|_| NamedCounters::default()).with_splits();
             let machines = if merges { machines.with_merges() } else { machines };
             let machines = if has_files { machines.with_files(dir.path().join("tally")) } else { machines };
             let engine =
@@ -129,11 +135,11 @@ fn custom_machine_shards_merge_only_if_it_implements_merge() {
                 client.split_blocking("m").unwrap();
             }
             assert_eq!(["a", "x"].map(|name| client.execute_blocking(name, name).unwrap().reply), [sum; 2]);
-            let refusal = client.admin().merge_blocking("m").err().map(|error| error.to_string());
+            let rejection = client.admin().merge_blocking("m").err().map(|error| error.to_string());
             assert_eq!(
-                refusal.as_ref().map(|reason| reason.contains("does not implement `merge`")),
+                rejection.as_ref().map(|reason| reason.contains("does not implement `merge`")),
                 (!merges).then_some(true),
-                "{refusal:?}"
+                "{rejection:?}"
             );
             assert_eq!(client.query_blocking("x", "").unwrap(), sum);
         }

@@ -18,7 +18,7 @@ const PAGE: &str = include_str!("../../../../docs/src/recovery.md");
 const CORES: &str = "--set cores=2";
 
 /// Grows a cluster with eight shards from node 1, and returns it with a client of that node.
-fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
+fn grow_cluster(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
     let mut nodes = Processes::new(dir);
     nodes.add(&format!("--new --set shards=8 --set replication={replication} {CORES}")).start();
     nodes[1].options = format!("--join {} {CORES}", nodes[1].address);
@@ -31,7 +31,7 @@ fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
 }
 
 /// Runs a command against node 1, and returns its exit status and its combined output.
-fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
+fn run_on_first(nodes: &Processes, line: &str) -> (Option<i32>, String) {
     let Output { status, stdout, stderr } = run_line(&nodes[1].address, line);
     (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
 }
@@ -40,10 +40,13 @@ fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
 fn await_applied(nodes: &Processes) {
     let replicas = || nodes.running().flat_map(|node| node.status().shards);
     let mut committed = BTreeMap::new();
-    for it in replicas() {
-        committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)));
+    for replica in replicas() {
+        let highest = committed.entry(replica.shard).or_insert(0);
+        *highest = replica.commit.max(*highest);
     }
-    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|replica| replica.commit >= committed[&replica.shard]));
+    await_cluster(&client_at(&nodes[1].address), |_| {
+        replicas().all(|replica| replica.commit >= committed[&replica.shard])
+    });
 }
 
 /// Returns keys that cover all eight shards.
@@ -55,39 +58,50 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
 /// keep increasing, and a row must survive exactly if its shard had a voter that survived.
 fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
     let dir = temp_dir();
-    let goes_on = AtomicBool::new(true);
-    let (mut nodes, client) = grown(dir.path(), count, 3);
+    let is_running = AtomicBool::new(true);
+    let (mut nodes, client) = grow_cluster(dir.path(), count, 3);
     let is_kept = |descriptor: &Descriptor| {
-        client.explain(descriptor.shard).wait().unwrap().voters.iter().any(|&voter| !lost.contains(&(voter as usize)))
+        client
+            .explain(descriptor.shard)
+            .wait()
+            .unwrap()
+            .voters
+            .iter()
+            .any(|&voter| !lost.contains(&(voter as usize)))
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
     said(&nodes[1].address, "ttl logs/ 1d");
-    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    for key in rows() {
+        client.put_blocking(key, "before").unwrap();
+    }
     await_applied(&nodes);
     let versions = std::thread::scope(|scope| {
-        let hasty = client.with_timeout(Duration::from_secs(1));
-        let goes_on = &goes_on;
+        let impatient = client.with_timeout(Duration::from_secs(1));
+        let is_running = &is_running;
         let keys =
-            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| goes_on.load(Relaxed));
+            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| is_running.load(Relaxed));
         let load = scope.spawn(move || {
-            BTreeMap::from_iter(keys.filter_map(|key| Some((key, hasty.put_blocking(key, "load").ok()?))))
+            BTreeMap::from_iter(keys.filter_map(|key| Some((key, impatient.put_blocking(key, "load").ok()?))))
         });
         await_cluster(&client, |_| client.get_blocking([224, 2]).unwrap().is_some());
         nodes.kill(lost);
-        goes_on.store(false, Relaxed);
+        is_running.store(false, Relaxed);
         load.join().unwrap()
     });
     before_recovery(&nodes);
 
     let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
     let empty = String::from_iter(
-        missing.iter().filter(|descriptor| missing.iter().all(|left| left.shard.0 + 1 != descriptor.shard.0)).map(|descriptor| {
-            format!(
-                " --found-empty={}",
-                String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
-            )
-        }),
+        missing
+            .iter()
+            .filter(|descriptor| missing.iter().all(|left| left.shard.0 + 1 != descriptor.shard.0))
+            .map(|descriptor| {
+                format!(
+                    " --found-empty={}",
+                    String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
+                )
+            }),
     );
     let lines =
         Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
@@ -106,7 +120,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
     );
 
-    holds(outcome(&nodes, "ttl").1, |text| text.starts_with("no rows expire") && text.contains("logs/")).unwrap();
+    holds(run_on_first(&nodes, "ttl").1, |text| text.starts_with("no rows expire") && text.contains("logs/"))
+        .unwrap();
     // The ban on the lost nodes survives a crash, and a lost node that returns does no harm.
     nodes.kill(&[1]);
     for node in [1, lost[0]] {
@@ -134,17 +149,17 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
 fn status_suggests_recovery_that_works_after_losing_two_of_three_nodes() {
     lose_and_recover(3, &[2, 3], |nodes| {
         assert!(
-            outcome(nodes, "recover --lost 2")
+            run_on_first(nodes, "recover --lost 2")
                 .1
                 .contains("node 3 doesn't answer: start it, or name it as lost")
         );
-        assert!(outcome(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
-        assert!(outcome(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
-        let points = |_| {
+        assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+        assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
+        let suggests_recovery = |_| {
             std::thread::sleep(Duration::from_secs(1));
-            outcome(nodes, "status").1.contains("`floe recover --lost 2,3`")
+            run_on_first(nodes, "status").1.contains("`floe recover --lost 2,3`")
         };
-        assert!((0..90).any(points));
+        assert!((0..90).any(suggests_recovery));
     });
 }
 
@@ -162,7 +177,7 @@ fn cluster_recovers_from_losing_one_of_two_nodes() {
 fn watch_reports_gap_for_writes_lost_in_recovery() {
     let dir = temp_dir();
     let mut mirror = Mirror::default();
-    let (mut nodes, client) = grown(dir.path(), 3, 3);
+    let (mut nodes, client) = grow_cluster(dir.path(), 3, 3);
     client.put_blocking("kept", "1").unwrap();
     mirror.catch_up(&client);
     await_applied(&nodes);
@@ -184,7 +199,7 @@ fn watch_reports_gap_for_writes_lost_in_recovery() {
 #[test]
 fn range_without_surviving_replica_is_recreated_only_on_request() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
     said(&nodes[1].address, "balance --mode off");
     for _ in 0..2 {
         nodes.add_joining(CORES).start();
@@ -193,10 +208,10 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
     said(&nodes[1].address, "move 1 --from 1 --to 2");
     let version = client.put_blocking("\x01", "lost").unwrap();
     nodes.kill(&[3]);
-    assert!(outcome(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
+    assert!(run_on_first(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
     nodes[3].start();
     nodes.kill(&[2]);
-    let (status, text) = outcome(&nodes, "recover --lost 2 --accept-loss");
+    let (status, text) = run_on_first(&nodes, "recover --lost 2 --accept-loss");
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
     said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
@@ -209,7 +224,7 @@ fn range_without_surviving_replica_is_recreated_only_on_request() {
 #[test]
 fn versions_keep_increasing_when_restored_range_is_lost_twice() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
     let endpoint = nodes[1].address.clone();
     said(&endpoint, "balance --mode off");
     for _ in 0..3 {
@@ -244,8 +259,10 @@ fn versions_keep_increasing_when_restored_range_is_lost_twice() {
 #[test]
 fn lost_meta_shard_is_rebuilt_from_registry_copy() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 4, 4);
-    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    let (mut nodes, client) = grow_cluster(dir.path(), 4, 4);
+    for key in rows() {
+        client.put_blocking(key, "before").unwrap();
+    }
     await_applied(&nodes);
     let voters = client.explain(ShardId(0)).wait().unwrap().voters;
     nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
@@ -266,14 +283,14 @@ fn lost_meta_shard_is_rebuilt_from_registry_copy() {
 #[test]
 fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 6, 5);
+    let (mut nodes, client) = grow_cluster(dir.path(), 6, 5);
     let shard = ShardId(1);
     let endpoint = nodes[1].address.clone();
     let voters = || client.explain(shard).wait().unwrap().voters;
-    let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
+    let move_replica = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
     said(&endpoint, "balance --mode off");
     if voters().contains(&1) {
-        shift(1, (2..).find(|node| !voters().contains(node)).unwrap());
+        move_replica(1, (2..).find(|node| !voters().contains(node)).unwrap());
     }
 
     let version = client.put_blocking([16], "before").unwrap();
@@ -281,12 +298,12 @@ fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     nodes.kill(&[2]);
     client.split_blocking([8]).unwrap();
     client.exactly_once().put_blocking([4], "after").unwrap();
-    shift(3, 1);
+    move_replica(3, 1);
     // Restart node 1 too, because as a leader it would send a snapshot to node 2, which has to stay behind.
     nodes.kill(&[1, 3, 4, 5, 6]);
     nodes[1].start();
     nodes[2].start();
-    let (_, text) = outcome(&nodes, "recover --lost 3,4,5,6 --accept-loss");
+    let (_, text) = run_on_first(&nodes, "recover --lost 3,4,5,6 --accept-loss");
     assert!(text.contains(r#"shard 1 ("\x08".." \x00") continues from node 2"#), "{text}");
     nodes.kill(&[2]);
     nodes[2].start();

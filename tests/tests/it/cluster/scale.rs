@@ -15,7 +15,7 @@ use self::nodes::{
     start, term_sum,
 };
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
-use crate::fixture::{GUARD, Processes, await_cluster, earlier_floe, said, temp_dir};
+use crate::fixture::{GUARD, Processes, await_cluster, released_floe, said, temp_dir};
 use floe::Client;
 use std::io::Write;
 use std::path::Path;
@@ -36,8 +36,14 @@ fn put_all(client: &Client, mut keys: Vec<Vec<u8>>) {
     let until = Instant::now() + GUARD;
     while !keys.is_empty() {
         assert!(Instant::now() < until, "{} shards accept no writes", keys.len());
-        let mut puts = Vec::from_iter(keys.iter().map(|key| client.put(key, "1"))).into_iter();
-        keys.retain(|_| puts.next().unwrap().wait().is_err());
+        let puts = Vec::from_iter(keys.iter().map(|key| client.put(key, "1")));
+        let mut failed = Vec::new();
+        for (key, put) in keys.into_iter().zip(puts) {
+            if put.wait().is_err() {
+                failed.push(key);
+            }
+        }
+        keys = failed;
     }
 }
 
@@ -50,7 +56,11 @@ fn assert_leaders_even_out(nodes: &Processes, after: &str) {
         let leads = leader_counts(nodes);
         let all: usize = leads.iter().sum();
         let is_even = leads.iter().all(|led| 10 * (3 * led).abs_diff(all) <= all);
-        even_since = even_since.or(Some(begun.elapsed())).filter(|_| is_even);
+        if !is_even {
+            even_since = None;
+        } else if even_since.is_none() {
+            even_since = Some(begun.elapsed());
+        }
         sleep(SECOND);
     }
     let last = leader_counts(nodes);
@@ -124,7 +134,7 @@ fn upgrade_of_ten_thousand_shards_from_0_2_fails_no_request() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
-    nodes.start_together(|| earlier_floe("FLOE_0_2"));
+    nodes.start_together(|| released_floe("FLOE_0_2"));
     await_leaders(&nodes, SHARDS);
     let failures = under_load(&connect(&nodes), || {
         for node in NODES {
@@ -201,10 +211,17 @@ fn stall_of_all_disks_causes_no_election_or_failed_call() {
             let failures = under_load(&connect(&nodes), || {
                 sleep(2 * SECOND);
                 let stalls = std::thread::scope(|scope| {
-                    disks.each_ref().map(|disk| scope.spawn(|| disk.stall())).map(|thread| thread.join().unwrap())
+                    disks
+                        .each_ref()
+                        .map(|disk| scope.spawn(|| disk.stall()))
+                        .map(|thread| thread.join().unwrap())
                 });
                 sleep(seconds * SECOND);
-                std::thread::scope(|scope| stalls.into_iter().for_each(|stall| _ = scope.spawn(|| drop(stall))));
+                std::thread::scope(|scope| {
+                    for stall in stalls {
+                        scope.spawn(|| drop(stall));
+                    }
+                });
                 sleep(2 * SECOND);
             });
             let risen = term_sum(&nodes) - terms;

@@ -1,6 +1,8 @@
 //! Tests shard splits on real nodes: manual, by size and by load.
 
-use crate::fixture::{Plain, address, await_cluster, await_rest, client_of, join, said, small, temp_dir};
+use crate::fixture::{
+    MinimalMachine, address, await_cluster, await_rest, client_of, join, said, small, temp_dir,
+};
 use floe::{Bytes, Client, Config, Engine, RangePin, ScanOptions, Settings, Store, WriteBatch, WriteError};
 use floe_shard::MemoryStore;
 use std::collections::BTreeSet;
@@ -8,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn founder(dir: &Path) -> Config {
+fn founder_config(dir: &Path) -> Config {
     small(Config { listen: Some(address()), cores: 2, ..Config::embedded(dir.join("1")) })
 }
 
@@ -29,7 +31,7 @@ fn fill(client: &Client, rows: usize) {
     }
 }
 
-fn assert_whole(client: &Client, rows: usize) {
+fn assert_all_rows(client: &Client, rows: usize) {
     let keys =
         |options| Vec::from_iter(client.scan_blocking(options).unwrap().into_iter().map(|row| row.key));
     assert_eq!(keys(ScanOptions::default()), Vec::from_iter((0..rows).map(key)));
@@ -55,13 +57,17 @@ fn manual_split_keeps_open_scan_and_survives_core_count_change() {
         let mut pages = client.pages(ScanOptions::default());
         let mut rows = pages.next_blocking().unwrap().unwrap();
         client.split_all_blocking(&[key(400), key(100), key(500), key(100)]).unwrap();
-        assert!(client.put_blocking(key(599), "new").unwrap() > before, "versions go on rising");
+        assert!(client.put_blocking(key(599), "new").unwrap() > before, "versions must keep increasing");
         rows.extend(std::iter::from_fn(|| pages.next_blocking()).flat_map(Result::unwrap));
-        assert_eq!((rows.len(), &rows[599].value.value[..]), (600, &b"old"[..]), "one snapshot");
+        assert_eq!(
+            (rows.len(), &rows[599].value.value[..]),
+            (600, &b"old"[..]),
+            "the scan must see one snapshot"
+        );
         drop(engine);
 
         let engine = open(3);
-        assert_whole(&engine.client(), 600);
+        assert_all_rows(&engine.client(), 600);
         engine.client().split_blocking(key(400)).unwrap();
         assert_eq!(starts(&engine.client()), [String::new(), key(100), key(400), key(500)]);
     }
@@ -70,7 +76,7 @@ fn manual_split_keeps_open_scan_and_survives_core_count_change() {
 #[test]
 fn boundary_of_maximum_key_length_survives_restart() {
     let dir = temp_dir();
-    let config = founder(dir.path());
+    let config = founder_config(dir.path());
     let longest = "m".repeat(floe_shard::KEY_BYTES_MAX);
     for next in ["x", "y"] {
         let engine = Engine::open(config.clone()).unwrap();
@@ -86,14 +92,14 @@ fn boundary_of_maximum_key_length_survives_restart() {
 #[test]
 fn stale_remote_clients_are_rerouted_or_get_spans_shards_error() {
     let dir = temp_dir();
-    let engine = Engine::open(founder(dir.path())).unwrap();
+    let engine = Engine::open(founder_config(dir.path())).unwrap();
     fill(&engine.client(), 30);
     let stale = [(); 5].map(|()| client_of(&engine));
     engine.client().split_all_blocking(&[key(10), key(20)]).unwrap();
     stale[0].put_blocking(key(25), "moved").unwrap();
     assert_eq!(stale[1].get_blocking(key(25)).unwrap().unwrap(), "moved");
-    let parted = stale[2].write_blocking(WriteBatch::new().delete(key(15)).delete(key(25)));
-    assert_eq!(parted, Err(WriteError::SpansShards { boundary: key(20).into() }));
+    let spanning = stale[2].write_blocking(WriteBatch::new().delete(key(15)).delete(key(25)));
+    assert_eq!(spanning, Err(WriteError::SpansShards { boundary: key(20).into() }));
     assert_eq!(
         stale[3]
             .exactly_once()
@@ -103,13 +109,13 @@ fn stale_remote_clients_are_rerouted_or_get_spans_shards_error() {
             .sums,
         [7]
     );
-    assert_whole(&stale[4], 30);
+    assert_all_rows(&stale[4], 30);
 }
 
 #[test]
 fn growing_shard_splits_and_spreads_over_nodes_and_cores() {
     let dir = temp_dir();
-    let first = Engine::open(founder(dir.path())).unwrap();
+    let first = Engine::open(founder_config(dir.path())).unwrap();
     said(first.address().unwrap(), "balance --replication 1 --split-size 1 --timeout 60");
     let second = join(dir.path(), "2", &first);
     fill(&client_of(&second), 1500);
@@ -120,17 +126,20 @@ fn growing_shard_splits_and_spreads_over_nodes_and_cores() {
         let are_small = replicas().all(|replica| replica.size_bytes < 1 << 20);
         // The planner does not rebalance nodes whose loads differ by less than two shards.
         let least = if status.shards < 8 { 2 } else { 3 };
-        status.shards >= 6 && are_small && status.is_settled && status.nodes.iter().all(|node| node.replicas >= least)
+        status.shards >= 6
+            && are_small
+            && status.is_settled
+            && status.nodes.iter().all(|node| node.replicas >= least)
     });
     assert_eq!(BTreeSet::from_iter(replicas().map(|replica| replica.core)).len(), 2);
-    assert_whole(&second.client(), 1500);
+    assert_all_rows(&second.client(), 1500);
     assert!(await_rest(&first.client(), 2).shards <= 16, "halves count only their own rows");
 }
 
 #[test]
 fn busy_shard_splits_by_load_but_single_hot_key_does_not() {
     let dir = temp_dir();
-    let node = Engine::open(founder(dir.path())).unwrap();
+    let node = Engine::open(founder_config(dir.path())).unwrap();
     let client = node.client();
     client.split_blocking("table/").unwrap();
     said(node.address().unwrap(), "balance --split-load 20 --timeout 60");
@@ -148,30 +157,30 @@ fn busy_shard_splits_by_load_but_single_hot_key_does_not() {
 
 #[test]
 fn voter_that_missed_split_gets_child_replica_from_quiet_leader() {
-    miss_a_birth(false);
+    miss_split(false);
 }
 
 #[test]
 fn voter_that_missed_split_gets_child_replica_when_majority_needs_it() {
-    miss_a_birth(true);
+    miss_split(true);
 }
 
 /// Stops node 3, splits a shard, and writes until the split has been truncated from the Raft log. When node 3 returns,
 /// it must get both shards as snapshots. If `is_needed`, node 2 stops first, so that a majority needs node 3.
-fn miss_a_birth(is_needed: bool) {
+fn miss_split(is_needed: bool) {
     let dir = temp_dir();
-    let forgetful = |config| Config {
+    let with_short_log = |config| Config {
         flush_log_bytes: 64 << 10,
         log_bytes_max: 64 << 10,
         quiet_after: Duration::from_millis(50),
         ..small(config)
     };
-    let first = Engine::open(forgetful(founder(dir.path()))).unwrap();
+    let first = Engine::open(with_short_log(founder_config(dir.path()))).unwrap();
     let at = first.address().unwrap().to_owned();
-    let joining = |name| forgetful(Config::joining(dir.path().join(name), address(), &[&at]));
-    let away = joining("3");
+    let joining = |name| with_short_log(Config::joining(dir.path().join(name), address(), &[&at]));
+    let third_config = joining("3");
     let second = Engine::open(joining("2")).unwrap();
-    let third = Engine::open(away.clone()).unwrap();
+    let third = Engine::open(third_config.clone()).unwrap();
     await_rest(&first.client(), 3);
     drop(third);
     first.client().split_blocking(key(200)).unwrap();
@@ -180,16 +189,17 @@ fn miss_a_birth(is_needed: bool) {
     }
     let _second = (!is_needed).then_some(second);
     std::thread::sleep(Duration::from_millis(500));
-    let third = Engine::open(away).unwrap();
+    let third = Engine::open(third_config).unwrap();
     await_cluster(&first.client(), |_| third.metrics().dumps_installed >= 2);
     third.client().put_blocking(key(299), "needs a majority").unwrap();
-    assert_whole(&third.client().with_consistency(floe::Consistency::LinearizableLocal), 300);
+    assert_all_rows(&third.client().with_consistency(floe::Consistency::LinearizableLocal), 300);
 }
 
 #[test]
 fn initial_boundaries_are_enforced_and_split_and_pin_commands_work() {
     let dir = temp_dir();
-    let open = |keys: &[&str]| Engine::open_tuned(Settings::from(founder(dir.path())).with_boundaries(keys));
+    let open =
+        |keys: &[&str]| Engine::open_tuned(Settings::from(founder_config(dir.path())).with_boundaries(keys));
     drop(open(&["users/", "a, \\b"]).unwrap());
     assert!(open(&["users/", "other"]).err().unwrap().to_string().contains("was founded with"));
     assert!(open(&["a", ""]).err().unwrap().to_string().contains("boundaries: \"\" is not a valid key"));
@@ -213,8 +223,11 @@ fn initial_boundaries_are_enforced_and_split_and_pin_commands_work() {
 #[test]
 fn first_release_machine_cannot_split_but_supports_exactly_once_writes() {
     let dir = temp_dir();
-    let engine =
-        Engine::open_with(founder(dir.path()), Arc::new(|_| Box::new(Plain(MemoryStore::new())))).unwrap();
+    let engine = Engine::open_with(
+        founder_config(dir.path()),
+        Arc::new(|_| Box::new(MinimalMachine(MemoryStore::new()))),
+    )
+    .unwrap();
     let refused = engine.client().split_blocking("m").unwrap_err();
     assert!(refused.to_string().contains("does not implement `split`"), "{refused}");
     engine.client().exactly_once().put_blocking("m", "once").unwrap();

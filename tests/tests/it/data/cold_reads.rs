@@ -20,11 +20,12 @@ fn value(row: u32) -> String {
 
 /// Drops all files below a directory from the page cache.
 fn evict(path: &Path) {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().for_each(|entry| evict(&entry.path())),
-        Err(_) => File::open(path).iter().for_each(|file| {
-            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-        }),
+    if let Ok(entries) = fs::read_dir(path) {
+        for entry in entries.flatten() {
+            evict(&entry.path());
+        }
+    } else if let Ok(file) = File::open(path) {
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
 }
 
@@ -37,7 +38,9 @@ fn read_bytes() -> u64 {
 fn load(client: &Client) {
     for from in (0..ROWS).step_by(500) {
         let mut batch = WriteBatch::new();
-        (from..from + 500).for_each(|row| _ = batch.put(key(row), value(row)));
+        for row in from..from + 500 {
+            batch.put(key(row), value(row));
+        }
         while let Err(error) = client.write_blocking(&batch) {
             assert!(error.is_surely_not_done(), "{error}");
             thread::sleep(Duration::from_millis(10));
@@ -52,7 +55,11 @@ fn async_reads_do_no_disk_io_on_polling_thread() {
     // The high threshold keeps compactions from reading or writing SSTables during the test.
     let open = || {
         let builder = Engine::builder(dir.path()).set("cores", 1).set("store.compact_after_tables", 16);
-        builder.set("store.cache_bytes", "1MiB").configure(|config| config.flush_log_bytes = 1 << 20).open().unwrap()
+        builder
+            .set("store.cache_bytes", "1MiB")
+            .configure(|config| config.flush_log_bytes = 1 << 20)
+            .open()
+            .unwrap()
     };
     load(&open().client().with_timeout(GUARD));
     let engine = open();
@@ -72,7 +79,11 @@ fn async_reads_do_no_disk_io_on_polling_thread() {
         read();
         read_bytes() - before
     };
-    let blocking = cold(&|| rows().for_each(|row| assert!(client.get_blocking(key(row)).unwrap().is_some())));
+    let blocking = cold(&|| {
+        for row in rows() {
+            assert!(client.get_blocking(key(row)).unwrap().is_some());
+        }
+    });
     assert!(blocking > 0, "the rows are on the disk");
 
     let gets = cold(&|| {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Makes the node flush every few hundred rows.
-fn flushing(mut config: Config) -> Config {
+fn with_frequent_flushes(mut config: Config) -> Config {
     config.flush_log_bytes = 64 << 10;
     config.log_bytes_max = 256 << 10;
     config
@@ -18,7 +18,7 @@ fn row(at: u64) -> String {
     format!("row/{at}")
 }
 
-fn ends(call: Call<WriteOutcome, WriteError>) {
+fn assert_written(call: Call<WriteOutcome, WriteError>) {
     let outcome = call.wait().unwrap();
     assert!(matches!(outcome, WriteOutcome::Written { .. }), "{outcome:?}");
 }
@@ -27,7 +27,7 @@ fn ends(call: Call<WriteOutcome, WriteError>) {
 #[test]
 fn multi_condition_writes_complete_while_their_rows_are_flushed() {
     let dir = temp_dir();
-    let engine = Engine::open(flushing(Config::embedded(dir.path().join("node")))).unwrap();
+    let engine = Engine::open(with_frequent_flushes(Config::embedded(dir.path().join("node")))).unwrap();
     let client = engine.client().with_timeout(GUARD);
     let value = vec![7; 1024];
     let mut calls = VecDeque::new();
@@ -40,16 +40,18 @@ fn multi_condition_writes_complete_while_their_rows_are_flushed() {
         }
         calls.push_back(client.write(&batch));
         while calls.len() > 200 {
-            ends(calls.pop_front().unwrap());
+            assert_written(calls.pop_front().unwrap());
         }
     }
-    calls.into_iter().for_each(ends);
+    for call in calls {
+        assert_written(call);
+    }
     engine.shutdown();
 }
 
 /// Corrupts the first block of the largest SSTable. The small ones are avoided because a new cluster's first flushes
 /// may use the older format. That stores the tree's head in a small SSTable, which is read at startup.
-fn damage_first_rows(data: &Path) {
+fn corrupt_first_rows(data: &Path) {
     let table = crate::storage::damage::tables(data)
         .into_iter()
         .max_by_key(|table| table.metadata().unwrap().len())
@@ -68,7 +70,7 @@ fn stalled_replica_is_reported_by_status_health_and_metrics() {
     let address = cluster[1].address.clone();
     let data = cluster[1].data.clone();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
-    let engine = Engine::open(flushing(Config::member(&data, NodeId(1), members))).unwrap();
+    let engine = Engine::open(with_frequent_flushes(Config::member(&data, NodeId(1), members))).unwrap();
     let client = engine.client();
     for at in 0..2_000 {
         client.put_blocking(row(at), vec![7; 1024]).unwrap();
@@ -76,7 +78,7 @@ fn stalled_replica_is_reported_by_status_health_and_metrics() {
     // After this, all rows are in one SSTable, and no compaction is due at the next start.
     client.admin().compact_blocking(.., |_| ()).unwrap();
     engine.shutdown();
-    damage_first_rows(&data);
+    corrupt_first_rows(&data);
     cluster[1].with_metrics().start();
     let status = || cluster.run(&["status"]);
     eventually(|| holds(status(), |output| output.status.success()));
@@ -86,9 +88,9 @@ fn stalled_replica_is_reported_by_status_health_and_metrics() {
     batch.if_equals(row(0), "other").put("a", "b");
     let outcome = client.write(&batch).wait();
     assert!(outcome.is_err(), "{outcome:?}");
-    let said = status();
-    let why = String::from_utf8_lossy(&said.stderr);
-    assert_eq!(said.status.code(), Some(1), "{said:?}");
+    let output = status();
+    let why = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(why.contains("node 1, replicas of shards 1: "), "{why}");
     let health = cluster[1].page("/health");
     assert!(

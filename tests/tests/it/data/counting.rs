@@ -26,7 +26,9 @@ fn addition_sees_earlier_changes_in_batch_and_fails_like_a_condition() {
         assert!(matches!(client.add_blocking(key, amount), Err(WriteError::Refused(_))));
     }
     let mut most = batch();
-    (0..ADDITIONS_MAX).for_each(|_| _ = most.add("b", 1));
+    for _ in 0..ADDITIONS_MAX {
+        most.add("b", 1);
+    }
     assert!(matches!(client.exactly_once().write_blocking(&most), Ok(WriteOutcome::Written { .. })));
     assert!(matches!(client.write_blocking(most.add("b", 1)), Err(WriteError::Invalid(_))));
     assert_eq!(client.get_blocking("b").unwrap().unwrap(), "1025");
@@ -56,7 +58,7 @@ fn forgotten_write_is_renumbered_unless_an_earlier_attempt_is_in_doubt() {
     assert_eq!(
         Vec::from_iter(std::iter::from_fn(|| handle.open(0))).len(),
         1023,
-        "beside the routed request's"
+        "the routed request must hold exactly one of the 1,024 slots"
     );
 }
 

@@ -59,25 +59,25 @@ fn space_of_deleted_rows_is_reclaimed_without_further_writes() {
     config.cores = 1;
     config.flush_log_bytes = 1 << 20;
     let engine = Engine::open(config).unwrap();
-    let near = engine.client().with_timeout(GUARD);
-    let far = Client::connect(&[&address]).unwrap();
+    let embedded = engine.client().with_timeout(GUARD);
+    let remote = Client::connect(&[&address]).unwrap();
     let put = |batch: &mut WriteBatch, row| {
         batch.put(key(row), value(row));
     };
     let delete = |batch: &mut WriteBatch, row| {
         batch.delete(key(row));
     };
-    write(&near, put, 0..ROWS);
+    write(&embedded, put, 0..ROWS);
     let tables = dir.path().join("node/store");
     let until = Instant::now() + GUARD;
     while bytes_below(&tables) < 1 << 20 {
         assert!(Instant::now() < until, "nothing was flushed");
         std::thread::sleep(Duration::from_millis(10));
     }
-    write(&near, delete, 0..ROWS - LEFT);
+    write(&embedded, delete, 0..ROWS - LEFT);
     // The three clients read on this thread, on the core, and over a connection.
-    let by_core = near.with_consistency(Consistency::LinearizableLocal);
-    for client in [&near, &by_core, &far] {
+    let by_core = embedded.with_consistency(Consistency::LinearizableLocal);
+    for client in [&embedded, &by_core, &remote] {
         let rows = client.scan_blocking(ScanOptions::prefix("job/")).unwrap();
         assert_eq!((rows.len() as u32, &rows[0].key[..]), (LEFT, key(ROWS - LEFT).as_bytes()));
         let last = client.scan_blocking(ScanOptions::prefix("job/").reverse().limit(1)).unwrap();
@@ -88,6 +88,6 @@ fn space_of_deleted_rows_is_reclaimed_without_further_writes() {
         assert!(Instant::now() < until, "{} bytes of tables for {LEFT} rows", bytes_below(&tables));
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(near.scan_blocking(ScanOptions::prefix("job/")).unwrap().len() as u32, LEFT);
+    assert_eq!(embedded.scan_blocking(ScanOptions::prefix("job/")).unwrap().len() as u32, LEFT);
     engine.shutdown();
 }

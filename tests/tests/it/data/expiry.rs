@@ -21,7 +21,9 @@ fn await_keys(client: &Client, keys: &[&str]) {
 fn rows_expire_after_last_write_and_wal_then_stays_idle() {
     let mut cluster = start_cluster(3, |node| node);
     let client = cluster.connect().unwrap().exactly_once();
-    ["a", "s/old", "s0"].into_iter().for_each(|key| _ = client.put_blocking(key, "").unwrap());
+    for key in ["a", "s/old", "s0"] {
+        client.put_blocking(key, "").unwrap();
+    }
     let mut events = client.watch_prefix("s/renewed").changes_only().into_iter();
     assert_eq!(next(&mut events), Event::CaughtUp);
     client.admin().set_ttl_blocking("s/".."s0", Some(2 * SECOND)).unwrap();
@@ -51,7 +53,7 @@ fn ttl_command_validates_rules_and_backup_preserves_them() {
     let dir = temp_dir();
     let address = cluster.address(1);
     let saved = dir.path().join("saved").display().to_string();
-    let refuses = |line, status, why| {
+    let assert_rejected = |line, status, why| {
         let output = run_line(address, line);
         assert!(
             output.status.code() == Some(status) && String::from_utf8_lossy(&output.stderr).contains(why),
@@ -59,15 +61,15 @@ fn ttl_command_validates_rules_and_backup_preserves_them() {
         );
     };
     cluster.client(1).put_blocking("s/1", "").unwrap();
-    refuses("ttl s/ 1h", 1, "--accept-loss");
+    assert_rejected("ttl s/ 1h", 1, "--accept-loss");
     said(address, "ttl s/ 1h --accept-loss");
     let listed = said(address, "ttl s/ 2d");
     assert_eq!(listed, "expires: \"s/\"..\"s0\" after 2d\n");
-    refuses("ttl s/ 1d", 1, "--accept-loss");
-    refuses("ttl s/x 1h", 2, "overlaps");
-    refuses("ttl t 0.5s", 2, "at least 1 s");
-    refuses("ttl t --end a 1h", 2, "empty");
-    refuses("ttl t --remove", 1, "no rule");
+    assert_rejected("ttl s/ 1d", 1, "--accept-loss");
+    assert_rejected("ttl s/x 1h", 2, "overlaps");
+    assert_rejected("ttl t 0.5s", 2, "at least 1 s");
+    assert_rejected("ttl t --end a 1h", 2, "empty");
+    assert_rejected("ttl t --remove", 1, "no rule");
     assert!(cluster.client(1).admin().set_ttl_blocking("t".."", Some(SECOND)).is_err());
     says(address, &["backup", &saved]);
     says(other.address(1), &["restore", &saved]);
@@ -83,7 +85,7 @@ fn expiry_frees_space_on_full_disk() {
     let mut random = Random::new(7);
     let mut rows = 0_u32;
     client.admin().set_ttl_blocking(.., Some(3600 * SECOND)).unwrap();
-    ask_until(GUARD, Duration::from_millis(1), || {
+    retry_until(GUARD, Duration::from_millis(1), || {
         let put = client.put_blocking(
             rows.to_be_bytes(),
             Vec::from_iter((0..8192).flat_map(|_| random.next_u64().to_le_bytes())),

@@ -1,6 +1,6 @@
 //! Tests custom state machines on real nodes, through `floe::machine`, `Client::execute` and `Client::query`.
 
-use crate::fixture::{GUARD, Tally, address, await_rest, await_that, client_of, small, temp_dir};
+use crate::fixture::{GUARD, NamedCounters, address, await_rest, await_that, client_of, small, temp_dir};
 use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Configures a node in `dir` that snapshots a shard after 64 KiB of commands.
 fn node(dir: &Path, has_files: bool) -> EngineBuilder {
-    let machines = Machines::new(|_| Tally::default()).with_splits();
+    let machines = Machines::new(|_| NamedCounters::default()).with_splits();
     let machines = if has_files { machines.with_files(dir.join("tally")) } else { machines };
     let builder = Engine::builder(dir).state_machine(machines.build()).set("shards", 1).set("cores", 1);
     builder.configure(|config| {
@@ -39,7 +39,9 @@ fn add(client: &Client, name: &str) -> Bytes {
 fn fill_log(client: &Client, name: &str, commands: u32) {
     let client = client.exactly_once();
     let command = format!("{name} {}", "x".repeat(16 << 10));
-    (0..commands).for_each(|_| _ = client.execute_blocking(name, &command).unwrap());
+    for _ in 0..commands {
+        client.execute_blocking(name, &command).unwrap();
+    }
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -59,7 +61,8 @@ fn commands_and_queries_work_through_every_node_and_follow_splits() {
         assert_eq!(executed.reply, count.to_string());
         versions.push(executed.version);
         for consistency in [Consistency::Linearizable, Consistency::LinearizableLocal] {
-            let reads = clients.iter().map(|client| client.with_consistency(consistency).query_blocking("z", ""));
+            let reads =
+                clients.iter().map(|client| client.with_consistency(consistency).query_blocking("z", ""));
             for read in reads {
                 assert_eq!(read.unwrap(), count.to_string());
             }
@@ -82,8 +85,8 @@ fn commands_and_queries_work_through_every_node_and_follow_splits() {
     let local = alone.client().with_consistency(Consistency::LinearizableLocal);
     assert_eq!(local.query_blocking("z", "").unwrap(), "7");
     drop(others);
-    let hasty = alone.client().with_timeout(Duration::from_millis(200));
-    await_that("without a majority, linearizable queries end", || hasty.query_blocking("z", "").is_err());
+    let impatient = alone.client().with_timeout(Duration::from_millis(200));
+    await_that("without a majority, linearizable queries end", || impatient.query_blocking("z", "").is_err());
     assert_eq!(alone.client().with_consistency(Consistency::ANY_AGE).query_blocking("z", "").unwrap(), "7");
 }
 
@@ -93,7 +96,7 @@ fn machine_errors_and_oversized_replies_fail_only_that_call() {
     let engine = node(dir.path(), false).listen(address()).open().unwrap();
     for client in [engine.client(), client_of(&engine), client_of(&engine).exactly_once()] {
         let is_refused =
-            |read: ReadError, why: &str| matches!(read, ReadError::Refused(it) if it.contains(why));
+            |read: ReadError, why: &str| matches!(read, ReadError::Refused(reason) if reason.contains(why));
         assert_eq!(client.execute_blocking("a", "a bad"), Err(WriteError::Refused("a bad command".into())));
         assert!(is_refused(client.query_blocking("a", "x").unwrap_err(), "invalid digit"));
         assert!(is_refused(client.get_blocking("a").unwrap_err(), "no rows"));
@@ -118,7 +121,8 @@ fn machine_errors_and_oversized_replies_fail_only_that_call() {
 #[test]
 fn built_in_store_rejects_custom_queries() {
     let dir = temp_dir();
-    let engine = Engine::builder(dir.path()).listen(address()).configure(|config| *config = small(config.clone()));
+    let engine =
+        Engine::builder(dir.path()).listen(address()).configure(|config| *config = small(config.clone()));
     let engine = engine.open().unwrap();
     engine.client().put_blocking("a", "1").unwrap();
     for client in [engine.client(), client_of(&engine)] {
@@ -130,7 +134,7 @@ fn built_in_store_rejects_custom_queries() {
 }
 
 /// Sends the same exactly-once command on every call, like a client that retries after a lost response.
-fn send_copy(engine: &Engine) -> Answer {
+fn send_duplicate(engine: &Engine) -> Answer {
     let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
     let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
     let request = Request::Write { shard: ShardId(1), command };
@@ -158,16 +162,16 @@ fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
         let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
         let engine = open();
         assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
-        let first = send_copy(&engine);
+        let first = send_duplicate(&engine);
         assert!(matches!(&first, Answer::Value(Some(reply)) if reply.value == "1"), "{first:?}");
         assert_eq!(add(&engine.client(), "once"), "2");
-        assert_eq!(send_copy(&engine), first);
+        assert_eq!(send_duplicate(&engine), first);
         fill_log(&engine.client(), "b", 20);
         await_that("the shard is saved", || engine.status().shards[0].flushed > 10);
         drop(engine);
         let engine = open();
         assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 1\nb 20\nonce 2\n");
-        assert_eq!(send_copy(&engine), first);
+        assert_eq!(send_duplicate(&engine), first);
     }
 }
 
@@ -249,7 +253,7 @@ fn commands_are_not_reapplied_to_files_that_are_ahead_of_the_wal() {
     let saved = engine.status().shards[0].flushed;
     let hidden = dir.path().join("hidden");
     std::fs::create_dir(&hidden).unwrap();
-    let first = send_copy(&engine);
+    let first = send_duplicate(&engine);
     fill_log(&engine.client(), "a", 10);
     let flushed = || engine.client().query_blocking("a", "flushed");
     await_that("the files have the command", || flushed().is_ok_and(|reply| reply.ends_with(b"once 1\n")));
@@ -260,5 +264,5 @@ fn commands_are_not_reapplied_to_files_that_are_ahead_of_the_wal() {
 
     let engine = open();
     assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 15\nonce 1\n");
-    assert_eq!(send_copy(&engine), first);
+    assert_eq!(send_duplicate(&engine), first);
 }

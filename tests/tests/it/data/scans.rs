@@ -61,7 +61,11 @@ fn pages_are_one_snapshot(store: &str) {
             while let Some(page) = pages.next_blocking() {
                 rest.extend(versions(Some(page)));
             }
-            assert_eq!([first, rest].concat(), [version; ROWS as usize], "client {round}: all of one view");
+            assert_eq!(
+                [first, rest].concat(),
+                [version; ROWS as usize],
+                "client {round}: all pages must be from one view"
+            );
             let fresh = versions(client.pages(rows()).next_blocking());
             assert!(fresh[0] != version, "client {round}: another scan sees what was written meanwhile");
         }
@@ -93,14 +97,14 @@ fn scan_view_survives_leader_change_but_not_stop_of_its_node() {
     assert_eq!(versions(pages.next_blocking()), [1; 2]);
     cluster.client(leader).admin().transfer_leadership(SHARD, NodeId(other)).wait().unwrap();
     write(&client, 2);
-    assert_eq!(versions(pages.next_blocking()), [1; 2], "who leads doesn't matter");
+    assert_eq!(versions(pages.next_blocking()), [1; 2], "a leader change must not affect the view");
     cluster.stop(leader);
     assert_eq!(pages.next_blocking(), Some(Err(ReadError::SnapshotGone)));
     let mut rest = Vec::new();
     while let Some(page) = pages.next_blocking() {
         rest.extend(versions(Some(page)));
     }
-    assert_eq!(rest, [2; ROWS as usize - 4], "behind the last row, in a newer view");
+    assert_eq!(rest, [2; ROWS as usize - 4], "the scan must continue after the last row, in a newer view");
 }
 
 #[test]
@@ -115,22 +119,22 @@ fn scan_on_callers_thread_yields_to_executor_between_pages() {
     let engine = Engine::builder(dir.path()).open().unwrap();
     let client = engine.client().with_timeout(GUARD);
     write(&client, 1);
-    let asked = || core_requests(&engine);
+    let core_request_count = || core_requests(&engine);
     // Repeat a get until it is served from a published view, without a request to the core.
-    while let before = asked()
+    while let before = core_request_count()
         && client.get_blocking([0]).unwrap().is_some()
-        && asked() > before
+        && core_request_count() > before
     {}
     let woken = Arc::new(Woken(AtomicU32::new(0)));
-    let before = asked();
+    let before = core_request_count();
     let waker = woken.clone().into();
     let mut context = Context::from_waker(&waker);
     let mut pages = client.pages(rows());
     for page in 1..=4 {
         let mut next = pin!(pages.next());
-        assert!(next.as_mut().poll(&mut context).is_pending(), "others go first");
-        assert_eq!(woken.0.load(Ordering::Relaxed), page, "who waits for nobody wakes itself");
+        assert!(next.as_mut().poll(&mut context).is_pending(), "the scan must yield before each page");
+        assert_eq!(woken.0.load(Ordering::Relaxed), page, "a scan that yields must wake itself");
         assert!(matches!(next.poll(&mut context), Poll::Ready(Some(Ok(rows))) if rows.len() == 2));
     }
-    assert_eq!(asked(), before, "no core was asked");
+    assert_eq!(core_request_count(), before, "no request may reach a core");
 }

@@ -1,7 +1,7 @@
 //! Tests the results that client sessions keep for exactly-once writes: when nodes are killed, when the results expire,
 //! and in a cluster with two releases.
 
-use crate::fixture::{GUARD, Processes, await_rest, await_that, earlier_floe, eventually, small, temp_dir};
+use crate::fixture::{GUARD, Processes, await_rest, await_that, eventually, released_floe, small, temp_dir};
 use floe::{BusyReason, Config, Engine, WriteError};
 use std::collections::VecDeque;
 
@@ -33,18 +33,20 @@ fn exactly_once_additions_have_known_outcomes_despite_leader_kills() {
         Err(error) => failed.push(error),
     };
     for round in 0..7 {
-        let doomed = [2, 5].contains(&round).then(|| leader(&cluster.addresses()));
+        let victim = [2, 5].contains(&round).then(|| leader(&cluster.addresses()));
         for handle in handles.iter().cycle().take(HANDLES * OPEN) {
             if open.len() == HANDLES * OPEN {
                 finish(open.pop_front().unwrap());
             }
             open.push_back(handle.add("count", 1));
         }
-        if let Some(node) = doomed {
+        if let Some(node) = victim {
             cluster[node].start();
         }
     }
-    open.into_iter().for_each(finish);
+    for call in open {
+        finish(call);
+    }
     assert_eq!((failed.len(), failed.first()), (0, None));
     sums.sort_unstable();
     assert!(sums.len() >= HANDLES * OPEN && sums.iter().copied().eq(1..=sums.len() as i64));
@@ -74,7 +76,7 @@ fn session_results_survive_restart_and_then_expire() {
 fn sessions_expire_only_after_upgrade_is_complete() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 1");
-    cluster[3].start_with(earlier_floe("FLOE_0_2"));
+    cluster[3].start_with(released_floe("FLOE_0_2"));
     for node in 1..=3 {
         cluster[node].options = "--set sessions.expire_after=1s".into();
     }
@@ -84,11 +86,15 @@ fn sessions_expire_only_after_upgrade_is_complete() {
     await_rest(&client, 3);
     let add = |sum| assert_eq!(client.exactly_once().add_blocking("count", 1), Ok(sum));
     client.transfer_leadership_blocking(floe::ShardId(1), floe::NodeId(2)).unwrap();
-    (1..=20).for_each(add);
+    for sum in 1..=20 {
+        add(sum);
+    }
     // With node 2 down, nothing commits without the older node, which would have stopped at a log entry that expires
     // sessions.
     cluster[2].kill();
-    (21..=40).for_each(add);
+    for sum in 21..=40 {
+        add(sum);
+    }
     cluster[2].start();
     cluster[3].start();
     let expired = || cluster[1].page("/metrics").contains("\nfloe_session_bytes 0\n");

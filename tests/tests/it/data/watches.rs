@@ -1,7 +1,7 @@
 //! Tests watches on real nodes.
 
 use crate::fixture::*;
-use floe::watch::{Change, Cursor, Event, Watch, WatchIter};
+use floe::watch::{Change, Cursor, Event, WatchIter};
 use floe::{Bytes, Client, KeyRange, NodeId, ReadError, WriteBatch};
 use floe_checker::random::Random;
 use std::collections::BTreeMap;
@@ -22,12 +22,11 @@ impl Mirror {
     /// Opens a watch at the saved cursor, if any, and applies its events until `is_last` returns true. Then saves the
     /// cursor.
     pub fn follow(&mut self, client: &Client, mut is_last: impl FnMut(&Event) -> bool) {
-        let mut events = self
-            .cursor
-            .iter()
-            .map(|cursor| cursor.parse().unwrap())
-            .fold(client.watch("b".."y"), Watch::resume)
-            .into_iter();
+        let mut watch = client.watch("b".."y");
+        if let Some(cursor) = &self.cursor {
+            watch = watch.resume(cursor.parse().unwrap());
+        }
+        let mut events = watch.into_iter();
         for event in events.by_ref().map(Result::unwrap) {
             let ends = is_last(&event);
             match event {
@@ -35,7 +34,11 @@ impl Mirror {
                     self.rows.retain(|key, _| !range.contains(key));
                     self.rows.extend(rows.into_iter().map(|row| (row.key, row.value.value)));
                 }
-                Event::Changes { changes, .. } => changes.into_iter().for_each(|change| self.apply(change)),
+                Event::Changes { changes, .. } => {
+                    for change in changes {
+                        self.apply(change);
+                    }
+                }
                 Event::Gap { range } => self.gaps.push(range),
                 _ => {}
             }
@@ -68,7 +71,7 @@ pub fn next(events: &mut WatchIter) -> Event {
     events.map(Result::unwrap).find(|event| *event != Event::Progress).unwrap()
 }
 
-fn write_any(client: &Client, random: &mut Random) {
+fn write_random(client: &Client, random: &mut Random) {
     let [one, other] =
         [(); 2].map(|()| format!("{}{:02}", char::from(b'a' + random.below(26) as u8), random.below(50)));
     let value = random.below(1000).to_string();
@@ -102,7 +105,7 @@ fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
         scope.spawn(move || {
             let mut random = Random::new(1);
             while consumed.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
-                write_any(client, &mut random);
+                write_random(client, &mut random);
             }
         });
         scope.spawn(move || {
@@ -137,21 +140,26 @@ fn watch_mirror_matches_export_after_kills_splits_moves_and_merges() {
 #[test]
 fn stalled_watch_consumer_gets_gap_and_buffer_is_freed() {
     side_by_side(["lsm", "memory"], |store| {
-        let cluster = start_cluster(1, |node| node.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
+        let cluster =
+            start_cluster(1, |node| node.set("store.kind", store).set("watch.buffer_bytes", "1MiB"));
         let client = cluster.client(1);
         let mut mirror = Mirror::default();
-        let mut bare = client.watch("b".."y").changes_only().into_iter();
-        assert_eq!(next(&mut bare), Event::CaughtUp);
+        let mut changes_only_events = client.watch("b".."y").changes_only().into_iter();
+        assert_eq!(next(&mut changes_only_events), Event::CaughtUp);
         mirror.catch_up(&client);
-        (0..100).for_each(|key| _ = client.put_blocking([b'c', key], vec![key; 50_000]).unwrap());
+        for key in 0..100 {
+            client.put_blocking([b'c', key], vec![key; 50_000]).unwrap();
+        }
         let metrics = || cluster.engine(1).metrics();
         eventually(|| holds(metrics().watch_buffer_bytes, |bytes| (1 << 19..=1 << 20).contains(bytes)));
         mirror.catch_up(&client);
         assert_eq!(mirror.gaps.len(), 1);
-        assert_eq!(next(&mut bare), Event::Gap { range: mirror.gaps[0].clone() });
+        assert_eq!(next(&mut changes_only_events), Event::Gap { range: mirror.gaps[0].clone() });
         client.add_blocking("d", 5).and_then(|_| client.add_blocking("d", 2)).unwrap();
         for sum in ["5", "7"].map(|sum| Change::Put { key: "d".into(), value: sum.into() }) {
-            assert!(matches!(next(&mut bare), Event::Changes { changes, .. } if changes == [sum]));
+            assert!(
+                matches!(next(&mut changes_only_events), Event::Changes { changes, .. } if changes == [sum])
+            );
         }
         client.admin().tune_blocking(NodeId(1), &[("watch.keep_for", "1s")]).unwrap();
         eventually(|| holds(metrics(), |metrics| (metrics.watch_buffer_bytes, metrics.watch_gaps) == (0, 2)));
@@ -170,7 +178,8 @@ fn parked_watchers_do_not_block_writes_and_all_get_the_event() {
         }));
         let put = client.put_blocking("key", "").unwrap();
         for mut stream in streams {
-            let event = std::iter::from_fn(|| block_on(stream.next())).find(|event| *event != Ok(Event::Progress));
+            let event =
+                std::iter::from_fn(|| block_on(stream.next())).find(|event| *event != Ok(Event::Progress));
             assert!(matches!(event, Some(Ok(Event::Changes { version, .. })) if version == put), "{event:?}");
         }
     }
@@ -235,8 +244,8 @@ fn watch_command_prints_events_and_resumes_from_printed_cursor() {
     assert!(status.success() && rest.lines().last().unwrap().starts_with(r#"{"event":"cursor""#), "{rest}");
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut unheard = floe().args(["watch", "--endpoints", address]).stdout(writer).spawn().unwrap();
-    await_that("it ends with its reader", || unheard.try_wait().unwrap().is_some());
+    let mut without_reader = floe().args(["watch", "--endpoints", address]).stdout(writer).spawn().unwrap();
+    await_that("the command exits without a reader", || without_reader.try_wait().unwrap().is_some());
     std::fs::write(&file, "floe1.0").unwrap();
     assert!(fails(address, &words).contains("cursor: the cursor is corrupt"));
 }
@@ -265,6 +274,8 @@ fn expiry_deletes_are_not_routed_through_placement_driver() {
     // Under load the leadership may move while a few batches are in flight, but all ten are never forwarded.
     assert!(metrics().forwarded < forwarded + 10, "the driver's node has sent the deletes");
     eventually(|| {
-        holds(cluster.engines().map(|engine| engine.metrics().ttl_deleted_rows).sum::<u64>(), |rows| *rows > 0)
+        holds(cluster.engines().map(|engine| engine.metrics().ttl_deleted_rows).sum::<u64>(), |rows| {
+            *rows > 0
+        })
     });
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 /// Returns a command that runs a shell script in new namespaces, where it can mount file systems and has `floe` on its
 /// path. Returns `None` if this machine does not allow that.
-pub fn contained(dir: &Path, script: &str) -> Option<Command> {
+pub fn in_namespaces(dir: &Path, script: &str) -> Option<Command> {
     let shell = |script: &str| {
         let built = Path::new(floe().get_program()).parent().unwrap().to_owned();
         let mut command = Command::new("unshare");
@@ -76,7 +76,7 @@ impl StatefulSet {
 
     fn in_pod(&self, script: &str) -> Option<Command> {
         let names = "mount --bind hosts /etc/hosts; mount --bind nsswitch.conf /etc/nsswitch.conf";
-        let mut command = contained(self.dir.path(), &format!("{names}\n{script}"))?;
+        let mut command = in_namespaces(self.dir.path(), &format!("{names}\n{script}"))?;
         command.env("RESOLV_MULTI", "on").env("RUST_LOG", "error");
         Some(command)
     }
@@ -120,7 +120,7 @@ impl StatefulSet {
     }
 
     /// Waits until the cluster has three nodes and each shard is on all of them, and returns a client.
-    fn await_whole(&self, pods: &[Pod]) -> Client {
+    fn await_fully_replicated(&self, pods: &[Pod]) -> Client {
         for pod in pods.iter() {
             self.await_health(pod, "200");
         }
@@ -140,14 +140,14 @@ fn pods_bootstrap_through_one_dns_name_and_survive_address_changes() {
         return;
     };
     assert!(pods[0].process.await_line("serves on").ends_with("process 1"));
-    next_round(&set.await_whole(&pods), 0);
+    next_round(&set.await_fully_replicated(&pods), 0);
 
     // Do a rolling update while `FOUNDER` is still set.
     for (round, pod) in (1..).zip([2, 1, 0]) {
         set.run_pre_stop_hook(&pods[pod]);
         pods.remove(pod).terminate();
         pods.insert(pod, set.start(pod).unwrap());
-        next_round(&set.await_whole(&pods), round);
+        next_round(&set.await_fully_replicated(&pods), round);
     }
 
     // Kill all pods. They restart at new addresses, so every address that they remember is stale.
@@ -159,7 +159,7 @@ fn pods_bootstrap_through_one_dns_name_and_survive_address_changes() {
     pods.push(set.start(0).unwrap());
     set.await_health(&pods[0], "503");
     pods.extend([1, 2].map(|pod| set.start(pod).unwrap()));
-    next_round(&set.await_whole(&pods), 4);
+    next_round(&set.await_fully_replicated(&pods), 4);
 
     let by_name = set.in_pod(&format!("floe get @ --endpoints floe:{}", set.port)).unwrap().output().unwrap();
     assert!(by_name.status.success(), "{by_name:?}");
@@ -169,7 +169,7 @@ fn pods_bootstrap_through_one_dns_name_and_survive_address_changes() {
 fn first_pod_with_empty_volume_does_not_bootstrap_without_founder_variable() {
     let mut set = StatefulSet { founder: "", ..StatefulSet::new() };
     let Some(pod) = set.start(0) else { return };
-    await_that("it asks to join", || set.dir.path().join("volume0/floe/join.floe").exists());
+    await_that("the pod requests to join", || set.dir.path().join("volume0/floe/join.floe").exists());
     pod.terminate();
     assert!(!set.dir.path().join("volume0/floe/node.floe").exists());
 }

@@ -11,13 +11,16 @@ const REWRITE: &str = "REWRITE_REFERENCE=1 cargo test --workspace reference::";
 #[test]
 fn reference_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/src/reference.md");
-    let made = page();
+    let generated = page();
     if std::env::var_os("REWRITE_REFERENCE").is_some() {
-        std::fs::write(&path, &made).unwrap();
+        std::fs::write(&path, &generated).unwrap();
     }
     let stored = std::fs::read_to_string(&path).unwrap();
-    let first = stored.lines().zip(made.lines()).find(|(stored, made)| stored != made);
-    assert!(stored == made, "docs/src/reference.md is stale: run `{REWRITE}`. First difference: {first:#?}");
+    let first = stored.lines().zip(generated.lines()).find(|(stored, generated)| stored != generated);
+    assert!(
+        stored == generated,
+        "docs/src/reference.md is stale: run `{REWRITE}`. First difference: {first:#?}"
+    );
 }
 
 fn page() -> String {
@@ -169,9 +172,9 @@ fn metrics() -> String {
     let tls = "--ca certs/ca.crt --cert certs/node-1.crt --key certs/node-1.key";
     let line = format!("node --new --set cores=1 --listen {listen} --metrics {scrape} {tls}");
     let _node = Process::serving(&mut command(&line));
-    let said = all_metrics(&scrape);
+    let served = all_metrics(&scrape);
     let after = |prefix: &'static str| {
-        said.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
+        served.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
     };
     let typed = after("# HELP ").zip(after("# TYPE ")).filter(|(_, (_, kind))| *kind != "untyped");
     let rows = typed.map(|((name, meaning), (_, kind))| row(&[&format!("`{name}`"), kind, meaning]));

@@ -166,7 +166,8 @@ fn tutorial_commands_print_the_output_shown() {
 
     // The page says that a replica moves to the new node.
     let admin = connect().admin();
-    let is_on_node_4 = |shard| admin.explain(ShardId(shard)).wait().is_ok_and(|explanation| explanation.voters.contains(&4));
+    let is_on_node_4 =
+        |shard| admin.explain(ShardId(shard)).wait().is_ok_and(|explanation| explanation.voters.contains(&4));
     await_that("a replica moves to node 4", || is_on_node_4(1) || is_on_node_4(2));
     terminal.stop_jobs();
 }

@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// `FLOE_FUZZ_ROUNDS` overrides this.
 const ROUNDS: u64 = 500;
 
-fn some_bytes(random: &mut Random) -> Vec<u8> {
+fn random_token(random: &mut Random) -> Vec<u8> {
     const TOKENS: [&[u8]; 12] = [
         b"[",
         b"{",
@@ -31,13 +31,13 @@ fn some_bytes(random: &mut Random) -> Vec<u8> {
 }
 
 /// Applies one random mutation: it flips a bit, or overwrites, inserts, removes or duplicates some bytes.
-fn damage(bytes: &mut Vec<u8>, random: &mut Random) {
+fn mutate(bytes: &mut Vec<u8>, random: &mut Random) {
     let at = random.below(bytes.len() as u64 + 1) as usize;
     let end = (at + 1 + random.below(16) as usize).min(bytes.len());
     match random.below(5) {
         0 if at < bytes.len() => bytes[at] ^= 1 << random.below(8),
-        1 => drop(bytes.splice(at..end, some_bytes(random))),
-        2 => drop(bytes.splice(at..at, some_bytes(random))),
+        1 => drop(bytes.splice(at..end, random_token(random))),
+        2 => drop(bytes.splice(at..at, random_token(random))),
         3 => drop(bytes.drain(at..end)),
         _ => {
             let part = bytes[at..end].to_vec();
@@ -49,12 +49,12 @@ fn damage(bytes: &mut Vec<u8>, random: &mut Random) {
 #[test]
 fn parsers_never_panic_and_round_trip_on_mutated_input() {
     let seed = std::env::var("FLOE_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let failures: Vec<_> = TARGETS.iter().filter_map(|target| try_out(target, seed)).collect();
+    let failures: Vec<_> = TARGETS.iter().filter_map(|target| fuzz_target(target, seed)).collect();
     assert!(failures.is_empty(), "seed {seed}: {failures:#?}");
 }
 
 /// Fuzzes one target, and returns the first input that makes it panic, if any.
-fn try_out(target: &Target, seed: u64) -> Option<String> {
+fn fuzz_target(target: &Target, seed: u64) -> Option<String> {
     let examples = (target.examples)();
     let mut random = Random::new(seed);
     for round in 0..std::env::var("FLOE_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().unwrap()) {
@@ -62,7 +62,7 @@ fn try_out(target: &Target, seed: u64) -> Option<String> {
         // The first rounds use the examples unchanged.
         if round >= examples.len() as u64 {
             for _ in 0..=random.below(4) {
-                damage(&mut bytes, &mut random);
+                mutate(&mut bytes, &mut random);
             }
         }
         if catch_unwind(AssertUnwindSafe(|| (target.run)(&bytes))).is_err() {

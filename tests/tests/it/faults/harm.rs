@@ -12,8 +12,8 @@
 mod caller;
 mod files;
 
-use self::files::Harm;
-use crate::fixture::{GUARD, ask_until, floe, temp_dir};
+use self::files::Corruption;
+use crate::fixture::{GUARD, floe, retry_until, temp_dir};
 use crate::storage::damage::{IoErrors, metric};
 use crate::storage::full_disk::Mount;
 use floe::testing::Cluster;
@@ -30,10 +30,10 @@ use std::time::Duration;
 
 const NODES: u64 = 4;
 
-/// Retries until `ask` returns `Ok`, and fails the test after `GUARD`.
+/// Retries until `attempt` returns `Ok`, and fails the test after `GUARD`.
 #[track_caller]
-fn within_guard<T, E: Debug>(what: &str, mut ask: impl FnMut() -> Result<T, E>) -> T {
-    ask_until(GUARD, Duration::from_millis(100), || ask().map_err(|error| (what, error)))
+fn within_guard<T, E: Debug>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    retry_until(GUARD, Duration::from_millis(100), || attempt().map_err(|error| (what, error)))
 }
 
 struct Operator {
@@ -46,7 +46,7 @@ struct Operator {
     /// The nodes whose files were corrupted. No other node may ever need a repair.
     corrupted: BTreeSet<u64>,
     /// The actions so far, which are printed if the seed fails.
-    story: Vec<String>,
+    history: Vec<String>,
     /// Receives one message for each call that the caller has finished.
     calls: mpsc::Receiver<()>,
 }
@@ -76,7 +76,7 @@ impl Operator {
         })
         .unwrap();
         let admin = cluster.connect().unwrap().with_timeout(Duration::from_secs(3)).admin();
-        Self { cluster, admin, dirs, disks, random, corrupted: BTreeSet::new(), story: Vec::new(), calls }
+        Self { cluster, admin, dirs, disks, random, corrupted: BTreeSet::new(), history: Vec::new(), calls }
     }
 
     fn run(&mut self) {
@@ -85,19 +85,19 @@ impl Operator {
             let victim = self.random.between(1, NODES);
             self.operate(3);
             if self.random.one_in(6) && !self.disks.is_empty() {
-                self.story.push(format!("the disk of node {victim} is filled"));
+                self.history.push(format!("the disk of node {victim} is filled"));
                 let filler = self.disks[victim as usize - 1].fill();
                 self.operate(4);
                 fs::remove_file(filler).unwrap();
             } else {
                 for _ in 0..self.random.between(1, 3) {
-                    self.harm(victim);
+                    self.corrupt_file(victim);
                 }
                 self.operate(4);
             }
             // Restart the node, because some files are only read at startup, and the cache hides corruption in others.
             self.reopen(victim);
-            within_guard("the cluster isn't whole", || self.check_whole(Some(victim)));
+            within_guard("the cluster is not healthy", || self.check_healthy(Some(victim)));
         }
     }
 
@@ -108,20 +108,20 @@ impl Operator {
         let dir = self.dirs[victim as usize - 1].clone();
         // Restart the node, because SSTables that are already open would keep working.
         self.reopen(victim);
-        self.story.push(format!("node {victim} has transient I/O errors"));
+        self.history.push(format!("node {victim} has transient I/O errors"));
         for _ in 0..5 {
             let errors = IoErrors::begin(&dir);
             sleep(Duration::from_millis(self.random.between(1, 100)));
             drop(errors);
             self.await_calls(2);
         }
-        self.story.push(format!("node {victim} has persistent I/O errors"));
+        self.history.push(format!("node {victim} has persistent I/O errors"));
         let errors = IoErrors::begin(&dir);
         self.await_calls(40);
         self.assert_no_healthy_replica_is_replaced();
         within_guard("no check succeeds", || self.admin.check_blocking(&CheckOptions::default(), |_| {}));
         drop(errors);
-        within_guard("the cluster doesn't recover from I/O errors", || self.check_whole(None));
+        within_guard("the cluster doesn't recover from I/O errors", || self.check_healthy(None));
         // A restart removes the files that could not be deleted during the errors.
         self.reopen(victim);
     }
@@ -144,16 +144,21 @@ impl Operator {
 
     /// Performs random splits, merges, moves, leadership transfers and restarts. The cluster may reject them, but the
     /// caller must make progress after each.
-    fn operate(&mut self, orders: usize) {
-        for _ in 0..orders {
+    fn operate(&mut self, actions: usize) {
+        for _ in 0..actions {
             let (shard, range) = self.random.pick(&self.admin.shards()).clone();
             let key = caller::key(self.random.below(caller::KEYS));
             let node = self.random.between(1, NODES);
-            let told = match self.random.below(6) {
+            let description = match self.random.below(6) {
                 0 | 1 => format!("split at {key}: {:?}", self.admin.split_blocking(&key)),
                 2 => format!("merge of {shard}: {:?}", self.admin.merge_blocking(&range.start)),
                 3 => {
-                    let voters = self.admin.explain(shard).wait().map(|explanation| explanation.voters).unwrap_or_default();
+                    let voters = self
+                        .admin
+                        .explain(shard)
+                        .wait()
+                        .map(|explanation| explanation.voters)
+                        .unwrap_or_default();
                     let to = NodeId((1..=NODES).find(|node| !voters.contains(node)).unwrap_or(node));
                     format!(
                         "move of {shard} from {node} to {to}: {:?}",
@@ -166,38 +171,41 @@ impl Operator {
                 ),
                 _ => {
                     self.reopen(node);
-                    "it runs".into()
+                    "the node is running again".into()
                 }
             };
-            self.story.push(told);
+            self.history.push(description);
             self.await_calls(15);
         }
     }
 
     fn reopen(&mut self, node: u64) {
         self.assert_no_healthy_replica_is_replaced();
-        self.story.push(format!("node {node} is opened again"));
+        self.history.push(format!("node {node} is opened again"));
         self.cluster.restart(node).unwrap();
     }
 
-    fn harm(&mut self, node: u64) {
+    fn corrupt_file(&mut self, node: u64) {
         self.assert_no_healthy_replica_is_replaced();
         self.corrupted.insert(node);
-        let harm = Harm::draw(&mut self.random);
+        let corruption = Corruption::draw(&mut self.random);
         let dir = &self.dirs[node as usize - 1];
-        let is_stopped = harm.may_stop_node() || self.random.one_in(2);
+        let is_stopped = corruption.may_stop_node() || self.random.one_in(2);
         if is_stopped {
             self.cluster.stop(node);
         }
-        let file = harm.strike(dir, &self.dirs[(node % NODES) as usize], &mut self.random.fork());
-        self.story.push(format!(
-            "node {node}, {}: {harm:?} of {file:?}",
+        let file = corruption.apply(dir, &self.dirs[(node % NODES) as usize], &mut self.random.fork());
+        self.history.push(format!(
+            "node {node}, {}: {corruption:?} of {file:?}",
             if is_stopped { "stopped" } else { "running" }
         ));
         let Some(Err(error)) = is_stopped.then(|| self.cluster.restart(node)) else { return };
         let name = file.as_ref().and_then(|file| file.file_name()?.to_str());
-        assert!(harm.may_stop_node() && name.is_some_and(|name| error.to_string().contains(name)), "{error}");
-        self.story.push(format!("it is replaced, as the manual says: {error}"));
+        assert!(
+            corruption.may_stop_node() && name.is_some_and(|name| error.to_string().contains(name)),
+            "{error}"
+        );
+        self.history.push(format!("the node is replaced, as the manual says: {error}"));
         self.command("evict", node);
         fs::remove_dir_all(dir).unwrap();
         self.cluster.restart(node).unwrap();
@@ -214,7 +222,7 @@ impl Operator {
 
     /// Returns `Ok` if the cluster is settled and fully replicated, and all replicas agree. Panics if a replica on a
     /// node other than `victim` needs a repair.
-    fn check_whole(&self, victim: Option<u64>) -> Result<(), Box<dyn std::error::Error>> {
+    fn check_healthy(&self, victim: Option<u64>) -> Result<(), Box<dyn std::error::Error>> {
         self.assert_no_healthy_replica_is_replaced();
         let status = self.admin.status().wait()?;
         let replicas = self.cluster.engines().flat_map(|engine| engine.status().shards);
@@ -225,16 +233,18 @@ impl Operator {
         }
         let findings = self.admin.check_blocking(&CheckOptions::default(), |_| {})?.findings;
         assert!(
-            findings.iter().all(|finding| finding.kind == FindingKind::Unchecked || Some(finding.node) == victim),
+            findings
+                .iter()
+                .all(|finding| finding.kind == FindingKind::Unchecked || Some(finding.node) == victim),
             "{findings:?}"
         );
         if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}").into()) }
     }
 
-    fn assert_tidy(&mut self) {
-        within_guard("the cluster isn't whole at the end", || self.check_whole(None));
+    fn assert_no_orphaned_files(&mut self) {
+        within_guard("the cluster is not healthy at the end", || self.check_healthy(None));
         for (engine, dir) in self.cluster.engines().zip(&self.dirs) {
-            within_guard("files are left over", || files::check_tidy(dir, &engine.status()));
+            within_guard("files are left over", || files::check_no_orphans(dir, &engine.status()));
         }
     }
 }
@@ -257,10 +267,11 @@ fn run(seed: u64) -> bool {
     operator.calls = mpsc::channel().1;
     let passes = calling.unwrap().join().is_ok()
         && has_run
-        && catch_unwind(AssertUnwindSafe(|| operator.assert_tidy())).is_ok();
+        && catch_unwind(AssertUnwindSafe(|| operator.assert_no_orphaned_files())).is_ok();
     if !passes {
-        let statuses = Vec::from_iter(operator.cluster.engines().map(|engine| format!("{:?}", engine.status())));
-        eprintln!("seed {seed} FAILED:\n  {}", [operator.story, statuses].concat().join("\n  "));
+        let statuses =
+            Vec::from_iter(operator.cluster.engines().map(|engine| format!("{:?}", engine.status())));
+        eprintln!("seed {seed} FAILED:\n  {}", [operator.history, statuses].concat().join("\n  "));
     }
     passes
 }
@@ -289,7 +300,9 @@ fn corrupted_minority_loses_no_rows_and_is_repaired() {
         for _ in 0..setting("HARM_JOBS", "2").parse().unwrap() {
             let seeds = std::iter::from_fn(|| seeds.lock().unwrap().next());
             scope.spawn(|| {
-                seeds.filter(|&seed| !passes(seed)).for_each(|seed| failed.lock().unwrap().push(seed))
+                for seed in seeds.filter(|&seed| !passes(seed)) {
+                    failed.lock().unwrap().push(seed);
+                }
             });
         }
     });

@@ -64,7 +64,7 @@ impl LoopDisk {
     }
 
     /// Simulates a power failure. Anything that has not been synced by now is lost.
-    pub fn cut(&self) {
+    pub fn cut_power(&self) {
         let root = File::open(self.dir.join("outer")).unwrap();
         let flags = NO_LOG_FLUSH;
         // SAFETY: the descriptor is open until the end of the function, and the call only reads one u32 through the
@@ -140,15 +140,15 @@ fn private_mounts() -> Result<(), String> {
     // SAFETY: it changes what this thread sees of the file system, and touches no memory.
     match unsafe { libc::unshare(libc::CLONE_NEWNS) } {
         0 => run(Command::new("mount").args(["--make-rprivate", "/"])),
-        _ => Err(format!("no mounts of one's own: {}", std::io::Error::last_os_error())),
+        _ => Err(format!("cannot create a mount namespace: {}", std::io::Error::last_os_error())),
     }
 }
 
 fn run(command: &mut Command) -> Result<(), String> {
     let name = format!("{command:?}");
     let output = command.output().map_err(|error| format!("{name}: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+    if !output.status.success() {
+        return Err(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim()));
     }
+    Ok(())
 }

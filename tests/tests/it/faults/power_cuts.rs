@@ -37,12 +37,12 @@ fn start_on_disks(dir: &Path, disk_mib: u64, settings: &str) -> ([LoopDisk; NODE
     (disks, cluster)
 }
 
-/// Cuts the power of all `victims` before any of them can react, and restarts them after the time `dark`.
-fn black_out(cluster: &mut Processes, disks: &[LoopDisk], victims: &[usize], dark: Duration) {
+/// Cuts the power of all `victims` before any of them can react, and restarts them after the time `outage`.
+fn black_out(cluster: &mut Processes, disks: &[LoopDisk], victims: &[usize], outage: Duration) {
     for &node in victims.iter() {
-        disks[node - 1].cut();
+        disks[node - 1].cut_power();
     }
-    thread::sleep(dark);
+    thread::sleep(outage);
     for &node in victims {
         // A node that is still running has seen its disk fail, and acknowledges no more writes.
         cluster[node].kill();
@@ -54,7 +54,7 @@ fn black_out(cluster: &mut Processes, disks: &[LoopDisk], victims: &[usize], dar
 }
 
 /// Checks each node's own copy of the rows. Once all replicas agree, each node is read while the others are paused.
-fn check_each(cluster: &Processes, book: &Book) {
+fn check_each_node(cluster: &Processes, ledger: &WriteLedger) {
     await_agreement(&cluster.addresses());
     for node in 1..=NODES {
         let others = || (1..=NODES).filter(|other| *other != node);
@@ -63,7 +63,7 @@ fn check_each(cluster: &Processes, book: &Book) {
         }
         let client = client_at(&cluster[node].address).with_consistency(Consistency::ANY_AGE);
         let rows = client.scan_blocking(ScanOptions::default()).unwrap();
-        book.check(node, rows.iter().map(|row| (&row.key[..], &row.value.value[..])));
+        ledger.check(node, rows.iter().map(|row| (&row.key[..], &row.value.value[..])));
         for other in others() {
             cluster[other].signal("CONT");
         }
@@ -73,8 +73,8 @@ fn check_each(cluster: &Processes, book: &Book) {
 /// The record of all writes. Each key is written only once, so that a write with an unknown outcome cannot hide the
 /// loss of another.
 #[derive(Default)]
-struct Book {
-    tried: AtomicU64,
+struct WriteLedger {
+    attempted: AtomicU64,
     acknowledged: Mutex<BTreeSet<u64>>,
     unknown: AtomicU64,
     busy: AtomicU64,
@@ -94,9 +94,9 @@ fn count(what: &AtomicU64) {
     what.fetch_add(1, Ordering::Relaxed);
 }
 
-impl Book {
+impl WriteLedger {
     fn write_some(&self, client: &Client) {
-        let first = self.tried.fetch_add(BURST, Ordering::SeqCst);
+        let first = self.attempted.fetch_add(BURST, Ordering::SeqCst);
         let numbers = first..first + BURST;
         let calls: Vec<_> =
             numbers.clone().map(|number| client.put(key_of(number), value_of(number))).collect();
@@ -113,11 +113,14 @@ impl Book {
     }
 
     fn check<'a>(&self, at: usize, rows: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
-        let tried = self.tried.load(Ordering::SeqCst);
+        let attempted = self.attempted.load(Ordering::SeqCst);
         let mut held = BTreeSet::new();
         for (key, value) in rows {
             let number = u64::from_be_bytes(key[1..].try_into().unwrap());
-            assert!(number < tried && key == key_of(number), "node {at} holds {key:?}, which nobody wrote");
+            assert!(
+                number < attempted && key == key_of(number),
+                "node {at} holds {key:?}, which nobody wrote"
+            );
             assert!(value == value_of(number), "node {at} holds another value of {number}: {value:?}");
             held.insert(number);
         }
@@ -132,13 +135,13 @@ impl Book {
 }
 
 /// Runs `faults` while background threads write.
-fn under_load(client: &Client, book: &Book, faults: impl FnOnce()) {
+fn under_load(client: &Client, ledger: &WriteLedger, faults: impl FnOnce()) {
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         for _ in 0..WRITERS {
             scope.spawn(|| {
                 while !done.load(Ordering::Acquire) {
-                    book.write_some(client);
+                    ledger.write_some(client);
                     thread::sleep(Duration::from_millis(2));
                 }
             });
@@ -158,22 +161,22 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
     println!("FLOE_SEED={seed}");
     let mut random = Random::new(seed);
     let client = cluster.client().with_timeout(DEADLINE);
-    let book = Book::default();
+    let ledger = WriteLedger::default();
     for cut in 0..cuts {
         let one = [1 + random.below(NODES as u64) as usize];
         let victims: &[usize] = if cut % 2 == 0 { &one } else { &[1, 2, 3] };
-        let before = book.acknowledged();
-        under_load(&client, &book, || {
+        let before = ledger.acknowledged();
+        under_load(&client, &ledger, || {
             // Nodes serve before they have bootstrapped or elected leaders, which takes a while on a busy machine.
-            await_that("no write is acknowledged", || book.acknowledged() > before);
+            await_that("a write is acknowledged", || ledger.acknowledged() > before);
             thread::sleep(Duration::from_millis(random.between(150, 500)));
             black_out(&mut cluster, &disks, victims, Duration::from_millis(random.below(40)));
             thread::sleep(Duration::from_millis(200));
         });
-        check_each(&cluster, &book);
+        check_each_node(&cluster, &ledger);
     }
-    let kept = book.acknowledged();
-    let unknown = book.unknown.into_inner();
+    let kept = ledger.acknowledged();
+    let unknown = ledger.unknown.into_inner();
     println!("{cuts} power cuts: {kept} acknowledged writes on every node, {unknown} unknown");
 }
 
@@ -209,28 +212,30 @@ fn full_disks_reject_writes_lose_nothing_and_recover() {
     with_mounts(|dir| {
         let (disks, mut cluster) = start_on_disks(dir, 64, TABLES);
         let client = cluster.client().with_timeout(DEADLINE);
-        let book = Book::default();
-        book.write_some(&client);
+        let ledger = WriteLedger::default();
+        ledger.write_some(&client);
         let ballast: Vec<_> = disks.iter().map(fill).collect();
-        write_until(&client, &book, "no disk was said to be full", || book.busy.load(Ordering::Relaxed) > 0);
-        let kept = *book.acknowledged.lock().unwrap().first().unwrap();
+        write_until(&client, &ledger, "no write was rejected for a full disk", || {
+            ledger.busy.load(Ordering::Relaxed) > 0
+        });
+        let kept = *ledger.acknowledged.lock().unwrap().first().unwrap();
         assert_eq!(client.get_blocking(key_of(kept)).unwrap().as_deref(), Some(&value_of(kept)[..]));
         for file in &ballast {
             std::fs::remove_file(file).unwrap();
         }
-        let before = book.acknowledged();
-        write_until(&client, &book, "it doesn't recover", || book.acknowledged() > before + 500);
-        check_each(&cluster, &book);
+        let before = ledger.acknowledged();
+        write_until(&client, &ledger, "writes do not resume", || ledger.acknowledged() > before + 500);
+        check_each_node(&cluster, &ledger);
         black_out(&mut cluster, &disks, &[1, 2, 3], Duration::ZERO);
-        check_each(&cluster, &book);
+        check_each_node(&cluster, &ledger);
     });
 }
 
-fn write_until(client: &Client, book: &Book, failure: &str, is_so: impl Fn() -> bool) {
+fn write_until(client: &Client, ledger: &WriteLedger, failure: &str, condition: impl Fn() -> bool) {
     let until = Instant::now() + GUARD;
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < until, "{failure}");
-        book.write_some(client);
+        ledger.write_some(client);
         thread::sleep(Duration::from_millis(5));
     }
 }

@@ -6,7 +6,7 @@ use floe::remote::ask_status;
 use floe::{Client, ReadError, WriteBatch, WriteError, WriteOutcome};
 use floe_checker::linearizability::{Action, BUDGET, Operation, Verdict, check_keys};
 use floe_checker::random::Random;
-use floe_tests::proxy::{Proxy, Spoil};
+use floe_tests::proxy::{Proxy, StreamFault};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Mutex;
@@ -23,6 +23,18 @@ const DEADLINE: Duration = Duration::from_secs(2);
 const KINDS: u64 = 7;
 /// `kill -9` of one node.
 const KILL: u64 = 0;
+/// Pauses one node with `SIGSTOP`.
+const PAUSE: u64 = 1;
+/// Partitions two nodes, in one direction or in both.
+const CUT_PEERS: u64 = 2;
+/// Partitions the clients from one node.
+const CUT_CLIENTS: u64 = 3;
+/// Adds latency between two nodes.
+const DELAY: u64 = 4;
+/// Closes the connections of two proxies.
+const RESET: u64 = 5;
+/// Drops, duplicates or corrupts some bytes on every proxy.
+const CORRUPT: u64 = 6;
 /// `kill -9` of all nodes at once.
 const KILL_ALL: u64 = KINDS;
 /// Settings for the durable store, with which a shard flushes a new SSTable after about ten commands.
@@ -63,23 +75,24 @@ impl Network {
                 thread::sleep(length / 2);
                 cluster[at + 1].start();
             }
-            1 => {
+            PAUSE => {
                 cluster[at + 1].signal("STOP");
                 thread::sleep(length);
                 cluster[at + 1].signal("CONT");
             }
-            2 => {
-                let (there, back) = [(true, false), (false, true), (true, true)][random.below(3) as usize];
-                self.links[at].cut(there, back);
+            CUT_PEERS => {
+                let (to_target, from_target) =
+                    [(true, false), (false, true), (true, true)][random.below(3) as usize];
+                self.links[at].cut(to_target, from_target);
                 thread::sleep(length);
                 self.links[at].heal();
             }
-            3 => {
+            CUT_CLIENTS => {
                 self.entrances[at].cut(random.below(2) == 0, true);
                 thread::sleep(length);
                 self.entrances[at].heal();
             }
-            4 => {
+            DELAY => {
                 self.links[at].delay(Duration::from_millis(30));
                 thread::sleep(length);
                 self.links[at].heal();
@@ -90,16 +103,18 @@ impl Network {
                     cluster[node].start();
                 }
             }
-            5 => {
+            RESET => {
                 self.links[at].reset();
                 self.entrances[(at + 1) % NODES].reset();
             }
-            _ => {
-                let how = [Spoil::Lost, Spoil::Repeated, Spoil::Damaged][random.below(3) as usize];
+            CORRUPT => {
+                let how = [StreamFault::Lost, StreamFault::Duplicated, StreamFault::Corrupted]
+                    [random.below(3) as usize];
                 for proxy in self.links.iter().chain(&self.entrances) {
-                    proxy.spoil_next(how);
+                    proxy.inject_fault(how);
                 }
             }
+            _ => unreachable!("unknown fault {kind}"),
         }
     }
 }
@@ -114,7 +129,7 @@ struct History {
 }
 
 impl History {
-    fn note(&self, key: u64, operation: Operation) {
+    fn record(&self, key: u64, operation: Operation) {
         let counter = if operation.answered.is_some() { &self.answered } else { &self.unknown };
         counter.fetch_add(1, Ordering::Relaxed);
         self.operations.lock().unwrap().entry(key).or_default().push(operation);
@@ -150,7 +165,7 @@ fn operate(client: &Client, number: u32, origin: Instant, random: &mut Random, h
                 answered: Some(now()),
                 action: Action::Read(found.as_deref().map(value_of)),
             };
-            history.note(key, read);
+            history.record(key, read);
             return compare_and_set(client, (number, key, new), found.as_deref(), &now, history);
         }
         _ => match client.get_blocking(name(key)) {
@@ -159,7 +174,7 @@ fn operate(client: &Client, number: u32, origin: Instant, random: &mut Random, h
             Err(_) => return,
         },
     };
-    history.note(key, Operation { client: number, called, answered: (!unknown).then(now), action });
+    history.record(key, Operation { client: number, called, answered: (!unknown).then(now), action });
 }
 
 fn compare_and_set(
@@ -183,20 +198,20 @@ fn compare_and_set(
         Err(WriteError::OutcomeUnknown(_)) => (Action::Cas { expected, new: Some(new) }, true),
         Err(_) => return,
     };
-    history.note(key, Operation { client: number, called, answered: (!unknown).then(now), action });
+    history.record(key, Operation { client: number, called, answered: (!unknown).then(now), action });
 }
 
 #[test]
 fn history_is_linearizable_under_kills_pauses_and_network_faults() {
     let dir = temp_dir();
     // Inject each kind of fault twice.
-    judge_under(dir.path(), "", (0..2 * KINDS).map(|at| at % KINDS).collect());
+    check_history_under_faults(dir.path(), "", (0..2 * KINDS).map(|at| at % KINDS).collect());
 }
 
 #[test]
 fn history_is_linearizable_under_kills_with_frequent_flushes() {
     let dir = temp_dir();
-    judge_under(dir.path(), TABLES, vec![KILL, KILL, KILL, KILL, KILL, KILL_ALL, KILL_ALL]);
+    check_history_under_faults(dir.path(), TABLES, vec![KILL, KILL, KILL, KILL, KILL, KILL_ALL, KILL_ALL]);
     for node in 1..=NODES {
         let trees = std::fs::read_dir(dir.path().join(format!("{node}/store"))).unwrap().count();
         assert!(trees > 0, "node {node} has written no tables");
@@ -204,7 +219,7 @@ fn history_is_linearizable_under_kills_with_frequent_flushes() {
 }
 
 /// Injects these faults in a random order while clients read and write, and then checks the history.
-fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
+fn check_history_under_faults(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
     let settings = format!("shards = 4\n{settings}[wal]\nsegment_bytes_min = \"256 KiB\"");
     let mut cluster = Processes::prepare(dir, NODES, &settings);
     let network = Network::between(&cluster);
@@ -255,11 +270,11 @@ fn judge_under(dir: &Path, settings: &str, mut kinds: Vec<u64>) {
 pub fn await_agreement(addresses: &[String]) {
     let until = Instant::now() + GUARD;
     loop {
-        let asked: Vec<_> = addresses.iter().map(|address| ask_status(address, GUARD)).collect();
+        let statuses: Vec<_> = addresses.iter().map(|address| ask_status(address, GUARD)).collect();
         // Also compare the last log index, because right after a restart all replicas may agree on an applied index
         // that is too low.
         let mut applied = BTreeMap::<u64, Vec<(u64, u64)>>::new();
-        for shard in asked.iter().flatten().flat_map(|status| &status.shards) {
+        for shard in statuses.iter().flatten().flat_map(|status| &status.shards) {
             applied.entry(shard.shard).or_default().push((shard.applied, shard.last));
         }
         let agree = |marks: &Vec<(u64, u64)>| {
@@ -268,7 +283,7 @@ pub fn await_agreement(addresses: &[String]) {
         if applied.len() == 4 && applied.values().all(agree) {
             return;
         }
-        assert!(Instant::now() < until, "replicas don't come to agree: {applied:?}\n{asked:?}");
+        assert!(Instant::now() < until, "the replicas do not converge: {applied:?}\n{statuses:?}");
         thread::sleep(Duration::from_millis(100));
     }
 }

@@ -43,7 +43,7 @@ fn open(dir: &std::path::Path, driver: &str) -> (Vec<Engine>, Vec<Proxy>) {
     ((1..).zip(&addresses).map(open).collect(), links)
 }
 
-fn large_values_cost_no_leadership(driver: &str) {
+fn check_large_values_cause_no_election(driver: &str) {
     let dir = temp_dir();
     let (engines, _links) = open(dir.path(), driver);
     let client = engines[0].client();
@@ -60,5 +60,5 @@ fn large_values_cost_no_leadership(driver: &str) {
 
 #[test]
 fn large_values_on_slow_network_cause_no_election() {
-    side_by_side(drivers(), |driver| large_values_cost_no_leadership(driver));
+    side_by_side(drivers(), |driver| check_large_values_cause_no_election(driver));
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Metrics that need a fault or a special setup, each with the test that checks it.
-const ELSEWHERE: &[(&str, &str)] = &[
+const TESTED_ELSEWHERE: &[(&str, &str)] = &[
     ("busy", "the last test of this file"),
     ("commit_retries", "transactions::contention"),
     ("descriptors_lacked", "node::node_process"),
@@ -22,7 +22,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("ttl_deleted_rows", "data::expiry"),
     ("wal_stuck", "disk_faults"),
     ("watch_gaps", "data::watches"),
-    ("writes_slowed", "storage::upkeep"),
+    ("writes_slowed", "storage::maintenance"),
 ];
 
 /// These need a peer that misbehaves, so tests only check that they stay 0.
@@ -40,12 +40,12 @@ fn totals(cluster: &Cluster, nodes: &[u64]) -> BTreeMap<&'static str, u64> {
 }
 
 /// Runs loads, and remembers which metrics they have moved.
-struct Moved(BTreeSet<&'static str>);
+struct CoveredMetrics(BTreeSet<&'static str>);
 
-impl Moved {
+impl CoveredMetrics {
     /// Repeats `load` until each of the metrics has been above its first value.
     #[track_caller]
-    fn by(&mut self, cluster: &Cluster, names: &'static str, load: impl Fn() + Sync) {
+    fn assert_raised_by(&mut self, cluster: &Cluster, names: &'static str, load: impl Fn() + Sync) {
         let before = totals(cluster, &[1, 2, 3]);
         let mut left = BTreeSet::from_iter(names.split_whitespace());
         self.0.extend(&left);
@@ -82,24 +82,34 @@ fn every_metric_increases_under_matching_load() {
         builder.set("store.background_bytes_per_second", "1MiB").set("store.compression", "none")
     });
     let client = cluster.client(1).with_timeout(GUARD);
-    let mut moved = Moved(ONLY_WITH_A_FAULTY_PEER.into());
-    moved.0.extend(["disk_free_bytes"].into_iter().filter(|name| totals(&cluster, &[1])[name] > 0));
+    let mut covered = CoveredMetrics(ONLY_WITH_A_FAULTY_PEER.into());
+    covered.0.extend(["disk_free_bytes"].into_iter().filter(|name| totals(&cluster, &[1])[name] > 0));
 
     let by_writes = "requests requests_pending forwarded proposals commits applied wal_writes wal_bytes wal_entries \
         wal_queued_bytes wal_disk_bytes log_memory_bytes write_buffer_bytes frames_sent bytes_sent frames_received turns \
         store_flushed_bytes store_merged_bytes store_backlog_bytes store_disk_bytes store_runs_max";
-    moved.by(&cluster, by_writes, || (1..=3).for_each(|node| put_rows(&cluster.client(node))));
-    moved.by(&cluster, "store_cache_hits store_cache_misses store_cache_bytes reads view_reads", || {
-        (0..=u8::MAX).for_each(|row| _ = client.get_blocking([row]));
+    covered.assert_raised_by(&cluster, by_writes, || {
+        for node in 1..=3 {
+            put_rows(&cluster.client(node));
+        }
     });
-    moved.by(&cluster, "transaction_commits", || {
+    covered.assert_raised_by(
+        &cluster,
+        "store_cache_hits store_cache_misses store_cache_bytes reads view_reads",
+        || {
+            for row in 0..=u8::MAX {
+                _ = client.get_blocking([row]);
+            }
+        },
+    );
+    covered.assert_raised_by(&cluster, "transaction_commits", || {
         _ = client.write_blocking(WriteBatch::new().put("a", "1").put("z", "1"));
         let transaction = client.begin();
         transaction.put("a", "2");
         transaction.put("z", "2");
         _ = transaction.commit_blocking();
     });
-    moved.by(&cluster, "transaction_conflicts", || {
+    covered.assert_raised_by(&cluster, "transaction_conflicts", || {
         let transaction = client.begin();
         _ = transaction.get_blocking("a");
         _ = client.put_blocking("a", "3");
@@ -107,8 +117,10 @@ fn every_metric_increases_under_matching_load() {
         _ = transaction.commit_blocking();
     });
 
-    cluster.engines().for_each(|engine| engine.tune(&[("leases", "false")]).unwrap());
-    moved.by(&cluster, "read_rounds", || _ = client.get_blocking("a"));
+    for engine in cluster.engines() {
+        engine.tune(&[("leases", "false")]).unwrap();
+    }
+    covered.assert_raised_by(&cluster, "read_rounds", || _ = client.get_blocking("a"));
 
     // A stop transfers leaderships, and then ends the node's heartbeats.
     let leader = eventually(|| cluster.engine(1).leaders().into_values().flatten().next().ok_or("none")).0;
@@ -117,17 +129,19 @@ fn every_metric_increases_under_matching_load() {
     cluster.stop(leader);
     for name in ["elections", "hand_overs", "support_lapses"] {
         eventually(|| holds(totals(&cluster, &others)[name], |now| *now > before[name]));
-        moved.0.insert(name);
+        covered.0.insert(name);
     }
     cluster.restart(leader).unwrap();
     eventually(|| holds(totals(&cluster, &others)["support_epochs"], |now| *now > before["support_epochs"]));
-    moved.0.insert("support_epochs");
+    covered.0.insert("support_epochs");
 
     let dashboard = include_str!("../../../../docs/grafana.json");
     let is_needed = |name: &str| !Metrics::is_gauge(name) || dashboard.contains(&format!("floe_{name}{{"));
-    let is_checked = |name: &str| moved.0.contains(name) || ELSEWHERE.iter().any(|(other, _)| *other == name);
-    let unchecked =
-        Vec::from_iter(totals(&cluster, &[1]).into_keys().filter(|name| is_needed(name) && !is_checked(name)));
+    let is_checked =
+        |name: &str| covered.0.contains(name) || TESTED_ELSEWHERE.iter().any(|(other, _)| *other == name);
+    let unchecked = Vec::from_iter(
+        totals(&cluster, &[1]).into_keys().filter(|name| is_needed(name) && !is_checked(name)),
+    );
     assert_eq!(unchecked, [""; 0]);
 }
 
@@ -146,7 +160,9 @@ fn each_read_is_counted_once_on_every_read_path() {
         for read in reads {
             for (consistency, linearizable) in [(Consistency::Linearizable, 200), (Consistency::ANY_AGE, 0)] {
                 let before = engine.metrics();
-                (0..200).for_each(|_| read(&client.with_consistency(consistency)));
+                for _ in 0..200 {
+                    read(&client.with_consistency(consistency));
+                }
                 // A core publishes its counts after its responses, and the node's own housekeeping reads too.
                 eventually(|| {
                     let now = engine.metrics();

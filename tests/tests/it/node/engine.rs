@@ -62,14 +62,14 @@ fn write_all(client: &Client, value: &[u8]) {
 
 /// Like `write_all`, but tolerates leader changes. A write whose outcome is unknown because of one is retried, which is
 /// safe here.
-fn write_all_among_changes(client: &Client, value: &[u8]) {
+fn write_all_with_retries(client: &Client, value: &[u8]) {
     for key in keys(64) {
         let mut tries = 0;
         while let Err(error) = client.put_blocking(&key, value) {
             let unknown = WriteError::OutcomeUnknown(UnknownReason::LeadershipLost);
             assert_eq!(error, unknown, "{key:?}: a write waits for the next leader");
             tries += 1;
-            assert!(tries < 100, "{key:?}: {error}, still");
+            assert!(tries < 100, "{key:?}: {error}, after 100 attempts");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -137,17 +137,17 @@ fn stale_reads_are_local_within_bound_and_fresh_with_zero_bound() {
         read_all(client, b"first");
     }
     let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
-    let asked = || {
+    let remote_requests = || {
         let sums = cluster.engines().map(|engine| engine.metrics());
         sums.map(|sum| sum.read_rounds + sum.forwarded).sum::<u64>()
     };
-    let before = asked();
+    let before = remote_requests();
     for _ in 0..20 {
         for client in &minutes {
             read_all(client, b"first");
         }
     }
-    assert_eq!(asked(), before);
+    assert_eq!(remote_requests(), before);
     write_all(&cluster.client(2), b"second");
     for client in &exact {
         read_all(client, b"second");
@@ -183,7 +183,7 @@ fn lease_reads_need_no_round_see_every_write_and_fail_after_shutdown() {
         read(&value);
     }
     cluster.stop(1);
-    assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "nobody is there to read from");
+    assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "reads must fail after the shutdown");
 }
 
 #[test]
@@ -209,20 +209,20 @@ fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    panic!("{shard}: {changes:?} is never taken");
+    panic!("{shard}: {changes:?} was never accepted");
 }
 
 #[test]
 fn memory_store_replicas_move_and_survive_restart() {
-    shards_move("memory");
+    check_replica_moves("memory");
 }
 
 #[test]
 fn lsm_store_replicas_move_and_survive_restart() {
-    shards_move("lsm");
+    check_replica_moves("lsm");
 }
 
-fn shards_move(store: &str) {
+fn check_replica_moves(store: &str) {
     let mut cluster = cluster_on(4, 1, store);
     let client = cluster.client(1);
     write_all(&client, b"before");
@@ -234,7 +234,7 @@ fn shards_move(store: &str) {
         let swap = [seat(of_founder(3), Seat::Voter), seat(of_founder(1), Seat::Vacant)];
         change_members(&client, shard, &swap);
     }
-    write_all_among_changes(&client, b"after");
+    write_all_with_retries(&client, b"after");
     for engine in cluster.engines() {
         read_all(&engine.client(), b"after");
     }
@@ -413,7 +413,7 @@ fn truncated_peer_frame_closes_only_its_connection() {
         "closed because they ended, not because they were silent for {silent:?}: {fastest:?}"
     );
     assert!(cluster.engines().all(|engine| engine.status().cores.iter().all(|core| core.runs)));
-    write_all_among_changes(&cluster.client(3), b"after");
+    write_all_with_retries(&cluster.client(3), b"after");
     read_all(&cluster.client(2), b"after");
 }
 
@@ -434,7 +434,7 @@ fn node_of_another_cluster_cannot_form_quorum() {
         for node in [cluster.engine(1), &stranger] {
             let leaders = node.leaders();
             assert!(leaders.values().all(Option::is_none), "no quorum: {leaders:?}");
-            assert_eq!(node.metrics().frames_received, 0, "nothing that a stranger says is heard");
+            assert_eq!(node.metrics().frames_received, 0, "no frame of another cluster may be accepted");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -498,7 +498,8 @@ fn directory_with_sstables_but_no_wal_is_rejected_and_left_intact() {
     // This directory does not exist if all snapshots were in the WAL.
     _ = std::fs::remove_dir_all(dir.path().join("dump"));
     for _ in 0..2 {
-        let error = Engine::open(config.clone()).expect_err("its log is lost").to_string();
+        let error =
+            Engine::open(config.clone()).expect_err("a node without its WAL must not open").to_string();
         assert!(error.contains("node.floe is missing but `store` is there"), "{error}");
         assert_eq!(trees(), before, "nothing is removed");
     }

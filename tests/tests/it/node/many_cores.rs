@@ -17,9 +17,9 @@ fn split_places_new_shards_on_emptiest_cores() {
     await_rest(&cluster.client(1), 1);
     cluster.client(1).admin().split_all_blocking(&Vec::from_iter((1..48).map(|key| [key]))).unwrap();
     let mut counts = [0; 16];
-    eventually(|| holds(cluster.engine(1).leaders(), |all| all.len() == 48))
-        .keys()
-        .for_each(|shard| counts[usize::from(shard.core(16))] += 1);
+    for shard in eventually(|| holds(cluster.engine(1).leaders(), |all| all.len() == 48)).keys() {
+        counts[usize::from(shard.core(16))] += 1;
+    }
     assert!(counts.iter().all(|count| (2..=4).contains(count)), "{counts:?}");
 }
 
@@ -29,7 +29,9 @@ fn follower_lagging_beyond_one_cores_log_memory_needs_no_snapshot() {
     let client = cluster.client(1).exactly_once().with_timeout(GUARD);
     client.put_blocking("first", "").unwrap();
     cluster.stop(3);
-    (0..=255).for_each(|key| _ = client.put_blocking([key], vec![key; 128 << 10]).unwrap());
+    for key in 0..=255 {
+        client.put_blocking([key], vec![key; 128 << 10]).unwrap();
+    }
     cluster.restart(3).unwrap();
     let local = cluster.client(3).with_consistency(floe::Consistency::LinearizableLocal);
     eventually(|| holds(cluster.engine(3).status().shards[0].applied, |index| *index > 256));
@@ -60,11 +62,17 @@ fn each_client_lane_has_own_connection_and_keeps_write_order() {
         Connector::default().with_lanes(4).connect(&cluster.addresses()).unwrap().with_timeout(GUARD);
     assert!(cluster.connect().is_err());
     let keys = || (0..=255).step_by(32).map(|key| [key]);
-    keys().for_each(|key| _ = client.put_blocking(key, "").unwrap());
+    for key in keys() {
+        client.put_blocking(key, "").unwrap();
+    }
     let puts = Vec::from_iter(
-        (0..=200).flat_map(|value| keys().map(move |key| (key, [value]))).map(|row| client.put(row.0, row.1)),
+        (0..=200)
+            .flat_map(|value| keys().map(move |key| (key, [value])))
+            .map(|(key, value)| client.put(key, value)),
     );
-    puts.into_iter().for_each(|put| _ = put.wait().unwrap());
+    for put in puts {
+        put.wait().unwrap();
+    }
     assert!(keys().all(|key| client.get_blocking(key).unwrap().unwrap()[..] == [200]));
 }
 

@@ -14,7 +14,9 @@ fn may_stop_is_denied_until_node_with_lost_volume_is_replaced() {
     }
     let first = cluster[1].address.clone();
     let client = client_at(&first);
-    await_cluster(&client, |status| status.is_settled && status.under_replicated == 0 && status.meta_voters.len() == 3);
+    await_cluster(&client, |status| {
+        status.is_settled && status.under_replicated == 0 && status.meta_voters.len() == 3
+    });
     says(&first, &["balance", "--mode", "repair-only"]);
     next_round(&client, 0);
     let status = |line: &[&str]| run(&first, line).status.code();

@@ -21,7 +21,7 @@ fn docs(name: &str) -> String {
 }
 
 /// Starts a node with the command line of the systemd unit, makes five writes, and returns the body of `/metrics`.
-fn served() -> String {
+fn metrics_page() -> String {
     let dir = temp_dir();
     let ports = free_ports(2);
     let [address, metrics] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
@@ -45,13 +45,13 @@ fn served() -> String {
     for row in 0..5_u8 {
         client.put_blocking([row], "value").unwrap();
     }
-    let said = all_metrics(&metrics);
-    said.split_once("\r\n\r\n").unwrap().1.to_owned()
+    let output = all_metrics(&metrics);
+    output.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 /// Parses all samples into a map from the name, including any labels, to the value.
-fn samples(served: &str) -> BTreeMap<&str, f64> {
-    let numbers = served.lines().filter(|line| !line.starts_with('#'));
+fn samples(metrics_page: &str) -> BTreeMap<&str, f64> {
+    let numbers = metrics_page.lines().filter(|line| !line.starts_with('#'));
     numbers
         .map(|line| line.rsplit_once(' ').unwrap())
         .map(|(name, value)| (name, value.parse().unwrap()))
@@ -63,7 +63,7 @@ const NO_BASE_UNITS: &str =
     "s ms us ns sec milliseconds microseconds nanoseconds minutes b kb mb kibibytes mebibytes";
 
 /// Returns the problems that `promtool check metrics` would report for a metric family, including parse errors.
-fn complaints(family: &str) -> Vec<String> {
+fn lint_errors(family: &str) -> Vec<String> {
     let mut lines = family.lines();
     let (name, about) = lines.next().unwrap().split_once(' ').unwrap_or_default();
     let described = lines.next().and_then(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
@@ -78,14 +78,17 @@ fn complaints(family: &str) -> Vec<String> {
             wrong.push(format!("{kind} {name}: {why}"));
         }
     };
-    check(!about.is_empty(), "nothing says what it means");
+    check(!about.is_empty(), "the help text is missing");
     check((kind == "counter") == name.ends_with("_total"), "counters, and only they, end in _total");
-    check(!["_sum", "_count", "_bucket"].iter().any(|end| name.ends_with(end)), "that end is a histogram's");
+    check(
+        !["_sum", "_count", "_bucket"].iter().any(|end| name.ends_with(end)),
+        "this suffix is reserved for histograms",
+    );
     check(
         !name.split('_').any(|part| NO_BASE_UNITS.split(' ').any(|unit| unit == part)),
         "units are seconds and bytes",
     );
-    check(!name.ends_with(kind), "a name doesn't say the type");
+    check(!name.ends_with(kind), "a name must not end in its type");
     check(name.bytes().all(|byte| byte == b'_' || byte.is_ascii_lowercase()), "names are in snake case");
     for line in lines {
         let sample = line.split(['{', ' ']).next().unwrap();
@@ -121,20 +124,20 @@ fn promtool(check: &[&str], text: &str) {
 
 #[test]
 fn metric_names_follow_prometheus_conventions() {
-    let served = served();
-    let mut families = served.split("# HELP ");
+    let metrics_page = metrics_page();
+    let mut families = metrics_page.split("# HELP ");
     assert_eq!(families.next(), Some(""));
-    let wrong: Vec<String> = families.flat_map(complaints).collect();
+    let wrong: Vec<String> = families.flat_map(lint_errors).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
-    promtool(&["check", "metrics"], &served);
+    promtool(&["check", "metrics"], &metrics_page);
 }
 
 #[test]
 fn legacy_metric_names_have_same_values_as_current_ones() {
-    let served = served();
-    let samples = samples(&served);
+    let metrics_page = metrics_page();
+    let samples = samples(&metrics_page);
     let counters: Vec<_> = samples.keys().filter_map(|name| name.strip_suffix("_total")).collect();
-    assert!(counters.len() > 20 && samples["floe_requests"] >= 5.0, "{served}");
+    assert!(counters.len() > 20 && samples["floe_requests"] >= 5.0, "{metrics_page}");
     for name in counters {
         assert_eq!(samples[name], samples[&*format!("{name}_total")], "{name}");
     }
@@ -150,19 +153,20 @@ fn legacy_metric_names_have_same_values_as_current_ones() {
 
 #[test]
 fn histogram_buckets_are_cumulative_and_consistent_with_sum() {
-    let served = served();
-    let buckets =
-        served.lines().filter_map(|line| line.strip_prefix("floe_request_duration_seconds_bucket{le=\""));
+    let metrics_page = metrics_page();
+    let buckets = metrics_page
+        .lines()
+        .filter_map(|line| line.strip_prefix("floe_request_duration_seconds_bucket{le=\""));
     let buckets: Vec<(f64, u64)> = buckets
         .map(|line| line.split_once("\"} ").unwrap())
         .map(|(bound, count)| (bound.parse().unwrap(), count.parse().unwrap()))
         .collect();
     assert!(buckets.len() > 10 && buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1), "{buckets:?}");
-    let samples = samples(&served);
+    let samples = samples(&metrics_page);
     let count = samples["floe_request_duration_seconds_count"];
     let sum = samples["floe_request_duration_seconds_sum"];
     let (bound, all) = *buckets.last().unwrap();
-    assert!(bound.is_infinite() && all as f64 == count && count >= 5.0, "{served}");
+    assert!(bound.is_infinite() && all as f64 == count && count >= 5.0, "{metrics_page}");
     // Each request's duration is between the previous bucket's bound and its own bucket's bound, which limits the sum.
     let mut below = (0.0, 0);
     let mut least = 0.0;
@@ -173,13 +177,14 @@ fn histogram_buckets_are_cumulative_and_consistent_with_sum() {
         most += if here > 0.0 { here * bound } else { 0.0 };
         below = (bound, so_far);
     }
-    assert!(least * 0.95 <= sum && sum <= most * 1.05, "{least} to {most}: {served}");
+    assert!(least * 0.95 <= sum && sum <= most * 1.05, "{least} to {most}: {metrics_page}");
 }
 
 #[test]
 fn dashboard_and_alerts_use_only_served_metrics() {
-    let served = served();
-    let samples: BTreeSet<&str> = served.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let metrics_page = metrics_page();
+    let samples: BTreeSet<&str> =
+        metrics_page.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     for file in ["grafana.json", "alerts.yml"] {
         let text = docs(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
@@ -209,7 +214,7 @@ fn alert_rules_pass_their_promtool_tests() {
 }
 
 /// Starts a new single-node cluster that serves metrics.
-fn watched(dir: &Path, options: &str) -> Processes {
+fn start_with_metrics(dir: &Path, options: &str) -> Processes {
     let mut cluster = Processes::new(dir);
     cluster.add(&format!("--new --set cores=1 {options}")).with_metrics().start();
     cluster
@@ -218,7 +223,7 @@ fn watched(dir: &Path, options: &str) -> Processes {
 #[test]
 fn drained_node_is_unhealthy() {
     let dir = temp_dir();
-    let mut cluster = watched(dir.path(), "--set replication=1");
+    let mut cluster = start_with_metrics(dir.path(), "--set replication=1");
     cluster.add_joining("--set cores=1").with_metrics().start();
     cluster[2].await_page("/health", "200", "ok");
     says(&cluster[1].address, &["drain", "2"]);
@@ -230,7 +235,7 @@ fn drained_node_is_unhealthy() {
 fn unreachable_node_is_unhealthy() {
     let dir = temp_dir();
     let wrong = address();
-    let mut cluster = watched(dir.path(), "");
+    let mut cluster = start_with_metrics(dir.path(), "");
     cluster.add_joining(&format!("--set cores=1 --set advertise={wrong}")).with_metrics().start();
     cluster[2].await_page(
         "/health",
@@ -243,10 +248,10 @@ fn unreachable_node_is_unhealthy() {
 #[test]
 fn node_ignores_sighup_and_systemd_unit_always_restarts() {
     let dir = temp_dir();
-    let mut cluster = watched(dir.path(), "");
+    let mut cluster = start_with_metrics(dir.path(), "");
     cluster[1].signal("HUP");
-    let said = cluster[1].stop();
-    assert!(said.contains("stopping (SIGTERM)"), "{said}");
+    let output = cluster[1].stop();
+    assert!(output.contains("stopping (SIGTERM)"), "{output}");
     // With `Restart=on-failure`, systemd would treat an exit by SIGHUP, SIGINT, SIGTERM or SIGPIPE as intended.
     assert!(docs("floe.service").contains("\nRestart=always\n"));
 }
@@ -265,9 +270,9 @@ fn pin_command_accepts_labels_in_syntax_of_labels_setting() {
     let mut cluster = Processes::new(dir.path());
     let node = cluster.add("--new --set cores=1");
     node.spawn(node.command(floe()).args(["--set", "labels=zone=a, disk=ssd"])).await_line("serves on");
-    let said =
+    let output =
         says(&node.address, &["pin", "p/", "--label", "zone=a, disk=ssd", "--json", "--timeout", "60"]);
-    let pins: Value = serde_json::from_str(&said).unwrap();
+    let pins: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(pins["pins"][0]["labels"], serde_json::json!(["zone=a", "disk=ssd"]));
     let client = client_at(&node.address);
     let refused = client.pin(floe::RangePin::prefix("q/").label("zone=a,disk=ssd")).wait().unwrap_err();
@@ -289,7 +294,7 @@ fn starting_node_reports_what_it_waits_for_over_http() {
 #[test]
 fn health_problem_metric_is_labeled_with_problem_kind() {
     let dir = temp_dir();
-    let mut cluster = watched(dir.path(), "--set replication=1");
+    let mut cluster = start_with_metrics(dir.path(), "--set replication=1");
     cluster.add_joining("--set cores=1").with_metrics().start();
     let problems = |node: usize| {
         let page = cluster[node].page("/metrics");

@@ -14,13 +14,13 @@ const SHORT_LOG: &str =
     "[wal]\nsegment_bytes_min = \"64 KiB\"\nsegment_bytes_max = \"64 KiB\"\nbytes_max = \"1 MiB\"";
 
 /// Sends an HTTP request with this method and path to the node's metrics address, and returns the response.
-fn ask(node: &Node, line: &str) -> String {
+fn http_request(node: &Node, line: &str) -> String {
     let mut socket = TcpStream::connect(node.metrics.as_ref().unwrap()).unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     socket.write_all(format!("{line} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
-    let mut said = String::new();
-    socket.read_to_string(&mut said).unwrap();
-    said
+    let mut output = String::new();
+    socket.read_to_string(&mut output).unwrap();
+    output
 }
 
 /// Creates directories at the paths of the next WAL segments, so that creating a segment fails as on a broken disk.
@@ -51,15 +51,15 @@ fn node_exits_with_cause_when_a_core_fails() {
     await_that("the node gives up", || {
         while client.put_blocking("key", vec![1; 10_000]).is_ok() {
             puts += 1;
-            assert!(puts < 1000, "10 MB find no room where there are no segments");
+            assert!(puts < 1000, "the node accepted 10 MB without a new segment");
         }
         node.log().contains("the node can't go on")
     });
-    let (_, status) = node.await_end();
+    let (_, status) = node.await_exit();
     let errors = node.log();
     let last = errors.lines().last().unwrap_or_default();
     assert!(last.starts_with("floe: the node can't go on: core 0 has ended: "), "{errors}");
-    assert!(last.contains(".seg"), "it names the file: {last}");
+    assert!(last.contains(".seg"), "the error must name the file: {last}");
     assert_eq!(status.code(), Some(2));
 }
 
@@ -72,12 +72,12 @@ fn unusable_metrics_address_fails_start_before_creating_data() {
     for bad in [node.metrics.clone(), Some("nonsense".into())] {
         node.metrics = bad;
         let output = node.command(floe()).stdin(Stdio::null()).output().unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        assert_eq!((output.status.code(), &said[..]), (Some(2), ""), "{:?}", node.metrics);
+        let printed = String::from_utf8(output.stdout).unwrap();
+        assert_eq!((output.status.code(), &printed[..]), (Some(2), ""), "{:?}", node.metrics);
         assert!(String::from_utf8_lossy(&output.stderr).contains("check --metrics"));
     }
     drop(taken);
-    assert!(!node.data.exists(), "nothing was begun");
+    assert!(!node.data.exists(), "the data directory must not be created");
 }
 
 #[test]
@@ -98,15 +98,15 @@ fn silent_http_connections_do_not_delay_health_checks() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });
-    assert!(ask(node, "GET /health?from=probe").starts_with("HTTP/1.1 200"));
-    let head = ask(node, "HEAD /metrics");
-    let body = ask(node, "GET /metrics?name=floe");
+    assert!(http_request(node, "GET /health?from=probe").starts_with("HTTP/1.1 200"));
+    let head = http_request(node, "HEAD /metrics");
+    let body = http_request(node, "GET /metrics?name=floe");
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
     assert!(body.contains("floe_requests "), "{body}");
     assert!(begun.elapsed() < GUARD, "{:?}", begun.elapsed());
-    endless.join().expect("it is cut off while the node lives");
+    endless.join().expect("the node must close a request that never ends");
     node.signal("TERM");
-    assert!(node.await_end().1.success(), "it doesn't wait for them either");
+    assert!(node.await_exit().1.success(), "silent connections must not delay the shutdown");
     drop(silent);
 }
 
@@ -116,7 +116,7 @@ fn node_waiting_for_other_founders_is_unhealthy_and_names_them() {
     let mut cluster = Processes::prepare(dir.path(), 2, SHORT_LOG);
     let node = cluster[1].with_metrics();
     node.begin().await_line("not bootstrapped yet");
-    let health = ask(node, "GET /health");
+    let health = http_request(node, "GET /health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("it is waiting for node 2"), "{health}");
 }
 
@@ -137,9 +137,9 @@ fn node_survives_running_out_of_file_descriptors() {
         client.put_blocking(row.to_be_bytes(), vec![1; 10_000]).unwrap();
     }
     drop(silent);
-    let lacked = ask(node, "GET /metrics");
+    let lacked = http_request(node, "GET /metrics");
     let lacked = lacked.lines().find_map(|line| line.strip_prefix("floe_descriptors_lacked ")).unwrap();
-    assert!(lacked.parse::<u64>().unwrap() > 0, "there were enough");
+    assert!(lacked.parse::<u64>().unwrap() > 0, "the node never ran out of descriptors");
     node.signal("TERM");
-    assert!(node.await_end().1.success());
+    assert!(node.await_exit().1.success());
 }

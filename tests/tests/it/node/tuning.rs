@@ -19,7 +19,7 @@ fn tune_is_all_or_nothing_and_takes_effect_on_cores() {
     assert!(puts.into_iter().all(|put| put.wait().is_ok()));
     assert!(engine.metrics().turns - turns >= 2000, "each request has a turn of its own");
 
-    for (name, value, said) in [
+    for (name, value, expected) in [
         ("cores", "3", "cores: can't change while the node runs"),
         ("shards", "3", "shards: can't change after the node's first start"),
         ("lease_slack", "1s", "lease_slack: 1s must be below election_timeout_min"),
@@ -27,7 +27,7 @@ fn tune_is_all_or_nothing_and_takes_effect_on_cores() {
         ("colour", "red", "unknown setting: `colour`"),
     ] {
         let error = engine.tune(&[("leases", "false"), (name, value)]).unwrap_err().to_string();
-        assert!(error.starts_with(said) && engine.settings().config.leases, "{error}");
+        assert!(error.starts_with(expected) && engine.settings().config.leases, "{error}");
     }
 
     // Reads under a lease never reach a core, so this count shows whether leases are in use.
@@ -89,7 +89,10 @@ fn tune_command_shows_and_changes_settings_of_all_or_selected_nodes() {
     );
     let slow = "set election_timeout_min=2s election_timeout_max=3s heartbeat_interval=200ms --node 1";
     assert!(tune(slow, 0).contains("warning: heartbeat_interval of node 1"));
-    assert!(tune("set lease_slack=1s", 2).contains("node 2: lease_slack: "), "node 1 would take it");
+    assert!(
+        tune("set lease_slack=1s", 2).contains("node 2: lease_slack: "),
+        "only node 2 rejects this value"
+    );
     assert_eq!(shown("lease_slack"), json!([["1ms", "default"], ["1ms", "default"]]));
     assert!(tune("set cores=2", 2).contains("node 1,2: cores: can't change while the node runs"));
     assert!(tune("show --node 9", 2).contains("there is no node 9"));

@@ -91,9 +91,9 @@ fn first_release_cluster_opens_grows_and_survives_draining_a_founder() {
     assert_eq!(
         (cluster.policy.balance, cluster.nodes[3].replicas),
         (floe::Balance::Off, 0),
-        "nothing moves unasked"
+        "no replica may move unless requested"
     );
-    assert_eq!(cluster.policy.split_bytes, 0, "nothing splits unasked");
+    assert_eq!(cluster.policy.split_bytes, 0, "no shard may split unless requested");
     client.split_blocking([0x50]).unwrap();
     drain(&client, engines.remove(0));
     assert_eq!(newcomer.status().shards.len(), 5);
@@ -189,7 +189,9 @@ fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features(
 
     let delete_many_ranges = || {
         let tx = client.begin();
-        (0..257).for_each(|at| tx.delete_prefix(format!("absent/{at}/")));
+        for at in 0..257 {
+            tx.delete_prefix(format!("absent/{at}/"));
+        }
         tx.commit_blocking()
     };
     assert!(delete_many_ranges().unwrap_err().to_string().contains("floe upgrade finish"));
@@ -330,7 +332,9 @@ fn first_release_directories_open_with_all_rows() {
             let last = [0xFF, b'0' + round];
             let version = engines[0].client().put_blocking(last, "new").unwrap();
             expected.push(format!("{}\t{version}\tnew", last.escape_ascii()));
-            engines.into_iter().for_each(Engine::shutdown);
+            for engine in engines {
+                engine.shutdown();
+            }
         }
     }
 }

@@ -5,7 +5,7 @@
 mod rollback;
 
 use crate::fixture::{
-    GUARD, Processes, await_rest, earlier_floe, eventually, floe, holds, join_at, next_round, said, temp_dir,
+    GUARD, Processes, await_rest, eventually, floe, holds, join_at, next_round, released_floe, said, temp_dir,
 };
 use crate::tls::Ca;
 use floe::testing::Cluster;
@@ -15,11 +15,11 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Grows a cluster of a release from node 1 to three nodes. The options in `founding` apply only to node 1's first
+/// Grows a cluster of a release from node 1 to three nodes. The options in `bootstrap_options` apply only to node 1's first
 /// start.
-fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) -> Processes {
+fn grow_cluster(dir: &Path, release: fn() -> Command, bootstrap_options: &str, options: &str) -> Processes {
     let mut cluster = Processes::new(dir);
-    cluster.add(&format!("--new {founding} {options}")).start_with(release());
+    cluster.add(&format!("--new {bootstrap_options} {options}")).start_with(release());
     for _ in 2..=3 {
         cluster.add_joining(options).start_with(release());
     }
@@ -31,7 +31,7 @@ fn grown(dir: &Path, release: fn() -> Command, founding: &str, options: &str) ->
 #[ignore = "needs an earlier build: FLOE_0_1=PATH cargo test --workspace upgrade -- --ignored"]
 fn first_release_cluster_survives_rolling_upgrade_and_grows() {
     let dir = temp_dir();
-    let before = || earlier_floe("FLOE_0_1");
+    let before = || released_floe("FLOE_0_1");
     let mut cluster = Processes::prepare(dir.path(), 3, "shards = 4");
     for node in 1..=3 {
         cluster[node].start_with(before());
@@ -76,8 +76,8 @@ fn first_release_cluster_survives_rolling_upgrade_and_grows() {
 #[ignore = "needs release 0.2.0: FLOE_0_2=PATH cargo test --workspace upgrade -- --ignored"]
 fn second_release_cluster_obeys_commands_of_both_releases_during_upgrade() {
     let dir = temp_dir();
-    let last = || earlier_floe("FLOE_0_2");
-    let mut cluster = grown(dir.path(), last, "--set shards=4", "");
+    let last = || released_floe("FLOE_0_2");
+    let mut cluster = grow_cluster(dir.path(), last, "--set shards=4", "");
     let addresses = cluster.addresses();
     let client = cluster.client();
     // Send both releases' commands through every node, whichever build leads the meta shard.
@@ -134,14 +134,14 @@ fn request_unknown_to_older_node_fails_with_its_reason() {
     for release in ["FLOE_0_1", "FLOE_0_2"] {
         let dir = temp_dir();
         let mut cluster = Processes::prepare(dir.path(), 1, "shards = 1");
-        cluster[1].start_with(earlier_floe(release));
+        cluster[1].start_with(released_floe(release));
         let remote = cluster.client();
         remote.put_blocking("a", "1").unwrap();
-        let hasty = remote.with_timeout(Duration::from_secs(1));
-        let read = hasty.query_blocking("a", "b");
+        let impatient = remote.with_timeout(Duration::from_secs(1));
+        let read = impatient.query_blocking("a", "b");
         assert!(matches!(&read, Err(ReadError::Unavailable(why)) if is_named(why)), "{read:?}");
         if release == "FLOE_0_1" {
-            let written = hasty.execute_blocking("a", "b");
+            let written = impatient.execute_blocking("a", "b");
             assert!(matches!(&written, Err(WriteError::Unavailable(why)) if is_named(why)), "{written:?}");
         } else {
             let forwarded = join_at(dir.path(), "2", &cluster[1].address).client().query_blocking("a", "b");
@@ -159,9 +159,11 @@ fn older_client_scanning_across_merge_gets_all_rows_or_upgrade_hint() {
         client.split_all_blocking(&["m", "t"]).unwrap();
         // The first rows fill the pipe, so the scan blocks there and keeps its shard map from before the merge.
         let keys = Vec::from_iter((10..50).map(|row| format!("a{row}")).chain(["n".into(), "x".into()]));
-        keys.iter().for_each(|key| _ = client.put_blocking(key, vec![b'v'; 200 << 10]).unwrap());
+        for key in keys.iter() {
+            client.put_blocking(key, vec![b'v'; 200 << 10]).unwrap();
+        }
         let scan = || {
-            let mut command = earlier_floe(release);
+            let mut command = released_floe(release);
             command
                 .args(["scan", "--endpoints", cluster.address(1)])
                 .stdout(Stdio::piped())
@@ -174,9 +176,10 @@ fn older_client_scanning_across_merge_gets_all_rows_or_upgrade_hint() {
         for (process, may_fail) in [(early, true), (scan(), false)] {
             let Output { status, stdout, stderr } = process.wait_with_output().unwrap();
             let [rows, why] = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-            match status.success() {
-                true => assert_eq!(rows.lines().count(), keys.len(), "{release}"),
-                false => assert!(may_fail && why.contains("a release with protocol 6"), "{release}: {why}"),
+            if status.success() {
+                assert_eq!(rows.lines().count(), keys.len(), "{release}");
+            } else {
+                assert!(may_fail && why.contains("a release with protocol 6"), "{release}: {why}");
             }
         }
     }

@@ -8,9 +8,9 @@ use floe_shard::{MEMORY_KIND, MemoryStore};
 use std::sync::Arc;
 
 /// The memory store with a bug that no file checksum can detect: node N skips commands that contain "not on N".
-struct Forgetful(MemoryStore, String);
+struct DivergingStore(MemoryStore, String);
 
-impl StateMachine for Forgetful {
+impl StateMachine for DivergingStore {
     fn kind_name(&self) -> &'static str {
         MEMORY_KIND
     }
@@ -42,15 +42,16 @@ impl StateMachine for Forgetful {
 }
 
 /// Starts three nodes with two shards. The second shard's rows fill several pages, and "z" is its last key.
-fn forgetful_cluster() -> Cluster {
+fn diverging_cluster() -> Cluster {
     let cluster = Cluster::start_in(env!("CARGO_TARGET_TMPDIR"), 3, |node, builder| {
         builder.boundaries(["m"]).machine_factory(Arc::new(move |_| {
-            Box::new(Forgetful(MemoryStore::new(), format!("not on {node}")))
+            Box::new(DivergingStore(MemoryStore::new(), format!("not on {node}")))
         }))
     })
     .unwrap();
-    (b'a'..=b'z')
-        .for_each(|key| _ = cluster.client(1).exactly_once().put_blocking([key], [key; 60_000]).unwrap());
+    for key in b'a'..=b'z' {
+        cluster.client(1).exactly_once().put_blocking([key], [key; 60_000]).unwrap();
+    }
     cluster
 }
 
@@ -58,7 +59,8 @@ fn findings(cluster: &Cluster, repair: bool) -> Vec<(u64, u64, FindingKind)> {
     let mut options = CheckOptions::default();
     options.repair = repair;
     let report = cluster.client(1).admin().check_blocking(&options, |_| {}).unwrap();
-    let mut all = Vec::from_iter(report.findings.iter().map(|finding| (finding.shard, finding.node, finding.kind)));
+    let mut all =
+        Vec::from_iter(report.findings.iter().map(|finding| (finding.shard, finding.node, finding.kind)));
     all.sort_by_key(|&(shard, node, _)| (shard, node));
     all
 }
@@ -73,7 +75,7 @@ fn await_repair(cluster: &Cluster, node: u64) {
 
 #[test]
 fn check_reports_diverged_leader_and_repairs_it_on_request() {
-    let cluster = forgetful_cluster();
+    let cluster = diverging_cluster();
     assert!(
         said(cluster.address(1), "check")
             .starts_with("3 of 3 shards, 26 rows, 4 MiB read: all replicas agree")
@@ -93,15 +95,15 @@ fn check_reports_diverged_leader_and_repairs_it_on_request() {
 
 #[test]
 fn check_repairs_nothing_without_majority_and_status_reports_it() {
-    let mut cluster = forgetful_cluster();
+    let mut cluster = diverging_cluster();
     cluster.stop(3);
     cluster.client(1).exactly_once().put_blocking("z", "not on 2").unwrap();
-    let away = FindingKind::Unchecked;
+    let unchecked = FindingKind::Unchecked;
     let differs = FindingKind::NoMajority;
     for _ in 0..2 {
         assert_eq!(
             findings(&cluster, true),
-            [(0, 3, away), (1, 3, away), (2, 1, differs), (2, 2, differs), (2, 3, away)]
+            [(0, 3, unchecked), (1, 3, unchecked), (2, 1, differs), (2, 2, differs), (2, 3, unchecked)]
         );
     }
     for engine in cluster.engines() {
@@ -112,7 +114,7 @@ fn check_repairs_nothing_without_majority_and_status_reports_it() {
 
 #[test]
 fn scrub_repairs_diverged_replica_automatically() {
-    let cluster = forgetful_cluster();
+    let cluster = diverging_cluster();
     cluster.client(1).exactly_once().put_blocking("z", "not on 3").unwrap();
     for engine in cluster.engines() {
         engine.tune(&[("scrub_period", "1s")]).unwrap();
@@ -126,7 +128,11 @@ fn check_finds_no_difference_between_healthy_replicas_under_writes() {
     cluster.restart_with(2, |node| node.set("flush_log_bytes", "16KiB")).unwrap();
     let client = cluster.client(1).exactly_once();
     std::thread::scope(|scope| {
-        let checks = scope.spawn(|| (0..3).for_each(|_| assert_eq!(findings(&cluster, false), [])));
+        let checks = scope.spawn(|| {
+            for _ in 0..3 {
+                assert_eq!(findings(&cluster, false), []);
+            }
+        });
         for row in (0..100_000).take_while(|_| !checks.is_finished()) {
             let mut batch = floe::WriteBatch::new();
             client

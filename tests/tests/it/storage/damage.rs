@@ -4,7 +4,7 @@
 
 mod writes;
 
-use crate::fixture::{ask_until, floe, wal_snapshots};
+use crate::fixture::{floe, retry_until, wal_snapshots};
 use floe::testing::Cluster;
 use floe::{
     CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, ShardId, WriteBatch,
@@ -20,8 +20,8 @@ const ROWS: usize = 150;
 const IN_SECOND_PAGE: usize = 1_150_000;
 const VALUE: [u8; 10_000] = [7; 10_000];
 
-fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    ask_until(Duration::from_secs(40), Duration::from_millis(20), || is_so().then_some(()).ok_or(what));
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    retry_until(Duration::from_secs(40), Duration::from_millis(20), || condition().then_some(()).ok_or(what));
 }
 
 fn key(row: usize) -> String {
@@ -35,7 +35,7 @@ fn fill(client: &Client) {
 }
 
 /// Starts a cluster with two shards, and fills the first so that most of its rows are in an SSTable on each node.
-fn filled(nodes: u64, settings: &'static [(&str, &str)]) -> Cluster {
+fn filled_cluster(nodes: u64, settings: &'static [(&str, &str)]) -> Cluster {
     let cluster = Cluster::start_with(nodes, move |_, builder| {
         let builder = builder.boundaries(["m"]).set("flush_log_bytes", "1200KiB").set("timeout", "20s");
         // Without compression, offsets in an SSTable follow from the sizes of its rows.
@@ -66,7 +66,10 @@ pub fn tables(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn largest_table(cluster: &Cluster, node: u64) -> PathBuf {
-    tables(&cluster.dir(node)).into_iter().max_by_key(|table| table.metadata().map_or(0, |metadata| metadata.len())).unwrap()
+    tables(&cluster.dir(node))
+        .into_iter()
+        .max_by_key(|table| table.metadata().map_or(0, |metadata| metadata.len()))
+        .unwrap()
 }
 
 fn tree_of(table: &Path) -> &Path {
@@ -77,7 +80,7 @@ fn lists_of(table: &Path) -> [PathBuf; 2] {
     ["list.0", "list.1"].map(|name| tree_of(table).join(name))
 }
 
-fn flip(path: &Path) {
+fn flip_bit(path: &Path) {
     let bytes = fs::read(path).unwrap();
     let at = IN_SECOND_PAGE.min(bytes.len() - 2);
     fs::File::options().write(true).open(path).unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
@@ -88,7 +91,7 @@ fn remove(path: &Path) {
 }
 
 pub fn metric(engine: &Engine, name: &str) -> u64 {
-    engine.metrics().counters().into_iter().find(|counter| counter.0 == name).map_or(0, |counter| counter.2)
+    engine.metrics().counters().into_iter().find(|(own, ..)| *own == name).map_or(0, |(.., value)| value)
 }
 
 /// While this exists, opening any file of a node's store fails with `ELOOP`. Unlike missing permissions, that also
@@ -123,9 +126,9 @@ fn faults(engine: &Engine) -> String {
     engine.status().shards.into_iter().map(|replica| replica.fault).collect()
 }
 
-fn lead(cluster: &Cluster, key: &str, node: u64) {
+fn make_leader(cluster: &Cluster, key: &str, node: u64) {
     let client = cluster.client(node);
-    eventually("it leads", || {
+    eventually("the node becomes the leader", || {
         client.transfer_leadership_blocking(client.shard_of(key), NodeId(node)).is_ok()
     });
 }
@@ -136,15 +139,15 @@ fn assert_all_rows(client: &Client) {
 }
 
 /// Asserts that node 1's replica is repaired, and that the node serves all rows from it after a restart.
-fn assert_heals(cluster: &mut Cluster) {
-    eventually("it is repaired", || metric(cluster.engine(1), "replicas_repaired") > 0);
-    eventually("all is well", || faults(cluster.engine(1)).is_empty());
+fn assert_repaired(cluster: &mut Cluster) {
+    eventually("the replica is repaired", || metric(cluster.engine(1), "replicas_repaired") > 0);
+    eventually("the node reports no fault", || faults(cluster.engine(1)).is_empty());
     let shards = cluster.engine(1).status().shards.len();
     eventually("the old files are gone", || entries(cluster.dir(1).join("store")).len() < shards);
     cluster.stop(1);
     cluster.restart(1).unwrap();
     for row in [0, ROWS] {
-        lead(cluster, &key(row), 1);
+        make_leader(cluster, &key(row), 1);
     }
     assert_all_rows(&cluster.client(1));
     assert_eq!(["replicas_damaged", "replicas_repaired"].map(|name| metric(cluster.engine(1), name)), [0, 0]);
@@ -152,34 +155,46 @@ fn assert_heals(cluster: &mut Cluster) {
 
 #[test]
 fn reads_of_corrupt_block_are_served_by_healthy_replica() {
-    let mut cluster = filled(3, &[]);
-    lead(&cluster, "a", 1);
-    flip(&largest_table(&cluster, 1));
+    let mut cluster = filled_cluster(3, &[]);
+    make_leader(&cluster, "a", 1);
+    flip_bit(&largest_table(&cluster, 1));
     assert_all_rows(&cluster.client(1));
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 
     cluster.stop(1);
-    flip(&largest_table(&cluster, 1));
+    flip_bit(&largest_table(&cluster, 1));
     cluster.restart(1).unwrap();
-    lead(&cluster, "a", 1);
+    make_leader(&cluster, "a", 1);
     let remote = cluster.connect().unwrap();
     for row in 0..ROWS {
         assert!(remote.get_blocking(key(row)).unwrap().is_some());
     }
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn node_starts_and_repairs_replica_whichever_file_is_corrupt() {
-    let harms: [fn(&Cluster, &Path); 8] = [
+    let corruptions: [fn(&Cluster, &Path); 8] = [
         |cluster, table| _ = fs::copy(largest_table(cluster, 2), table).unwrap(),
         |_, table| remove(table),
         |_, table| fs::File::options().write(true).open(table).unwrap().set_len(5000).unwrap(),
-        |_, table| lists_of(table).iter().for_each(|list| fs::write(list, [7; 4096]).unwrap()),
+        |_, table| {
+            for list in lists_of(table).iter() {
+                fs::write(list, [7; 4096]).unwrap();
+            }
+        },
         |_, table| fs::remove_dir_all(tree_of(table)).unwrap(),
         // The replica has just been repaired, and a snapshot from a leader always gets a file.
-        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|file| flip(file)),
-        |cluster, _| snapshots(cluster, 1, 1).iter().for_each(|file| remove(file)),
+        |cluster, _| {
+            for file in snapshots(cluster, 1, 1).iter() {
+                flip_bit(file);
+            }
+        },
+        |cluster, _| {
+            for file in snapshots(cluster, 1, 1).iter() {
+                remove(file);
+            }
+        },
         |_, table| {
             // Corrupt the section count, for which the reader must not allocate memory.
             let mut bytes = fs::read(table).unwrap();
@@ -188,29 +203,29 @@ fn node_starts_and_repairs_replica_whichever_file_is_corrupt() {
             fs::write(table, bytes).unwrap();
         },
     ];
-    let mut cluster = filled(3, &[]);
-    for harm in harms {
+    let mut cluster = filled_cluster(3, &[]);
+    for corrupt in corruptions {
         cluster.stop(1);
-        harm(&cluster, &largest_table(&cluster, 1));
+        corrupt(&cluster, &largest_table(&cluster, 1));
         cluster.restart(1).unwrap();
         assert_all_rows(&cluster.client(1));
-        assert_heals(&mut cluster);
+        assert_repaired(&mut cluster);
     }
 }
 
 #[test]
 fn open_sstable_overwritten_with_peers_copy_is_detected() {
-    let mut cluster = filled(3, &[]);
-    lead(&cluster, "a", 1);
+    let mut cluster = filled_cluster(3, &[]);
+    make_leader(&cluster, "a", 1);
     cluster.client(1).get_blocking(key(0)).unwrap();
     fs::copy(largest_table(&cluster, 2), largest_table(&cluster, 1)).unwrap();
     assert_all_rows(&cluster.client(1));
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn corrupt_snapshots_of_memory_store_and_meta_shard_are_repaired() {
-    let mut cluster = filled(3, &[("store.kind", "memory")]);
+    let mut cluster = filled_cluster(3, &[("store.kind", "memory")]);
     cluster.engine(1).tune(&[("flush_log_bytes", "4KiB")]).unwrap();
     let mut boundaries = (0..).map(|at| format!("x{at:01000}"));
     eventually("the meta shard is saved", || {
@@ -218,72 +233,77 @@ fn corrupt_snapshots_of_memory_store_and_meta_shard_are_repaired() {
         cluster.split(boundaries.next().unwrap()).is_ok() && is_saved
     });
     cluster.stop(1);
-    for it in [0, 1].into_iter().flat_map(|shard| snapshots(&cluster, 1, shard)) {
-        flip(&it);
+    for snapshot in [0, 1].into_iter().flat_map(|shard| snapshots(&cluster, 1, shard)) {
+        flip_bit(&snapshot);
     }
     cluster.restart(1).unwrap();
     eventually("both are repaired", || metric(cluster.engine(1), "replicas_repaired") == 2);
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn scrub_finds_corruption_in_unread_sstable() {
-    let mut cluster = filled(3, &[]);
-    flip(&largest_table(&cluster, 1));
+    let mut cluster = filled_cluster(3, &[]);
+    flip_bit(&largest_table(&cluster, 1));
     cluster.engine(1).tune(&[("scrub_period", "1s")]).unwrap();
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn compaction_finds_corruption_on_follower() {
-    let mut cluster = filled(3, &[("store.compact_after_tables", "2")]);
-    lead(&cluster, "a", 2);
-    flip(&largest_table(&cluster, 1));
-    eventually("a merge meets it", || {
+    let mut cluster = filled_cluster(3, &[("store.compact_after_tables", "2")]);
+    make_leader(&cluster, "a", 2);
+    flip_bit(&largest_table(&cluster, 1));
+    eventually("a compaction finds the corruption", || {
         fill(&cluster.client(2));
         metric(cluster.engine(1), "replicas_repaired") > 0
     });
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn split_of_replica_with_missing_sstable_yields_two_healthy_replicas() {
-    let mut cluster = filled(3, &[]);
-    lead(&cluster, "a", 2);
+    let mut cluster = filled_cluster(3, &[]);
+    make_leader(&cluster, "a", 2);
     remove(&largest_table(&cluster, 1));
     cluster.split(key(70)).unwrap();
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn repair_succeeds_although_leaders_sstable_is_corrupt_too() {
-    let mut cluster = filled(3, &[]);
+    let mut cluster = filled_cluster(3, &[]);
     cluster.stop(1);
-    lead(&cluster, "a", 2);
+    make_leader(&cluster, "a", 2);
     remove(&largest_table(&cluster, 1));
-    flip(&largest_table(&cluster, 2));
+    flip_bit(&largest_table(&cluster, 2));
     cluster.restart(1).unwrap();
-    assert_heals(&mut cluster);
+    assert_repaired(&mut cluster);
 }
 
 #[test]
 fn without_healthy_copy_intact_rows_are_served_and_errors_name_the_file() {
     for nodes in [1, 3] {
-        let cluster = filled(nodes, &[]);
-        let damaged = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
-        for table in &damaged {
-            flip(table);
+        let cluster = filled_cluster(nodes, &[]);
+        let corrupt_tables = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
+        for table in &corrupt_tables {
+            flip_bit(table);
         }
         let client = cluster.client(1);
         let failed = Vec::from_iter((0..ROWS).filter_map(|row| client.get_blocking(key(row)).err()));
         let is_named = |error: &ReadError| error.to_string().contains("tables/0 is damaged at offset 1");
         assert!(failed.len() == 1 && failed.iter().all(is_named), "{failed:?}");
         assert!(is_named(&client.scan_blocking(ScanOptions::default()).unwrap_err()));
-        assert!(faults(cluster.engine(1)).contains(&format!("{} is damaged at", damaged[0].display())));
+        assert!(
+            faults(cluster.engine(1)).contains(&format!("{} is damaged at", corrupt_tables[0].display()))
+        );
         let refused = client.write(WriteBatch::new().delete_range("a", "b")).wait().unwrap_err();
-        assert!(refused.to_string().contains("is damaged"), "it could never be flushed: {refused}");
+        assert!(
+            refused.to_string().contains("is damaged"),
+            "a write that could never be flushed must be rejected: {refused}"
+        );
         fill(&client);
-        assert!(damaged.iter().all(|table| table.exists()));
+        assert!(corrupt_tables.iter().all(|table| table.exists()));
     }
 }
 
@@ -296,7 +316,7 @@ fn sole_replica_with_missing_file_recovers_when_file_is_restored() {
         ("wal.bytes_max", "4MiB"),
     ];
     for settings in [LSM, &[("store.kind", "memory")]] {
-        let mut cluster = filled(1, settings);
+        let mut cluster = filled_cluster(1, settings);
         let file =
             if settings == LSM { largest_table(&cluster, 1) } else { snapshots(&cluster, 1, 1).remove(0) };
         let aside = cluster.dir(1).join("aside");
@@ -320,12 +340,12 @@ fn sole_replica_with_missing_file_recovers_when_file_is_restored() {
 
 #[test]
 fn stray_files_and_one_corrupt_table_list_are_harmless() {
-    let mut cluster = filled(1, &[]);
+    let mut cluster = filled_cluster(1, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
-    [".0.part", "00", "../list.1", "../identities"]
-        .iter()
-        .for_each(|name| fs::write(table.with_file_name(name), "x").unwrap());
+    for name in [".0.part", "00", "../list.1", "../identities"].iter() {
+        fs::write(table.with_file_name(name), "x").unwrap();
+    }
     fs::create_dir(table.with_file_name("77")).unwrap();
     fs::create_dir_all(cluster.dir(1).join("dump/s0000000000000001-r1-g1.old")).unwrap();
     cluster.restart(1).unwrap();
@@ -335,7 +355,7 @@ fn stray_files_and_one_corrupt_table_list_are_harmless() {
 
 #[test]
 fn shard_that_cannot_flush_leaves_write_buffer_for_other_shards() {
-    let cluster = filled(1, &[("store.write_buffer_bytes", "8MiB")]);
+    let cluster = filled_cluster(1, &[("store.write_buffer_bytes", "8MiB")]);
     let table = largest_table(&cluster, 1);
     // Block the names of the next table lists in both formats, because a cluster's first flushes may happen before its
     // nodes know the cluster version.
@@ -350,7 +370,7 @@ fn shard_that_cannot_flush_leaves_write_buffer_for_other_shards() {
 
 #[test]
 fn snapshot_keeps_sstables_of_merged_away_shard_readable() {
-    let cluster = filled(1, &[]);
+    let cluster = filled_cluster(1, &[]);
     let client = cluster.client(1);
     cluster.split("a").unwrap();
     let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
@@ -366,19 +386,19 @@ fn snapshot_keeps_sstables_of_merged_away_shard_readable() {
     assert_eq!(snapshot.scan_blocking(ScanOptions::prefix("a")).unwrap().len(), ROWS);
     assert_eq!(trees(), before);
     drop(snapshot);
-    eventually("its tree goes with the snapshot", || trees() < before);
+    eventually("the tree is removed with the snapshot", || trees() < before);
 }
 
 #[test]
 fn client_dropped_after_node_stops_deletes_no_files() {
-    let mut cluster = filled(1, &[("store.compact_after_tables", "2")]);
+    let mut cluster = filled_cluster(1, &[("store.compact_after_tables", "2")]);
     let client = cluster.client(1);
     let dir = cluster.dir(1);
     let snapshot = client.snapshot_blocking(&[KeyRange::all()]).unwrap();
     // The snapshot keeps its own SSTables on disk, so only the removal of a later one proves that a compaction ran.
     let earlier = tables(&dir);
     let mut later = Vec::new();
-    eventually("tables are merged", || {
+    eventually("SSTables are compacted", || {
         _ = client.put_blocking(key(0), vec![7; 100_000]);
         later.extend(tables(&dir).into_iter().filter(|table| !earlier.contains(table)));
         later.iter().any(|table| !table.exists())
@@ -391,35 +411,40 @@ fn client_dropped_after_node_stops_deletes_no_files() {
 
 #[test]
 fn leader_with_io_errors_transfers_leaderships_reports_cause_and_recovers() {
-    let mut cluster = filled(3, &[]);
+    let mut cluster = filled_cluster(3, &[]);
     // After a restart, no SSTable is open.
     cluster.restart(1).unwrap();
     for key in ["a", "z"] {
-        lead(&cluster, key, 1);
+        make_leader(&cluster, key, 1);
     }
     let errors = IoErrors::begin(&cluster.dir(1));
     assert_all_rows(&cluster.client(1));
     let node = cluster.engine(1);
     let fault = faults(node);
     assert!(fault.contains("I/O errors") && fault.contains("/tables/"), "{fault}");
-    eventually("it counts as unhealthy", || metric(node, "replicas_standing") > 0);
-    eventually("its core leaves leading to others", || metric(node, "cores_unfit") > 0);
+    eventually("the replica counts as stalled", || metric(node, "replicas_standing") > 0);
+    eventually("the core counts as unfit to lead", || metric(node, "cores_unfit") > 0);
 
     let report = cluster.client(2).admin().check_blocking(&CheckOptions::default(), |_| {}).unwrap();
     let is_unchecked = |finding: &floe::Finding| finding.kind == FindingKind::Unchecked;
     assert!(report.findings.iter().all(is_unchecked), "{report:?}");
-    assert!(report.findings.iter().any(|finding| finding.node == 1 && finding.reason.contains("I/O errors")), "{report:?}");
+    assert!(
+        report.findings.iter().any(|finding| finding.node == 1 && finding.reason.contains("I/O errors")),
+        "{report:?}"
+    );
 
     drop(errors);
-    eventually("it recovers", || faults(node).is_empty() && metric(node, "replicas_with_io_errors") == 0);
-    lead(&cluster, "a", 1);
+    eventually("the node recovers", || {
+        faults(node).is_empty() && metric(node, "replicas_with_io_errors") == 0
+    });
+    make_leader(&cluster, "a", 1);
     assert_all_rows(&cluster.client(1));
     assert_eq!(["replicas_damaged", "replicas_repaired"].map(|name| metric(node, name)), [0, 0]);
 }
 
 #[test]
 fn sole_replica_with_io_errors_accepts_writes_and_recovers() {
-    let mut cluster = filled(1, &[]);
+    let mut cluster = filled_cluster(1, &[]);
     cluster.restart(1).unwrap();
     let client = cluster.client(1);
     let errors = IoErrors::begin(&cluster.dir(1));
@@ -428,12 +453,12 @@ fn sole_replica_with_io_errors_accepts_writes_and_recovers() {
     assert!(faults(cluster.engine(1)).contains("I/O errors"));
     drop(errors);
     assert_all_rows(&client);
-    eventually("it recovers", || faults(cluster.engine(1)).is_empty());
+    eventually("the node recovers", || faults(cluster.engine(1)).is_empty());
 }
 
 #[test]
 fn io_error_at_startup_fails_start_instead_of_marking_replica_corrupt() {
-    let mut cluster = filled(1, &[]);
+    let mut cluster = filled_cluster(1, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
     let aside = cluster.dir(1).join("aside");
@@ -448,16 +473,16 @@ fn io_error_at_startup_fails_start_instead_of_marking_replica_corrupt() {
 
 #[test]
 fn merge_that_hits_corrupt_block_is_retried_on_healthy_replica() {
-    let cluster = filled(3, &[]);
+    let cluster = filled_cluster(3, &[]);
     cluster.split("a").unwrap();
-    lead(&cluster, "a", 1);
+    make_leader(&cluster, "a", 1);
     // The split has hard-linked the SSTable into both shards.
-    flip(&largest_table(&cluster, 1));
+    flip_bit(&largest_table(&cluster, 1));
     cluster.client(2).admin().merge_blocking("a").unwrap();
     assert_all_rows(&cluster.client(2));
 }
 
-/// The row in the block that [`flip`] corrupts.
+/// The row in the block that [`flip_bit`] corrupts.
 const CORRUPT_ROW: usize = IN_SECOND_PAGE / (VALUE.len() + 50);
 
 /// Returns the exit status and the output of `floe salvage` for node 1.
@@ -468,19 +493,22 @@ fn salvage(cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn salvage_drops_only_unreadable_range_of_sole_replica() {
-    let mut cluster = filled(1, &[]);
+    let mut cluster = filled_cluster(1, &[]);
     // A restart replays this condition, and gets stuck once its row is corrupt.
     cluster
         .client(1)
         .write_blocking(WriteBatch::new().if_equals(key(CORRUPT_ROW), VALUE.to_vec()).put("b", ""))
         .unwrap();
-    let (status, said) = salvage(&cluster, &["--drop", "1"]);
-    assert!(status == Some(2) && said.contains("in use"), "{said}");
+    let (status, output) = salvage(&cluster, &["--drop", "1"]);
+    assert!(status == Some(2) && output.contains("in use"), "{output}");
     cluster.stop(1);
     assert_eq!(salvage(&cluster, &[]), (Some(0), "no table is corrupt\n".into()));
-    flip(&largest_table(&cluster, 1));
-    let (status, said) = salvage(&cluster, &[]);
-    assert!(status == Some(1) && said.contains(&key(CORRUPT_ROW)) && said.contains("--drop 1"), "{said}");
+    flip_bit(&largest_table(&cluster, 1));
+    let (status, output) = salvage(&cluster, &[]);
+    assert!(
+        status == Some(1) && output.contains(&key(CORRUPT_ROW)) && output.contains("--drop 1"),
+        "{output}"
+    );
 
     assert_eq!(salvage(&cluster, &["--drop", "1"]).0, Some(0));
     cluster.restart(1).unwrap();
@@ -494,10 +522,10 @@ fn salvage_drops_only_unreadable_range_of_sole_replica() {
 
 #[test]
 fn salvage_drops_nothing_from_replicated_shard() {
-    let mut cluster = filled(3, &[]);
+    let mut cluster = filled_cluster(3, &[]);
     cluster.stop(1);
     let table = largest_table(&cluster, 1);
-    flip(&table);
-    let (status, said) = salvage(&cluster, &["--drop", "1"]);
-    assert!(status == Some(1) && said.contains("has other replicas") && table.exists(), "{said}");
+    flip_bit(&table);
+    let (status, output) = salvage(&cluster, &["--drop", "1"]);
+    assert!(status == Some(1) && output.contains("has other replicas") && table.exists(), "{output}");
 }

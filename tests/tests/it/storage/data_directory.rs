@@ -1,6 +1,8 @@
 //! A node keeps to the directory that it has opened, and stops if that is gone.
 
-use crate::fixture::{GUARD, Tally, drivers, eventually, holds, on_driver, side_by_side, small, temp_dir};
+use crate::fixture::{
+    GUARD, NamedCounters, drivers, eventually, holds, on_driver, side_by_side, small, temp_dir,
+};
 use floe::machine::Machines;
 use floe::{Config, Engine};
 use std::fs;
@@ -98,22 +100,25 @@ fn drop_the_engine_in_a_child() {
 
 #[test]
 fn node_stops_acknowledging_writes_when_wal_or_directory_is_removed() {
-    let harms: [fn(PathBuf); 3] = [
+    let faults: [fn(PathBuf); 3] = [
         |dir| eventually(|| fs::remove_dir_all(&dir)),
         |dir| eventually(|| fs::remove_dir_all(dir.join("wal"))),
         |dir| fs::rename(dir.join("wal"), dir.join("wal.old")).unwrap(),
     ];
-    side_by_side(drivers().iter().flat_map(|driver| harms.map(|harm| (driver, harm))), |(driver, harm)| {
-        let parent = temp_dir();
-        let dir = parent.path().join("data");
-        let engine = open(&dir, driver);
-        let client = engine.client().with_timeout(GUARD / 10);
-        eventually(|| client.put_blocking("a", "1"));
-        harm(dir.clone());
-        eventually(|| engine.failure().ok_or("the node has not noticed"));
-        assert!(client.put_blocking("a", "2").is_err());
-        assert!(engine.health()[0].text.contains("needs a restart"));
-    });
+    side_by_side(
+        drivers().iter().flat_map(|driver| faults.map(|fault| (driver, fault))),
+        |(driver, fault)| {
+            let parent = temp_dir();
+            let dir = parent.path().join("data");
+            let engine = open(&dir, driver);
+            let client = engine.client().with_timeout(GUARD / 10);
+            eventually(|| client.put_blocking("a", "1"));
+            fault(dir.clone());
+            eventually(|| engine.failure().ok_or("the node has not noticed"));
+            assert!(client.put_blocking("a", "2").is_err());
+            assert!(engine.health()[0].text.contains("needs a restart"));
+        },
+    );
 }
 
 #[test]
@@ -121,7 +126,7 @@ fn node_stops_when_custom_machine_directory_is_moved() {
     let parent = temp_dir();
     let [old, new] = ["old", "new"].map(|name| parent.path().join(name));
     let open = |dir: &Path| {
-        let machines = Machines::new(|_| Tally::default()).with_files(dir.join("tally"));
+        let machines = Machines::new(|_| NamedCounters::default()).with_files(dir.join("tally"));
         let builder = Engine::builder(dir).state_machine(machines.build());
         builder.set("flush_log_bytes", "64KiB").open().unwrap()
     };
@@ -131,7 +136,11 @@ fn node_stops_when_custom_machine_directory_is_moved() {
     client.execute_blocking("a", &command).unwrap();
     fs::rename(&old, &new).unwrap();
     let acknowledged = 1 + (0..1000).take_while(|_| client.execute_blocking("a", &command).is_ok()).count();
-    eventually(|| holds(engine.failure(), |failure| failure.as_ref().is_some_and(|reason| reason.contains("with_files"))));
+    eventually(|| {
+        holds(engine.failure(), |failure| {
+            failure.as_ref().is_some_and(|reason| reason.contains("with_files"))
+        })
+    });
     engine.shutdown();
 
     assert!(!old.exists());

@@ -214,14 +214,19 @@ fn status_health_and_metrics_report_full_disk_until_space_is_freed() {
     let Some(mount) = Mount::new(48 << 20) else { return };
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
-    let watched = format!("127.0.0.1:{}", ports[1]);
+    let metrics_address = format!("127.0.0.1:{}", ports[1]);
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let data = Path::new(mount.path()).join("data");
     Engine::open(Config::member(&data, NodeId(1), members)).unwrap().shutdown();
     let file = Path::new(mount.path()).join("node.toml");
     fs::write(&file, format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n")).unwrap();
     let mut command = floe();
-    command.env("RUST_LOG", "off").arg("node").arg("--config").arg(&file).args(["--metrics", &watched]);
+    command
+        .env("RUST_LOG", "off")
+        .arg("node")
+        .arg("--config")
+        .arg(&file)
+        .args(["--metrics", &metrics_address]);
     let _node = Process::serving(&mut command);
     let client = client_at(&address);
     let until = Instant::now() + GUARD;
@@ -236,23 +241,23 @@ fn status_health_and_metrics_report_full_disk_until_space_is_freed() {
     let why = loop {
         // Refill the disk each time, because the WAL frees any space that it can spare.
         mount.fill();
-        let said = status();
-        let why = String::from_utf8_lossy(&said.stderr).into_owned();
-        if said.status.code() == Some(1) && why.contains("no writes") {
+        let output = status();
+        let why = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.code() == Some(1) && why.contains("no writes") {
             break why;
         }
-        assert!(Instant::now() < until, "{said:?}");
+        assert!(Instant::now() < until, "{output:?}");
     };
     assert!(why.contains("node 1, replicas of shards 1: the node's disk is full"), "{why}");
-    let health = http(&watched, "/health");
+    let health = http(&metrics_address, "/health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("with 0 MiB left"), "{health}");
-    assert!(http(&watched, "/metrics").contains("\nfloe_disk_full 2\n"));
+    assert!(http(&metrics_address, "/metrics").contains("\nfloe_disk_full 2\n"));
     assert_eq!(client.put_blocking("k", "w"), Err(WriteError::Busy(BusyReason::DiskFull)));
     fs::remove_file(mount.fill()).unwrap();
     while !status().status.success() {
         assert!(Instant::now() < until, "{:?}", status());
     }
-    assert!(http(&watched, "/health").starts_with("HTTP/1.1 200"));
+    assert!(http(&metrics_address, "/health").starts_with("HTTP/1.1 200"));
     client.put_blocking("k", "w").unwrap();
 }
 
@@ -279,8 +284,8 @@ fn overwrite_without_room(driver: &str) {
         assert!(run("fallocate", &["--dig-holes", segment.to_str().unwrap()]), "{segment:?}");
     }
     let used = || {
-        let said = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
-        String::from_utf8(said.stdout).unwrap().lines().last().unwrap().trim().to_owned()
+        let output = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().lines().last().unwrap().trim().to_owned()
     };
     let resize = |bytes: &str| run("mount", &["-o", &format!("remount,size={bytes}"), mount.path()]);
     // With this much free space, the node checks the disk only once per second, so the shrinking takes it by surprise.

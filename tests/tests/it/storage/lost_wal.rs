@@ -60,7 +60,9 @@ fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
         }),
         ("only the headers are left", |file| {
             let mut bytes = fs::read(file).unwrap();
-            bytes.iter_mut().skip(HEADER_BYTES).for_each(|byte| *byte = 0);
+            for byte in bytes.iter_mut().skip(HEADER_BYTES) {
+                *byte = 0;
+            }
             fs::write(file, bytes).unwrap();
         }),
     ];
@@ -70,7 +72,9 @@ fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
         for (case, lose) in losses {
             let dir = temp_dir();
             copy_dir(original.path(), dir.path());
-            files_in(&dir.path().join(stream)).iter().for_each(|file| lose(file));
+            for file in files_in(&dir.path().join(stream)).iter() {
+                lose(file);
+            }
             assert!(!floe::offline::survey_directory(dir.path()).unwrap().is_sound(), "{stream}: {case}");
             assert_is_refused(dir.path(), case);
             copy_dir(&original.path().join(stream), &dir.path().join(stream));

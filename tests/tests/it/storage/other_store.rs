@@ -23,8 +23,8 @@ fn stores() -> [(Store, &'static str); 2] {
 }
 
 /// Returns the error of a failed start, and checks that it gives no advice that would destroy the existing data.
-fn refusal(opened: Result<Engine, floe::OpenError>) -> String {
-    let error = opened.expect_err("it can't read what is there").to_string();
+fn open_error(opened: Result<Engine, floe::OpenError>) -> String {
+    let error = opened.expect_err("the node must not open").to_string();
     for harmful in ["empty directory", "restore the file", "alformed"] {
         assert!(!error.contains(harmful), "{error}");
     }
@@ -39,7 +39,7 @@ fn fill(engine: &Engine, rows: u32) {
 
 #[test]
 fn opening_with_other_store_kind_fails_clearly_and_loses_nothing() {
-    side_by_side([(1, true), (2000, true), (2000, false)], |(rows, has_note)| {
+    side_by_side([(1, true), (2000, true), (2000, false)], |(rows, has_kind_file)| {
         for ((store, name), (other, other_name)) in stores().into_iter().zip(stores().into_iter().rev()) {
             let dir = temp_dir();
             let engine = Engine::open(config(dir.path(), &store)).unwrap();
@@ -47,16 +47,16 @@ fn opening_with_other_store_kind_fails_clearly_and_loses_nothing() {
             engine.shutdown();
             let flushed = dir.path().join("dump").read_dir().is_ok_and(|snapshots| snapshots.count() > 0);
             assert_eq!(flushed || !wal_snapshots(dir.path()).is_empty(), rows > 1, "{name}");
-            if !has_note {
+            if !has_kind_file {
                 std::fs::remove_file(dir.path().join("machine.floe")).unwrap();
             }
-            let error = refusal(Engine::open(config(dir.path(), &other)));
+            let error = open_error(Engine::open(config(dir.path(), &other)));
             assert!(error.contains(&format!("the state of {name}")) && error.contains(other_name), "{error}");
             for _ in 0..2 {
                 let engine = Engine::open(config(dir.path(), &store)).unwrap();
                 assert!(engine.client().get_blocking((rows - 1).to_be_bytes()).unwrap().is_some());
                 engine.shutdown();
-                assert!(dir.path().join("machine.floe").exists(), "noted once it is sure");
+                assert!(dir.path().join("machine.floe").exists(), "a successful start must record the kind");
             }
         }
     });
@@ -107,21 +107,21 @@ fn opening_with_other_state_machine_fails_clearly_and_loses_nothing() {
     let open = |dir: &Path, name| {
         Engine::open_with(config(dir, &Store::Memory), Arc::new(move |_| Box::new(Counter(name, 0))))
     };
-    for (rows, has_note) in [(1, true), (500, true), (500, false)] {
+    for (rows, has_kind_file) in [(1, true), (500, true), (500, false)] {
         let dir = temp_dir();
         let engine = open(dir.path(), "").unwrap();
         fill(&engine, rows);
         engine.shutdown();
-        if !has_note {
+        if !has_kind_file {
             std::fs::remove_file(dir.path().join("machine.floe")).unwrap();
         }
         for (store, name) in stores() {
-            let error = refusal(Engine::open(config(dir.path(), &store)));
+            let error = open_error(Engine::open(config(dir.path(), &store)));
             assert!(error.contains("own state machine") && error.contains(name), "{error}");
         }
-        open(dir.path(), "").expect("it may stay without a name").shutdown();
-        open(dir.path(), "counter").expect("it may be given one").shutdown();
-        let error = refusal(open(dir.path(), "gauge"));
+        open(dir.path(), "").expect("a machine may stay unnamed").shutdown();
+        open(dir.path(), "counter").expect("an unnamed machine may get a name").shutdown();
+        let error = open_error(open(dir.path(), "gauge"));
         assert!(error.contains("`counter`") && error.contains("`gauge`"), "{error}");
     }
     let dir = temp_dir();
@@ -129,6 +129,6 @@ fn opening_with_other_state_machine_fails_clearly_and_loses_nothing() {
     fill(&engine, 500);
     engine.shutdown();
     std::fs::remove_file(dir.path().join("machine.floe")).unwrap();
-    let error = refusal(open(dir.path(), "counter"));
+    let error = open_error(open(dir.path(), "counter"));
     assert!(error.contains("the state of `store.kind = \"memory\"`"), "{error}");
 }

@@ -24,7 +24,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-fn flip(path: &Path, offset: usize) {
+fn flip_bit(path: &Path, offset: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[offset] ^= 1;
     fs::write(path, bytes).unwrap();
@@ -42,7 +42,7 @@ fn with_corrupt_table(dir: &Path) -> PathBuf {
     engine.shutdown();
     let is_table = |path: &PathBuf| path.parent().unwrap().ends_with("tables");
     let table = contents(dir).into_keys().find(is_table).unwrap();
-    flip(&table, 100);
+    flip_bit(&table, 100);
     table
 }
 
@@ -53,10 +53,10 @@ fn salvage_without_drop_changes_no_file() {
     // A start would move the first aside, delete the second, and rewrite the third.
     fs::copy(&table, table.with_extension("copy")).unwrap();
     fs::copy(&table, table.with_file_name("999")).unwrap();
-    flip(&table.parent().unwrap().with_file_name("list.1"), 20);
+    flip_bit(&table.parent().unwrap().with_file_name("list.1"), 20);
     let before = contents(dir.path());
-    let (status, said) = salvage(dir.path(), &[]);
-    assert!(status == Some(1) && said.contains("--drop 1"), "{said}");
+    let (status, output) = salvage(dir.path(), &[]);
+    assert!(status == Some(1) && output.contains("--drop 1"), "{output}");
     assert!(contents(dir.path()) == before);
 }
 
@@ -71,8 +71,8 @@ fn salvage_as_root_preserves_file_ownership() {
         _ = writeln!(std::io::stderr(), "skipped: changing a file's owner needs root");
         return;
     }
-    let (status, said) = salvage(dir.path(), &["--drop", "1"]);
-    assert!(status == Some(0) && said.contains("rewritten"), "{said}");
+    let (status, output) = salvage(dir.path(), &["--drop", "1"]);
+    assert!(status == Some(0) && output.contains("rewritten"), "{output}");
     for path in contents(dir.path()).into_keys() {
         assert_eq!(fs::metadata(&path).unwrap().uid(), NOBODY, "{path:?}");
     }
@@ -94,7 +94,7 @@ fn with_corrupt_wal_snapshot(cluster: &mut Cluster) -> String {
     // Freed segments may hold earlier copies.
     for (path, bytes) in contents(&dir.join("wal")) {
         if let Some(offset) = bytes.windows(snapshot.len()).rposition(|window| window == snapshot) {
-            flip(&path, offset + snapshot.len() / 2);
+            flip_bit(&path, offset + snapshot.len() / 2);
         }
     }
     assert!(cluster.restart(1).is_err());
@@ -106,12 +106,12 @@ fn salvage_of_corrupt_wal_snapshot_loses_only_that_shard() {
     let mut cluster = Cluster::start_with(1, |_, builder| builder.set("shards", 1).set("cores", 1)).unwrap();
     let shard = with_corrupt_wal_snapshot(&mut cluster);
     let before = contents(&cluster.dir(1));
-    let (status, said) = salvage(&cluster.dir(1), &[]);
-    assert!(status == Some(1) && said.contains(&format!("--drop {shard}")), "{said}");
+    let (status, output) = salvage(&cluster.dir(1), &[]);
+    assert!(status == Some(1) && output.contains(&format!("--drop {shard}")), "{output}");
     assert!(contents(&cluster.dir(1)) == before);
 
-    let (status, said) = salvage(&cluster.dir(1), &["--drop", &shard]);
-    assert!(status == Some(0) && said.contains("rows are lost"), "{said}");
+    let (status, output) = salvage(&cluster.dir(1), &["--drop", &shard]);
+    assert!(status == Some(0) && output.contains("rows are lost"), "{output}");
     for _ in 0..2 {
         cluster.restart(1).unwrap();
         let client = cluster.client(1);
@@ -125,6 +125,6 @@ fn salvage_of_corrupt_wal_snapshot_loses_only_that_shard() {
 fn salvage_keeps_corrupt_wal_snapshot_of_replicated_shard() {
     let mut cluster = Cluster::start_with(3, |_, builder| builder.set("shards", 1).set("cores", 1)).unwrap();
     let shard = with_corrupt_wal_snapshot(&mut cluster);
-    let (status, said) = salvage(&cluster.dir(1), &["--drop", &shard]);
-    assert!(status == Some(2) && said.contains("has other replicas"), "{said}");
+    let (status, output) = salvage(&cluster.dir(1), &["--drop", &shard]);
+    assert!(status == Some(2) && output.contains("has other replicas"), "{output}");
 }

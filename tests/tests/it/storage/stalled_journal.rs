@@ -1,13 +1,13 @@
 //! Checks that a core's event loop keeps running while the file system's journal waits for a stalled disk.
 
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
-use crate::fixture::{GUARD, ask_until};
+use crate::fixture::{GUARD, retry_until};
 use floe::{Config, Engine};
 use std::process::Command;
 use std::time::Duration;
 
-fn await_that(what: &str, mut is_so: impl FnMut() -> bool) {
-    ask_until(GUARD, Duration::from_millis(5), || is_so().then_some(()).ok_or(what));
+fn await_that(what: &str, mut condition: impl FnMut() -> bool) {
+    retry_until(GUARD, Duration::from_millis(5), || condition().then_some(()).ok_or(what));
 }
 
 #[test]
@@ -37,6 +37,6 @@ fn core_keeps_running_while_file_system_journal_is_stalled() {
         });
         drop(stall);
         assert!(sync.wait().unwrap().success());
-        await_that("writes go on", || client.put("a", "4").wait().is_ok());
+        await_that("writes resume", || client.put("a", "4").wait().is_ok());
     });
 }

@@ -1,6 +1,6 @@
 //! Tests the commands with TLS, by running them in a shell.
 
-use super::wrong_ways::dial;
+use super::rejections::dial;
 use crate::fixture::{Process, address, consecutive_ports, eventually, floe, holds, temp_dir};
 use floe::Tls;
 use floe::tls::Certificate;
@@ -50,17 +50,17 @@ impl Shell {
         let output = self.command(script).output().unwrap();
         let exports = script.lines().map(str::trim).filter(|line| line.starts_with("export "));
         self.exports.extend(exports.map(|line| format!("{line}\n")));
-        let [printed, said] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        if output.status.success() { Ok(printed) } else { Err(said) }
+        let [printed, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        if output.status.success() { Ok(printed) } else { Err(errors) }
     }
 
     pub fn run(&mut self, script: &str) -> String {
-        self.try_run(script).unwrap_or_else(|said| panic!("{script}: {said}"))
+        self.try_run(script).unwrap_or_else(|output| panic!("{script}: {output}"))
     }
 
-    pub fn fails(&mut self, script: &str, says: &str) {
-        let said = self.try_run(script).expect_err(script);
-        assert!(said.contains(says), "{script}: {said}");
+    pub fn fails(&mut self, script: &str, expected: &str) {
+        let output = self.try_run(script).expect_err(script);
+        assert!(output.contains(expected), "{script}: {output}");
     }
 
     pub fn start(&self, line: &str) -> Process {
@@ -93,10 +93,10 @@ impl Shell {
 
 pub fn https(address: &str, ca: &Path, path: &str) -> String {
     let mut stream = dial(address, "127.0.0.1", ca, None);
-    let mut said = String::new();
+    let mut output = String::new();
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: floe\r\n\r\n").as_bytes()).unwrap();
-    stream.read_to_string(&mut said).unwrap();
-    said
+    stream.read_to_string(&mut output).unwrap();
+    output
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn status_and_metrics_reflect_renewed_unusable_and_revoked_certificates() {
     shell.run("floe cert node 1 --renew --days 3");
     let Certificate { expires_at, serial, .. } = Certificate::read(&file).unwrap().remove(0);
     let line = format!("\nfloe_tls_certificate_expiry_timestamp_seconds {expires_at}\n");
-    eventually(|| holds(https(&metrics, &ca, "/metrics"), |said| said.contains(&line)));
+    eventually(|| holds(https(&metrics, &ca, "/metrics"), |output| output.contains(&line)));
     let status = shell.run("floe status");
     let until = floe::tls::date(expires_at);
     assert!(
@@ -120,14 +120,21 @@ fn status_and_metrics_reflect_renewed_unusable_and_revoked_certificates() {
     );
     let status: Value = serde_json::from_str(&shell.run("floe status --json")).unwrap();
     assert_eq!(status["nodes"][0]["tls"]["serial"], serial);
-    assert!(status["nodes"][0]["tls"]["ca_expires_at"].is_i64(), "what the CA file says travels, too");
+    assert!(
+        status["nodes"][0]["tls"]["ca_expires_at"].is_i64(),
+        "the status must include the expiry of the CA"
+    );
 
     shell.run("mv certs/node-1.key away");
-    eventually(|| holds(shell.run("floe status"), |said| said.contains("AREN'T IN USE: can't read the key")));
+    eventually(|| {
+        holds(shell.run("floe status"), |output| output.contains("AREN'T IN USE: can't read the key"))
+    });
     assert!(https(&metrics, &ca, "/metrics").contains("\nfloe_tls_files_unusable 1\n"));
     shell.run(&format!("mv away certs/node-1.key; floe cert revoke --serial {serial}"));
     eventually(|| {
-        holds(https(&metrics, &ca, "/health"), |said| said.contains(" 503 ") && said.contains("revoked"))
+        holds(https(&metrics, &ca, "/health"), |output| {
+            output.contains(" 503 ") && output.contains("revoked")
+        })
     });
     shell.fails("floe status", "the other end's certificate was revoked");
     let log = std::fs::read_to_string(shell.dir().join("log")).unwrap();
@@ -160,8 +167,9 @@ fn commands_use_tls_files_and_report_missing_file_or_permission() {
     shell.fails("FLOE_KEY= floe get a/1", "one is missing: --key");
     shell.fails("FLOE_CA= FLOE_CERT= FLOE_KEY= floe get a/1", "a command needs --ca, --cert and --key");
     shell.run("floe cert revoke certs/replaced/client-reports-*.crt certs/client-reports.crt");
-    let is_out = |got: &Result<_, String>| got.as_ref().is_err_and(|said| said.contains("was revoked"));
-    drop(eventually(|| holds(shell.try_run(&format!("{reports} floe get a/1")), is_out)));
+    let is_revoked =
+        |got: &Result<_, String>| got.as_ref().is_err_and(|output| output.contains("was revoked"));
+    drop(eventually(|| holds(shell.try_run(&format!("{reports} floe get a/1")), is_revoked)));
     assert_eq!(shell.run("floe get a/1"), "one\n");
 }
 
@@ -189,7 +197,7 @@ fn cert_command_never_overwrites_files_and_explains_errors() {
     assert_eq!(
         read("certs/node-1.crt").expires_at,
         read("certs/ca.crt").expires_at,
-        "it doesn't outlast its CA"
+        "a certificate must not outlast its CA"
     );
     for key in ["certs/ca.key", "certs/node-1.key"] {
         assert_eq!(shell.dir().join(key).metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -204,13 +212,17 @@ fn local_tls_cluster_prints_client_variables_and_can_grow() {
         shell.start(&format!("floe local --tls --nodes 2 --shards 2 --dir 'i c e' --port {port}"));
     shell.run(&local.await_line("export FLOE_ENDPOINTS"));
     let exports = ["FLOE_CA", "FLOE_CERT", "FLOE_KEY"].map(|name| local.await_line(name));
-    (0..2).for_each(|_| _ = local.await_line("serves on"));
+    for _ in 0..2 {
+        local.await_line("serves on");
+    }
     shell.fails("floe put greeting hello", "takes only TLS");
     shell.run(&(exports.join("\n") + "\nfloe add --timeout 60 visits"));
     let mut added = shell.start("floe local --dir 'i c e' --add");
     added.await_line("serves on");
     eventually(|| {
-        holds(shell.try_run("floe status"), |result| result.as_ref().is_ok_and(|status| status.contains("node 3: TLS only")))
+        holds(shell.try_run("floe status"), |result| {
+            result.as_ref().is_ok_and(|status| status.contains("node 3: TLS only"))
+        })
     })
     .unwrap();
 }
@@ -233,10 +245,10 @@ fn node_exposed_without_tls_warns_once() {
             .start(&format!("{node} --listen {listen} --set advertise={own} {options} 2>log"))
             .await_line("serves on");
         let log = shell.run("cat log");
-        let said = Vec::from_iter(
+        let output = Vec::from_iter(
             log.lines().filter_map(|line| line.split_once("anybody who reaches ")).map(|parts| parts.1),
         );
         let wanted = remedy.map(|remedy| format!("{listen} may read, write and delete everything: {remedy}"));
-        assert_eq!(said, Vec::from_iter(wanted), "{log}");
+        assert_eq!(output, Vec::from_iter(wanted), "{log}");
     }
 }

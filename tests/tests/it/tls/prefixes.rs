@@ -2,7 +2,7 @@
 //! within that prefix, such as shard lookups and the release of views.
 
 use super::{Ca, connect};
-use crate::fixture::Tally;
+use crate::fixture::NamedCounters;
 use floe::machine::Machines;
 use floe::watch::Event;
 use floe::{Engine, KeyRange, Mutation, ScanOptions, WriteBatch, WriteError};
@@ -26,7 +26,7 @@ fn dropped_scan_releases_its_view_under_prefix_role() {
 #[test]
 fn prefix_role_can_look_up_shard_after_split() {
     let ca = Ca::new();
-    let machines = Machines::new(|_| Tally::default()).with_splits().build();
+    let machines = Machines::new(|_| NamedCounters::default()).with_splits().build();
     let engine = Engine::open_tuned_with(ca.settings(1).remove(0), Arc::new(machines)).unwrap();
     let files = ca.client("shop", Some("write:b/"));
     let [writer, reader, stray] = [(); 3].map(|()| connect(&engine, &files));

@@ -27,8 +27,11 @@ fn node_command(dir: &str, address: &str) -> String {
 fn cert_show_lists_revocations_and_rejects_non_pem_data() {
     let mut shell = Shell::new();
     shell.run("floe cert ca; cp certs/ca.crt bare.crt; floe cert revoke --serial 7 --serial 8");
-    let said = shell.run("floe cert show certs/ca.crt");
-    assert!(said.contains("ca.crt: list of \"CN=Floe CA ") && said.ends_with(" with 2 revoked\n"), "{said}");
+    let output = shell.run("floe cert show certs/ca.crt");
+    assert!(
+        output.contains("ca.crt: list of \"CN=Floe CA ") && output.ends_with(" with 2 revoked\n"),
+        "{output}"
+    );
     shell.run("openssl crl -in certs/ca.crt -outform DER >>bare.crt");
     shell.fails("floe cert show bare.crt", "has binary data such as DER");
     // The text dumps that openssl writes before a PEM section are treated as comments.
@@ -89,9 +92,10 @@ fn revoked_intermediate_is_distrusted_even_if_in_ca_file() {
     }
     shell.run("floe cert revoke --dir root --serial 7");
     for dir in ["team", "desk"] {
-        let is_out =
-            |got: &Result<_, String>| got.as_ref().is_err_and(|error| error.contains("certificate is refused"));
-        drop(eventually(|| holds(shell.try_run(&put(dir)), is_out)));
+        let is_rejected = |got: &Result<_, String>| {
+            got.as_ref().is_err_and(|error| error.contains("certificate is refused"))
+        };
+        drop(eventually(|| holds(shell.try_run(&put(dir)), is_rejected)));
     }
     shell.run(&put("root"));
 }
@@ -113,7 +117,7 @@ fn client_disconnects_from_node_whose_certificate_is_revoked() {
     ca.revoke(&files);
     let client = client.with_timeout(Duration::from_secs(1));
     let get = || client.get_blocking("key").map_err(|error| error.to_string());
-    drop(eventually(|| holds(get(), |got| got.as_ref().is_err_and(|said| said.contains("was revoked")))));
+    drop(eventually(|| holds(get(), |got| got.as_ref().is_err_and(|output| output.contains("was revoked")))));
 }
 
 #[test]
@@ -121,8 +125,8 @@ fn renewal_warns_when_ca_expiry_shortens_validity() {
     let mut shell = Shell::new();
     shell.run("floe cert ca --days 2");
     assert!(!shell.run("floe cert node 1 --days 1 2>&1").contains("outlast"));
-    let said = shell.run("floe cert node 1 --renew 2>&1");
-    assert!(said.contains("365 days were requested, but no certificate can outlast its CA"), "{said}");
+    let output = shell.run("floe cert node 1 --renew 2>&1");
+    assert!(output.contains("365 days were requested, but no certificate can outlast its CA"), "{output}");
 }
 
 #[test]

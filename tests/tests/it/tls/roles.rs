@@ -1,8 +1,10 @@
 //! Tests what the role in a client's certificate permits.
 
-use super::wrong_ways::dial;
+use super::rejections::dial;
 use super::{Ca, connect};
-use crate::fixture::{GUARD, Plain, Tally, address, await_rest, drain, eventually, holds, small};
+use crate::fixture::{
+    GUARD, MinimalMachine, NamedCounters, address, await_rest, drain, eventually, holds, small,
+};
 use floe::machine::Machines;
 use floe::remote::Connector;
 use floe::transport::{Hello, REPLY_LEN};
@@ -21,16 +23,18 @@ use floe_shard::{LeaderRequest, MemoryStore, PeerBatch, PeerMessage};
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-fn denied<T: std::fmt::Debug>(outcome: Result<T, impl std::fmt::Display>, lacks: &str) {
-    let said = outcome.map_err(|error| error.to_string()).expect_err(lacks);
-    assert!(said.contains(lacks), "{said}");
+fn assert_denied<T: std::fmt::Debug>(outcome: Result<T, impl std::fmt::Display>, lacks: &str) {
+    let message = outcome.map_err(|error| error.to_string()).expect_err(lacks);
+    assert!(message.contains(lacks), "{message}");
 }
 
 #[test]
 fn role_limits_reads_and_writes_to_its_prefixes() {
     let ca = Ca::new();
     let engine = ca.cluster(1).remove(0);
-    ["a/1", "b/1", "c/1"].into_iter().for_each(|key| _ = engine.client().put_blocking(key, "7").unwrap());
+    for key in ["a/1", "b/1", "c/1"] {
+        engine.client().put_blocking(key, "7").unwrap();
+    }
     let client = connect(&engine, &ca.client("shop", Some("read:a/,write:b/")));
     assert_eq!(client.scan_blocking(ScanOptions::prefix("a/").reverse()).unwrap().len(), 1);
     assert_eq!(client.get_blocking("b/1").unwrap().unwrap(), "7");
@@ -44,18 +48,18 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
     assert!(
         matches!(client.get_blocking("c/1"), Err(ReadError::Denied(why)) if why.contains("`read` on key \"c/1\""))
     );
-    denied(client.exactly_once().add_blocking("c/1", 1), "`write` on key \"c/1\"");
-    denied(client.delete_blocking("a/1"), "`write` on key \"a/1\"");
-    denied(client.scan_blocking(ScanOptions::default()), "`read` on all keys");
-    denied(client.scan_blocking(ScanOptions::range("a/", "")), "`read` on keys \"a/\"..\"\"");
-    denied(client.scan_blocking(ScanOptions::range("a/", "b0")), "`read` on keys \"a/\"..\"b0\"");
+    assert_denied(client.exactly_once().add_blocking("c/1", 1), "`write` on key \"c/1\"");
+    assert_denied(client.delete_blocking("a/1"), "`write` on key \"a/1\"");
+    assert_denied(client.scan_blocking(ScanOptions::default()), "`read` on all keys");
+    assert_denied(client.scan_blocking(ScanOptions::range("a/", "")), "`read` on keys \"a/\"..\"\"");
+    assert_denied(client.scan_blocking(ScanOptions::range("a/", "b0")), "`read` on keys \"a/\"..\"b0\"");
     let batch = |fill: fn(&mut WriteBatch) -> &mut WriteBatch| {
         client.write_blocking(fill(WriteBatch::new().put("b/9", "")))
     };
-    denied(batch(|batch| batch.if_equals("c/1", "7")), "`write` on key \"c/1\"");
-    denied(batch(|batch| batch.put("c/1", "")), "`write` on key \"c/1\"");
-    denied(batch(|batch| batch.delete_range("b/", "d")), "`write` on keys \"b/\"..\"d\"");
-    denied(batch(|batch| batch.delete_range("b/", "")), "`write` on keys \"b/\"..\"\\x80");
+    assert_denied(batch(|batch| batch.if_equals("c/1", "7")), "`write` on key \"c/1\"");
+    assert_denied(batch(|batch| batch.put("c/1", "")), "`write` on key \"c/1\"");
+    assert_denied(batch(|batch| batch.delete_range("b/", "d")), "`write` on keys \"b/\"..\"d\"");
+    assert_denied(batch(|batch| batch.delete_range("b/", "")), "`write` on keys \"b/\"..\"\\x80");
     let left = engine.client().scan_blocking(ScanOptions::default()).unwrap();
     let left = Vec::from_iter(left.iter().map(|row| [&row.key[..], &row.value.value].concat()));
     assert_eq!(left, ["a/17", "b/18", "b/2", "c/17"].map(str::as_bytes));
@@ -65,25 +69,25 @@ fn role_limits_reads_and_writes_to_its_prefixes() {
 fn write_to_custom_machine_needs_access_to_whole_shard() {
     let ca = Ca::new();
     let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0"]);
-    let machines = Arc::new(|_| Box::new(Plain(MemoryStore::new())) as Box<_>);
+    let machines = Arc::new(|_| Box::new(MinimalMachine(MemoryStore::new())) as Box<_>);
     let engine = Engine::open_tuned_with(settings, machines).unwrap();
     let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/")));
     client.put_blocking("b/1", "").unwrap();
-    denied(client.put_blocking("a/1", ""), "`write` on keys \"\"..\"b/\"");
+    assert_denied(client.put_blocking("a/1", ""), "`write` on keys \"\"..\"b/\"");
 }
 
 #[test]
 fn custom_query_needs_read_and_command_needs_write_on_whole_shard() {
     let ca = Ca::new();
     let settings = ca.settings(1).remove(0).with_boundaries(&["b/", "b0", "c/", "c0"]);
-    let machines = Machines::new(|_| Tally::default()).build();
+    let machines = Machines::new(|_| NamedCounters::default()).build();
     let engine = Engine::open_tuned_with(settings, Arc::new(machines)).unwrap();
     let client = connect(&engine, &ca.client("shop", Some("write:a/,write:b/,read:c/")));
     assert_eq!(client.execute_blocking("b/1", "b/1").unwrap().reply, "1");
     assert_eq!(client.query_blocking("b/1", "").unwrap(), "1");
     assert_eq!(client.query_blocking("c/1", "").unwrap(), "0");
-    denied(client.execute_blocking("c/1", "c/1"), "`write` on keys \"c/\"..\"c0\"");
-    denied(client.query_blocking("a/1", "a/2"), "`read` on keys \"\"..\"b/\"");
+    assert_denied(client.execute_blocking("c/1", "c/1"), "`write` on keys \"c/\"..\"c0\"");
+    assert_denied(client.query_blocking("a/1", "a/2"), "`read` on keys \"\"..\"b/\"");
 }
 
 #[test]
@@ -101,7 +105,7 @@ fn cluster_and_node_changes_need_admin_role_on_all_keys() {
     assert!(client.explain(shard).wait().is_ok() && connector.ask_status(at, GUARD).is_ok());
     assert!(connector.ask_notice(at, GUARD).is_ok() && connector.ask_tls(at, GUARD).unwrap().is_some());
 
-    denied(client.split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
+    assert_denied(client.split_all_blocking(&["b/6", "c"]), "`admin` on key \"c\"");
     assert!(matches!(client.set_policy(policy.clone()).wait(), Err(ClusterError::Denied(_))));
     assert!(matches!(client.transfer_leadership_blocking(shard, NodeId(1)), Err(TransferError::Denied(_))));
     let changes = [
@@ -111,23 +115,23 @@ fn cluster_and_node_changes_need_admin_role_on_all_keys() {
         client.unpin("b/"),
     ];
     for change in changes {
-        denied(change.wait(), LACKS);
+        assert_denied(change.wait(), LACKS);
     }
-    denied(
+    assert_denied(
         client.change_members_blocking(shard, &[MemberChange { node: NodeId(1), to: Seat::Vacant }], true),
         LACKS,
     );
-    denied(connector.ask_to_tune(at, &[("leases", "false")], GUARD), LACKS);
-    denied(connector.ask_to_forget_store(at, NodeId(2), GUARD), LACKS);
-    denied(connector.ask_to_record_store(at, at, GUARD), LACKS);
+    assert_denied(connector.ask_to_tune(at, &[("leases", "false")], GUARD), LACKS);
+    assert_denied(connector.ask_to_forget_store(at, NodeId(2), GUARD), LACKS);
+    assert_denied(connector.ask_to_record_store(at, at, GUARD), LACKS);
     assert!(engine.settings().config.leases);
 
     let admin = ca.client("first-try", None);
     connect(&engine, &admin).set_policy(policy).wait().unwrap();
     Connector::with_tls(&admin).unwrap().ask_to_tune(at, &[("leases", "false")], GUARD).unwrap();
     let node = connect(&engine, &engine.settings().tls().unwrap());
-    denied(node.get_blocking("a"), "node 1 lacks `read` on key \"a\": use a client's certificate");
-    denied(node.drain(NodeId(1)).wait(), LACKS);
+    assert_denied(node.get_blocking("a"), "node 1 lacks `read` on key \"a\": use a client's certificate");
+    assert_denied(node.drain(NodeId(1)).wait(), LACKS);
 }
 
 #[test]
@@ -138,11 +142,11 @@ fn default_role_can_be_restricted() {
     settings.set("tls.default_role", "read").unwrap();
     let engine = Engine::open_tuned(settings.clone()).unwrap();
     assert_eq!(connect(&engine, &plain).get_blocking("a"), Ok(None));
-    denied(connect(&engine, &plain).put_blocking("a", ""), "its role is `read`");
+    assert_denied(connect(&engine, &plain).put_blocking("a", ""), "its role is `read`");
     drop(engine);
     settings.set("tls.default_role", "none").unwrap();
     let engine = Engine::open_tuned(settings).unwrap();
-    denied(
+    assert_denied(
         Client::connect_with(&[engine.address().unwrap()], &plain).map(drop),
         "client \"first-try\" has no role",
     );
@@ -173,18 +177,19 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
     let engine = ca.cluster(1).remove(0);
     let client = connect(&engine, &ca.client("shop", Some("read:a/,write:b/")));
     let copy = |from, to: &'static str| {
-        client.transact_blocking(|tx| tx.get_blocking(from).map(|value| tx.put(to, value.unwrap_or_default())))
+        client
+            .transact_blocking(|tx| tx.get_blocking(from).map(|value| tx.put(to, value.unwrap_or_default())))
     };
     copy("a/1", "b/1").unwrap();
-    denied(copy("c/1", "b/1"), "`read` on key \"c/1\"");
-    denied(copy("b/1", "a/1"), "`write` on key \"a/1\"");
-    denied(
+    assert_denied(copy("c/1", "b/1"), "`read` on key \"c/1\"");
+    assert_denied(copy("b/1", "a/1"), "`write` on key \"a/1\"");
+    assert_denied(
         client.write_across_blocking(WriteBatch::new().if_absent("c/1").put("b/1", "")),
         "`read` on key \"c/1\"",
     );
     client.snapshot_blocking(&[floe::KeyRange::prefix("a/".into())]).unwrap();
-    denied(client.snapshot_blocking(&[floe::KeyRange::all()]), "`read` on all keys");
-    denied(
+    assert_denied(client.snapshot_blocking(&[floe::KeyRange::all()]), "`read` on all keys");
+    assert_denied(
         floe::backup::create(&client, ca.dir().join("backup"), &Default::default(), |_| {}),
         "`admin` on all keys",
     );
@@ -224,7 +229,11 @@ fn transactions_enforce_role_and_clients_cannot_send_commit_steps() {
 }
 
 /// Sends a request to the placement driver that the client API never sends, in the encoding of older clients.
-fn ask(engine: &Engine, files: &Tls, question: &MetaRequest) -> Result<ControlReply, ControlError> {
+fn send_meta_request(
+    engine: &Engine,
+    files: &Tls,
+    question: &MetaRequest,
+) -> Result<ControlReply, ControlError> {
     let asked = ControlRequest::Meta(question.clone());
     let request =
         ControlMessage::Request { id: 1, remaining_ns: GUARD.as_nanos() as u64, request: asked.clone() };
@@ -250,31 +259,34 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
     policy.replication = 1;
     first.client().set_policy(policy).wait().unwrap();
     drain(&first.client(), third);
-    let node_infos =
-        |files: &Tls, shown: Vec<NodeInfo>| match ask(&first, files, &MetaRequest::Swap(shown, None)) {
-            Ok(ControlReply::Meta(MetaReply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
-            other => panic!("{other:?}"),
-        };
+    let node_infos = |files: &Tls, shown: Vec<NodeInfo>| match send_meta_request(
+        &first,
+        files,
+        &MetaRequest::Swap(shown, None),
+    ) {
+        Ok(ControlReply::Meta(MetaReply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+        other => panic!("{other:?}"),
+    };
     let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {
         registry.nodes[2].standing == floe_core::placement::MemberState::Gone
     };
     let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
     let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
     let is_denied = |answer| matches!(answer, Err(ControlError::Denied(_)));
-    assert!(is_denied(ask(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
+    assert!(is_denied(send_meta_request(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
         let join = Change::Join(NodeInfo { node, store: 77, ..NodeInfo::default() }, String::new());
-        assert!(is_denied(ask(&first, files, &MetaRequest::Change(join))));
+        assert!(is_denied(send_meta_request(&first, files, &MetaRequest::Change(join))));
     }
-    assert!(!node_infos(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was believed");
+    assert!(!node_infos(&files[2], vec![moved.clone()]).0.contains(&moved), "a drained node was trusted");
     assert!(node_infos(&files[1], vec![moved.clone()]).0.contains(&moved));
     let reader = ca.client("reader", Some("read:a/"));
     let senders = [(&reader, false), (&files[2], false), (&files[1], true), (&admin, true)];
-    for (recovered_at, (files, is_believed)) in (1..).zip(senders) {
+    for (recovered_at, (files, is_trusted)) in (1..).zip(senders) {
         let losses = Box::new(floe_core::placement::recovery::Losses { recovered_at, nodes: [9].into() });
         let request = ControlRequest::Losses(losses.clone());
         let frame = ControlMessage::Request { id: 1, remaining_ns: 0, request }.encode().unwrap();
-        let known = ControlReply::Losses(if is_believed { losses } else { Box::default() });
+        let known = ControlReply::Losses(if is_trusted { losses } else { Box::default() });
         let reply = ControlMessage::decode(&exchange(&first, files, &frame)).unwrap();
         assert_eq!(reply, ControlMessage::Reply(1, Ok(known)));
     }

@@ -50,15 +50,15 @@ impl Load {
     fn await_progress(&self) {
         let wanted = self.rounds.load(Ordering::Relaxed) + 5 * u64::from(WRITERS);
         eventually(|| {
-            (self.rounds.load(Ordering::Relaxed) >= wanted).then_some(()).ok_or("the load stands still")
+            (self.rounds.load(Ordering::Relaxed) >= wanted).then_some(()).ok_or("the load makes no progress")
         });
     }
 }
 
 /// Stops the load when dropped, even after a panic.
-struct End<'a>(&'a Load);
+struct StopOnDrop<'a>(&'a Load);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.is_over.store(true, Ordering::Relaxed);
     }
@@ -77,31 +77,42 @@ fn running_cluster_migrates_to_tls_without_failed_requests() {
     let client = Mutex::new(Client::connect(&addresses).unwrap());
     let load = Load { client, rounds: 0.into(), failures: Mutex::default(), is_over: false.into() };
     thread::scope(|scope| {
-        let _end = End(&load);
+        let _end = StopOnDrop(&load);
         let load = &load;
-        (0..WRITERS).for_each(|writer| _ = scope.spawn(move || load.run(writer)));
+        for writer in 0..WRITERS {
+            scope.spawn(move || load.run(writer));
+        }
         for (language, block) in blocks_of("changing-to-tls.md") {
             match &*language {
-                "toml" => (1..=3).for_each(|node| {
-                    cluster[node].stop();
-                    start(&mut cluster, &shell, node, &block);
-                    eventually(|| shell.try_run("floe status"));
-                    load.await_progress();
-                }),
+                "toml" => {
+                    for node in 1..=3 {
+                        cluster[node].stop();
+                        start(&mut cluster, &shell, node, &block);
+                        eventually(|| shell.try_run("floe status"));
+                        load.await_progress();
+                    }
+                }
                 "sh" => {
                     shell.run(&block);
                     let Some(files) = shell.client_files() else { continue };
                     *load.client.lock().unwrap() = Client::connect_with(&addresses, &files).unwrap();
                 }
                 // Any other block shows output that `floe status` must eventually print, apart from the dates.
-                _ => block.lines().map(|line| line.split(" until ").next().unwrap()).for_each(|line| {
-                    eventually(|| holds(shell.try_run("floe status")?, |said| said.contains(line)));
-                }),
+                _ => {
+                    for line in block.lines().map(|line| line.split(" until ").next().unwrap()) {
+                        eventually(|| holds(shell.try_run("floe status")?, |output| output.contains(line)));
+                    }
+                }
             }
         }
     });
     assert_eq!(load.failures.into_inner().unwrap(), [""; 0], "in {:?} rounds", load.rounds);
     for address in &addresses {
-        assert!(Client::connect(&[address]).expect_err("it got in").to_string().contains("takes only TLS"));
+        assert!(
+            Client::connect(&[address])
+                .expect_err("a client without TLS was accepted")
+                .to_string()
+                .contains("takes only TLS")
+        );
     }
 }

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Returns two byte patterns that reveal a key's secret scalar: a part of its PEM text, and the decoded bytes.
-fn forms_of(key: &Path) -> [Vec<u8>; 2] {
+fn secret_patterns(key: &Path) -> [Vec<u8>; 2] {
     // The DER bytes that precede the 32 bytes of a P-256 key: version 1, and the key's length.
     const BEFORE: [u8; 5] = [2, 1, 1, 4, 32];
     let text = fs::read_to_string(key).unwrap();
@@ -42,7 +42,7 @@ fn memory_of(process: u32) -> Vec<u8> {
     all
 }
 
-fn has(all: &[u8], part: &[u8]) -> bool {
+fn contains_bytes(all: &[u8], part: &[u8]) -> bool {
     all.windows(part.len()).any(|window| window[0] == part[0] && window == part)
 }
 
@@ -53,27 +53,31 @@ fn private_key_appears_neither_in_output_nor_as_leftover_in_memory() {
     let node = shell.follow_guide(&format!("--metrics {metrics} --metrics-tls"));
     let [ca, cert, key] =
         ["ca.crt", "node-1.crt", "node-1.key"].map(|name| shell.dir().join("certs").join(name));
-    let first = forms_of(&key);
-    assert!(!first.iter().any(|form| has(&memory_of(node.id()), form)), "after the start");
-    let mut told = shell.run("floe cert node 1 --renew --days 3");
-    let second = forms_of(&key);
-    eventually(|| holds(shell.run("floe status"), |said| said.contains("RENEW")));
+    let first = secret_patterns(&key);
+    assert!(!first.iter().any(|form| contains_bytes(&memory_of(node.id()), form)), "after the start");
+    let mut all_output = shell.run("floe cert node 1 --renew --days 3");
+    let second = secret_patterns(&key);
+    eventually(|| holds(shell.run("floe status"), |status| status.contains("RENEW")));
     // Truncate the key and put it on one line, because parsers tend to quote such input in their errors.
     fs::write(&key, &fs::read_to_string(&key).unwrap().replace('\n', "")[..200]).unwrap();
-    told += &eventually(|| holds(shell.run("floe status"), |said| said.contains("AREN'T IN USE")));
-    told += &(shell.run("floe status --json; floe tune show; cat log") + &https(&metrics, &ca, "/metrics"));
-    told += &shell.try_run("floe get a --cert certs/node-1.crt --key certs/node-1.key").unwrap_err();
-    told += &shell.try_run("FLOE_KEY=$(cat certs/node-1.key) floe get a").unwrap_err();
-    told += &shell.run("FLOE_KEY=$(cat certs/node-1.key) floe get --help");
+    all_output += &eventually(|| holds(shell.run("floe status"), |status| status.contains("AREN'T IN USE")));
+    all_output +=
+        &(shell.run("floe status --json; floe tune show; cat log") + &https(&metrics, &ca, "/metrics"));
+    all_output += &shell.try_run("floe get a --cert certs/node-1.crt --key certs/node-1.key").unwrap_err();
+    all_output += &shell.try_run("FLOE_KEY=$(cat certs/node-1.key) floe get a").unwrap_err();
+    all_output += &shell.run("FLOE_KEY=$(cat certs/node-1.key) floe get --help");
     // Remove the file, because the node keeps rereading a file that it cannot use.
     fs::remove_file(&key).unwrap();
-    eventually(|| holds(shell.run("floe status"), |said| said.contains("can't read the key")));
+    eventually(|| holds(shell.run("floe status"), |status| status.contains("can't read the key")));
     let memory = memory_of(node.id());
-    assert!(has(&memory, &CertificateDer::from_pem_file(cert).unwrap()), "this isn't the node's memory");
+    assert!(
+        contains_bytes(&memory, &CertificateDer::from_pem_file(cert).unwrap()),
+        "this isn't the node's memory"
+    );
     for (at, form) in first.iter().chain(&second).enumerate() {
-        assert!(!has(told.as_bytes(), form) && !has(&memory, form), "form {at}");
+        assert!(!contains_bytes(all_output.as_bytes(), form) && !contains_bytes(&memory, form), "form {at}");
     }
     // The crypto library keeps the scalar of the current key in little-endian order. The replaced key must be gone.
     let [replaced, in_use] = [first, second].map(|[_, number]| Vec::from_iter(number.into_iter().rev()));
-    assert!(has(&memory, &in_use) && !has(&memory, &replaced));
+    assert!(contains_bytes(&memory, &in_use) && !contains_bytes(&memory, &replaced));
 }

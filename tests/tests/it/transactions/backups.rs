@@ -10,13 +10,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Interrupts a backup or restore, as a kill would, once it has processed `files` files in this stage.
-pub(super) fn cut_off<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
+pub(super) fn interrupt_at<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
     let cut = |progress: &Progress| {
         if (progress.stage, progress.files) == (stage, files) {
             resume_unwind(Box::new(()));
         }
     };
-    assert!(catch_unwind(AssertUnwindSafe(|| call(&cut))).is_err(), "it has ended before");
+    assert!(
+        catch_unwind(AssertUnwindSafe(|| call(&cut))).is_err(),
+        "the call ended before it could be interrupted"
+    );
 }
 
 fn account(at: usize) -> String {
@@ -56,11 +59,13 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
         let is_over = &AtomicBool::new(false);
         let client = &source.connect().unwrap().with_timeout(GUARD).exactly_once();
         let options = &Options::default();
-        (0..200).for_each(|at| _ = client.put_blocking(account(at), format!("{:01000}", 50)).unwrap());
+        for at in 0..200 {
+            client.put_blocking(account(at), format!("{:01000}", 50)).unwrap();
+        }
         client.pin(RangePin::range("g", "n").no_split()).wait().unwrap();
         std::thread::scope(|scope| {
             let _callers = [1, 3, 7].map(|step| scope.spawn(move || transfer_until(is_over, client, step)));
-            cut_off("copying", 1, |cut| backup::create(client, &dir, options, cut));
+            interrupt_at("copying", 1, |cut| backup::create(client, &dir, options, cut));
             client.put_blocking("zz after", "1").unwrap();
             assert!(backup::verify(&dir, |_| {}).unwrap_err().to_string().contains("unfinished"));
             assert!(
@@ -120,19 +125,21 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
     let home = temp_dir();
     let dir = home.path().join("all");
     let rows = [&b"a\t\n"[..], b"h\\", b"hh", b"z\xff", b"\xef\xbb\xbf"];
-    rows.iter().for_each(|key| _ = source.client(1).put_blocking(key, &key[2..]).unwrap());
+    for key in rows.iter() {
+        source.client(1).put_blocking(key, &key[2..]).unwrap();
+    }
     let run = |cluster: &floe::testing::Cluster, line: &str| {
         said(cluster.address(1), &format!("{line} {}", dir.display()))
     };
-    let refusal = |line: &str| {
+    let rejection = |line: &str| {
         let output =
             floe().args(line.split(' ')).arg(&dir).env("FLOE_ENDPOINTS", target.address(1)).output().unwrap();
         assert!(!output.status.success(), "{line}");
         String::from_utf8(output.stderr).unwrap()
     };
-    assert!(refusal("restore").contains("is not a backup"));
+    assert!(rejection("restore").contains("is not a backup"));
     assert!(run(&source, "backup --verify").contains("is whole: 5 rows in 4 files"));
-    assert!(refusal("backup").contains("already contains a complete backup"));
+    assert!(rejection("backup").contains("already contains a complete backup"));
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         let whole = fs::read(&path).unwrap();
         let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -150,11 +157,11 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
     }
     run(&target, "restore --prefix hh");
     assert_eq!(all_rows(&target.client(1)).len(), 1);
-    assert!(refusal("restore").contains("already has the row \"hh\""));
+    assert!(rejection("restore").contains("already has the row \"hh\""));
     target.client(1).put_blocking("o", "").unwrap();
-    assert!(refusal("restore --resume").contains("\"o\" isn't from this backup"));
+    assert!(rejection("restore --resume").contains("\"o\" isn't from this backup"));
     target.client(1).delete_blocking("o").unwrap();
-    cut_off("writing", 1, |cut| backup::restore(&other.client(1), &dir, &Options::default(), cut));
+    interrupt_at("writing", 1, |cut| backup::restore(&other.client(1), &dir, &Options::default(), cut));
     for cluster in [&target, &other] {
         assert!(run(cluster, "restore --resume").contains("5 rows are restored"));
         assert_eq!(all_rows(&cluster.client(1)), all_rows(&source.client(1)));

@@ -42,7 +42,8 @@ fn contended_transactions_need_few_retries_and_status_names_hot_key() {
     );
     let retries = attempts.into_inner() - 120;
     assert!((1..=3 * 120).contains(&retries), "{retries}");
-    let counted = |of: fn(floe::Metrics) -> u64| cluster.engines().map(|engine| of(engine.metrics())).sum::<u64>();
+    let counted =
+        |of: fn(floe::Metrics) -> u64| cluster.engines().map(|engine| of(engine.metrics())).sum::<u64>();
     eventually(|| holds(counted(|metrics| metrics.transaction_retries), |count| *count > retries / 2));
     assert!(counted(|metrics| metrics.commit_retries) > 0);
 }

@@ -45,7 +45,9 @@ fn scan_between_range_deletes_takes_linear_time() {
         text.split(' ').next().unwrap().parse::<u64>().unwrap()
     };
     let mut batch = WriteBatch::new();
-    (0..8192).for_each(|user| _ = batch.put(format!("users/{user:04}/name"), ""));
+    for user in 0..8192 {
+        batch.put(format!("users/{user:04}/name"), "");
+    }
     client.write_blocking(&batch).unwrap();
 
     // Both halves scan the same number of rows, in 16 transactions and in one.
@@ -53,7 +55,9 @@ fn scan_between_range_deletes_takes_linear_time() {
         let before = cpu_ns();
         for _ in 0..8192 / users {
             let tx = client.begin();
-            (0..users).step_by(2).for_each(|user| tx.delete_prefix(format!("users/{user:04}/")));
+            for user in (0..users).step_by(2) {
+                tx.delete_prefix(format!("users/{user:04}/"));
+            }
             let options = ScanOptions::range("users/", format!("users/{users:04}")).reverse();
             let rows = tx.scan_blocking(options).unwrap();
             let expected = (1..users).step_by(2).rev().map(|user| format!("users/{user:04}/name"));

@@ -11,7 +11,7 @@ const LISTS: u8 = 16;
 
 /// A committed transaction. The logical time at which it began serves as its name.
 #[derive(Debug)]
-struct Done {
+struct Committed {
     began: usize,
     ended: usize,
     /// For each list that it read, the names that it saw and whether it appended its own.
@@ -22,7 +22,7 @@ fn list(value: Option<Bytes>) -> Vec<usize> {
     value.unwrap_or_default().as_chunks().0.iter().map(|name| usize::from_le_bytes(*name)).collect()
 }
 
-fn append(client: &Client, ticks: &AtomicUsize, random: &mut Random) -> Result<Done, TransactError> {
+fn append(client: &Client, ticks: &AtomicUsize, random: &mut Random) -> Result<Committed, TransactError> {
     let began = ticks.fetch_add(1, SeqCst);
     let plan = BTreeMap::from_iter((0..3).map(|_| (random.below(LISTS.into()) as u8, random.percent(50))));
     client
@@ -40,29 +40,34 @@ fn append(client: &Client, ticks: &AtomicUsize, random: &mut Random) -> Result<D
             }
             Ok(lists)
         })
-        .map(|lists| Done { began, ended: ticks.fetch_add(1, SeqCst), lists })
+        .map(|lists| Committed { began, ended: ticks.fetch_add(1, SeqCst), lists })
 }
 
 /// Returns whether some serial order explains all reads and respects real time. The final contents of each list give
 /// the order of the writes to it.
-fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
-    let mut after = BTreeMap::from_iter(history.iter().map(|done| (done.began, BTreeSet::new())));
+fn is_strictly_serializable(history: &[Committed], finals: &[Vec<usize>]) -> bool {
+    let mut predecessors =
+        BTreeMap::from_iter(history.iter().map(|committed| (committed.began, BTreeSet::new())));
     let mut appended = 0;
-    for done in history {
-        for (at, (seen, appends)) in &done.lists {
+    for committed in history {
+        for (at, (seen, appends)) in &committed.lists {
             let Some(rest) = finals[usize::from(*at)].strip_prefix(&seen[..]) else { return false };
-            if *appends != (rest.first() == Some(&done.began)) {
+            if *appends != (rest.first() == Some(&committed.began)) {
                 return false;
             }
             appended += usize::from(*appends);
-            after.entry(done.began).or_default().extend(seen.last().copied());
-            rest.first().filter(|_| !appends).map(|next| after.entry(*next).or_default().insert(done.began));
+            predecessors.entry(committed.began).or_default().extend(seen.last().copied());
+
+            // A transaction that only read the list comes before the next one that appended to it.
+            if !appends && let Some(next) = rest.first() {
+                predecessors.entry(*next).or_default().insert(committed.began);
+            }
         }
     }
     // Sort topologically: remove transactions that have no remaining predecessor, until none or only a cycle is left.
-    let mut ends = BTreeMap::from_iter(history.iter().map(|done| (done.began, done.ended)));
+    let mut ends = BTreeMap::from_iter(history.iter().map(|committed| (committed.began, committed.ended)));
     while let Some(&first_end) = ends.values().min() {
-        let is_free = |name: &usize| after[name].iter().all(|before| !ends.contains_key(before));
+        let is_free = |name: &usize| predecessors[name].iter().all(|before| !ends.contains_key(before));
         let Some(free) = ends.range(..first_end).map(|(name, _)| *name).find(is_free) else { return false };
         ends.remove(&free);
     }
@@ -71,15 +76,21 @@ fn is_strictly_serializable(history: &[Done], finals: &[Vec<usize>]) -> bool {
 
 #[test]
 fn list_append_checker_detects_write_skew_and_stale_read() {
-    let done = |began, ended, lists: &[(u8, bool)]| Done {
+    let committed = |began, ended, lists: &[(u8, bool)]| Committed {
         began,
         ended,
-        lists: lists.iter().map(|list| (list.0, (Vec::new(), list.1))).collect(),
+        lists: lists.iter().map(|&(list, appends)| (list, (Vec::new(), appends))).collect(),
     };
-    let skew = [done(0, 2, &[(0, true), (1, false)]), done(1, 3, &[(0, false), (1, true)])];
+    let skew = [committed(0, 2, &[(0, true), (1, false)]), committed(1, 3, &[(0, false), (1, true)])];
     assert!(!is_strictly_serializable(&skew, &[vec![0], vec![1]]));
-    assert!(!is_strictly_serializable(&[done(0, 1, &[(0, true)]), done(2, 3, &[(0, false)])], &[vec![0]]));
-    assert!(is_strictly_serializable(&[done(0, 2, &[(0, true)]), done(1, 3, &[(0, false)])], &[vec![0]]));
+    assert!(!is_strictly_serializable(
+        &[committed(0, 1, &[(0, true)]), committed(2, 3, &[(0, false)])],
+        &[vec![0]]
+    ));
+    assert!(is_strictly_serializable(
+        &[committed(0, 2, &[(0, true)]), committed(1, 3, &[(0, false)])],
+        &[vec![0]]
+    ));
 }
 
 /// Each transaction reads a few lists and appends its name to some, as in Jepsen's list-append workload. Meanwhile the
@@ -100,8 +111,8 @@ fn list_append_history_is_strictly_serializable_under_kills() {
         for mut random in (0..8).map(Random::new) {
             scope.spawn(move || {
                 for _ in (0..20_000).take_while(|_| !is_over.load(SeqCst)) {
-                    let done = append(client, ticks, &mut random).unwrap();
-                    history.lock().unwrap().push(done);
+                    let committed = append(client, ticks, &mut random).unwrap();
+                    history.lock().unwrap().push(committed);
                 }
             });
         }

@@ -34,7 +34,7 @@ fn read_new_row(tx: &Transaction, client: &Client) -> Result<(), TransactError> 
 }
 
 fn conflict_of(tx: &Transaction) -> String {
-    tx.conflict().expect("it has conflicted").to_string()
+    tx.conflict().expect("the transaction must have a conflict").to_string()
 }
 
 #[test]
@@ -45,20 +45,24 @@ fn reads_survive_splits_merges_and_leader_changes_unless_rows_changed() {
             let mut rows = WriteBatch::new();
             rows.delete_range("g", "n");
             // There are more rows than a leader reads without a background job.
-            (0..600).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l"][at % 2]), ""));
-            ["j1", "j2", "j3", "k1", "k2", "k3", "m"].into_iter().for_each(|key| _ = rows.put(key, ""));
+            for at in 0..600 {
+                rows.put(format!("{}{at}", ["h", "l"][at % 2]), "");
+            }
+            for key in ["j1", "j2", "j3", "k1", "k2", "k3", "m"] {
+                rows.put(key, "");
+            }
             client.write_across_blocking(&rows).unwrap().committed().unwrap();
 
-            let [unharmed, of_key, of_gap, of_range] = [(); 4].map(|()| client.begin());
-            assert_eq!(unharmed.count_blocking("h".."m"), Ok(606));
-            unharmed.get_many_blocking(["g", "m"]).unwrap();
+            let [unaffected, of_key, of_gap, of_range] = [(); 4].map(|()| client.begin());
+            assert_eq!(unaffected.count_blocking("h".."m"), Ok(606));
+            unaffected.get_many_blocking(["g", "m"]).unwrap();
             of_key.get_many_blocking(["g", "m1"]).unwrap();
             of_gap.count_blocking("m2".."m4").unwrap();
             of_range.count_blocking("j".."l").unwrap();
             change_shard(&cluster, change);
-            read_new_row(&unharmed, &client).unwrap();
-            unharmed.put("a", change);
-            unharmed.commit_blocking().unwrap();
+            read_new_row(&unaffected, &client).unwrap();
+            unaffected.put("a", change);
+            unaffected.commit_blocking().unwrap();
 
             client.write_blocking(WriteBatch::new().put("m1", "").put("m3", "").delete("k2")).unwrap();
             for tx in [&of_key, &of_gap, &of_range] {
@@ -79,20 +83,24 @@ fn commits_survive_splits_merges_and_leader_changes_unless_scanned_rows_changed(
         let client = client.with_timeout(GUARD);
         let mut rows = WriteBatch::new();
         rows.delete_range("g", "v");
-        (0..count).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l", "o", "u"][at % 4]), ""));
+        for at in 0..count {
+            rows.put(format!("{}{at}", ["h", "l", "o", "u"][at % 4]), "");
+        }
         client.write_across_blocking(&rows).unwrap().committed().unwrap();
 
         for change in CHANGES {
             let version = client.put_blocking("a", "0").unwrap();
-            let [of_version, unharmed, of_range] = [(); 3].map(|()| client.begin());
-            for tx in [&of_version, &unharmed, &of_range] {
+            let [of_version, unaffected, of_range] = [(); 3].map(|()| client.begin());
+            for tx in [&of_version, &unaffected, &of_range] {
                 assert_eq!(tx.count_blocking("h".."v"), Ok(count as u64));
                 tx.add("a", 1);
             }
             of_version.if_version("a", version + 1);
-            unharmed.if_version("a", version);
+            unaffected.if_version("a", version);
             // Preparing these writes drops the transaction's own locks in the shards that have not changed.
-            ["h0", "l1", "o2", "u3"].into_iter().for_each(|key| unharmed.put(key, change));
+            for key in ["h0", "l1", "o2", "u3"] {
+                unaffected.put(key, change);
+            }
             change_shard(&cluster, change);
 
             assert_eq!(
@@ -100,7 +108,7 @@ fn commits_survive_splits_merges_and_leader_changes_unless_scanned_rows_changed(
                 Err(TransactError::WrongVersion("a".into())),
                 "{change}"
             );
-            assert_eq!(unharmed.commit_blocking(), Ok(()), "{change}, {count} rows");
+            assert_eq!(unaffected.commit_blocking(), Ok(()), "{change}, {count} rows");
             assert_eq!(of_range.clone().commit_blocking(), Err(TransactError::Conflict), "{change}");
             assert_eq!(of_range.conflict().unwrap().reason, ConflictReason::RangeChanged);
             assert_eq!(client.get_blocking("a"), Ok(Some("1".into())));
@@ -142,7 +150,9 @@ fn if_version_enforces_version_from_earlier_read() {
                 tx.if_version("undone", 1);
                 tx.rollback_to(&savepoint)?;
                 tx.if_version("h", version);
-                writes.iter().for_each(|key| tx.add(*key, 1));
+                for key in writes.iter() {
+                    tx.add(*key, 1);
+                }
                 Ok(())
             })
         };
@@ -230,8 +240,8 @@ fn closure_can_request_retries_until_timeout() {
     assert_eq!(reasons, [None, Some(ConflictReason::Requested), Some(ConflictReason::Requested)]);
     assert_eq!(all_rows(&client), [("run 3".into(), "".into())]);
 
-    let hasty = client.with_timeout(Duration::from_millis(50));
-    assert_eq!(hasty.transact_blocking(|tx| Err::<(), _>(tx.retry())), Err(TransactError::Conflict));
+    let impatient = client.with_timeout(Duration::from_millis(50));
+    assert_eq!(impatient.transact_blocking(|tx| Err::<(), _>(tx.retry())), Err(TransactError::Conflict));
 }
 
 #[test]
@@ -269,7 +279,9 @@ fn transaction_deletes_and_counts_follow_rust_range_semantics() {
     let client = cluster.client(1);
     let keys: [&'static [u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];
     let remaining_after = |delete: &dyn Fn(&Transaction)| {
-        keys.iter().for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+        for key in keys.iter() {
+            client.put_blocking(*key, "").unwrap();
+        }
         let tx = client.begin();
         delete(&tx);
         let counted = block_on(tx.count(..)).unwrap();

@@ -46,7 +46,11 @@ fn concurrent_mutations_all_apply_without_conflicts() {
         };
         std::thread::scope(|scope| {
             for client in [embedded.clone(), remote.clone(), remote.exactly_once()] {
-                scope.spawn(move || (0..20).for_each(|_| run(&client, increment).unwrap()));
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        run(&client, increment).unwrap();
+                    }
+                });
             }
         });
         assert_eq!(["a", "z"].map(|key| embedded.get_blocking(key).unwrap()), [counter(60), counter(120)]);
@@ -121,20 +125,20 @@ fn write_with_mutations_is_rerouted_after_split_and_merge() {
         client
     };
     let stale = [connect(), connect().exactly_once()];
-    let parted = connect();
+    let spanning = connect();
     let increment = |client: &Client| client.write_blocking(WriteBatch::new().mutate("e", INCREMENT));
 
     admin.split_blocking("c").unwrap();
     for client in &stale {
         increment(client).unwrap().written().unwrap();
     }
-    let both = parted.write_blocking(WriteBatch::new().put("a", "").mutate("e", INCREMENT));
+    let both = spanning.write_blocking(WriteBatch::new().put("a", "").mutate("e", INCREMENT));
     assert_eq!(both, Err(WriteError::SpansShards { boundary: "c".into() }));
     admin.merge_blocking("c").unwrap();
     for client in &stale {
         increment(client).unwrap().written().unwrap();
     }
-    assert_eq!(all_rows(&parted), [("e".into(), counter(4).unwrap())]);
+    assert_eq!(all_rows(&spanning), [("e".into(), counter(4).unwrap())]);
 }
 
 /// The writes share their keys with transactions, so they also have to wait for locks.
@@ -249,8 +253,9 @@ fn consumer_sees_all_appends_in_order_while_prefix_splits() {
 
     std::thread::scope(|scope| {
         let clients = [embedded.clone(), remote.clone(), remote.exactly_once()].into_iter().cycle();
-        let producers =
-            Vec::from_iter((0..PRODUCERS).zip(clients).map(|(at, it)| scope.spawn(move || produce(at, it))));
+        let producers = Vec::from_iter(
+            (0..PRODUCERS).zip(clients).map(|(at, client)| scope.spawn(move || produce(at, client))),
+        );
         // The consumer never looks back, so it would miss a row that appeared behind its cursor.
         let mut seen = Vec::<(Bytes, Bytes)>::new();
         let mut has_split = false;

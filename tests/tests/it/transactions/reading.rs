@@ -10,7 +10,9 @@ fn fill(client: &Client, rows: usize) -> Vec<Bytes> {
     let keys =
         Vec::from_iter((0..rows).map(|at| Bytes::from(format!("{}{at:05}", ["a", "h"][2 * at / rows]))));
     let mut batch = WriteBatch::new();
-    keys.iter().for_each(|key| _ = batch.put(key, key));
+    for key in keys.iter() {
+        batch.put(key, key);
+    }
     client.write_across_blocking(&batch).unwrap().committed().unwrap();
     keys
 }
@@ -184,7 +186,9 @@ fn newer_snapshots_are_evicted_over_budget_and_oldest_is_kept() {
         eventually(|| client.put_blocking("a", vec![round; 1 << 20]));
         client.snapshot_blocking(&[KeyRange::all()]).unwrap()
     }));
-    let gone = || snapshots.iter().filter(|snapshot| snapshot.get_blocking("a") == Err(ReadError::SnapshotGone)).count();
+    let gone = || {
+        snapshots.iter().filter(|snapshot| snapshot.get_blocking("a") == Err(ReadError::SnapshotGone)).count()
+    };
     eventually(|| holds(gone(), |count| *count >= 5));
     assert_eq!(snapshots[0].get_blocking("a").unwrap().unwrap()[0], 0);
 }

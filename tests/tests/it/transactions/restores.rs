@@ -1,6 +1,6 @@
 //! Checks that a restored cluster behaves like the one that was backed up.
 
-use super::backups::cut_off;
+use super::backups::interrupt_at;
 use super::{all_rows, cluster};
 use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
 use floe::backup::{self, Options, Progress};
@@ -40,8 +40,9 @@ fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
 fn versions_are_never_reused_after_restore() {
     for store in ["lsm", "memory"] {
         let source = cluster(1, store);
-        let edit =
-            |cluster: &Cluster| (0..20).map(|_| cluster.client(1).put_blocking("page", "").unwrap()).max().unwrap();
+        let edit = |cluster: &Cluster| {
+            (0..20).map(|_| cluster.client(1).put_blocking("page", "").unwrap()).max().unwrap()
+        };
         edit(&source);
         let first = backup_of(&source.client(1));
         let mut highest = edit(&source);
@@ -49,7 +50,7 @@ fn versions_are_never_reused_after_restore() {
         // Restore the same backup twice, and then a backup of a restored cluster.
         for round in 0..3 {
             let mut target = start_cluster(1, |node| node.boundaries(["c", "x"]).set("store.kind", store));
-            let dir = latest.as_ref().filter(|_| round == 2).unwrap_or(&first);
+            let dir = if round == 2 { latest.as_ref().unwrap() } else { &first };
             backup::restore(&target.connect().unwrap(), dir, &Options::default(), |_| {}).unwrap();
             target.restart(1).unwrap();
             let client = target.client(1);
@@ -72,7 +73,7 @@ fn restore_pins_no_split_range_as_one_shard_before_writing_rows() {
     let dir = backup_of(&source.client(1));
     let target = start_cluster(1, |node| node.boundaries(["c", "k"]));
     let client = target.client(1);
-    cut_off("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
+    interrupt_at("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
     assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
     client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap();
     assert_eq!(boundaries(&target), ["c", "g", "n", "t"]);
@@ -140,14 +141,14 @@ fn prefix_without_rows_fails_restore_and_warns_in_backup() {
 fn delete_command_validates_range_and_clears_it_for_restore() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
-    ["a", "b1", "b2", "c", "h", "o", "u", "z"]
-        .iter()
-        .for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+    for key in ["a", "b1", "b2", "c", "h", "o", "u", "z"].iter() {
+        client.put_blocking(*key, "").unwrap();
+    }
     let rows = all_rows(&client);
     let dir = backup_of(&client);
     let restore = format!("restore {}", dir.path().display());
     assert!(outcome(&cluster, &restore).1.contains("floe delete"));
-    for slip in [
+    for invalid_options in [
         "",
         " --prefix=",
         " --start=",
@@ -157,9 +158,9 @@ fn delete_command_validates_range_and_clears_it_for_restore() {
         " --all --end c",
     ] {
         assert_eq!(
-            (outcome(&cluster, &format!("delete{slip}")).0, all_rows(&client).len()),
+            (outcome(&cluster, &format!("delete{invalid_options}")).0, all_rows(&client).len()),
             (2, 8),
-            "{slip}"
+            "{invalid_options}"
         );
     }
     for (keys, left) in [
@@ -190,7 +191,7 @@ fn backup_and_restore_keep_old_format_until_upgrade_is_finished() {
     assert!(done.taken_at.is_none() && done.warnings.concat().contains("floe upgrade finish"), "{done:?}");
     assert!(client.get_versioned_blocking("count").unwrap().unwrap().version < 1_000_000);
 
-    cut_off("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
+    interrupt_at("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
     let taken_at = backup::create(&client, &ours, &options, |_| {}).unwrap().taken_at.unwrap();
     assert_eq!(backup::verify(&ours, |_| {}).unwrap().taken_at, Some(taken_at));
     let shape_and_rows = |dir: &Path| {

@@ -35,14 +35,17 @@ fn stuck_lock_is_reported_by_status_and_metrics() {
     connect().write_across_blocking(batch.add(&[0xF0], 1).add("a", 1)).unwrap().committed().unwrap();
     assert_eq!(connect().get_blocking("a"), Ok(Some("1".into())));
     primary.signal("STOP");
-    let hasty = connect().with_timeout(Duration::from_secs(1));
-    assert!(matches!(hasty.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
-    assert!(hasty.put_blocking("a", "lost").is_err());
-    assert_eq!(hasty.get_blocking("a"), Err(ReadError::TimedOut));
+    let impatient = connect().with_timeout(Duration::from_secs(1));
+    assert!(matches!(impatient.write_across_blocking(&batch), Err(WriteError::OutcomeUnknown(_))));
+    assert!(impatient.put_blocking("a", "lost").is_err());
+    assert_eq!(impatient.get_blocking("a"), Err(ReadError::TimedOut));
     assert_eq!(connect().with_consistency(Consistency::ANY_AGE).get_blocking("a"), Ok(Some("1".into())));
     let status = run(&cluster[1].address, &["status"]);
-    let said = String::from_utf8_lossy(&status.stderr);
-    assert!(said.contains("key \"a\" in shard 1: locked") && said.contains("waits for shard 2"), "{said}");
+    let report = String::from_utf8_lossy(&status.stderr);
+    assert!(
+        report.contains("key \"a\" in shard 1: locked") && report.contains("waits for shard 2"),
+        "{report}"
+    );
     let page = cluster[1].page("/metrics");
     let gauge = |name| {
         page.lines()
@@ -101,8 +104,10 @@ fn status_names_shard_that_blocks_abandoned_staged_commit() {
     let dir = temp_dir();
     let cluster = with_abandoned_commit(dir.path());
     eventually(|| {
-        let said = String::from_utf8(run(&cluster[1].address, &["status"]).stderr).unwrap();
-        holds(said, |text| text.contains("key \"a\" in shard 1: locked") && text.contains("waits for shard 2"))
+        let report = String::from_utf8(run(&cluster[1].address, &["status"]).stderr).unwrap();
+        holds(report, |text| {
+            text.contains("key \"a\" in shard 1: locked") && text.contains("waits for shard 2")
+        })
     });
     cluster[2].signal("CONT");
     assert_eq!(client_at(&cluster[1].address).get_blocking("a"), Ok(None));

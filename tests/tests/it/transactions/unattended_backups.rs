@@ -1,6 +1,6 @@
 //! Tests scheduled backups. They must handle failures without an operator, and leave output that makes sense later.
 
-use super::backups::{checkpoints_in, cut_off};
+use super::backups::{checkpoints_in, interrupt_at};
 use super::restores::{noise, outcome, restored};
 use super::{all_rows, cluster};
 use crate::fixture::{GUARD, eventually, holds, said, side_by_side, start_cluster, temp_dir};
@@ -16,12 +16,12 @@ use tempfile::TempDir;
 
 /// Returns a backup that was interrupted after copying two of four shards. One row each in the first and the last shard
 /// was then changed from "old" to "new".
-fn broken_backup(cluster: &Cluster) -> TempDir {
+fn interrupted_backup(cluster: &Cluster) -> TempDir {
     let client = cluster.client(1).exactly_once();
     let dir = temp_dir();
     let write = |value| ["a", "z"].map(|key| client.put_blocking(key, value).unwrap());
     write("old");
-    cut_off("copying", 2, |cut| backup::create(&client, &dir, &Options::default(), cut));
+    interrupt_at("copying", 2, |cut| backup::create(&client, &dir, &Options::default(), cut));
     write("new");
     dir
 }
@@ -44,7 +44,7 @@ fn with_patience(patience: Duration) -> Options {
 fn resumed_backup_says_so_and_all_commands_print_same_timestamp() {
     let source = cluster(1, "lsm");
     let target = cluster(1, "lsm");
-    let dir = broken_backup(&source);
+    let dir = interrupted_backup(&source);
     let run = |cluster: &Cluster, line| said(cluster.address(1), &format!("{line} {}", dir.path().display()));
     let moment =
         |text: &str| text.split_once("the state of ").expect(text).1.split_once(" UTC").unwrap().0.to_owned();
@@ -58,7 +58,7 @@ fn resumed_backup_says_so_and_all_commands_print_same_timestamp() {
 
 #[test]
 fn unresumable_backup_starts_over_without_old_state() {
-    let harms: [fn(&Path, &Path); 3] = [
+    let faults: [fn(&Path, &Path); 3] = [
         |node, _| fs::remove_dir_all(node.join("checkpoints")).unwrap(),
         |_, backup| fs::remove_file(files_in(backup).iter().min().unwrap()).unwrap(),
         |_, backup| {
@@ -66,11 +66,11 @@ fn unresumable_backup_starts_over_without_old_state() {
             fs::write(&path, fs::read_to_string(&path).unwrap().replace("file", "f\0\0e")).unwrap();
         },
     ];
-    side_by_side(0..harms.len(), |at| {
+    side_by_side(0..faults.len(), |at| {
         let mut cluster = cluster(1, "lsm");
-        let dir = broken_backup(&cluster);
+        let dir = interrupted_backup(&cluster);
         cluster.stop(1);
-        harms[at](&cluster.dir(1), dir.path());
+        faults[at](&cluster.dir(1), dir.path());
         cluster.restart(1).unwrap();
         for key in ["t", "n", "g"].iter() {
             cluster.client(1).admin().merge_blocking(key).unwrap();
@@ -90,10 +90,10 @@ fn unresumable_backup_starts_over_without_old_state() {
 fn backup_completes_when_checkpoint_holder_is_drained_or_dead() {
     side_by_side([(false, Duration::from_secs(10)), (true, GUARD)], |(is_drained, patience)| {
         let mut cluster = cluster(4, "lsm");
-        let dir = broken_backup(&cluster);
+        let dir = interrupted_backup(&cluster);
         let client = cluster.connect().unwrap();
-        let notes = fs::read_to_string(dir.path().join("unfinished")).unwrap();
-        let last = notes.lines().rfind(|line| line.starts_with("shard")).unwrap();
+        let progress_file = fs::read_to_string(dir.path().join("unfinished")).unwrap();
+        let last = progress_file.lines().rfind(|line| line.starts_with("shard")).unwrap();
         let shard = client.shard_of("z").0;
         let node = last.rsplit('\t').nth(1).unwrap().parse().unwrap();
         if is_drained {
@@ -103,10 +103,12 @@ fn backup_completes_when_checkpoint_holder_is_drained_or_dead() {
         }
         cluster.stop(node);
         let mut waits = Vec::new();
-        backup::create(&client, &dir, &with_patience(patience), |progress| waits.extend(progress.waits_for.clone()))
-            .unwrap();
+        backup::create(&client, &dir, &with_patience(patience), |progress| {
+            waits.extend(progress.waits_for.clone())
+        })
+        .unwrap();
         let names = |why: &String| {
-            [shard - 1, shard].iter().any(|shard| why.contains(&format!("shard {it} on node {node}")))
+            [shard - 1, shard].iter().any(|id| why.contains(&format!("shard {id} on node {node}")))
         };
         assert!(is_drained || waits.iter().any(names), "{waits:?}");
         assert_eq!(values_in(&dir), ["new", "new"]);
@@ -130,9 +132,10 @@ fn backup_reports_leaderless_shard_and_waits_for_it() {
     // Each attempt waits for several timeouts, so use a short one. With this much patience, the backup retries a call
     // that times out.
     let client = client.with_timeout(Duration::from_secs(2));
-    let mut stopped = Some(node);
+    let mut is_stopped = true;
     let done = backup::create(&client, &dir, &with_patience(GUARD), |progress| {
-        if let Some(node) = stopped.take_if(|_| progress.to_string().contains(&named)) {
+        if is_stopped && progress.to_string().contains(&named) {
+            is_stopped = false;
             cluster.restart(node).unwrap();
         }
     });
@@ -141,8 +144,9 @@ fn backup_reports_leaderless_shard_and_waits_for_it() {
 
 #[test]
 fn backup_succeeds_with_more_shards_than_requests_max() {
-    let cluster =
-        start_cluster(1, |node| node.set("shards", "150").set("requests_max", "16").set("store.kind", "memory"));
+    let cluster = start_cluster(1, |node| {
+        node.set("shards", "150").set("requests_max", "16").set("store.kind", "memory")
+    });
     let client = cluster.connect().unwrap();
     drop(client.snapshot_blocking(&[KeyRange::all()]).unwrap());
     assert_eq!(backup::create(&client, temp_dir(), &with_patience(GUARD), |_| {}).unwrap().files, 150);
@@ -151,7 +155,7 @@ fn backup_succeeds_with_more_shards_than_requests_max() {
 #[test]
 fn status_shows_checkpoints_of_unfinished_backup() {
     let cluster = cluster(1, "lsm");
-    let dir = broken_backup(&cluster);
+    let dir = interrupted_backup(&cluster);
     let status = |line| outcome(&cluster, line).1;
     eventually(|| holds(status("status"), |text| text.contains("node 1 holds 2 checkpoints")));
     assert!(status("status --json").contains("\"unused_ms\""));
@@ -162,7 +166,7 @@ fn status_shows_checkpoints_of_unfinished_backup() {
 #[test]
 fn idle_time_of_interrupted_backup_survives_restart() {
     let mut cluster = cluster(1, "lsm");
-    let _stopped = broken_backup(&cluster);
+    let _stopped = interrupted_backup(&cluster);
     let another =
         |cluster: &Cluster| backup::create(&cluster.client(1), temp_dir(), &Options::default(), |_| {});
     cluster.restart(1).unwrap();
@@ -198,17 +202,20 @@ fn backup_files_are_private_and_compressed_with_little_overhead() {
 #[test]
 fn backup_starts_over_if_checkpoint_is_unreadable() {
     fn large_files(path: &Path) -> Vec<PathBuf> {
-        match path.is_dir() {
-            true => files_in(path).iter().flat_map(|path| large_files(path)).collect(),
-            false => Vec::from_iter(path.metadata().is_ok_and(|metadata| metadata.len() > 100_000).then(|| path.into())),
+        if path.is_dir() {
+            return files_in(path).iter().flat_map(|path| large_files(path)).collect();
         }
+        let is_large = path.metadata().is_ok_and(|metadata| metadata.len() > 100_000);
+        if is_large { vec![path.into()] } else { Vec::new() }
     }
     let cluster = cluster(1, "lsm");
     let dir = temp_dir();
     let mut random = Random::new(1);
     let client = cluster.client(1);
-    (0..20).for_each(|at| _ = client.put_blocking(format!("z{at}"), noise(&mut random, 10_000)).unwrap());
-    cut_off("copying", 0, |cut| backup::create(&client, &dir, &Options::default(), cut));
+    for at in 0..20 {
+        client.put_blocking(format!("z{at}"), noise(&mut random, 10_000)).unwrap();
+    }
+    interrupt_at("copying", 0, |cut| backup::create(&client, &dir, &Options::default(), cut));
     // The shard itself has these rows in memory, so the corruption affects only the checkpoint.
     let [table] = &large_files(&cluster.dir(1).join("store"))[..] else {
         panic!("the checkpoint has one table")

@@ -1,7 +1,7 @@
 //! Textual checks of the source code: the lengths of functions and files, where glommio and `unsafe` may be used, and
 //! which constructs are forbidden.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod modules;
 mod pages;
@@ -59,15 +59,16 @@ fn collect(root: &Path, dir: &Path, into: &mut Vec<Source>) {
                 && !path.starts_with("tests/sim/src/");
             let all = text.lines().map(str::to_owned).enumerate().map(|(at, line)| (at + 1, line));
             // Unit tests are the last item of a file.
-            let lines =
-                all.take_while(|(_, line)| is_test || line != "#[cfg(test)]" || is_followed(&text)).collect();
+            let lines = all
+                .take_while(|(_, line)| is_test || line != "#[cfg(test)]" || has_external_test_module(&text))
+                .collect();
             into.push(Source { path, text, lines, is_test });
         }
     }
 }
 
 /// Whether `#[cfg(test)]` marks a module in another file, so that production code may follow it.
-fn is_followed(text: &str) -> bool {
+fn has_external_test_module(text: &str) -> bool {
     text.contains("#[cfg(test)]\nmod tests;")
 }
 
@@ -91,7 +92,7 @@ fn files_are_short() {
 #[test]
 fn comment_and_documentation_lines_fit_width_limit() {
     let mut wide = Vec::new();
-    let mut note = |path: &str, at: usize, line: &str| {
+    let mut check_width = |path: &str, at: usize, line: &str| {
         if line.chars().count() > PROSE_CHARS_MAX {
             wide.push(format!("{path}:{}", at + 1));
         }
@@ -104,7 +105,7 @@ fn comment_and_documentation_lines_fit_width_limit() {
         };
         let comments = source.text.lines().enumerate().filter(|(_, line)| is_prose(line));
         for (at, line) in comments {
-            note(&source.path, at, line);
+            check_width(&source.path, at, line);
         }
     }
     for page in pages::pages() {
@@ -113,7 +114,7 @@ fn comment_and_documentation_lines_fit_width_limit() {
         for (at, line) in text.lines().enumerate() {
             in_code ^= line.trim_start().starts_with("```");
             if !in_code && !line.starts_with('|') {
-                note(&page.to_string_lossy(), at, line);
+                check_width(&page.to_string_lossy(), at, line);
             }
         }
     }
@@ -179,8 +180,10 @@ fn offenders(is_bad: impl Fn(&Source, &str) -> bool) -> Vec<String> {
 #[test]
 fn glommio_is_used_only_in_its_driver() {
     let found = offenders(|source, code| {
-        let names_it = code.contains("glommio::") || code.contains("use glommio");
-        names_it && !source.path.starts_with("engine/src/driver") && !source.path.starts_with("tests/tidy")
+        let uses_glommio = code.contains("glommio::") || code.contains("use glommio");
+        uses_glommio
+            && !source.path.starts_with("engine/src/driver")
+            && !source.path.starts_with("tests/tidy")
     });
     assert!(found.is_empty(), "glommio is imported outside of engine/src/driver: {found:#?}");
 }
@@ -246,12 +249,13 @@ fn nodes_use_only_the_raw_monotonic_clock() {
         "examples/",
     ];
     let found = offenders(|source, code| {
-        let Some(path) = source.path.strip_prefix("engine/").filter(|_| !source.is_test) else {
+        if source.is_test {
             return false;
-        };
-        let is_free = others.iter().any(|other| path.starts_with(other));
-        let names_one = code.contains("CLOCK_") && !code.contains("CLOCK_MONOTONIC_RAW");
-        names_one || !is_free && ["Instant", "SystemTime"].iter().any(|clock| code.contains(clock))
+        }
+        let Some(path) = source.path.strip_prefix("engine/") else { return false };
+        let is_exempt = others.iter().any(|other| path.starts_with(other));
+        let uses_other_clock = code.contains("CLOCK_") && !code.contains("CLOCK_MONOTONIC_RAW");
+        uses_other_clock || !is_exempt && ["Instant", "SystemTime"].iter().any(|clock| code.contains(clock))
     });
     assert!(found.is_empty(), "only `clock::now` tells a core the time: {found:#?}");
 }

@@ -8,16 +8,19 @@ const CORE: &str = "engine/core/src/";
 
 /// Returns the top-level module below `root` to which a file of production code belongs.
 fn module<'a>(root: &str, source: &'a Source) -> Option<&'a str> {
-    let path = source.path.strip_prefix(root).filter(|_| !source.is_test)?;
+    if source.is_test {
+        return None;
+    }
+    let path = source.path.strip_prefix(root)?;
     let module = path.split('/').next()?.trim_end_matches(".rs");
     (!["lib", "bin"].contains(&module)).then_some(module)
 }
 
 /// Maps each module to the modules that it imports.
-fn named(root: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
     let sources = sources();
     let modules: BTreeSet<&str> = sources.iter().filter_map(|source| module(root, source)).collect();
-    let mut named = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
     for source in &sources {
         let Some(from) = module(root, source) else { continue };
         for (_, line) in &source.lines {
@@ -26,33 +29,33 @@ fn named(root: &str) -> BTreeMap<String, BTreeSet<String>> {
                 let to = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
                 assert!(!rest.starts_with('{'), "{}: one `use crate::` per module: {line}", source.path);
                 if to != from && modules.contains(to) {
-                    named.entry(from.into()).or_default().insert(to.into());
+                    imports.entry(from.into()).or_default().insert(to.into());
                 }
             }
         }
     }
-    named
+    imports
 }
 
 #[test]
 fn modules_depend_on_each_other_in_one_direction() {
-    assert_no_circle(named("engine/src/"), "driver", "mailbox");
-    assert_no_circle(named(CORE), "worker", "seam");
-    assert_no_circle(named("bench/src/"), "cluster", "load");
+    assert_no_cycle(imports("engine/src/"), "driver", "mailbox");
+    assert_no_cycle(imports(CORE), "worker", "seam");
+    assert_no_cycle(imports("bench/src/"), "cluster", "load");
 }
 
 /// Asserts that the imports have no cycle. `from` is known to import `to`, which confirms that imports are detected.
-fn assert_no_circle(mut named: BTreeMap<String, BTreeSet<String>>, from: &str, to: &str) {
-    assert!(named[from].contains(to), "imports are found: {named:?}");
+fn assert_no_cycle(mut imports: BTreeMap<String, BTreeSet<String>>, from: &str, to: &str) {
+    assert!(imports[from].contains(to), "imports are found: {imports:?}");
     // Repeatedly remove a module that imports none of the remaining ones, until only cycles remain.
-    while let Some(module) = named
+    while let Some(module) = imports
         .iter()
-        .find(|(_, to)| !to.iter().any(|to| named.contains_key(to)))
+        .find(|(_, to)| !to.iter().any(|to| imports.contains_key(to)))
         .map(|(module, _)| module.clone())
     {
-        named.remove(&module);
+        imports.remove(&module);
     }
-    assert!(named.is_empty(), "these modules depend on each other in a circle: {named:#?}");
+    assert!(imports.is_empty(), "these modules depend on each other in a cycle: {imports:#?}");
 }
 
 /// The simulator runs these modules unchanged.

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 const CALLERS: u64 = 32;
 /// A caller's pause between rounds of a put and a get. Together, the callers make up to 2,000 calls per second.
-const THINK: Duration = Duration::from_millis(32);
+const THINK_TIME: Duration = Duration::from_millis(32);
 
 /// Writes and reads keys across the whole key space while `step` runs. Prints a summary, and returns the errors of the
 /// calls that failed.
 pub fn under_load(client: &Client, step: impl FnOnce()) -> Vec<String> {
     /// Stops the load even if the step panics.
-    struct End<'a>(&'a AtomicBool);
-    impl Drop for End<'_> {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
@@ -23,7 +23,7 @@ pub fn under_load(client: &Client, step: impl FnOnce()) -> Vec<String> {
     let mut rounds = thread::scope(|scope| {
         let callers =
             Vec::from_iter((0..CALLERS).map(|first| scope.spawn(move || call(client, first, is_over))));
-        let end = End(is_over);
+        let end = StopOnDrop(is_over);
         step();
         drop(end);
         Vec::from_iter(callers.into_iter().flat_map(|caller| caller.join().unwrap()))
@@ -39,7 +39,7 @@ pub fn under_load(client: &Client, step: impl FnOnce()) -> Vec<String> {
 /// Runs one caller. Returns the duration and the outcome of each round.
 fn call(client: &Client, first: u64, is_over: &AtomicBool) -> Vec<(Duration, Result<(), String>)> {
     let round = |number: u64| {
-        thread::sleep(THINK);
+        thread::sleep(THINK_TIME);
         let key = (number * CALLERS + first).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes();
         let value = key.repeat(16);
         let begun = Instant::now();

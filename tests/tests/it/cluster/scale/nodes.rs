@@ -1,6 +1,6 @@
 //! Starts and measures the three single-core nodes of the scale tests.
 
-use crate::fixture::{GUARD, Node, Processes, ask_until, floe, holds};
+use crate::fixture::{GUARD, Node, Processes, floe, holds, retry_until};
 use floe::Client;
 use std::fs;
 use std::path::Path;
@@ -41,7 +41,10 @@ pub fn connect(nodes: &Processes) -> Client {
 
 /// Returns how many shards each running node leads.
 pub fn leader_counts(nodes: &Processes) -> Vec<usize> {
-    nodes.running().map(|node| node.status().shards.iter().filter(|replica| replica.is_leader).count()).collect()
+    nodes
+        .running()
+        .map(|node| node.status().shards.iter().filter(|replica| replica.is_leader).count())
+        .collect()
 }
 
 /// Returns the sum of all replicas' terms, which any election raises.
@@ -51,14 +54,16 @@ pub fn term_sum(nodes: &Processes) -> u64 {
 
 #[track_caller]
 pub fn await_leaders(nodes: &Processes, shards: usize) {
-    ask_until(GUARD, Duration::from_millis(200), || {
+    retry_until(GUARD, Duration::from_millis(200), || {
         holds(leader_counts(nodes), |counts| counts.iter().sum::<usize>() >= shards)
     });
 }
 
 /// Returns one key of each shard that the node leads.
 pub fn keys_led_by(node: &Node, client: &Client) -> Vec<Vec<u8>> {
-    let led = Vec::from_iter(node.status().shards.iter().filter(|replica| replica.is_leader).map(|replica| replica.shard));
+    let led = Vec::from_iter(
+        node.status().shards.iter().filter(|replica| replica.is_leader).map(|replica| replica.shard),
+    );
     let ranges = client.shards().into_iter().filter(|(shard, _)| led.binary_search(&shard.0).is_ok());
     ranges.map(|(_, range)| [&range.start[..], b"\0probe"].concat()).collect()
 }

@@ -34,7 +34,7 @@ pub struct Caller {
 
 /// Retries a call until it succeeds, and panics on an error that is not retryable.
 #[track_caller]
-fn insist<T, E: Into<floe::Error>>(what: &str, mut call: impl FnMut() -> Result<T, E>) -> T {
+fn retry<T, E: Into<floe::Error>>(what: &str, mut call: impl FnMut() -> Result<T, E>) -> T {
     within_guard(what, || {
         call().map_err(E::into).inspect_err(|error| assert!(error.is_retryable(), "{what}: {error}"))
     })
@@ -86,21 +86,23 @@ impl Caller {
 
     pub fn call(&mut self) {
         let number = self.random.below(KEYS);
-        let (key, other, value) = (key(number), key(self.random.below(KEYS)), self.value());
+        let other = key(self.random.below(KEYS));
+        let key = key(number);
+        let value = self.value();
         match self.random.below(100) {
             0..4 => {
-                _ = insist("put with a TTL", || {
+                _ = retry("put with a TTL", || {
                     self.client.put_blocking(format!("{EXPIRING}{number}"), &value)
                 })
             }
             4..8 => self.catch_up_watch(),
             8..30 => {
-                insist("put", || self.client.put_blocking(&key, &value));
+                retry("put", || self.client.put_blocking(&key, &value));
                 self.model.insert(key, value);
             }
             30..60 => self.write_batch(number),
             60..68 => {
-                let read = insist("transaction", || {
+                let read = retry("transaction", || {
                     self.client.transact_blocking(|tx| {
                         let read = tx.get_blocking(&key)?;
                         tx.delete(&key);
@@ -116,7 +118,7 @@ impl Caller {
                     *self.random.pick(&[Consistency::Linearizable, Consistency::LinearizableLocal]),
                 );
                 assert!(
-                    insist("get", || reader.get_blocking(&key)).as_ref() == self.model.get(&key),
+                    retry("get", || reader.get_blocking(&key)).as_ref() == self.model.get(&key),
                     "{key} is wrong"
                 );
             }
@@ -144,7 +146,7 @@ impl Caller {
             batch.put(&key, &value);
             self.model.insert(key, value);
         }
-        insist("batch", || self.client.write_across_blocking(&batch)).committed().unwrap();
+        retry("batch", || self.client.write_across_blocking(&batch)).committed().unwrap();
     }
 
     /// Checks the final state: the watch has seen everything, and exactly the rows with a TTL expire.
@@ -161,10 +163,12 @@ impl Caller {
 
     /// Resumes the watch until it has caught up. A gap is fine, because the rows of its range follow.
     fn catch_up_watch(&mut self) {
-        insist("watch", || {
-            let watch = self.client.watch_prefix("row ");
-            let mut events =
-                self.cursor.iter().cloned().fold(watch, |it, cursor| it.resume(cursor)).into_iter();
+        retry("watch", || {
+            let mut watch = self.client.watch_prefix("row ");
+            if let Some(cursor) = &self.cursor {
+                watch = watch.resume(cursor.clone());
+            }
+            let mut events = watch.into_iter();
             loop {
                 let event = events.next().expect("a watch has no end")?;
                 self.cursor = Some(events.cursor());
@@ -178,14 +182,14 @@ impl Caller {
     }
 
     fn read_all(&self) {
-        assert_rows(insist("scan", || self.client.scan_blocking(ScanOptions::default())), &self.model);
+        assert_rows(retry("scan", || self.client.scan_blocking(ScanOptions::default())), &self.model);
     }
 
     fn read_prefix(&self, prefix: &str) {
         let mut expected = self.model.clone();
         expected.retain(|key, _| key.starts_with(prefix));
         assert_rows(
-            insist("scan", || self.client.scan_blocking(ScanOptions::prefix(prefix.to_owned()))),
+            retry("scan", || self.client.scan_blocking(ScanOptions::prefix(prefix.to_owned()))),
             &expected,
         );
     }
@@ -201,9 +205,9 @@ impl Caller {
                 }
             }
         }
-        let hasty = self.client.with_timeout(Duration::from_secs(3));
+        let impatient = self.client.with_timeout(Duration::from_secs(3));
         self.snapshot =
-            Some((insist("snapshot", || hasty.snapshot_blocking(&[KeyRange::all()])), self.model.clone()));
+            Some((retry("snapshot", || impatient.snapshot_blocking(&[KeyRange::all()])), self.model.clone()));
     }
 
     fn back_up(&self) {

@@ -1,10 +1,10 @@
 //! Checks that until an upgrade is finished, nodes can be rolled back to their previous release, from 0.3.0 on.
 
-use super::grown;
+use super::grow_cluster;
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    GUARD, Processes, await_cluster, await_rest, await_that, client_at, earlier_floe, eventually, floe,
-    holds, said, temp_dir, wal_snapshots,
+    GUARD, Processes, await_cluster, await_rest, await_that, client_at, eventually, floe, holds,
+    released_floe, said, temp_dir, wal_snapshots,
 };
 use floe::{Client, ClusterVersion, Mutation, NodeState, WriteBatch};
 use floe_core::placement::Registry;
@@ -16,60 +16,60 @@ use std::time::Duration;
 mod last_release {
     use super::*;
 
-    fn former() -> Command {
-        earlier_floe("FLOE_0_5")
+    fn previous_release() -> Command {
+        released_floe("FLOE_0_5")
     }
 
     #[test]
     #[ignore = "needs release 0.5.0: FLOE_0_5=$(.ci/release fa894f9a) cargo test --workspace last_release -- --ignored"]
     fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(former, ClusterVersion::V0_5);
+        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_5);
     }
 
     #[test]
     #[ignore = "needs release 0.5.0, as above"]
     fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(former);
+        move_tables_both_ways(previous_release);
     }
 }
 
 mod release_0_4 {
     use super::*;
 
-    fn former() -> Command {
-        earlier_floe("FLOE_0_4")
+    fn previous_release() -> Command {
+        released_floe("FLOE_0_4")
     }
 
     #[test]
     #[ignore = "needs release 0.4.0: FLOE_0_4=$(.ci/release 891da4f) cargo test --workspace release_0_4 -- --ignored"]
     fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(former, ClusterVersion::V0_4);
+        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_4);
     }
 
     #[test]
     #[ignore = "needs release 0.4.0, as above"]
     fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(former);
+        move_tables_both_ways(previous_release);
     }
 }
 
 mod release_0_3 {
     use super::*;
 
-    fn former() -> Command {
-        earlier_floe("FLOE_0_3")
+    fn previous_release() -> Command {
+        released_floe("FLOE_0_3")
     }
 
     #[test]
     #[ignore = "needs release 0.3.0: FLOE_0_3=$(.ci/release b15f867) cargo test --workspace release_0_3 -- --ignored"]
     fn cluster_under_load_survives_upgrade_rollback_and_finish() {
-        upgrade_roll_back_and_finish(former, ClusterVersion::V0_3);
+        upgrade_roll_back_and_finish(previous_release, ClusterVersion::V0_3);
     }
 
     #[test]
     #[ignore = "needs release 0.3.0, as above"]
     fn sstables_transfer_unchanged_between_releases() {
-        move_tables_both_ways(former);
+        move_tables_both_ways(previous_release);
     }
 }
 
@@ -115,12 +115,12 @@ fn load(client: &Client, stop: &Receiver<()>) -> i64 {
 }
 
 /// Under load, upgrades all nodes, rolls them back, upgrades them again, and finishes the upgrade. `version` is the
-/// cluster version of the `former` release.
-fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion) {
+/// cluster version of the `previous_release` release.
+fn upgrade_roll_back_and_finish(previous_release: fn() -> Command, version: ClusterVersion) {
     let mut mirror = Mirror::default();
     let dir = temp_dir();
     let options = "--set flush_log_bytes=32KiB";
-    let mut cluster = grown(dir.path(), former, "--set boundaries=b,m", options);
+    let mut cluster = grow_cluster(dir.path(), previous_release, "--set boundaries=b,m", options);
     let addresses = cluster.addresses();
     let client = cluster.client().exactly_once();
     await_rest(&client, 3);
@@ -128,10 +128,10 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     let (running, stop) = channel();
     let writer = client.clone();
     let writer = std::thread::spawn(move || load(&writer, &stop));
-    for (round, release) in [floe as fn() -> Command, former, floe].into_iter().enumerate() {
+    for (round, release) in [floe as fn() -> Command, previous_release, floe].into_iter().enumerate() {
         for node in 1..=3 {
             cluster[node].signal(if node == round + 1 { "KILL" } else { "TERM" });
-            cluster[node].await_end();
+            cluster[node].await_exit();
             cluster[node].start_with(release());
             assert!(await_rest(&client, 3).version <= version);
             if node == 2 {
@@ -148,11 +148,12 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
         client.admin().merge_blocking("z000050").unwrap();
         let backup = dir.path().join(format!("backup{round}"));
         said(&addresses[0], &format!("backup {}", backup.display()));
-        assert!(former().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
+        assert!(previous_release().args(["restore", "--verify"]).arg(backup).status().unwrap().success());
     }
     let status = || floe().args(["status", "--endpoints", &addresses[0]]).output().unwrap();
-    let says =
-        |part: &str| eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)));
+    let says = |part: &str| {
+        eventually(|| holds(status(), |output| String::from_utf8_lossy(&output.stdout).contains(part)))
+    };
     says(&format!("cluster version: {version}\n"));
     says("nodes on release 0.6: 1, 2, 3\nall nodes run release 0.6: `floe upgrade finish`");
     check_watches_and_expiry(&cluster, version, &mut mirror);
@@ -163,7 +164,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
     check_watches_and_expiry(&cluster, ClusterVersion::NEWEST, &mut mirror);
     check_mutations(&cluster, ClusterVersion::NEWEST);
     await_that("a snapshot is in the WAL", || !wal_snapshots(&cluster[1].data).is_empty());
-    let joined = cluster.add_joining(options).command(former()).output().unwrap();
+    let joined = cluster.add_joining(options).command(previous_release()).output().unwrap();
     let rejection = format!("runs release {version}: upgrade it");
     assert!(String::from_utf8_lossy(&joined.stderr).contains(&rejection), "{joined:?}");
     drop(running);
@@ -179,7 +180,7 @@ fn upgrade_roll_back_and_finish(former: fn() -> Command, version: ClusterVersion
                 .eq((0..rows).map(value))
         );
     }
-    let older_client = || former().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
+    let older_client = || previous_release().args(["status", "--endpoints", &addresses[2]]).output().unwrap();
     eventually(|| holds(older_client(), |output| output.status.success()));
 }
 
@@ -227,20 +228,22 @@ fn await_stored_version(data: &Path) {
     eventually(|| holds(stored_version(), |version| *version == ClusterVersion::NEWEST));
 }
 
-/// Moves all shards to a node of this build, then to one of the `former` release, and to this build again. Each move
+/// Moves all shards to a node of this build, then to one of the `previous_release` release, and to this build again. Each move
 /// must transfer SSTable files unchanged.
-fn move_tables_both_ways(former: fn() -> Command) {
+fn move_tables_both_ways(previous_release: fn() -> Command) {
     let dir = temp_dir();
     let options = "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1";
     let mut cluster = Processes::new(dir.path());
-    cluster.add(&format!("--new --set replication=1 {options}")).start_with(former());
+    cluster.add(&format!("--new --set replication=1 {options}")).start_with(previous_release());
     let mut rows = 0;
-    for (from, release) in [(1, floe as fn() -> Command), (2, former), (3, floe)] {
+    for (from, release) in [(1, floe as fn() -> Command), (2, previous_release), (3, floe)] {
         let address = cluster[from].address.clone();
         let client = client_at(&cluster[from].address);
         for _ in 0..100 {
             let mut batch = WriteBatch::new();
-            (rows..rows + 100).for_each(|row| _ = batch.put(format!("{row:06}"), value(row)));
+            for row in rows..rows + 100 {
+                batch.put(format!("{row:06}"), value(row));
+            }
             eventually(|| client.write(&batch).wait());
             rows += 100;
         }

@@ -1,15 +1,15 @@
 //! Tests writes that have to read a corrupt row, such as additions and mutations. A replica must neither guess their
 //! result nor stop its shard.
 
-use super::{CORRUPT_ROW, VALUE, assert_heals, filled, flip, key, largest_table, lead};
+use super::{CORRUPT_ROW, VALUE, assert_repaired, filled_cluster, flip_bit, key, largest_table, make_leader};
 use floe::testing::Cluster;
 use floe::{Mutation, WriteBatch, WriteError};
 
 /// Starts a cluster in which node 1 cannot read [`CORRUPT_ROW`]. The restart empties its cache.
 fn with_corrupt_row(nodes: u64) -> Cluster {
-    let mut cluster = filled(nodes, &[]);
+    let mut cluster = filled_cluster(nodes, &[]);
     cluster.stop(1);
-    flip(&largest_table(&cluster, 1));
+    flip_bit(&largest_table(&cluster, 1));
     cluster.restart(1).unwrap();
     cluster
 }
@@ -63,15 +63,15 @@ fn mutation_on_corrupt_row_applies_once_and_replica_is_repaired() {
     // The corrupt replica is first the leader, and then a follower.
     for leader in [1, 2] {
         let mut cluster = with_corrupt_row(3);
-        lead(&cluster, "a", leader);
+        make_leader(&cluster, "a", leader);
         let client = cluster.connect().unwrap().exactly_once();
         client.write_blocking(&extend_corrupt_row()).unwrap().written().unwrap();
 
-        // Restore the row's usual value only if the mutation's result is right, because `assert_heals` expects it.
+        // Restore the row's usual value only if the mutation's result is right, because `assert_repaired` expects it.
         let extended = [&VALUE[..], b"x"].concat();
         let mut undo = WriteBatch::new();
         undo.if_equals(key(CORRUPT_ROW), extended).put(key(CORRUPT_ROW), VALUE.to_vec());
         client.write_blocking(&undo).unwrap().written().unwrap();
-        assert_heals(&mut cluster);
+        assert_repaired(&mut cluster);
     }
 }

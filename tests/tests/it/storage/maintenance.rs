@@ -13,7 +13,9 @@ fn metric(engine: &Engine, name: &str) -> u64 {
 fn fill(client: &Client, prefix: &str) {
     for first in (0..1000).step_by(100) {
         let mut batch = WriteBatch::new();
-        (first..first + 100).for_each(|row| _ = batch.put(format!("{prefix}{row:03}"), vec![7; 996]));
+        for row in first..first + 100 {
+            batch.put(format!("{prefix}{row:03}"), vec![7; 996]);
+        }
         eventually(|| client.write(&batch).wait());
     }
 }
@@ -36,7 +38,9 @@ fn size_of_estimates_ranges_across_shards_in_both_stores() {
                 (admin.size_of_blocking("c".."a"), 0),
             ];
             for (size, rows) in sizes.map(|(size, rows)| (size.unwrap(), rows)) {
-                let is_close = [size.rows, size.bytes / 1000].iter().all(|estimate| estimate.abs_diff(rows) <= rows / 15);
+                let is_close = [size.rows, size.bytes / 1000]
+                    .iter()
+                    .all(|estimate| estimate.abs_diff(rows) <= rows / 15);
                 assert!(is_close, "{kind}: {size:?} for {rows} rows");
             }
         }
@@ -46,8 +50,8 @@ fn size_of_estimates_ranges_across_shards_in_both_stores() {
 #[test]
 fn compact_shrinks_replicas_of_range_and_reports_down_node() {
     let mut cluster = start_cluster(3, |node| {
-        let never_merged = node.set("store.compact_after_tables", "16").set("store.compression", "none");
-        never_merged.boundaries(["b"]).set("flush_log_bytes", "600KiB")
+        let never_compacted = node.set("store.compact_after_tables", "16").set("store.compression", "none");
+        never_compacted.boundaries(["b"]).set("flush_log_bytes", "600KiB")
     });
     let address = cluster.engine(1).local_addr().unwrap().to_string();
     for prefix in ["a", "b", "a", "b", "a", "b"] {
@@ -55,7 +59,9 @@ fn compact_shrinks_replicas_of_range_and_reports_down_node() {
     }
     let await_megabytes = |range: std::ops::Range<u64>| {
         let of_node = |node| metric(cluster.engine(node), "store_disk_bytes") / 1_000_000;
-        eventually(|| holds([1, 2, 3].map(of_node), |all| all.iter().all(|megabytes| range.contains(megabytes))));
+        eventually(|| {
+            holds([1, 2, 3].map(of_node), |all| all.iter().all(|megabytes| range.contains(megabytes)))
+        });
     };
     await_megabytes(4..7);
     assert_eq!(said(&address, "compact --prefix a"), "replicas compacted: 3\n");

@@ -30,10 +30,10 @@ fn impossible_requests_fail_at_once_with_their_cause() {
         ] {
             let begun = Instant::now();
             match change(shard, node, to).unwrap_err() {
-                WriteError::Refused(said) => assert!(said.contains(why), "{said}"),
+                WriteError::Refused(reason) => assert!(reason.contains(why), "{reason}"),
                 other => panic!("{why}: {other:?}"),
             }
-            assert!(begun.elapsed() < AT_ONCE, "it was known at once: {why}");
+            assert!(begun.elapsed() < AT_ONCE, "the rejection must not wait for the deadline: {why}");
         }
         let refused = client.transfer_leadership_blocking(ShardId(1), NodeId(4)).unwrap_err();
         assert!(matches!(refused, TransferError::Refused(_)), "{refused}");
@@ -47,7 +47,7 @@ fn node_missing_from_member_list_reports_it() {
     let own = address();
     let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
     let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
-    await_that("it says so", || {
+    await_that("the node reports that it is not a member", || {
         let notice = ask_notice(&own, GUARD).unwrap();
         notice.is_some_and(|notice| notice.text.contains("n4 is not one of this cluster's members, n1 n2 n3"))
     });

@@ -1,7 +1,7 @@
 //! Checks that many concurrent large responses use bounded memory, and that none is dropped in transit.
 
 use crate::cli::cluster_commands::node;
-use crate::clients::many_clients::next_answers;
+use crate::clients::many_clients::next_responses;
 use crate::fixture::{GUARD, client_at, start_cluster, temp_dir};
 use floe::machine::{Files, Machine, Machines, Result, Snapshot, Task};
 use floe::testing::Cluster;
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-const NO_ROOM: ReadError = ReadError::Busy(BusyReason::Transport);
+const TRANSPORT_BUSY: ReadError = ReadError::Busy(BusyReason::Transport);
 
 /// Polls all calls concurrently until each has completed, which is at its deadline at the latest.
 fn all_at_once<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
@@ -35,18 +35,23 @@ fn all_at_once<F: Future>(calls: impl Iterator<Item = F>) -> Vec<F::Output> {
 /// Asserts that at least one read succeeded, and that all failures are the error `busy`.
 #[track_caller]
 fn assert_served_or_busy<E: PartialEq + std::fmt::Debug>(outcomes: &[std::result::Result<(), E>], busy: &E) {
-    assert_eq!(outcomes.iter().find_map(|outcome| outcome.as_ref().err().filter(|error| *error != busy)), None);
+    assert_eq!(
+        outcomes.iter().find_map(|outcome| outcome.as_ref().err().filter(|error| *error != busy)),
+        None
+    );
     assert!(outcomes.contains(&Ok(())));
 }
 
 fn scan_in_transactions(client: &Client, count: usize) {
     let scan = |_| async { client.begin().scan(ScanOptions::prefix("row/").limit(60)).await.map(drop) };
-    assert_served_or_busy(&all_at_once((0..count).map(scan)), &TransactError::from(NO_ROOM));
+    assert_served_or_busy(&all_at_once((0..count).map(scan)), &TransactError::from(TRANSPORT_BUSY));
 }
 
 fn put_rows(client: &Client) {
     let puts = Vec::from_iter((0..100).map(|at| client.put(format!("row/{at:02}"), [7; 16_000])));
-    puts.into_iter().for_each(|put| _ = put.wait().unwrap());
+    for put in puts {
+        put.wait().unwrap();
+    }
 }
 
 #[test]
@@ -67,27 +72,27 @@ fn concurrent_transaction_scans_use_bounded_memory() {
 /// A state machine that responds to each query with 1 MiB, and records the peak number of responses in memory. Applying
 /// a command stalls its core.
 #[derive(Clone, Default)]
-struct Wordy {
+struct LargeResponder {
     alive: Arc<AtomicUsize>,
     peak: Arc<AtomicUsize>,
 }
 
-struct CountedAnswer(Arc<AtomicUsize>);
+struct CountedResponse(Arc<AtomicUsize>);
 
-impl AsRef<[u8]> for CountedAnswer {
+impl AsRef<[u8]> for CountedResponse {
     fn as_ref(&self) -> &[u8] {
         static ZEROS: [u8; 1 << 20] = [0; _];
         &ZEROS
     }
 }
 
-impl Drop for CountedAnswer {
+impl Drop for CountedResponse {
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }
 }
 
-impl Machine for Wordy {
+impl Machine for LargeResponder {
     const NAME: &'static str = "wordy";
 
     fn apply(&mut self, _: u64, _: &[u8]) -> Result<Bytes> {
@@ -97,7 +102,7 @@ impl Machine for Wordy {
 
     fn read(&self, _: &[u8], _: &[u8]) -> Result<Bytes> {
         self.peak.fetch_max(self.alive.fetch_add(1, SeqCst) + 1, SeqCst);
-        Ok(Bytes::from_owner(CountedAnswer(self.alive.clone())))
+        Ok(Bytes::from_owner(CountedResponse(self.alive.clone())))
     }
 
     fn snapshot(&self) -> Box<dyn Snapshot> {
@@ -109,7 +114,7 @@ impl Machine for Wordy {
     }
 }
 
-impl Files for Wordy {
+impl Files for LargeResponder {
     fn flush(&mut self, _: &Path) -> Task<()> {
         Box::new(|| Ok(()))
     }
@@ -131,7 +136,7 @@ impl Files for Wordy {
 #[test]
 fn concurrent_custom_queries_use_bounded_memory() {
     let peaks = [("memory", true), ("memory", false), ("disk", true)].map(|(query, has_leases)| {
-        let machine = Wordy::default();
+        let machine = LargeResponder::default();
         let dir = temp_dir();
         let peak = machine.peak.clone();
         let machines = Machines::new(move |_| machine.clone()).with_files(dir.path()).build();
@@ -140,11 +145,11 @@ fn concurrent_custom_queries_use_bounded_memory() {
         client.query_blocking("key", query).unwrap();
         let stall = client.execute("key", "stall");
         let queries = (0..1000).map(|_| async move { client.query("key", query).await.map(drop) });
-        assert_served_or_busy(&all_at_once(queries), &NO_ROOM);
+        assert_served_or_busy(&all_at_once(queries), &TRANSPORT_BUSY);
         stall.wait().unwrap();
         peak.load(SeqCst)
     });
-    assert!(peaks.iter().all(|peak| *peak < 128), "{peaks:?} MiB of answers at once");
+    assert!(peaks.iter().all(|peak| *peak < 128), "{peaks:?} MiB of responses at once");
 }
 
 /// Starts two nodes with one shard, so that one of them has to forward its requests.
@@ -191,7 +196,7 @@ fn scan_rejected_as_busy_holds_no_view() {
     let cluster = start_cluster(1, |node| node.set("shards", 1));
     let client = cluster.client(1);
     put_rows(&client);
-    let mut lazy = crate::clients::remote::greeted(cluster.address(1));
+    let mut slow_reader = crate::clients::remote::connect_raw(cluster.address(1));
     let start = Bytes::new();
     let end = Bytes::new();
     let query = floe::Query::Scan { start, end, limit: 0, bytes_max: 1 << 20, reverse: false, view: None };
@@ -201,14 +206,14 @@ fn scan_rejected_as_busy_holds_no_view() {
     let scan =
         |id| PeerMessage::Request { id, origin: floe::NodeId(0), remaining_ns, request: request.clone() };
     let batch = PeerBatch { messages: (1..=400).map(scan).collect(), ..PeerBatch::default() };
-    lazy.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
+    slow_reader.write_all(&floe_core::protocol::codec::encode(&batch).parts.concat()).unwrap();
     // The client reads no responses for a while, so most of the scans are rejected.
     std::thread::sleep(Duration::from_secs(1));
-    let mut answers = 0;
+    let mut responses = 0;
     let mut pages = 0;
-    while answers < 400 {
-        for message in next_answers(&mut lazy) {
-            answers += 1;
+    while responses < 400 {
+        for message in next_responses(&mut slow_reader) {
+            responses += 1;
             pages += usize::from(matches!(message, PeerMessage::Answer { answer: Answer::Rows { .. }, .. }));
         }
     }

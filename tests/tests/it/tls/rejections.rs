@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn own(files: &Tls) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+fn load_identity(files: &Tls) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     (
         vec![CertificateDer::from_pem_file(&files.cert).unwrap()],
         PrivateKeyDer::from_pem_file(&files.key).unwrap(),
@@ -35,7 +35,7 @@ pub fn dial(
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(default_provider().into());
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let config = match files.map(own) {
+    let config = match files.map(load_identity) {
         Some((chain, key)) => config.with_client_auth_cert(chain, key).unwrap(),
         None => config.with_no_client_auth(),
     };
@@ -82,16 +82,17 @@ impl Target {
         dial(self.address(), "floe-node", &self.app.ca, files)
     }
 
-    fn refuses(&self, files: &Tls, why: &str) {
-        let said = Client::connect_with(&[self.address()], files).expect_err("it got in").to_string();
-        assert!(said.contains(why), "{said}");
+    fn assert_rejects(&self, files: &Tls, why: &str) {
+        let message =
+            Client::connect_with(&[self.address()], files).expect_err("the client was accepted").to_string();
+        assert!(message.contains(why), "{message}");
     }
 
-    fn refuses_hello(&self, files: &Tls, hello: &Hello, code: RefusalCode, why: &str) {
+    fn assert_rejects_hello(&self, files: &Tls, hello: &Hello, code: RefusalCode, why: &str) {
         let reply = exchange(&mut self.dial(Some(files)), hello).unwrap();
-        let is_so =
+        let is_expected =
             matches!(&reply, HelloReply::Refused { code: got, text } if *got == code && text.contains(why));
-        assert!(is_so, "{reply:?}");
+        assert!(is_expected, "{reply:?}");
     }
 
     /// Opens a connection, and sends only the first half of the ClientHello.
@@ -104,12 +105,12 @@ impl Target {
         sock
     }
 
-    fn still_serves(self) {
+    fn assert_still_serves(self) {
         next_round(&connect(self.engines.last().unwrap(), &self.app).exactly_once(), 1);
     }
 }
 
-fn await_end(socket: &mut TcpStream) {
+fn await_close(socket: &mut TcpStream) {
     let read = socket.read_to_end(&mut Vec::new());
     assert!(read.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::ConnectionReset), "{read:?}");
 }
@@ -118,8 +119,8 @@ fn await_end(socket: &mut TcpStream) {
 fn expired_certificate_is_rejected() {
     let target = Target::new(1);
     let late = Holder::Client { name: "late".into(), role: None };
-    target.refuses(&target.ca.authority.issue(&late, &[], -DAY_S).unwrap(), "because it has expired");
-    target.still_serves();
+    target.assert_rejects(&target.ca.authority.issue(&late, &[], -DAY_S).unwrap(), "because it has expired");
+    target.assert_still_serves();
 }
 
 #[test]
@@ -127,15 +128,15 @@ fn certificate_of_another_ca_is_rejected() {
     let target = Target::new(1);
     let other = Ca::new();
     let foreign = other.client("app", None);
-    target.refuses(
+    target.assert_rejects(
         &Tls::new(&target.app.ca, &foreign.cert, &foreign.key),
         "a CA that the other end doesn't trust",
     );
-    target.refuses(
+    target.assert_rejects(
         &Tls::new(&foreign.ca, &target.app.cert, &target.app.key),
         "the other end's certificate was issued by a CA",
     );
-    target.still_serves();
+    target.assert_still_serves();
 }
 
 #[test]
@@ -143,38 +144,44 @@ fn client_certificate_cannot_impersonate_node() {
     let target = Target::new(2);
     for name in ["app", "node-1"] {
         let why = format!("the certificate of client {name:?} can't speak as node 1");
-        target.refuses_hello(&target.ca.client(name, Some("admin")), &hello_of(1), RefusalCode::Tls, &why);
+        target.assert_rejects_hello(
+            &target.ca.client(name, Some("admin")),
+            &hello_of(1),
+            RefusalCode::Tls,
+            &why,
+        );
     }
-    let said = poses_as_node(&target.app, 1, &target.app);
-    assert!(said.contains("the other end's certificate isn't valid for this purpose"), "{said}");
-    target.still_serves();
+    let message = error_from_impostor(&target.app, 1, &target.app);
+    assert!(message.contains("the other end's certificate isn't valid for this purpose"), "{message}");
+    target.assert_still_serves();
 }
 
 #[test]
 fn node_certificate_cannot_impersonate_another_node() {
     let target = Target::new(3);
     let second = target.engines[1].settings().tls().unwrap();
-    target.refuses_hello(
+    target.assert_rejects_hello(
         &second,
         &hello_of(1),
         RefusalCode::Tls,
         "the certificate of node 2 can't speak as node 1",
     );
     // Under its own id, the node passes the certificate check and is rejected only for its store id.
-    target.refuses_hello(&second, &hello_of(2), RefusalCode::OtherStore, "a different data directory");
+    target.assert_rejects_hello(&second, &hello_of(2), RefusalCode::OtherStore, "a different data directory");
     assert!(
-        poses_as_node(&second, 1, &target.app).contains("the certificate of node 2 can't speak as node 1")
+        error_from_impostor(&second, 1, &target.app)
+            .contains("the certificate of node 2 can't speak as node 1")
     );
     let opened = Engine::open_tuned(Config::embedded(target.ca.dir().join("other")).tls(second));
     assert!(opened.err().unwrap().to_string().contains("belongs to node 2, but this is node 1"));
-    target.still_serves();
+    target.assert_still_serves();
 }
 
 /// Runs a fake server that presents `files` and responds to a hello as `node`. Returns the error of a client that
 /// connects to it.
-fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
+fn error_from_impostor(files: &Tls, node: u64, client: &Tls) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (chain, key) = own(files);
+    let (chain, key) = load_identity(files);
     let address = listener.local_addr().unwrap().to_string();
     let config = ServerConfig::builder_with_provider(default_provider().into());
     let config = config
@@ -189,35 +196,35 @@ fn poses_as_node(files: &Tls, node: u64, client: &Tls) -> String {
         stream.read_exact(&mut [0; HELLO_LEN])?;
         stream.write_all(&HelloReply::Accepted(hello_of(node)).encode())
     });
-    let said = Client::connect_with(&[address], client).expect_err("it was believed").to_string();
+    let message = Client::connect_with(&[address], client).expect_err("the impostor was trusted").to_string();
     // The server may fail, because the client may have aborted the handshake.
     let _ = server.join().unwrap();
-    said
+    message
 }
 
 #[test]
 fn client_without_certificate_is_rejected() {
     let target = Target::new(1);
-    let said = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
-    assert!(said.contains("CertificateRequired"), "{said}");
+    let message = exchange(&mut target.dial(None), &Hello::of_client(0)).unwrap_err().to_string();
+    assert!(message.contains("CertificateRequired"), "{message}");
     let mut with_one = target.dial(Some(&target.app));
     assert!(matches!(exchange(&mut with_one, &Hello::of_client(0)), Ok(HelloReply::Accepted(_))));
     assert_eq!(with_one.conn.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
-    target.still_serves();
+    target.assert_still_serves();
 }
 
 #[test]
 fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     let target = Target::new(2);
-    let said = Client::connect(&[target.address()]).err().unwrap().to_string();
-    assert!(said.contains("takes only TLS: a command needs --ca, --cert and --key"), "{said}");
+    let message = Client::connect(&[target.address()]).err().unwrap().to_string();
+    assert!(message.contains("takes only TLS: a command needs --ca, --cert and --key"), "{message}");
     let released = Hello { protocol_max: 1, ..Hello::of_client(0) };
     for (hello, wanted) in [(hello_of(1), RefusalCode::Tls), (released, RefusalCode::Version)] {
         let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();
-        let is_so = matches!(&reply, HelloReply::Refused { code, text } if *code == wanted && text.ends_with("`[tls]`"));
-        assert!(is_so, "{reply:?}");
+        let is_expected = matches!(&reply, HelloReply::Refused { code, text } if *code == wanted && text.ends_with("`[tls]`"));
+        assert!(is_expected, "{reply:?}");
     }
-    target.still_serves();
+    target.assert_still_serves();
 }
 
 #[test]
@@ -227,12 +234,16 @@ fn tls_connection_to_plain_port_fails_without_fallback() {
     let engine =
         Engine::open(small(Config { listen: Some(address()), ..Config::embedded(dir.path()) })).unwrap();
     let at = [engine.address().unwrap()];
-    let said = Client::connect_with(&at, &ca.client("app", None)).expect_err("it fell back").to_string();
-    assert!(said.contains("the other end doesn't speak TLS"), "{said}");
+    let message = Client::connect_with(&at, &ca.client("app", None))
+        .expect_err("the connection fell back to plain text")
+        .to_string();
+    assert!(message.contains("the other end doesn't speak TLS"), "{message}");
     let joining =
         Config { timeout: Duration::from_nanos(1), ..Config::joining(ca.dir().join("2"), address(), &at) };
-    let said = Engine::open_tuned(joining.tls(ca.node(2))).expect_err("it fell back").to_string();
-    assert!(said.contains("the other end doesn't speak TLS"), "{said}");
+    let message = Engine::open_tuned(joining.tls(ca.node(2)))
+        .expect_err("the connection fell back to plain text")
+        .to_string();
+    assert!(message.contains("the other end doesn't speak TLS"), "{message}");
     next_round(&Client::connect(&at).unwrap().with_timeout(GUARD), 0);
 }
 
@@ -243,9 +254,9 @@ fn incomplete_handshake_is_closed() {
     let mut between_records = target.dial(None);
     between_records.conn.write_tls(&mut between_records.sock).unwrap();
     drop(target.half_handshake());
-    await_end(&mut in_a_record);
-    await_end(&mut between_records.sock);
-    target.still_serves();
+    await_close(&mut in_a_record);
+    await_close(&mut between_records.sock);
+    target.assert_still_serves();
 }
 
 #[test]
@@ -255,8 +266,10 @@ fn flood_of_incomplete_handshakes_does_not_lock_out_clients() {
     // only once.
     let mut strangers = Vec::from_iter((0..200).map(|_| target.half_handshake()));
     connect(&target.engines[0], &target.app).put_blocking("among", "strangers").unwrap();
-    strangers.iter_mut().for_each(await_end);
-    target.still_serves();
+    for socket in &mut strangers {
+        await_close(socket);
+    }
+    target.assert_still_serves();
 }
 
 #[test]
@@ -267,17 +280,18 @@ fn revoked_client_and_node_are_disconnected_and_rejected() {
     let connected = connect(&target.engines[2], &gone);
     connected.put_blocking("before", "it belongs").unwrap();
     target.ca.revoke(&gone);
-    let is_told = |read: &_| matches!(read, Err(ReadError::Unavailable(why)) if why.contains("was revoked"));
+    let reports_revocation =
+        |read: &_| matches!(read, Err(ReadError::Unavailable(why)) if why.contains("was revoked"));
     drop(eventually(|| {
-        holds(connected.with_timeout(Duration::from_millis(300)).get_blocking("before"), is_told)
+        holds(connected.with_timeout(Duration::from_millis(300)).get_blocking("before"), reports_revocation)
     }));
-    target.refuses(&gone, "because it was revoked");
+    target.assert_rejects(&gone, "because it was revoked");
 
     target.ca.revoke(&first);
     eventually(|| holds(target.engines[0].tls_status().unwrap(), |status| status.refused.is_some()));
     let cut_off = target.engines[0].client().with_timeout(Duration::from_secs(3));
     drop(eventually(|| holds(cut_off.put_blocking("after", "it is out"), Result::is_err)));
-    let said = || format!("{:?}", exchange(&mut target.dial(Some(&first)), &hello_of(1)));
-    eventually(|| holds(said(), |said| said.contains("CertificateRevoked")));
-    target.still_serves();
+    let message = || format!("{:?}", exchange(&mut target.dial(Some(&first)), &hello_of(1)));
+    eventually(|| holds(message(), |message| message.contains("CertificateRevoked")));
+    target.assert_still_serves();
 }

@@ -14,7 +14,7 @@ fn knows_directory(cluster: &Processes, node: usize, other: usize) -> bool {
 }
 
 /// Writes a row, and moves the only shard's replicas from nodes 1 to 3 to nodes 4 to 6.
-fn moved(cluster: &Processes) {
+fn move_shard_off_founders(cluster: &Processes) {
     cluster.client().put_blocking("greeting", "hello").unwrap();
     for (from, to) in [("1", "4"), ("2", "5"), ("3", "6")] {
         cluster.says(&["evict", from]);
@@ -26,11 +26,13 @@ fn moved(cluster: &Processes) {
 fn evicted_and_wiped_founders_do_not_bootstrap_their_shard_again() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
-    moved(&cluster);
+    move_shard_off_founders(&cluster);
     // The peers have forgotten the data directories of the evicted nodes. Restart node 1 so that they record its
     // directory again. Both nodes then lose their directories, of which the peers know only one.
     cluster[1].start();
-    await_that("its peers know its directory", || (4..=6).all(|peer| knows_directory(&cluster, peer, 1)));
+    await_that("the peers have recorded the directory of node 1", || {
+        (4..=6).all(|peer| knows_directory(&cluster, peer, 1))
+    });
     for node in 1..=3 {
         cluster[node].kill();
     }
@@ -45,7 +47,7 @@ fn evicted_and_wiped_founders_do_not_bootstrap_their_shard_again() {
         let status = cluster.run(&["status"]);
         assert!(format!("{status:?}").contains(&advice), "{status:?}");
         let status = cluster[node].status();
-        assert!(status.shards.is_empty(), "node {node} has founded its shard again: {status:?}");
+        assert!(status.shards.is_empty(), "node {node} has bootstrapped its shard again: {status:?}");
         let read = client_at(&cluster[node].address).get_blocking("greeting").unwrap();
         assert_eq!(read.as_deref(), Some(&b"hello"[..]), "asked through node {node}");
     }
@@ -76,7 +78,7 @@ fn peers_record_directory_of_node_readmitted_without_restart() {
 fn shard_moved_off_all_founders_is_reachable_through_a_founder() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 6, "shards = 1");
-    moved(&cluster);
+    move_shard_off_founders(&cluster);
     // The restart makes node 2 forget everything that it learned while it was a member.
     cluster[2].start();
     let client = client_at(&cluster[2].address);
@@ -99,7 +101,7 @@ fn bootstrap_waits_for_all_founders_and_names_the_missing_one() {
     cluster[3].wipe();
     cluster[3].start();
     cluster[2].start();
-    await_that("it is let back in", || cluster.run(&["evict", "--patience", "1", "3"]).status.success());
+    await_that("node 3 can be evicted", || cluster.run(&["evict", "--patience", "1", "3"]).status.success());
     cluster.client().put_blocking("greeting", "hello").unwrap();
-    await_that("all take part", || cluster.run(&["status"]).status.success());
+    await_that("all nodes are participating", || cluster.run(&["status"]).status.success());
 }

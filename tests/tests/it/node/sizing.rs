@@ -1,6 +1,6 @@
 //! Checks that a node sizes itself to the CPUs and the memory that its process was given.
 
-use crate::docs::containers::{OWN_PID, contained};
+use crate::docs::containers::{OWN_PID, in_namespaces};
 use crate::fixture::{GUARD, Process, address, client_at, floe, temp_dir};
 use floe::remote::ask_status;
 use std::fs::{self, File};
@@ -86,7 +86,7 @@ fn node_respects_cpu_quota_and_warns_about_low_memory_and_tmpfs() {
             memory_mib << 20,
             address()
         );
-        contained(dir.path(), &script).map(|command| run(dir.path(), command))
+        in_namespaces(dir.path(), &script).map(|command| run(dir.path(), command))
     };
     let Some((cores, log)) = start(1024, "") else { return };
     assert_eq!(cores, 1, "a quota of one and a half processors");
@@ -104,7 +104,7 @@ fn node_accepts_writes_on_file_system_that_reports_no_size() {
     let script = format!(
         "mkdir data; mount -t ramfs floe-test data; exec floe node --new --dir data --set cores=1 --listen {at}"
     );
-    let Some(mut command) = contained(dir.path(), &script) else { return };
+    let Some(mut command) = in_namespaces(dir.path(), &script) else { return };
     let _node = Process::serving(&mut command);
     let client = client_at(&at);
     client.put_blocking("key", "value").unwrap();
