@@ -12,7 +12,7 @@ mod wal;
 
 pub use self::{command::*, engines::*, machines::*, processes::*, waiting::*, wal::*};
 
-use floe::Client;
+use floe::{Client, WriteError};
 use floe_tests::ports::free_ports;
 use std::fs;
 use std::path::Path;
@@ -58,4 +58,23 @@ pub fn next_round(client: &Client, round: u8) {
         assert_eq!(client.get_blocking([key]).unwrap().map(|value| value[0]), round.checked_sub(1));
         client.put_blocking([key], [round]).unwrap();
     }
+}
+
+/// Puts rows with distinct keys, several at a time so that they share syncs, and returns their versions. A put that is
+/// rejected as busy is retried, because a slow disk may not flush at this rate.
+pub fn put_pipelined<K: AsRef<[u8]>, V: AsRef<[u8]>>(
+    client: &Client,
+    rows: impl Iterator<Item = (K, V)>,
+) -> Vec<u64> {
+    let mut versions = Vec::new();
+    for chunk in Vec::from_iter(rows).chunks(16) {
+        let puts = Vec::from_iter(chunk.iter().map(|(key, value)| client.put(key, value)));
+        for ((key, value), put) in chunk.iter().zip(puts) {
+            versions.push(match put.wait() {
+                Err(WriteError::Busy(_)) => eventually(|| client.put_blocking(key, value)),
+                outcome => outcome.unwrap(),
+            });
+        }
+    }
+    versions
 }

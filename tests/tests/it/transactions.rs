@@ -14,7 +14,7 @@ mod unattended_backups;
 
 use crate::api::clients;
 use crate::fixture::{
-    GUARD, MinimalMachine, await_that, block_on, holds, retry_until, start_cluster, temp_dir,
+    GUARD, MinimalMachine, await_that, block_on, holds, retry_until, side_by_side, start_cluster, temp_dir,
 };
 use floe::testing::Cluster;
 use floe::{
@@ -87,7 +87,7 @@ fn cross_shard_batch_is_atomic_and_reports_failed_condition() {
 /// agree with the map.
 #[test]
 fn transaction_reads_its_own_writes_like_a_map() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let cluster = cluster(1, store);
         let mut random = Random::new(7);
         let mut stored = BTreeMap::<Bytes, Bytes>::new();
@@ -151,7 +151,7 @@ fn transaction_reads_its_own_writes_like_a_map() {
             }
             assert_eq!(all_rows(&clients[0]), Vec::from_iter(stored.clone()), "round {round}");
         }
-    }
+    });
 }
 
 #[test]

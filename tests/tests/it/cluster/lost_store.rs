@@ -12,10 +12,15 @@ use std::time::Instant;
 /// Writes this round's rows across the whole key space, and checks the rows of all rounds so far.
 fn write_and_read(cluster: &Processes, round: u8) {
     let client = cluster.client();
-    for first in 0..=255 {
-        // A write that was in flight to a killed node has an unknown outcome. These writes are safe to repeat.
-        while let Err(error) = client.put_blocking([first, round], [round; 300]) {
-            assert!(!error.is_surely_not_done(), "{first} of round {round}: {error}");
+    let put = |first: u8| client.put([first, round], [round; 300]);
+    for firsts in Vec::from_iter(0..=u8::MAX).chunks(16) {
+        let calls = Vec::from_iter(firsts.iter().map(|&first| (first, put(first))));
+        for (first, mut call) in calls {
+            // A write that was in flight to a killed node has an unknown outcome. These writes are safe to repeat.
+            while let Err(error) = call.wait() {
+                assert!(!error.is_surely_not_done(), "{first} of round {round}: {error}");
+                call = put(first);
+            }
         }
     }
     let rows = client.scan_blocking(ScanOptions::default()).unwrap();

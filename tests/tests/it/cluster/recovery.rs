@@ -3,7 +3,8 @@
 
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, temp_dir,
+    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, side_by_side,
+    temp_dir,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -145,32 +146,30 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     }
 }
 
+/// Checks the errors for wrong lists of lost nodes, and waits until `floe status` suggests the right one.
+fn check_advice_for_nodes_2_and_3(nodes: &Processes) {
+    assert!(
+        run_on_first(nodes, "recover --lost 2")
+            .1
+            .contains("node 3 doesn't answer: start it, or name it as lost")
+    );
+    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+    assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
+    let suggests_recovery = |_| {
+        std::thread::sleep(Duration::from_secs(1));
+        run_on_first(nodes, "status").1.contains("`floe recover --lost 2,3`")
+    };
+    assert!((0..90).any(suggests_recovery));
+}
+
 #[test]
-fn status_suggests_recovery_that_works_after_losing_two_of_three_nodes() {
-    lose_and_recover(3, &[2, 3], |nodes| {
-        assert!(
-            run_on_first(nodes, "recover --lost 2")
-                .1
-                .contains("node 3 doesn't answer: start it, or name it as lost")
-        );
-        assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
-        assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
-        let suggests_recovery = |_| {
-            std::thread::sleep(Duration::from_secs(1));
-            run_on_first(nodes, "status").1.contains("`floe recover --lost 2,3`")
-        };
-        assert!((0..90).any(suggests_recovery));
+fn cluster_recovers_from_lost_majority_and_status_suggests_the_command() {
+    // The status suggests a recovery only after 30 s, which leaves time for the other cases.
+    side_by_side([2, 3, 5], |nodes| match nodes {
+        2 => lose_and_recover(2, &[2], |_| {}),
+        3 => lose_and_recover(3, &[2, 3], check_advice_for_nodes_2_and_3),
+        _ => lose_and_recover(5, &[2, 4, 5], |_| {}),
     });
-}
-
-#[test]
-fn cluster_recovers_from_losing_three_of_five_nodes() {
-    lose_and_recover(5, &[2, 4, 5], |_| {});
-}
-
-#[test]
-fn cluster_recovers_from_losing_one_of_two_nodes() {
-    lose_and_recover(2, &[2], |_| {});
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests shard splits on real nodes: manual, by size and by load.
 
 use crate::fixture::{
-    MinimalMachine, address, await_cluster, await_rest, client_of, join, said, small, temp_dir,
+    MinimalMachine, address, await_cluster, await_rest, client_of, join, said, side_by_side, small, temp_dir,
 };
 use floe::{Bytes, Client, Config, Engine, RangePin, ScanOptions, Settings, Store, WriteBatch, WriteError};
 use floe_shard::MemoryStore;
@@ -44,7 +44,7 @@ fn starts(client: &Client) -> Vec<Bytes> {
 
 #[test]
 fn manual_split_keeps_open_scan_and_survives_core_count_change() {
-    for store in [Config::embedded("").store, Store::Memory] {
+    side_by_side([Config::embedded("").store, Store::Memory], |store| {
         let dir = temp_dir();
         let open = |cores| {
             Engine::open(small(Config { cores, store: store.clone(), ..Config::embedded(dir.path()) }))
@@ -70,7 +70,7 @@ fn manual_split_keeps_open_scan_and_survives_core_count_change() {
         assert_all_rows(&engine.client(), 600);
         engine.client().split_blocking(key(400)).unwrap();
         assert_eq!(starts(&engine.client()), [String::new(), key(100), key(400), key(500)]);
-    }
+    });
 }
 
 #[test]
@@ -156,13 +156,8 @@ fn busy_shard_splits_by_load_but_single_hot_key_does_not() {
 }
 
 #[test]
-fn voter_that_missed_split_gets_child_replica_from_quiet_leader() {
-    miss_split(false);
-}
-
-#[test]
-fn voter_that_missed_split_gets_child_replica_when_majority_needs_it() {
-    miss_split(true);
+fn voter_that_missed_split_gets_child_replica_whether_or_not_majority_needs_it() {
+    side_by_side([false, true], miss_split);
 }
 
 /// Stops node 3, splits a shard, and writes until the split has been truncated from the Raft log. When node 3 returns,

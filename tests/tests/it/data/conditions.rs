@@ -1,6 +1,6 @@
 //! Tests writes whose conditions refer to rows in SSTables.
 
-use crate::fixture::{GUARD, Processes, eventually, holds, temp_dir};
+use crate::fixture::{GUARD, Processes, eventually, holds, put_pipelined, temp_dir};
 use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
 use std::collections::VecDeque;
 use std::fs;
@@ -72,9 +72,7 @@ fn stalled_replica_is_reported_by_status_health_and_metrics() {
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let engine = Engine::open(with_frequent_flushes(Config::member(&data, NodeId(1), members))).unwrap();
     let client = engine.client();
-    for at in 0..2_000 {
-        client.put_blocking(row(at), vec![7; 1024]).unwrap();
-    }
+    put_pipelined(&client, (0..2_000).map(|at| (row(at), vec![7; 1024])));
     // After this, all rows are in one SSTable, and no compaction is due at the next start.
     client.admin().compact_blocking(.., |_| ()).unwrap();
     engine.shutdown();

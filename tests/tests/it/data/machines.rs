@@ -1,6 +1,8 @@
 //! Tests custom state machines on real nodes, through `floe::machine`, `Client::execute` and `Client::query`.
 
-use crate::fixture::{GUARD, NamedCounters, address, await_rest, await_that, client_of, small, temp_dir};
+use crate::fixture::{
+    GUARD, NamedCounters, address, await_rest, await_that, client_of, side_by_side, small, temp_dir,
+};
 use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
@@ -157,7 +159,7 @@ fn send_duplicate(engine: &Engine) -> Answer {
 
 #[test]
 fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
-    for has_files in [false, true] {
+    side_by_side([false, true], |has_files| {
         let dir = temp_dir();
         let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
         let engine = open();
@@ -172,12 +174,12 @@ fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
         let engine = open();
         assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 1\nb 20\nonce 2\n");
         assert_eq!(send_duplicate(&engine), first);
-    }
+    });
 }
 
 #[test]
 fn follower_state_from_snapshot_survives_split_and_restart() {
-    for has_files in [false, true] {
+    side_by_side([false, true], |has_files| {
         let dir = temp_dir();
         let addresses = [address(), address(), address()];
         let open = |at| founder(dir.path(), &addresses, at, has_files);
@@ -208,7 +210,7 @@ fn follower_state_from_snapshot_survives_split_and_restart() {
         for engine in &[0, 1, 2].map(open) {
             assert_eq!([read(engine, "a"), read(engine, "z")], ["a 10\n", "z 61\n"]);
         }
-    }
+    });
 }
 
 #[test]

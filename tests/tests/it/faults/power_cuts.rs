@@ -2,7 +2,7 @@
 
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
 use crate::faults::process_faults::{TABLES, await_agreement};
-use crate::fixture::{GUARD, Processes, await_that, client_at};
+use crate::fixture::{GUARD, Processes, await_that, client_at, side_by_side};
 
 use floe::{BusyReason, Client, Consistency, ScanOptions, WriteError};
 use floe_checker::random::Random;
@@ -181,13 +181,10 @@ fn cut_power(dir: &Path, settings: &str, cuts: u64) {
 }
 
 #[test]
-fn acknowledged_writes_survive_power_cuts_with_lsm_store() {
-    with_mounts(|dir| cut_power(dir, TABLES, 4));
-}
-
-#[test]
-fn acknowledged_writes_survive_power_cuts_with_frequent_snapshots() {
-    with_mounts(|dir| cut_power(dir, SNAPSHOTS, 2));
+fn acknowledged_writes_survive_power_cuts() {
+    side_by_side([(TABLES, 4), (SNAPSHOTS, 2)], |(settings, cuts)| {
+        with_mounts(move |dir| cut_power(dir, settings, cuts));
+    });
 }
 
 #[test]

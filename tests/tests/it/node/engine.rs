@@ -1,7 +1,7 @@
 //! Tests the real engine on real disks and sockets, including with deliberately bad input. Nothing here depends on the
 //! machine's speed, and the engine's own deadlines bound all waits.
 
-use crate::fixture::{address, start_cluster, temp_dir};
+use crate::fixture::{address, put_pipelined, side_by_side, start_cluster, temp_dir};
 use crate::storage::disk_space::has_tables;
 use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
@@ -55,8 +55,9 @@ fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn write_all(client: &Client, value: &[u8]) {
-    for key in keys(64) {
-        client.put_blocking(&key, value).unwrap();
+    let puts = Vec::from_iter(keys(64).map(|key| client.put(key, value)));
+    for put in puts {
+        put.wait().unwrap();
     }
 }
 
@@ -213,13 +214,8 @@ fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
 }
 
 #[test]
-fn memory_store_replicas_move_and_survive_restart() {
-    check_replica_moves("memory");
-}
-
-#[test]
-fn lsm_store_replicas_move_and_survive_restart() {
-    check_replica_moves("lsm");
+fn moved_replicas_keep_their_rows_and_survive_restart() {
+    side_by_side(["memory", "lsm"], check_replica_moves);
 }
 
 fn check_replica_moves(store: &str) {
@@ -321,8 +317,7 @@ fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
     let mut engine = Engine::open(config.clone()).unwrap();
     let key = |at: u32| format!("key-{at:05}").into_bytes();
-    let versions: Vec<u64> =
-        (0..3000).map(|at| engine.client().put_blocking(key(at), [at as u8; 700]).unwrap()).collect();
+    let versions = put_pipelined(&engine.client(), (0..3000).map(|at| (key(at), [at as u8; 700])));
     for round in 0..2 {
         let client = engine.client();
         let stale = client.with_consistency(Consistency::ANY_AGE);
@@ -355,6 +350,7 @@ fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
 fn random_bytes_on_node_port_do_not_disrupt_cluster() {
     let cluster = cluster(1);
     let mut random = floe_checker::random::Random::new(0xBAD);
+    let mut awaiting_reply = Vec::new();
     for at in 0..40 {
         let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
         let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();
@@ -363,9 +359,12 @@ fn random_bytes_on_node_port_do_not_disrupt_cluster() {
             // This client goes silent but stays connected, which must not block others.
             std::mem::forget(socket);
         } else if at % 4 == 1 {
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            let _ = socket.read(&mut [0; 64]);
+            awaiting_reply.push(socket);
         }
+    }
+    for mut socket in awaiting_reply {
+        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let _ = socket.read(&mut [0; 64]);
     }
     write_all(&cluster.client(3), b"still here");
     read_all(&cluster.client(1), b"still here");
@@ -486,9 +485,7 @@ fn directory_with_sstables_but_no_wal_is_rejected_and_left_intact() {
     let mut config = small(Config::embedded(dir.path()));
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
     let engine = Engine::open(config.clone()).unwrap();
-    for at in 0..2000_u32 {
-        engine.client().put_blocking(at.to_be_bytes(), [1; 700]).unwrap();
-    }
+    put_pipelined(&engine.client(), (0..2000_u32).map(|at| (at.to_be_bytes(), [1; 700])));
     engine.shutdown();
     let trees = || dir.path().join("store").read_dir().unwrap().count();
     let before = trees();

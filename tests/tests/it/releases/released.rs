@@ -23,7 +23,7 @@
 
 use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, await_that, client_of, drain, floe, join, join_at,
-    lacks_io_uring, start_cluster, temp_dir,
+    lacks_io_uring, side_by_side, start_cluster, temp_dir,
 };
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
@@ -311,7 +311,7 @@ fn splits_stuck_in_second_release_complete_after_upgrade() {
 #[test]
 fn first_release_directories_open_with_all_rows() {
     let dir = unpacked("directories.tar.gz");
-    for kind in ["tables", "memory", "cluster"] {
+    side_by_side(["tables", "memory", "cluster"], |kind| {
         let dir = dir.path().join(kind);
         let expected = std::fs::read_to_string(dir.join("rows.tsv")).unwrap();
         let mut expected: Vec<String> = expected.lines().map(str::to_owned).collect();
@@ -336,7 +336,7 @@ fn first_release_directories_open_with_all_rows() {
                 engine.shutdown();
             }
         }
-    }
+    });
 }
 
 #[test]

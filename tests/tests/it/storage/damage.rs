@@ -4,7 +4,7 @@
 
 mod writes;
 
-use crate::fixture::{floe, retry_until, wal_snapshots};
+use crate::fixture::{floe, retry_until, side_by_side, wal_snapshots};
 use floe::testing::Cluster;
 use floe::{
     CheckOptions, Client, Engine, FindingKind, KeyRange, NodeId, ReadError, ScanOptions, ShardId, WriteBatch,
@@ -283,7 +283,7 @@ fn repair_succeeds_although_leaders_sstable_is_corrupt_too() {
 
 #[test]
 fn without_healthy_copy_intact_rows_are_served_and_errors_name_the_file() {
-    for nodes in [1, 3] {
+    side_by_side([1, 3], |nodes| {
         let cluster = filled_cluster(nodes, &[]);
         let corrupt_tables = Vec::from_iter((1..=nodes).map(|node| largest_table(&cluster, node)));
         for table in &corrupt_tables {
@@ -304,7 +304,7 @@ fn without_healthy_copy_intact_rows_are_served_and_errors_name_the_file() {
         );
         fill(&client);
         assert!(corrupt_tables.iter().all(|table| table.exists()));
-    }
+    });
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn sole_replica_with_missing_file_recovers_when_file_is_restored() {
         ("wal.segment_bytes_max", "1MiB"),
         ("wal.bytes_max", "4MiB"),
     ];
-    for settings in [LSM, &[("store.kind", "memory")]] {
+    side_by_side([LSM, &[("store.kind", "memory")]], |settings| {
         let mut cluster = filled_cluster(1, settings);
         let file =
             if settings == LSM { largest_table(&cluster, 1) } else { snapshots(&cluster, 1, 1).remove(0) };
@@ -335,7 +335,7 @@ fn sole_replica_with_missing_file_recovers_when_file_is_restored() {
         fs::rename(&aside, &file).unwrap();
         cluster.restart(1).unwrap();
         assert_all_rows(&cluster.client(1));
-    }
+    });
 }
 
 #[test]

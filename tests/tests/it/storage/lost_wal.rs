@@ -1,6 +1,6 @@
 //! Tests that a node refuses to start after losing its WAL's segments, and that it deletes nothing in the attempt.
 
-use crate::fixture::{GUARD, await_that, copy_dir, eventually, holds, temp_dir};
+use crate::fixture::{GUARD, await_that, copy_dir, eventually, holds, side_by_side, temp_dir};
 use floe::{Engine, OpenError};
 use floe_core::boot_record::BootRecord;
 use std::fs;
@@ -68,7 +68,7 @@ fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
     ];
     let original = temp_dir();
     write_row(original.path());
-    for stream in ["wal/00000001", "wal/00000002"] {
+    side_by_side(["wal/00000001", "wal/00000002"], |stream| {
         for (case, lose) in losses {
             let dir = temp_dir();
             copy_dir(original.path(), dir.path());
@@ -80,7 +80,7 @@ fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
             copy_dir(&original.path().join(stream), &dir.path().join(stream));
             assert_has_row(dir.path());
         }
-    }
+    });
 }
 
 /// The boot record may be outdated, for example because the disk was full when the node settled.

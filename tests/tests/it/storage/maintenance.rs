@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper is a failed test")]
 
-use crate::fixture::{await_that, eventually, fails, holds, said, start_cluster, temp_dir};
+use crate::fixture::{await_that, eventually, fails, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::{Client, Engine, ScanOptions, WriteBatch};
 
 fn metric(engine: &Engine, name: &str) -> u64 {
@@ -22,7 +22,7 @@ fn fill(client: &Client, prefix: &str) {
 
 #[test]
 fn size_of_estimates_ranges_across_shards_in_both_stores() {
-    for kind in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |kind| {
         let cluster = start_cluster(3, |node| {
             node.boundaries(["b", "b500"]).set("store.kind", kind).set("flush_log_bytes", "300KiB")
         });
@@ -44,7 +44,7 @@ fn size_of_estimates_ranges_across_shards_in_both_stores() {
                 assert!(is_close, "{kind}: {size:?} for {rows} rows");
             }
         }
-    }
+    });
 }
 
 #[test]

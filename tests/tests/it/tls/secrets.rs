@@ -54,7 +54,8 @@ fn private_key_appears_neither_in_output_nor_as_leftover_in_memory() {
     let [ca, cert, key] =
         ["ca.crt", "node-1.crt", "node-1.key"].map(|name| shell.dir().join("certs").join(name));
     let first = secret_patterns(&key);
-    assert!(!first.iter().any(|form| contains_bytes(&memory_of(node.id()), form)), "after the start");
+    let memory = memory_of(node.id());
+    assert!(!first.iter().any(|form| contains_bytes(&memory, form)), "the key is in memory after the start");
     let mut all_output = shell.run("floe cert node 1 --renew --days 3");
     let second = secret_patterns(&key);
     eventually(|| holds(shell.run("floe status"), |status| status.contains("RENEW")));

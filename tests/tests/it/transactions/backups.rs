@@ -1,7 +1,7 @@
 //! Tests backups and restores, through both the library and the command.
 
 use super::{all_rows, cluster, number};
-use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::backup::{self, BackupError, Options, Progress};
 use floe::{Client, NodeId, RangePin, WriteBatch};
 use std::fs;
@@ -50,7 +50,7 @@ pub(super) fn checkpoints_in(dir: &Path) -> usize {
 /// restarts. The restored accounts must add up to the original total, and lack a row that was written later.
 #[test]
 fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let configure = |builder: floe::EngineBuilder| {
             builder.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
         };
@@ -97,7 +97,7 @@ fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
         assert_eq!((rows.len(), rows.iter().map(|(_, value)| number(value)).sum()), (200, 200 * 50_i64));
         assert_eq!(target.client(1).cluster().wait().unwrap().pins, client.cluster().wait().unwrap().pins);
         assert_eq!(target.client(1).admin().shards().len(), 5);
-    }
+    });
 }
 
 #[test]

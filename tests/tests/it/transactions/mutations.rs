@@ -6,7 +6,7 @@ use super::restores::{backup_of, restored};
 use super::{all_rows, cluster};
 use crate::api::clients;
 use crate::data::watches::next;
-use crate::fixture::{GUARD, Processes, await_that, eventually, temp_dir};
+use crate::fixture::{GUARD, Processes, await_that, eventually, side_by_side, temp_dir};
 use floe::watch::{Change, Event};
 use floe::{
     BATCH_BYTES_MAX, Bytes, Client, CommandError, CommitOutcome, Engine, Mutation, ScanOptions,
@@ -31,7 +31,7 @@ fn run(client: &Client, body: impl Fn(&Transaction)) -> Result<(), TransactError
 
 #[test]
 fn concurrent_mutations_all_apply_without_conflicts() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let cluster = cluster(3, store);
         let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
         for key in ["a", "z"] {
@@ -55,12 +55,12 @@ fn concurrent_mutations_all_apply_without_conflicts() {
         });
         assert_eq!(["a", "z"].map(|key| embedded.get_blocking(key).unwrap()), [counter(60), counter(120)]);
         assert_eq!(attempts.into_inner(), 60);
-    }
+    });
 }
 
 #[test]
 fn write_with_mutations_returns_version_and_sums() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let cluster = cluster(3, store);
         let [embedded, remote] = clients(&cluster).map(|client| client.with_timeout(GUARD));
         embedded.put_blocking("a", "t").unwrap();
@@ -83,7 +83,7 @@ fn write_with_mutations_returns_version_and_sums() {
                 client.write_blocking(WriteBatch::new().mutate("z", INCREMENT).delete_range("y", ""));
             assert_eq!(endless, Err(CommandError::EndlessRange.into()));
         }
-    }
+    });
 }
 
 #[test]
@@ -417,7 +417,7 @@ fn appended_and_mutated_rows_are_watched_and_expire() {
 
 #[test]
 fn appends_stay_ordered_through_merge_split_and_restore() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let source = cluster(1, store);
         let client = source.client(1).with_timeout(GUARD);
         // These give the queue's shard higher versions than the neighbor that absorbs it.
@@ -434,5 +434,5 @@ fn appends_stay_ordered_through_merge_split_and_restore() {
         keys.push(append(&target.client(1).with_timeout(GUARD)));
         assert!(keys[42] > lost);
         assert_eq!(Vec::from_iter(all_rows(&target.client(1)).into_iter().map(|(key, _)| key)), keys);
-    }
+    });
 }

@@ -2,7 +2,7 @@
 
 use super::backups::interrupt_at;
 use super::{all_rows, cluster};
-use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::backup::{self, Options, Progress};
 use floe::testing::Cluster;
 use floe::{Bytes, Client, RangePin, WriteBatch};
@@ -38,7 +38,7 @@ fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
 
 #[test]
 fn versions_are_never_reused_after_restore() {
-    for store in ["lsm", "memory"] {
+    side_by_side(["lsm", "memory"], |store| {
         let source = cluster(1, store);
         let edit = |cluster: &Cluster| {
             (0..20).map(|_| cluster.client(1).put_blocking("page", "").unwrap()).max().unwrap()
@@ -62,7 +62,7 @@ fn versions_are_never_reused_after_restore() {
             latest = Some(backup_of(&client));
             highest = edit(&target);
         }
-    }
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! result nor stop its shard.
 
 use super::{CORRUPT_ROW, VALUE, assert_repaired, filled_cluster, flip_bit, key, largest_table, make_leader};
+use crate::fixture::side_by_side;
 use floe::testing::Cluster;
 use floe::{Mutation, WriteBatch, WriteError};
 
@@ -61,7 +62,7 @@ fn mutation_on_corrupt_row_does_not_stall_sole_replica() {
 #[test]
 fn mutation_on_corrupt_row_applies_once_and_replica_is_repaired() {
     // The corrupt replica is first the leader, and then a follower.
-    for leader in [1, 2] {
+    side_by_side([1, 2], |leader| {
         let mut cluster = with_corrupt_row(3);
         make_leader(&cluster, "a", leader);
         let client = cluster.connect().unwrap().exactly_once();
@@ -73,5 +74,5 @@ fn mutation_on_corrupt_row_applies_once_and_replica_is_repaired() {
         undo.if_equals(key(CORRUPT_ROW), extended).put(key(CORRUPT_ROW), VALUE.to_vec());
         client.write_blocking(&undo).unwrap().written().unwrap();
         assert_repaired(&mut cluster);
-    }
+    });
 }
