@@ -55,6 +55,19 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
     (0..=255).step_by(8).map(|first| [first, 1])
 }
 
+/// Returns one `--found-empty` option for each run of adjacent shards in `missing`.
+fn found_empty_options(missing: &[Descriptor]) -> String {
+    let mut options = String::new();
+    for descriptor in missing {
+        let continues_run = missing.iter().any(|left| left.shard.0 + 1 == descriptor.shard.0);
+        if !continues_run {
+            let start = String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")));
+            options += &format!(" --found-empty={start}");
+        }
+    }
+    options
+}
+
 /// Kills the `lost` nodes of a cluster of `count` under load, recovers it, and adds replacement nodes. Versions must
 /// keep increasing, and a row must survive exactly if its shard had a voter that survived.
 fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
@@ -93,17 +106,7 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
     before_recovery(&nodes);
 
     let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
-    let empty = String::from_iter(
-        missing
-            .iter()
-            .filter(|descriptor| missing.iter().all(|left| left.shard.0 + 1 != descriptor.shard.0))
-            .map(|descriptor| {
-                format!(
-                    " --found-empty={}",
-                    String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
-                )
-            }),
-    );
+    let empty = found_empty_options(&missing);
     let lines =
         Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
     let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {

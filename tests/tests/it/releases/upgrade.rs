@@ -15,8 +15,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Grows a cluster of a release from node 1 to three nodes. The options in `bootstrap_options` apply only to node 1's first
-/// start.
+/// Grows a cluster of a release from node 1 to three nodes. The options in `bootstrap_options` apply only to node 1's
+/// first start.
 fn grow_cluster(dir: &Path, release: fn() -> Command, bootstrap_options: &str, options: &str) -> Processes {
     let mut cluster = Processes::new(dir);
     cluster.add(&format!("--new {bootstrap_options} {options}")).start_with(release());

@@ -221,8 +221,8 @@ fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     let released = Hello { protocol_max: 1, ..Hello::of_client(0) };
     for (hello, wanted) in [(hello_of(1), RefusalCode::Tls), (released, RefusalCode::Version)] {
         let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();
-        let is_expected = matches!(&reply, HelloReply::Refused { code, text } if *code == wanted && text.ends_with("`[tls]`"));
-        assert!(is_expected, "{reply:?}");
+        let HelloReply::Refused { code, text } = &reply else { panic!("{reply:?}") };
+        assert!(*code == wanted && text.ends_with("`[tls]`"), "{reply:?}");
     }
     target.assert_still_serves();
 }

@@ -228,8 +228,8 @@ fn await_stored_version(data: &Path) {
     eventually(|| holds(stored_version(), |version| *version == ClusterVersion::NEWEST));
 }
 
-/// Moves all shards to a node of this build, then to one of the `previous_release` release, and to this build again. Each move
-/// must transfer SSTable files unchanged.
+/// Moves all shards to a node of this build, then to one of the `previous_release` release, and to this build again.
+/// Each move must transfer SSTable files unchanged.
 fn move_tables_both_ways(previous_release: fn() -> Command) {
     let dir = temp_dir();
     let options = "--set flush_log_bytes=2MiB --set store.compact_after_tables=16 --set cores=1";
