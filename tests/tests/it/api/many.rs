@@ -11,16 +11,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[test]
-fn get_many_answers_in_the_order_of_its_keys() {
+fn get_many_returns_values_in_request_order() {
     let cluster = start_cluster(1, |node| node.boundaries([numbered(1000), numbered(4000)]));
     fill_numbered(&cluster.client(1), 5000);
     // The keys are out of order, a sixth of them do not exist, and each is requested twice.
-    let asked = Vec::from_iter((0..12_000).map(|at| at * 7 % 6000));
-    let expected = Vec::from_iter(asked.iter().map(|&at| (at < 5000).then(|| numbered(at).into())));
+    let requested = Vec::from_iter((0..12_000).map(|at| at * 7 % 6000));
+    let expected = Vec::from_iter(requested.iter().map(|&at| (at < 5000).then(|| numbered(at).into())));
     for client in clients(&cluster) {
-        assert!(client.get_many_blocking(asked.iter().copied().map(numbered)).unwrap() == expected);
+        assert!(client.get_many_blocking(requested.iter().copied().map(numbered)).unwrap() == expected);
         assert!(
-            block_on(client.get_many(asked[..600].iter().copied().map(numbered))).unwrap() == expected[..600]
+            block_on(client.get_many(requested[..600].iter().copied().map(numbered))).unwrap()
+                == expected[..600]
         );
         assert_eq!(client.get_many_blocking([""; 0]), Ok(Vec::new()));
         assert_eq!(client.get_many_blocking(["a", ""]), Err(ReadError::Invalid(CommandError::EmptyKey)));
@@ -28,7 +29,7 @@ fn get_many_answers_in_the_order_of_its_keys() {
 }
 
 #[test]
-fn get_many_slows_down_where_its_own_gets_are_too_many() {
+fn get_many_succeeds_with_more_keys_than_requests_max() {
     // Without leases each get goes through the core's queue.
     let cluster = start_cluster(1, |node| node.set("requests_max", 16).set("leases", false));
     fill_numbered(&cluster.client(1), 1000);
@@ -39,7 +40,7 @@ fn get_many_slows_down_where_its_own_gets_are_too_many() {
 }
 
 #[test]
-fn a_range_delete_crosses_shards_and_keeps_to_its_bounds() {
+fn range_delete_spans_shards_and_respects_its_bounds() {
     let cluster = start_cluster(1, |node| node.boundaries(["b", "b/2", "c", "d"]));
     let longest = "e".repeat(KEY_BYTES_MAX);
     let [embedded, remote] = clients(&cluster);
@@ -61,7 +62,7 @@ fn a_range_delete_crosses_shards_and_keeps_to_its_bounds() {
 }
 
 #[test]
-fn a_range_delete_leaves_nothing_while_shards_split() {
+fn range_delete_misses_no_rows_during_splits() {
     let cluster = start_cluster(1, |node| node);
     let keys = || (0..40).map(numbered);
     // These clients connect before the split, so their routing tables have only one shard.
@@ -90,7 +91,7 @@ fn a_range_delete_leaves_nothing_while_shards_split() {
 }
 
 #[test]
-fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
+fn remote_range_delete_reaches_shards_missing_from_routing_table() {
     // Boundaries this long fill the first page of ranges, so the client's routing table ends with a gap.
     let boundaries = Vec::from_iter((0..24).map(|at| numbered(at) + &"x".repeat(15 << 10)));
     let cluster = start_cluster(1, |node| node);
@@ -106,7 +107,7 @@ fn a_remote_range_delete_reaches_shards_that_the_client_has_not_looked_up() {
 }
 
 #[test]
-fn a_range_delete_that_stops_says_what_remains() {
+fn partial_range_delete_reports_remaining_range() {
     // Node 1 has the first shard, and node 2 the second.
     let mut cluster = start_cluster(2, |node| node.set("replication", 1).boundaries(["m"]));
     fill(&cluster.client(1), ["a", "z"]);
@@ -121,7 +122,7 @@ fn a_range_delete_that_stops_says_what_remains() {
 }
 
 #[test]
-fn the_new_calls_keep_to_a_certificates_role() {
+fn scans_get_many_range_deletes_and_tune_enforce_tls_role() {
     let ca = Ca::new();
     let cluster = start_cluster(1, |node| node.tls(ca.node(1)).boundaries(["b/5", "b0"]));
     fill(&cluster.client(1), ["a/1", "b/1", "b/7", "c/1"]);
@@ -149,7 +150,7 @@ fn the_new_calls_keep_to_a_certificates_role() {
 }
 
 #[test]
-fn size_bytes_is_what_the_limit_of_a_batch_counts() {
+fn batch_size_bytes_matches_the_enforced_limit() {
     let batch_with = |last: usize| {
         let mut batch = WriteBatch::new();
         batch.if_absent("a").if_equals("b", "b").delete("c").delete_range("d", "e");
@@ -165,7 +166,9 @@ fn size_bytes_is_what_the_limit_of_a_batch_counts() {
     assert_eq!(client.write_blocking(&batch_with(room + 1)), Err(WriteError::Invalid(too_large)));
 
     let mut sums = WriteBatch::new();
-    (0..100).for_each(|at| _ = sums.if_version(numbered(at), 1).add(numbered(at), 1));
+    for at in 0..100 {
+        sums.if_version(numbered(at), 1).add(numbered(at), 1);
+    }
     let encoded = floe_shard::encode(&sums, 1).unwrap().len();
     assert!((encoded..=encoded + 16).contains(&sums.size_bytes()), "{encoded}, {}", sums.size_bytes());
 }

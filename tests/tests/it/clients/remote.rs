@@ -29,13 +29,13 @@ fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
 }
 
 /// Opens a raw connection, sends a client's hello, and checks that the node accepts it.
-pub(crate) fn greeted(address: &str) -> TcpStream {
+pub(crate) fn connect_raw(address: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     socket.write_all(&Hello::of_client(0).encode()).unwrap();
     let mut reply = [0; floe::transport::REPLY_LEN];
     socket.read_exact(&mut reply).unwrap();
-    assert_eq!(reply[8..10], [0, 0], "accepted");
+    assert_eq!(reply[8..10], [0, 0], "the hello must be accepted");
     socket
 }
 
@@ -46,7 +46,7 @@ fn is_closed(mut socket: TcpStream) -> bool {
 }
 
 #[test]
-fn a_remote_client_does_what_one_on_a_node_does() {
+fn remote_client_behaves_like_embedded_client() {
     let cluster = cluster(3);
     // The client is given one endpoint, and discovers the others.
     let client = Client::connect(&cluster.addresses()[..1]).unwrap();
@@ -72,7 +72,7 @@ fn a_remote_client_does_what_one_on_a_node_does() {
 }
 
 #[test]
-fn a_burst_of_all_kinds_of_calls_keeps_its_writes_in_order_and_gives_each_get_its_own_row() {
+fn pipelined_writes_stay_ordered_and_each_get_returns_its_own_row() {
     let cluster = cluster(1);
     let client = cluster.connect().unwrap().with_timeout(GUARD);
     let keys = Vec::from_iter(keys(200));
@@ -99,7 +99,7 @@ fn a_burst_of_all_kinds_of_calls_keeps_its_writes_in_order_and_gives_each_get_it
 }
 
 #[test]
-fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
+fn remote_client_survives_rolling_restarts() {
     let mut cluster = cluster(3);
     let client = cluster.connect().unwrap();
     for round in 0..6_u8 {
@@ -117,14 +117,14 @@ fn a_remote_client_outlives_its_nodes_and_finds_them_again() {
 }
 
 #[test]
-fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_not_done() {
+fn write_on_broken_connection_is_unknown_but_unsent_write_times_out() {
     let cluster = cluster(3);
     // A fake node of protocol 5, which relays a real node's hello and shard map, but never responds to a request.
-    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
+    let fake_node = TcpListener::bind("127.0.0.1:0").unwrap();
     let real = cluster.address(1).to_owned();
-    let mute_address = mute.local_addr().unwrap().to_string();
+    let fake_address = fake_node.local_addr().unwrap().to_string();
     let broken = thread::spawn(move || {
-        let (mut client, _) = mute.accept().unwrap();
+        let (mut client, _) = fake_node.accept().unwrap();
         let mut node = TcpStream::connect(real).unwrap();
         let mut hello = [0; floe::transport::HELLO_LEN];
         client.read_exact(&mut hello).unwrap();
@@ -133,9 +133,9 @@ fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_
         node.read_exact(&mut reply).unwrap();
         let Ok(HelloReply::Accepted(hello)) = HelloReply::parse(&reply) else { panic!("refused") };
         client.write_all(&HelloReply::Accepted(Hello { protocol_max: 5, ..hello }).encode()).unwrap();
-        let ask = encode_info(&Info::AskMap { known: 0 }).unwrap();
-        let mut asked = vec![0; ask.len()];
-        client.read_exact(&mut asked).unwrap();
+        let map_request = encode_info(&Info::AskMap { known: 0 }).unwrap();
+        let mut received_request = vec![0; map_request.len()];
+        client.read_exact(&mut received_request).unwrap();
         // The map lists only this node, so that the client cannot find another.
         let map = floe::remote::ask_map(&node.peer_addr().unwrap().to_string(), GUARD).unwrap();
         let alone = floe::MapInfo { nodes: vec![1], addresses: vec!["127.0.0.1:1".into()], ..map };
@@ -143,18 +143,18 @@ fn a_write_whose_connection_breaks_is_unknown_and_one_that_never_left_is_surely_
         // Close the connection after the first bytes of a request, which prove that the client has sent it.
         client.read_exact(&mut [0; 64]).unwrap();
     });
-    let client = Client::connect(&[mute_address]).unwrap().with_timeout(Duration::from_secs(2));
+    let client = Client::connect(&[fake_address]).unwrap().with_timeout(Duration::from_secs(2));
     let lost = client.put_blocking("key", "value");
     assert_eq!(lost, Err(WriteError::OutcomeUnknown(UnknownReason::Disconnected)));
     broken.join().unwrap();
     let begun = Instant::now();
-    let never_left = client.put_blocking("key", "value");
-    assert_eq!(never_left, Err(WriteError::TimedOut));
+    let unsent = client.put_blocking("key", "value");
+    assert_eq!(unsent, Err(WriteError::TimedOut));
     assert!(begun.elapsed() < GUARD / 4, "a deadline of 2 s took {:?}", begun.elapsed());
 }
 
 #[test]
-fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
+fn forbidden_or_corrupt_client_frame_closes_only_that_connection() {
     let cluster = cluster(3);
     let address = cluster.address(1);
     let client = Client::connect(&[address]).unwrap();
@@ -175,8 +175,8 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
     let shard = floe::ShardId(1);
     let epoch = floe_shard::Epoch { range: 1, membership: 1 };
     let good = encode_info(&Info::AskMap { known: 0 }).unwrap();
-    let mut spoiled = good.clone();
-    *spoiled.last_mut().unwrap() ^= 1;
+    let mut corrupted = good.clone();
+    *corrupted.last_mut().unwrap() ^= 1;
     let bad = [
         floe_core::protocol::codec::encode(&beat).parts.concat(),
         frame(vec![floe_shard::peer::PeerMessage::Raft { shard, epoch, message: vote }]),
@@ -186,26 +186,26 @@ fn what_a_client_may_not_send_ends_its_connection_and_nothing_else() {
         }]),
         encode_info(&Info::Status(floe::NodeStatus::default())).unwrap(),
         vec![0xFF; 4096],
-        spoiled,
+        corrupted,
     ];
     for (at, bytes) in bad.iter().enumerate() {
-        let mut socket = greeted(address);
+        let mut socket = connect_raw(address);
         socket.write_all(bytes).unwrap();
         assert!(is_closed(socket), "kind {at} of bad bytes ends the connection");
         assert_eq!(client.get_blocking("key").unwrap().as_deref(), Some(&b"value"[..]));
     }
     let refused: u64 = cluster.engines().map(|engine| engine.metrics().messages_refused).sum();
-    assert_eq!(refused, 0, "none of it came as far as a replica");
-    let mut socket = greeted(address);
+    assert_eq!(refused, 0, "no bad frame may reach a replica");
+    let mut socket = connect_raw(address);
     socket.write_all(&good).unwrap();
     socket.read_exact(&mut [0; 32]).unwrap();
 }
 
 #[test]
-fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
+fn client_beyond_clients_max_is_rejected_until_a_slot_frees() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
-    let held = [greeted(address), greeted(address)];
+    let held = [connect_raw(address), connect_raw(address)];
     // The node counts a client shortly after it accepts the hello, and before it responds to any request. So wait for a
     // response on each connection.
     for mut socket in &held {
@@ -224,7 +224,10 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
         error.contains("too many clients: node 1 serves 2") && error.contains("`clients_max`"),
         "{error}"
     );
-    assert!(!error.contains("check that `floe node` runs"), "it is: {error}");
+    assert!(
+        !error.contains("check that `floe node` runs"),
+        "the node is running, so this advice is wrong: {error}"
+    );
     drop(held);
     let until = Instant::now() + GUARD;
     while let Err(error) = Client::connect(&[address]) {
@@ -233,12 +236,12 @@ fn clients_beyond_the_bound_are_refused_by_name_until_another_one_goes() {
 }
 
 #[test]
-fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
+fn idle_clients_do_not_lock_out_administrators() {
     let cluster = cluster_with(1, |node| node.set("clients_max", 2));
     let address = cluster.address(1);
     // These send the same hello as clients of older builds and the commands do, which the node accepts beyond its
     // limit.
-    let held: Vec<_> = (0..50).map(|_| greeted(address)).collect();
+    let held: Vec<_> = (0..50).map(|_| connect_raw(address)).collect();
     for socket in &held {
         socket.set_nonblocking(true).unwrap();
     }
@@ -246,7 +249,7 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
     let until = Instant::now() + GUARD;
     // Two connections may read and write rows, and eight spare ones are kept for administration.
     while held.iter().filter(|socket| is_closed(socket)).count() < 40 {
-        assert!(Instant::now() < until, "each newcomer takes the place of one that is silent");
+        assert!(Instant::now() < until, "each new connection must evict an idle one");
     }
     let admitted = floe().args(["admit", "1", "--endpoints", address]).output().unwrap();
     assert!(admitted.status.success(), "{admitted:?}");
@@ -258,25 +261,25 @@ fn idle_clients_dont_lock_out_who_looks_after_the_cluster() {
     assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("too many clients")), "{error}");
     drop(held);
     while let Err(error) = client.put_blocking("k", "v") {
-        assert!(Instant::now() < until, "there is room now: {error}");
+        assert!(Instant::now() < until, "a slot is free now: {error}");
     }
 }
 
 #[test]
-fn a_node_that_stops_tells_its_clients_that_it_takes_nothing_more() {
+fn stopping_node_sends_farewell_to_clients() {
     let mut cluster = cluster(1);
-    let mut socket = greeted(cluster.address(1));
-    let stops = thread::spawn(move || cluster.stop(1));
+    let mut socket = connect_raw(cluster.address(1));
+    let stopper = thread::spawn(move || cluster.stop(1));
     let farewell = floe_core::protocol::control::ControlMessage::Farewell.encode().unwrap();
-    let mut said = vec![0; farewell.len()];
-    socket.read_exact(&mut said).expect("it says something before it closes the connection");
-    assert_eq!(said, farewell);
+    let mut received = vec![0; farewell.len()];
+    socket.read_exact(&mut received).expect("the node must send a farewell before it closes the connection");
+    assert_eq!(received, farewell);
     drop(socket);
-    stops.join().unwrap();
+    stopper.join().unwrap();
 }
 
 #[test]
-fn a_node_tells_how_it_stands_and_a_wrong_address_what_to_do() {
+fn status_lists_replicas_and_connect_error_gives_advice() {
     let mut cluster = cluster(3);
     let client = Client::connect(&cluster.addresses()).unwrap();
     assert!(keys(64).all(|key| client.put_blocking(key, "value").is_ok()));

@@ -13,14 +13,14 @@ use std::path::Path;
 const SETTINGS: &str = "--set cores=1 --set timeout=600s";
 
 /// Grows a cluster to `count` nodes, and waits until each has a replica of every shard. Also returns the addresses.
-fn grown(dir: &Path, count: usize) -> (Processes, Vec<String>) {
+fn grow_cluster(dir: &Path, count: usize) -> (Processes, Vec<String>) {
     let mut nodes = Processes::new(dir);
     add_new(&mut nodes, &format!("--set shards=2 --set replication={count}")).start();
     for _ in 1..count {
         nodes.add_joining(SETTINGS).start();
     }
     let at = nodes.addresses();
-    await_cluster(&client_at(&at[0]), |it| it.is_settled && it.under_replicated == 0);
+    await_cluster(&client_at(&at[0]), |status| status.is_settled && status.under_replicated == 0);
     (nodes, at)
 }
 
@@ -35,36 +35,40 @@ fn start_at(node: &mut Node, address: &str) {
 }
 
 /// Waits until the node at this address has replicas, and all of them are healthy and know a leader.
-fn await_part(at: &str) {
-    await_that("the node takes part", || {
+fn await_participating(at: &str) {
+    await_that("the node is participating", || {
         let shards = ask_status(at, GUARD).unwrap().shards;
         !shards.is_empty() && shards.iter().all(|shard| shard.leader > 0 && shard.fault.is_empty())
     });
 }
 
 #[test]
-fn a_node_that_has_lost_its_directory_joins_anew_at_its_old_address() {
+fn wiped_node_joins_with_new_id_at_its_old_address() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     start_at(nodes.add_joining(SETTINGS), &at[2]);
-    await_that("it is mistaken for node 3", || nodes[1].log().contains("n4 answers at this address"));
+    await_that("node 1 finds another node at the address of node 3", || {
+        nodes[1].log().contains("n4 answers at this address")
+    });
     client_at(&at[0]).drain(floe::NodeId(3)).wait().unwrap();
-    await_cluster(&client_at(&at[0]), |it| it.nodes[2].state == NodeState::Gone);
-    await_part(&at[2]);
+    await_cluster(&client_at(&at[0]), |status| status.nodes[2].state == NodeState::Gone);
+    await_participating(&at[2]);
 }
 
 #[test]
-fn nodes_that_swap_their_addresses_take_part() {
+fn nodes_keep_working_after_swapping_addresses() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     next_round(&client_at(&at[0]), 0);
     nodes.kill(&[2, 3]);
     start_at(&mut nodes[2], &at[2]);
-    await_that("it is mistaken for node 3", || nodes[1].log().contains("n2 answers at this address"));
+    await_that("node 1 finds another node at the address of node 3", || {
+        nodes[1].log().contains("n2 answers at this address")
+    });
     start_at(&mut nodes[3], &at[1]);
     for at in at.iter() {
-        await_part(at);
+        await_participating(at);
     }
     next_round(&client_at(&at[0]), 1);
 }
@@ -72,14 +76,14 @@ fn nodes_that_swap_their_addresses_take_part() {
 /// An outdated copy of node 3's data directory is started at another address. The copy must be rejected, and the
 /// cluster must keep the original's address for node 3.
 #[test]
-fn a_copy_that_is_refused_takes_no_address_from_its_original() {
+fn rejected_directory_copy_does_not_take_over_original_address() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 3);
+    let (mut nodes, at) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     let elsewhere = nodes.add_joining(SETTINGS).address.clone();
     copy_dir(&nodes[3].data, &nodes[4].data);
     nodes[3].start();
-    await_part(&at[2]);
+    await_participating(&at[2]);
     nodes[3].kill();
     // These restarts give the copy a higher boot epoch than the original will have.
     for _ in 0..4 {
@@ -90,8 +94,10 @@ fn a_copy_that_is_refused_takes_no_address_from_its_original() {
     });
     nodes[4].kill();
     nodes[3].start();
-    await_part(&at[2]);
-    await_that("its address counts", || ask_map(&at[0], GUARD).unwrap().addresses == at);
+    await_participating(&at[2]);
+    await_that("the cluster lists the address of the original", || {
+        ask_map(&at[0], GUARD).unwrap().addresses == at
+    });
 
     nodes[4].options += " --recheck";
     nodes[4].start();
@@ -99,9 +105,9 @@ fn a_copy_that_is_refused_takes_no_address_from_its_original() {
 }
 
 #[test]
-fn a_node_that_an_earlier_release_has_shut_out_is_let_in_again_with_its_data() {
+fn recheck_readmits_node_excluded_by_earlier_release() {
     let dir = temp_dir();
-    let (mut nodes, at) = grown(dir.path(), 2);
+    let (mut nodes, at) = grow_cluster(dir.path(), 2);
     next_round(&client_at(&at[0]), 0);
     nodes[2].kill();
     // Set the first bit of the flags, as that release did when it shut a node out.
@@ -116,14 +122,14 @@ fn a_node_that_an_earlier_release_has_shut_out_is_let_in_again_with_its_data() {
     assert!(notice.contains("`--recheck`"), "{notice}");
     nodes[2].options += " --recheck";
     nodes[2].start();
-    await_part(&at[1]);
+    await_participating(&at[1]);
     next_round(&client_at(&at[0]), 1);
 }
 
 #[test]
-fn a_node_of_another_cluster_at_a_dead_address_is_neither_believed_nor_blamed() {
+fn foreign_node_at_dead_nodes_address_is_neither_used_nor_reported_faulty() {
     let dir = temp_dir();
-    let (mut nodes, a) = grown(dir.path(), 3);
+    let (mut nodes, a) = grow_cluster(dir.path(), 3);
     nodes[3].kill();
     start_at(add_new(&mut nodes, "--set shards=2"), &a[2]);
     for endpoints in [&a[..1], &[a[2].clone(), a[0].clone(), a[1].clone()]] {
@@ -133,22 +139,31 @@ fn a_node_of_another_cluster_at_a_dead_address_is_neither_believed_nor_blamed() 
         }
         assert_eq!(client.scan_blocking(ScanOptions::default()).unwrap().len(), 256);
     }
-    assert_eq!(client_at(&a[2]).scan_blocking(ScanOptions::default()).unwrap().len(), 0, "rows went astray");
+    assert_eq!(
+        client_at(&a[2]).scan_blocking(ScanOptions::default()).unwrap().len(),
+        0,
+        "rows were written to the other cluster"
+    );
     let split = Client::connect(&a[1..]).err();
     assert!(matches!(split, Some(ConnectError::SeveralClusters(_))), "{split:?}");
 
     let status = run_line(&format!("{},{},{}", a[2], a[0], a[1]), "status");
-    let said = String::from_utf8_lossy(&status.stdout);
-    assert!(said.contains("node 1 of another cluster") && !said.contains("FAULTY"), "{status:?}");
-    assert!(!run_line(&a[0], "tune set leases=false").status.success(), "the stranger is tuned");
-    await_that("it is dialed", || nodes[2].log().contains("reached n1 of another cluster"));
+    let output = String::from_utf8_lossy(&status.stdout);
+    assert!(output.contains("node 1 of another cluster") && !output.contains("FAULTY"), "{status:?}");
+    assert!(
+        !run_line(&a[0], "tune set leases=false").status.success(),
+        "the node of the other cluster must not be tuned"
+    );
+    await_that("node 2 dials the node of the other cluster", || {
+        nodes[2].log().contains("reached n1 of another cluster")
+    });
     for at in &a {
         assert_eq!(ask_notice(at, GUARD).unwrap(), None);
     }
 }
 
 #[test]
-fn a_client_stays_with_its_cluster_when_its_only_node_is_founded_anew() {
+fn client_ignores_new_cluster_at_its_nodes_address() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     add_new(&mut nodes, "").start();
@@ -166,7 +181,7 @@ fn a_client_stays_with_its_cluster_when_its_only_node_is_founded_anew() {
 }
 
 #[test]
-fn a_directory_that_is_told_to_join_another_cluster_says_so() {
+fn node_warns_if_join_address_belongs_to_another_cluster() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     for _ in 1..=2 {
@@ -174,11 +189,13 @@ fn a_directory_that_is_told_to_join_another_cluster_says_so() {
     }
     nodes[2].options = format!("--join {} {SETTINGS}", nodes[1].address);
     nodes[2].start();
-    await_that("it says so", || nodes[2].log().contains("its directory belongs to another cluster"));
+    await_that("the node logs the mismatch", || {
+        nodes[2].log().contains("its directory belongs to another cluster")
+    });
 }
 
 #[test]
-fn a_node_that_waits_to_join_ends_on_ctrl_c() {
+fn node_waiting_to_join_exits_on_sigint() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     let silent = TcpListener::bind(address()).unwrap();
@@ -186,24 +203,26 @@ fn a_node_that_waits_to_join_ends_on_ctrl_c() {
     node.begin();
     let _waits = silent.accept().unwrap();
     node.signal("INT");
-    node.await_line("stopped before it started serving (SIGINT)");
-    assert!(node.await_end().1.success());
+    node.await_line("stopped before it served (SIGINT)");
+    assert!(node.await_exit().1.success());
 }
 
 #[test]
-fn a_node_does_not_ask_itself_to_join() {
+fn node_skips_own_address_when_joining() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     let own = nodes.add(SETTINGS).address.clone();
     nodes[1].options += &format!(" --join {own},{}", own.replace("127.0.0.1", "localhost"));
     nodes[1].log_filter = "info";
     nodes[1].begin();
-    await_that("it says why it waits", || nodes[1].log().contains("that is this node's own address"));
+    await_that("the node logs why it is waiting", || {
+        nodes[1].log().contains("that is this node's own address")
+    });
     assert!(!nodes[1].log().contains("no complete hello"), "{}", nodes[1].log());
 }
 
 #[test]
-fn a_node_prints_the_address_that_it_has_bound() {
+fn node_prints_actual_port_when_listening_on_port_zero() {
     let dir = temp_dir();
     let mut nodes = Processes::new(dir.path());
     add_new(&mut nodes, "").address = "localhost:0".into();

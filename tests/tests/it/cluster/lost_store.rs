@@ -12,10 +12,15 @@ use std::time::Instant;
 /// Writes this round's rows across the whole key space, and checks the rows of all rounds so far.
 fn write_and_read(cluster: &Processes, round: u8) {
     let client = cluster.client();
-    for first in 0..=255 {
-        // A write that was in flight to a killed node has an unknown outcome. These writes are safe to repeat.
-        while let Err(error) = client.put_blocking([first, round], [round; 300]) {
-            assert!(!error.is_surely_not_done(), "{first} of round {round}: {error}");
+    let put = |first: u8| client.put([first, round], [round; 300]);
+    for firsts in Vec::from_iter(0..=u8::MAX).chunks(16) {
+        let calls = Vec::from_iter(firsts.iter().map(|&first| (first, put(first))));
+        for (first, mut call) in calls {
+            // A write that was in flight to a killed node has an unknown outcome. These writes are safe to repeat.
+            while let Err(error) = call.wait() {
+                assert!(!error.is_surely_not_done(), "{first} of round {round}: {error}");
+                call = put(first);
+            }
         }
     }
     let rows = client.scan_blocking(ScanOptions::default()).unwrap();
@@ -24,7 +29,7 @@ fn write_and_read(cluster: &Processes, round: u8) {
 }
 
 #[test]
-fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_back() {
+fn wiped_node_is_rejected_until_evicted_and_admitted() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 16");
     write_and_read(&cluster, 0);
@@ -36,7 +41,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
             ["a different data directory", "floe evict 3", "floe admit 3"]
                 .map(|part| cluster[node].log().contains(part))
         };
-        await_that("its peers say what to do", || said() == [true; 3]);
+        await_that("the peers log what to do", || said() == [true; 3]);
         let early = ask_to_forget_store(&cluster[node].address, NodeId(3), GUARD).unwrap_err();
         assert!(early.contains("has node 3 as a member of shard"), "{early}");
     }
@@ -53,7 +58,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
     let status = cluster.fails(&["status"]);
     assert!(status.contains(lost.trim_end()), "{status}");
     let lost = cluster[3].status();
-    assert!(lost.shards.is_empty(), "it founds nothing by itself: {lost:?}");
+    assert!(lost.shards.is_empty(), "the wiped node must not bootstrap any shard: {lost:?}");
     let early = cluster.fails(&["admit", "--patience", "1", "3"]);
     assert!(
         early.contains("node 3 is a member of shard") && early.contains("run `floe evict 3` first"),
@@ -84,8 +89,8 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
     cluster[1].kill();
     write_and_read(&cluster, 3);
     let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
-    for part in ["16 shards are left, and there is no progress", "node 1 doesn't respond at", "start it"] {
-        assert!(refused.contains(part), "two of three can't lose one: {refused}");
+    for part in ["16 shards are left, and there is no progress", "node 1 doesn't answer at", "start it"] {
+        assert!(refused.contains(part), "the eviction must fail while node 1 is down: {refused}");
     }
     assert!(cluster.fails(&["admit", "1"]).contains("start it first"));
     assert!(cluster.fails(&["evict", "9"]).contains("there is no node 9; the cluster's nodes are 1, 2, 3"));
@@ -93,7 +98,7 @@ fn a_node_whose_directory_is_lost_is_refused_and_what_is_said_then_brings_it_bac
 }
 
 #[test]
-fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_brings_it_back() {
+fn node_with_outdated_directory_is_rejected_until_evicted_wiped_and_admitted() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 16");
     let [data, old] = ["3", "old"].map(|name| dir.path().join(name));
@@ -119,8 +124,11 @@ fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_b
         let status = cluster.fails(&["status"]);
         assert!(status.contains("n3 runs on an older copy"), "{status}");
         write_and_read(&cluster, round);
-        let apart = cluster[3].status();
-        assert!(apart.shards.iter().all(|shard| shard.leader == 0), "nobody talks to it: {apart:?}");
+        let isolated = cluster[3].status();
+        assert!(
+            isolated.shards.iter().all(|shard| shard.leader == 0),
+            "no peer may talk to the outdated node: {isolated:?}"
+        );
     }
 
     cluster.says(&["evict", "3"]);
@@ -135,7 +143,7 @@ fn a_node_with_an_older_copy_of_its_directory_is_refused_and_what_is_said_then_b
 /// A node that crashes during an eviction may not have saved the newer registry yet. It then rejects the readmitted
 /// node, without which it cannot reach the meta shard. Split seed 1798858846296 found this.
 #[test]
-fn a_node_whose_registry_predates_an_eviction_gets_a_newer_one_from_the_readmitted_node() {
+fn node_with_outdated_registry_gets_newer_one_from_readmitted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 4");
     write_and_read(&cluster, 0);
@@ -163,7 +171,7 @@ fn a_node_whose_registry_predates_an_eviction_gets_a_newer_one_from_the_readmitt
 }
 
 #[test]
-fn an_eviction_does_not_wait_for_a_node_that_was_evicted_before() {
+fn evict_does_not_wait_for_previously_evicted_node() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 3, "shards = 1");
     await_rest(&cluster.client(), 3);
@@ -175,7 +183,7 @@ fn an_eviction_does_not_wait_for_a_node_that_was_evicted_before() {
 /// Both nodes are voters of the meta shard, so that shard loses its majority when node 2 is wiped. By then, only node 1
 /// has the other shard.
 #[test]
-fn a_node_is_evicted_and_admitted_without_the_meta_shard() {
+fn evict_and_admit_work_without_meta_shard_majority() {
     let dir = temp_dir();
     let mut cluster = Processes::start(dir.path(), 2, "shards = 1");
     let client = cluster.client();

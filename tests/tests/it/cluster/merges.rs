@@ -1,6 +1,6 @@
 //! Tests shard merges on real nodes.
 
-use crate::fixture::{GUARD, Tally, await_cluster, said, temp_dir};
+use crate::fixture::{GUARD, NamedCounters, await_cluster, said, temp_dir};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use floe::machine::Machines;
@@ -19,7 +19,7 @@ pub fn keys(client: &Client) -> Vec<String> {
 }
 
 #[test]
-fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_follows() {
+fn merge_keeps_rows_and_versions_across_restart_and_stale_clients_follow() {
     let (mut cluster, client) = start(3);
     // This is enough data to cause a flush before the split, so that row "n" remains in the left shard's SSTables.
     client.put_blocking("n", vec![7; 300 << 10]).unwrap();
@@ -32,7 +32,9 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
 
     assert!(said(cluster.address(1), "merge m").contains("shard 2 is merged"));
     assert_eq!(keys(&early), ["a", "x"]);
-    await_cluster(&client, |it| it.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1));
+    await_cluster(&client, |status| {
+        status.shards == 1 && cluster.engines().all(|node| node.leaders().len() == 1)
+    });
     for node in 1..=3 {
         cluster.stop(node);
     }
@@ -45,14 +47,14 @@ fn a_merge_keeps_rows_and_versions_over_a_restart_and_a_client_with_an_old_map_f
 }
 
 #[test]
-fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
+fn additions_apply_exactly_once_during_splits_and_merges() {
     let (cluster, client) = start(3);
-    let goes_on = &AtomicBool::new(true);
+    let is_running = &AtomicBool::new(true);
     std::thread::scope(|scope| {
         for (key, client) in [("b", client.clone()), ("h", client.exactly_once()), ("t", cluster.client(2))] {
             let client = client.with_timeout(GUARD);
             scope.spawn(move || {
-                for count in (1..).take_while(|_| goes_on.load(Relaxed)) {
+                for count in (1..).take_while(|_| is_running.load(Relaxed)) {
                     assert_eq!(client.add_blocking(key, 1).unwrap(), count);
                     client
                         .write_across_blocking(WriteBatch::new().add("a", 1).add("z", -1))
@@ -66,21 +68,23 @@ fn no_addition_fails_or_counts_twice_while_shards_split_and_merge() {
             client.split_all_blocking(keys)?;
             keys.iter().try_for_each(|key| client.admin().merge_blocking(key))
         });
-        goes_on.store(false, Relaxed);
+        is_running.store(false, Relaxed);
         changed.unwrap();
     });
     assert_eq!(client.add_blocking("a", 0).unwrap(), -client.add_blocking("z", 0).unwrap());
 }
 
 #[test]
-fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
+fn rejected_merge_names_oversized_shard_or_pin() {
     let (_cluster, client) = start(1);
-    let refusal = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
+    let rejection = |key| client.admin().merge_blocking(key).unwrap_err().to_string();
     client.split_all_blocking(&["g", "m"]).unwrap();
     client.pin(RangePin::range("x", "y")).wait().unwrap();
-    assert!(refusal("x").contains("remove the pin first"));
-    (0..3).for_each(|row| _ = client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap());
-    assert!(refusal("g").contains("the right side, shard"));
+    assert!(rejection("x").contains("remove the pin first"));
+    for row in 0..3 {
+        client.put_blocking(format!("h{row}"), vec![7; 3 << 20]).unwrap();
+    }
+    assert!(rejection("g").contains("the right side, shard"));
     client.delete_range_blocking("h1".."i").unwrap();
     client.admin().merge_blocking("g").unwrap();
 
@@ -88,35 +92,37 @@ fn a_refusal_names_the_side_that_is_too_large_or_the_pin() {
     let mut policy = client.cluster().wait().unwrap().policy;
     policy.split_bytes = 2 << 20;
     client.set_policy(policy).wait().unwrap();
-    assert!(refusal("m").contains("the left side, shard 1, is too large"));
+    assert!(rejection("m").contains("the left side, shard 1, is too large"));
     client.split_blocking("h").unwrap();
     let bytes = |at: usize| client.explain(client.shards()[at].0).wait().unwrap().bytes;
     await_cluster(&client, |_| bytes(0) < 2 << 20 && bytes(1) >= 2 << 20);
-    let said = refusal("h");
+    let said = rejection("h");
     assert!(said.contains("the right side") && said.contains("would split again"), "{said}");
     assert_eq!(keys(&client), ["h0"]);
 }
 
 #[test]
-fn idle_shards_merge_by_themselves_but_not_across_a_boundary_that_was_made_by_hand() {
+fn idle_shards_merge_automatically_except_at_manual_boundaries() {
     let (mut cluster, client) = start(1);
     said(cluster.address(1), "balance --split-size 1");
     client.split_blocking("m").unwrap();
-    (0..60).for_each(|row| _ = client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap());
-    await_cluster(&client, |it| it.shards >= 4);
+    for row in 0..60 {
+        client.put_blocking(format!("x{row:02}"), vec![7; 50 << 10]).unwrap();
+    }
+    await_cluster(&client, |status| status.shards >= 4);
     cluster.restart(1).unwrap();
     assert!(said(cluster.address(1), "balance --split-size 512 --merge-after 1").contains("merge after 1 s"));
-    await_cluster(&client, |it| it.shards <= 2 && it.is_settled);
+    await_cluster(&client, |status| status.shards <= 2 && status.is_settled);
     assert_eq!(Vec::from_iter(client.shards().iter().map(|(shard, _)| shard.0)), [1, 2]);
     assert_eq!(keys(&client).len(), 60);
 }
 
 #[test]
-fn a_custom_machine_merges_only_if_it_says_how() {
+fn custom_machine_shards_merge_only_if_it_implements_merge() {
     for has_files in [false, true] {
         let dir = temp_dir();
         let open = |merges: bool| {
-            let machines = Machines::new(|_| Tally::default()).with_splits();
+            let machines = Machines::new(|_| NamedCounters::default()).with_splits();
             let machines = if merges { machines.with_merges() } else { machines };
             let machines = if has_files { machines.with_files(dir.path().join("tally")) } else { machines };
             let engine =
@@ -129,11 +135,11 @@ fn a_custom_machine_merges_only_if_it_says_how() {
                 client.split_blocking("m").unwrap();
             }
             assert_eq!(["a", "x"].map(|name| client.execute_blocking(name, name).unwrap().reply), [sum; 2]);
-            let refusal = client.admin().merge_blocking("m").err().map(|error| error.to_string());
+            let rejection = client.admin().merge_blocking("m").err().map(|error| error.to_string());
             assert_eq!(
-                refusal.as_ref().map(|it| it.contains("does not implement `merge`")),
+                rejection.as_ref().map(|reason| reason.contains("does not implement `merge`")),
                 (!merges).then_some(true),
-                "{refusal:?}"
+                "{rejection:?}"
             );
             assert_eq!(client.query_blocking("x", "").unwrap(), sum);
         }

@@ -3,7 +3,8 @@
 
 use crate::data::watches::Mirror;
 use crate::fixture::{
-    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, temp_dir,
+    Processes, await_cluster, await_rest, client_at, eventually, holds, run_line, said, side_by_side,
+    temp_dir,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +19,7 @@ const PAGE: &str = include_str!("../../../../docs/src/recovery.md");
 const CORES: &str = "--set cores=2";
 
 /// Grows a cluster with eight shards from node 1, and returns it with a client of that node.
-fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
+fn grow_cluster(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
     let mut nodes = Processes::new(dir);
     nodes.add(&format!("--new --set shards=8 --set replication={replication} {CORES}")).start();
     nodes[1].options = format!("--join {} {CORES}", nodes[1].address);
@@ -31,7 +32,7 @@ fn grown(dir: &Path, count: usize, replication: usize) -> (Processes, Client) {
 }
 
 /// Runs a command against node 1, and returns its exit status and its combined output.
-fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
+fn run_on_first(nodes: &Processes, line: &str) -> (Option<i32>, String) {
     let Output { status, stdout, stderr } = run_line(&nodes[1].address, line);
     (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
 }
@@ -40,10 +41,13 @@ fn outcome(nodes: &Processes, line: &str) -> (Option<i32>, String) {
 fn await_applied(nodes: &Processes) {
     let replicas = || nodes.running().flat_map(|node| node.status().shards);
     let mut committed = BTreeMap::new();
-    for it in replicas() {
-        committed.insert(it.shard, it.commit.max(*committed.get(&it.shard).unwrap_or(&0)));
+    for replica in replicas() {
+        let highest = committed.entry(replica.shard).or_insert(0);
+        *highest = replica.commit.max(*highest);
     }
-    await_cluster(&client_at(&nodes[1].address), |_| replicas().all(|it| it.commit >= committed[&it.shard]));
+    await_cluster(&client_at(&nodes[1].address), |_| {
+        replicas().all(|replica| replica.commit >= committed[&replica.shard])
+    });
 }
 
 /// Returns keys that cover all eight shards.
@@ -51,44 +55,58 @@ fn rows() -> impl Iterator<Item = [u8; 2]> {
     (0..=255).step_by(8).map(|first| [first, 1])
 }
 
+/// Returns one `--found-empty` option for each run of adjacent shards in `missing`.
+fn found_empty_options(missing: &[Descriptor]) -> String {
+    let mut options = String::new();
+    for descriptor in missing {
+        let continues_run = missing.iter().any(|left| left.shard.0 + 1 == descriptor.shard.0);
+        if !continues_run {
+            let start = String::from_iter(descriptor.range.start.iter().map(|byte| format!("\\x{byte:02x}")));
+            options += &format!(" --found-empty={start}");
+        }
+    }
+    options
+}
+
 /// Kills the `lost` nodes of a cluster of `count` under load, recovers it, and adds replacement nodes. Versions must
 /// keep increasing, and a row must survive exactly if its shard had a voter that survived.
 fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&Processes)) {
     let dir = temp_dir();
-    let goes_on = AtomicBool::new(true);
-    let (mut nodes, client) = grown(dir.path(), count, 3);
-    let is_kept = |it: &Descriptor| {
-        client.explain(it.shard).wait().unwrap().voters.iter().any(|&it| !lost.contains(&(it as usize)))
+    let is_running = AtomicBool::new(true);
+    let (mut nodes, client) = grow_cluster(dir.path(), count, 3);
+    let is_kept = |descriptor: &Descriptor| {
+        client
+            .explain(descriptor.shard)
+            .wait()
+            .unwrap()
+            .voters
+            .iter()
+            .any(|&voter| !lost.contains(&(voter as usize)))
     };
     let (kept, missing): (Vec<_>, Vec<_>) =
         floe_shard::pre_split(&[floe::NodeId(1)], 8, 1).into_iter().partition(is_kept);
     said(&nodes[1].address, "ttl logs/ 1d");
-    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    for key in rows() {
+        client.put_blocking(key, "before").unwrap();
+    }
     await_applied(&nodes);
     let versions = std::thread::scope(|scope| {
-        let hasty = client.with_timeout(Duration::from_secs(1));
-        let goes_on = &goes_on;
+        let impatient = client.with_timeout(Duration::from_secs(1));
+        let is_running = &is_running;
         let keys =
-            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| goes_on.load(Relaxed));
+            (0..=255).step_by(32).map(|first| [first, 2]).cycle().take_while(|_| is_running.load(Relaxed));
         let load = scope.spawn(move || {
-            BTreeMap::from_iter(keys.filter_map(|key| Some((key, hasty.put_blocking(key, "load").ok()?))))
+            BTreeMap::from_iter(keys.filter_map(|key| Some((key, impatient.put_blocking(key, "load").ok()?))))
         });
         await_cluster(&client, |_| client.get_blocking([224, 2]).unwrap().is_some());
         nodes.kill(lost);
-        goes_on.store(false, Relaxed);
+        is_running.store(false, Relaxed);
         load.join().unwrap()
     });
     before_recovery(&nodes);
 
     let names = Vec::from_iter(lost.iter().map(usize::to_string)).join(",");
-    let empty = String::from_iter(
-        missing.iter().filter(|it| missing.iter().all(|left| left.shard.0 + 1 != it.shard.0)).map(|it| {
-            format!(
-                " --found-empty={}",
-                String::from_iter(it.range.start.iter().map(|byte| format!("\\x{byte:02x}")))
-            )
-        }),
-    );
+    let empty = found_empty_options(&missing);
     let lines =
         Vec::from_iter(PAGE.lines().filter_map(|line| line.strip_prefix("$ floe recover --lost 2,3")));
     let [plan, done] = <[_; 2]>::try_from(lines).unwrap().map(|rest| {
@@ -106,7 +124,8 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
             .all(|(key, version)| client.exactly_once().put_blocking(key, "after").unwrap() > version)
     );
 
-    holds(outcome(&nodes, "ttl").1, |it| it.starts_with("no rows expire") && it.contains("logs/")).unwrap();
+    holds(run_on_first(&nodes, "ttl").1, |text| text.starts_with("no rows expire") && text.contains("logs/"))
+        .unwrap();
     // The ban on the lost nodes survives a crash, and a lost node that returns does no harm.
     nodes.kill(&[1]);
     for node in [1, lost[0]] {
@@ -116,53 +135,51 @@ fn lose_and_recover(count: usize, lost: &[usize], before_recovery: impl FnOnce(&
         nodes.add_joining(CORES).start();
     }
     let client = client_at(&nodes[1].address);
-    await_cluster(&client, |it| {
-        it.is_settled
-            && it.under_replicated == 0
-            && it.nodes.iter().all(|it| it.state == NodeState::Up || it.replicas == 0)
+    await_cluster(&client, |status| {
+        status.is_settled
+            && status.under_replicated == 0
+            && status.nodes.iter().all(|node| node.state == NodeState::Up || node.replicas == 0)
     });
     let cluster = client.cluster().wait().unwrap();
     assert!(cluster.nodes.last().unwrap().node > 1000 && cluster.next_shard >= 50_000, "{cluster:?}");
     assert_eq!(cluster.node(lost[0] as u64).unwrap().state, NodeState::Gone);
     for key in rows() {
-        let has_survived = kept.iter().any(|it| it.range.contains(&key));
+        let has_survived = kept.iter().any(|descriptor| descriptor.range.contains(&key));
         assert_eq!(client.get_blocking(key).unwrap().is_some(), has_survived, "{key:?}");
     }
 }
 
+/// Checks the errors for wrong lists of lost nodes, and waits until `floe status` suggests the right one.
+fn check_advice_for_nodes_2_and_3(nodes: &Processes) {
+    assert!(
+        run_on_first(nodes, "recover --lost 2")
+            .1
+            .contains("node 3 doesn't answer: start it, or name it as lost")
+    );
+    assert!(run_on_first(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
+    assert!(run_on_first(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
+    let suggests_recovery = |_| {
+        std::thread::sleep(Duration::from_secs(1));
+        run_on_first(nodes, "status").1.contains("`floe recover --lost 2,3`")
+    };
+    assert!((0..90).any(suggests_recovery));
+}
+
 #[test]
-fn two_of_three_nodes_are_lost_and_status_points_the_way() {
-    lose_and_recover(3, &[2, 3], |nodes| {
-        assert!(
-            outcome(nodes, "recover --lost 2")
-                .1
-                .contains("node 3 doesn't answer: start it, or name it as lost")
-        );
-        assert!(outcome(nodes, "recover --lost 1,2,3").1.contains("node 1 answers"));
-        assert!(outcome(nodes, "recover --lost 2,3,9").1.contains("there is no node 9"));
-        let points = |_| {
-            std::thread::sleep(Duration::from_secs(1));
-            outcome(nodes, "status").1.contains("`floe recover --lost 2,3`")
-        };
-        assert!((0..90).any(points));
+fn cluster_recovers_from_lost_majority_and_status_suggests_the_command() {
+    // The status suggests a recovery only after 30 s, which leaves time for the other cases.
+    side_by_side([2, 3, 5], |nodes| match nodes {
+        2 => lose_and_recover(2, &[2], |_| {}),
+        3 => lose_and_recover(3, &[2, 3], check_advice_for_nodes_2_and_3),
+        _ => lose_and_recover(5, &[2, 4, 5], |_| {}),
     });
 }
 
 #[test]
-fn three_of_five_nodes_are_lost() {
-    lose_and_recover(5, &[2, 4, 5], |_| {});
-}
-
-#[test]
-fn one_of_two_nodes_is_lost() {
-    lose_and_recover(2, &[2], |_| {});
-}
-
-#[test]
-fn a_mirror_gives_up_what_a_recovery_has_lost() {
+fn watch_reports_gap_for_writes_lost_in_recovery() {
     let dir = temp_dir();
     let mut mirror = Mirror::default();
-    let (mut nodes, client) = grown(dir.path(), 3, 3);
+    let (mut nodes, client) = grow_cluster(dir.path(), 3, 3);
     client.put_blocking("kept", "1").unwrap();
     mirror.catch_up(&client);
     await_applied(&nodes);
@@ -178,13 +195,13 @@ fn a_mirror_gives_up_what_a_recovery_has_lost() {
     let client = client_at(&nodes[1].address);
     assert_eq!(client.get_blocking("lost").unwrap(), None);
     mirror.catch_up(&client);
-    assert!(mirror.gaps.iter().any(|it| it.contains(b"lost")), "{:?}", mirror.gaps);
+    assert!(mirror.gaps.iter().any(|gap| gap.contains(b"lost")), "{:?}", mirror.gaps);
 }
 
 #[test]
-fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
+fn range_without_surviving_replica_is_recreated_only_on_request() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
     said(&nodes[1].address, "balance --mode off");
     for _ in 0..2 {
         nodes.add_joining(CORES).start();
@@ -193,23 +210,23 @@ fn a_range_that_nobody_has_is_founded_only_when_it_is_named() {
     said(&nodes[1].address, "move 1 --from 1 --to 2");
     let version = client.put_blocking("\x01", "lost").unwrap();
     nodes.kill(&[3]);
-    assert!(outcome(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
+    assert!(run_on_first(&nodes, "recover --lost 3 --accept-loss").1.contains("no majority is lost"));
     nodes[3].start();
     nodes.kill(&[2]);
-    let (status, text) = outcome(&nodes, "recover --lost 2 --accept-loss");
+    let (status, text) = run_on_first(&nodes, "recover --lost 2 --accept-loss");
     assert!(status == Some(1) && text.contains("unless you add --found-empty \"\""), "{text}");
     said(&nodes[1].address, "recover --lost 2 --accept-loss --found-empty=");
     assert_eq!(client.get_blocking("\x01").unwrap(), None);
     assert!(client.put_blocking("\x01", "anew").unwrap() > version);
-    await_cluster(&client, |it| {
-        it.is_settled && it.shards == 8 && client.explain(ShardId(1)).wait().is_err()
+    await_cluster(&client, |status| {
+        status.is_settled && status.shards == 8 && client.explain(ShardId(1)).wait().is_err()
     });
 }
 
 #[test]
-fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
+fn versions_keep_increasing_when_restored_range_is_lost_twice() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 1, 1);
+    let (mut nodes, client) = grow_cluster(dir.path(), 1, 1);
     let endpoint = nodes[1].address.clone();
     said(&endpoint, "balance --mode off");
     for _ in 0..3 {
@@ -237,15 +254,17 @@ fn a_restored_range_that_is_lost_twice_never_lowers_its_versions() {
         let next = client.put_blocking("\x01", "recreated").unwrap();
         assert!(next > version, "{next} follows {version}");
         version = next;
-        await_cluster(&client, |it| it.is_settled && it.under_replicated == 0);
+        await_cluster(&client, |status| status.is_settled && status.under_replicated == 0);
     }
 }
 
 #[test]
-fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
+fn lost_meta_shard_is_rebuilt_from_registry_copy() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 4, 4);
-    rows().for_each(|key| _ = client.put_blocking(key, "before").unwrap());
+    let (mut nodes, client) = grow_cluster(dir.path(), 4, 4);
+    for key in rows() {
+        client.put_blocking(key, "before").unwrap();
+    }
     await_applied(&nodes);
     let voters = client.explain(ShardId(0)).wait().unwrap().voters;
     nodes.kill(&Vec::from_iter(voters.iter().map(|&node| node as usize)));
@@ -255,8 +274,8 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
     nodes.add(&format!("--join {survivor} {CORES}")).start();
     let client = client_at(&survivor);
     client.split_blocking("m").unwrap();
-    await_cluster(&client, |it| {
-        it.shards == 9 && it.nodes.last().is_some_and(|it| it.node > 1000 && it.replicas == 9)
+    await_cluster(&client, |status| {
+        status.shards == 9 && status.nodes.last().is_some_and(|node| node.node > 1000 && node.replicas == 9)
     });
     assert!(rows().all(|key| client.get_blocking(key).unwrap().is_some()));
 }
@@ -264,16 +283,16 @@ fn a_meta_shard_that_nobody_has_begins_anew_from_a_copy_of_the_registry() {
 /// Node 2 is down while shard 1 splits, and all replicas of the child are then lost. Node 2's replica of the parent
 /// still has the child's rows, so the recovery must take them from there.
 #[test]
-fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
+fn lost_child_shard_is_recovered_from_replica_that_missed_the_split() {
     let dir = temp_dir();
-    let (mut nodes, client) = grown(dir.path(), 6, 5);
+    let (mut nodes, client) = grow_cluster(dir.path(), 6, 5);
     let shard = ShardId(1);
     let endpoint = nodes[1].address.clone();
     let voters = || client.explain(shard).wait().unwrap().voters;
-    let shift = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
+    let move_replica = |from: u64, to: u64| said(&endpoint, &format!("move 1 --from {from} --to {to}"));
     said(&endpoint, "balance --mode off");
     if voters().contains(&1) {
-        shift(1, (2..).find(|node| !voters().contains(node)).unwrap());
+        move_replica(1, (2..).find(|node| !voters().contains(node)).unwrap());
     }
 
     let version = client.put_blocking([16], "before").unwrap();
@@ -281,12 +300,12 @@ fn the_rows_of_a_lost_child_come_from_a_survivor_that_has_missed_its_split() {
     nodes.kill(&[2]);
     client.split_blocking([8]).unwrap();
     client.exactly_once().put_blocking([4], "after").unwrap();
-    shift(3, 1);
+    move_replica(3, 1);
     // Restart node 1 too, because as a leader it would send a snapshot to node 2, which has to stay behind.
     nodes.kill(&[1, 3, 4, 5, 6]);
     nodes[1].start();
     nodes[2].start();
-    let (_, text) = outcome(&nodes, "recover --lost 3,4,5,6 --accept-loss");
+    let (_, text) = run_on_first(&nodes, "recover --lost 3,4,5,6 --accept-loss");
     assert!(text.contains(r#"shard 1 ("\x08".." \x00") continues from node 2"#), "{text}");
     nodes.kill(&[2]);
     nodes[2].start();

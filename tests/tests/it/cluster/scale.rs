@@ -15,7 +15,7 @@ use self::nodes::{
     start, term_sum,
 };
 use crate::faults::loop_disk::{LoopDisk, with_mounts};
-use crate::fixture::{GUARD, Processes, await_cluster, earlier_floe, said, temp_dir};
+use crate::fixture::{GUARD, Processes, await_cluster, released_floe, said, temp_dir};
 use floe::Client;
 use std::io::Write;
 use std::path::Path;
@@ -36,8 +36,14 @@ fn put_all(client: &Client, mut keys: Vec<Vec<u8>>) {
     let until = Instant::now() + GUARD;
     while !keys.is_empty() {
         assert!(Instant::now() < until, "{} shards accept no writes", keys.len());
-        let mut puts = Vec::from_iter(keys.iter().map(|key| client.put(key, "1"))).into_iter();
-        keys.retain(|_| puts.next().unwrap().wait().is_err());
+        let puts = Vec::from_iter(keys.iter().map(|key| client.put(key, "1")));
+        let mut failed = Vec::new();
+        for (key, put) in keys.into_iter().zip(puts) {
+            if put.wait().is_err() {
+                failed.push(key);
+            }
+        }
+        keys = failed;
     }
 }
 
@@ -50,7 +56,11 @@ fn assert_leaders_even_out(nodes: &Processes, after: &str) {
         let leads = leader_counts(nodes);
         let all: usize = leads.iter().sum();
         let is_even = leads.iter().all(|led| 10 * (3 * led).abs_diff(all) <= all);
-        even_since = even_since.or(Some(begun.elapsed())).filter(|_| is_even);
+        if !is_even {
+            even_since = None;
+        } else if even_since.is_none() {
+            even_since = Some(begun.elapsed());
+        }
         sleep(SECOND);
     }
     let last = leader_counts(nodes);
@@ -60,7 +70,7 @@ fn assert_leaders_even_out(nodes: &Processes, after: &str) {
 
 #[test]
 #[ignore = "timed"]
-fn a_hundred_thousand_shards_start_idle_and_restart() {
+fn hundred_thousand_shards_idle_cheaply_after_start_and_restart() {
     const SHARDS: usize = 100_000;
     let small = temp_dir();
     let dir = temp_dir();
@@ -93,7 +103,7 @@ fn a_hundred_thousand_shards_start_idle_and_restart() {
 
 #[test]
 #[ignore = "timed"]
-fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
+fn ten_thousand_leaderships_fail_over_within_three_seconds() {
     const SHARDS: usize = 30_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
@@ -120,11 +130,11 @@ fn ten_thousand_leaderships_of_a_killed_node_are_taken_over() {
 
 #[test]
 #[ignore = "timed, and needs release 0.2.0"]
-fn ten_thousand_shards_are_upgraded_from_0_2_without_a_failed_request() {
+fn upgrade_of_ten_thousand_shards_from_0_2_fails_no_request() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
-    nodes.start_together(|| earlier_floe("FLOE_0_2"));
+    nodes.start_together(|| released_floe("FLOE_0_2"));
     await_leaders(&nodes, SHARDS);
     let failures = under_load(&connect(&nodes), || {
         for node in NODES {
@@ -138,7 +148,7 @@ fn ten_thousand_shards_are_upgraded_from_0_2_without_a_failed_request() {
 
 #[test]
 #[ignore = "timed"]
-fn leaders_spread_after_a_rolling_restart() {
+fn leaders_rebalance_after_rolling_restart() {
     const SHARDS: usize = 10_000;
     let dir = temp_dir();
     let mut nodes = prepare(dir.path(), SHARDS);
@@ -155,7 +165,7 @@ fn leaders_spread_after_a_rolling_restart() {
 
 #[test]
 #[ignore = "timed"]
-fn leaders_spread_after_an_import_that_splits() {
+fn leaders_rebalance_after_import_splits_shards() {
     let dir = temp_dir();
     let file = dir.path().join("rows.tsv");
     let mut rows = std::io::BufWriter::new(std::fs::File::create(&file).unwrap());
@@ -193,7 +203,7 @@ fn on_disks(dir: &Path) -> ([LoopDisk; 3], Processes) {
 
 #[test]
 #[ignore = "timed"]
-fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
+fn stall_of_all_disks_causes_no_election_or_failed_call() {
     with_mounts(|dir| {
         let (disks, nodes) = on_disks(dir);
         for seconds in [1, 5] {
@@ -201,10 +211,17 @@ fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
             let failures = under_load(&connect(&nodes), || {
                 sleep(2 * SECOND);
                 let stalls = std::thread::scope(|scope| {
-                    disks.each_ref().map(|disk| scope.spawn(|| disk.stall())).map(|it| it.join().unwrap())
+                    disks
+                        .each_ref()
+                        .map(|disk| scope.spawn(|| disk.stall()))
+                        .map(|thread| thread.join().unwrap())
                 });
                 sleep(seconds * SECOND);
-                std::thread::scope(|scope| stalls.into_iter().for_each(|it| _ = scope.spawn(|| drop(it))));
+                std::thread::scope(|scope| {
+                    for stall in stalls {
+                        scope.spawn(|| drop(stall));
+                    }
+                });
                 sleep(2 * SECOND);
             });
             let risen = term_sum(&nodes) - terms;
@@ -216,7 +233,7 @@ fn a_stall_of_all_disks_causes_no_election_and_no_failed_call() {
 
 #[test]
 #[ignore = "timed"]
-fn shards_leave_a_stalled_disk_and_return_afterwards() {
+fn leaderships_leave_stalled_disk_and_return_afterwards() {
     with_mounts(|dir| {
         let (disks, nodes) = on_disks(dir);
         let client = connect(&nodes);

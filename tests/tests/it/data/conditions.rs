@@ -1,6 +1,6 @@
 //! Tests writes whose conditions refer to rows in SSTables.
 
-use crate::fixture::{GUARD, Processes, eventually, holds, temp_dir};
+use crate::fixture::{GUARD, Processes, eventually, holds, put_pipelined, temp_dir};
 use floe::{Call, Client, Config, Engine, Member, NodeId, WriteBatch, WriteError, WriteOutcome};
 use std::collections::VecDeque;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Makes the node flush every few hundred rows.
-fn flushing(mut config: Config) -> Config {
+fn with_frequent_flushes(mut config: Config) -> Config {
     config.flush_log_bytes = 64 << 10;
     config.log_bytes_max = 256 << 10;
     config
@@ -18,16 +18,16 @@ fn row(at: u64) -> String {
     format!("row/{at}")
 }
 
-fn ends(call: Call<WriteOutcome, WriteError>) {
+fn assert_written(call: Call<WriteOutcome, WriteError>) {
     let outcome = call.wait().unwrap();
     assert!(matches!(outcome, WriteOutcome::Written { .. }), "{outcome:?}");
 }
 
 /// Each write has one condition on a key that does not exist, and one on a row that may be in the middle of a flush.
 #[test]
-fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
+fn multi_condition_writes_complete_while_their_rows_are_flushed() {
     let dir = temp_dir();
-    let engine = Engine::open(flushing(Config::embedded(dir.path().join("node")))).unwrap();
+    let engine = Engine::open(with_frequent_flushes(Config::embedded(dir.path().join("node")))).unwrap();
     let client = engine.client().with_timeout(GUARD);
     let value = vec![7; 1024];
     let mut calls = VecDeque::new();
@@ -40,19 +40,21 @@ fn writes_with_several_conditions_end_while_their_rows_are_flushed() {
         }
         calls.push_back(client.write(&batch));
         while calls.len() > 200 {
-            ends(calls.pop_front().unwrap());
+            assert_written(calls.pop_front().unwrap());
         }
     }
-    calls.into_iter().for_each(ends);
+    for call in calls {
+        assert_written(call);
+    }
     engine.shutdown();
 }
 
 /// Corrupts the first block of the largest SSTable. The small ones are avoided because a new cluster's first flushes
 /// may use the older format. That stores the tree's head in a small SSTable, which is read at startup.
-fn damage_first_rows(data: &Path) {
+fn corrupt_first_rows(data: &Path) {
     let table = crate::storage::damage::tables(data)
         .into_iter()
-        .max_by_key(|it| it.metadata().unwrap().len())
+        .max_by_key(|table| table.metadata().unwrap().len())
         .unwrap();
     let mut bytes = fs::read(&table).unwrap();
     bytes[0] ^= 1;
@@ -62,33 +64,31 @@ fn damage_first_rows(data: &Path) {
 /// A write's condition needs a corrupt block of the shard's only replica, so the replica stalls. `floe status`,
 /// `/health` and `/metrics` must all report that, and name the corrupt file.
 #[test]
-fn a_replica_that_can_apply_nothing_any_more_shows_in_status_health_and_metrics() {
+fn stalled_replica_is_reported_by_status_health_and_metrics() {
     let dir = temp_dir();
     let mut cluster = Processes::prepare(dir.path(), 1, "");
     let address = cluster[1].address.clone();
     let data = cluster[1].data.clone();
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
-    let engine = Engine::open(flushing(Config::member(&data, NodeId(1), members))).unwrap();
+    let engine = Engine::open(with_frequent_flushes(Config::member(&data, NodeId(1), members))).unwrap();
     let client = engine.client();
-    for at in 0..2_000 {
-        client.put_blocking(row(at), vec![7; 1024]).unwrap();
-    }
+    put_pipelined(&client, (0..2_000).map(|at| (row(at), vec![7; 1024])));
     // After this, all rows are in one SSTable, and no compaction is due at the next start.
     client.admin().compact_blocking(.., |_| ()).unwrap();
     engine.shutdown();
-    damage_first_rows(&data);
+    corrupt_first_rows(&data);
     cluster[1].with_metrics().start();
     let status = || cluster.run(&["status"]);
-    eventually(|| holds(status(), |it| it.status.success()));
-    eventually(|| holds(cluster[1].page("/health"), |it| it.starts_with("HTTP/1.1 200")));
+    eventually(|| holds(status(), |output| output.status.success()));
+    eventually(|| holds(cluster[1].page("/health"), |page| page.starts_with("HTTP/1.1 200")));
     let client = Client::connect(&[&address]).unwrap().with_timeout(Duration::from_secs(2));
     let mut batch = WriteBatch::new();
     batch.if_equals(row(0), "other").put("a", "b");
     let outcome = client.write(&batch).wait();
     assert!(outcome.is_err(), "{outcome:?}");
-    let said = status();
-    let why = String::from_utf8_lossy(&said.stderr);
-    assert_eq!(said.status.code(), Some(1), "{said:?}");
+    let output = status();
+    let why = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(why.contains("node 1, replicas of shards 1: "), "{why}");
     let health = cluster[1].page("/health");
     assert!(

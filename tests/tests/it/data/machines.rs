@@ -1,6 +1,8 @@
 //! Tests custom state machines on real nodes, through `floe::machine`, `Client::execute` and `Client::query`.
 
-use crate::fixture::{GUARD, Tally, address, await_rest, await_that, client_of, small, temp_dir};
+use crate::fixture::{
+    GUARD, NamedCounters, address, await_rest, await_that, client_of, side_by_side, small, temp_dir,
+};
 use floe::machine::Machines;
 use floe::transport::{Hello, REPLY_LEN};
 use floe::{
@@ -16,7 +18,7 @@ use std::time::Duration;
 
 /// Configures a node in `dir` that snapshots a shard after 64 KiB of commands.
 fn node(dir: &Path, has_files: bool) -> EngineBuilder {
-    let machines = Machines::new(|_| Tally::default()).with_splits();
+    let machines = Machines::new(|_| NamedCounters::default()).with_splits();
     let machines = if has_files { machines.with_files(dir.join("tally")) } else { machines };
     let builder = Engine::builder(dir).state_machine(machines.build()).set("shards", 1).set("cores", 1);
     builder.configure(|config| {
@@ -39,7 +41,9 @@ fn add(client: &Client, name: &str) -> Bytes {
 fn fill_log(client: &Client, name: &str, commands: u32) {
     let client = client.exactly_once();
     let command = format!("{name} {}", "x".repeat(16 << 10));
-    (0..commands).for_each(|_| _ = client.execute_blocking(name, &command).unwrap());
+    for _ in 0..commands {
+        client.execute_blocking(name, &command).unwrap();
+    }
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -47,7 +51,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn commands_and_queries_work_through_every_node_and_follow_a_split() {
+fn commands_and_queries_work_through_every_node_and_follow_splits() {
     let dir = temp_dir();
     let addresses = [address(), address(), address()];
     let nodes = [0, 1, 2].map(|at| founder(dir.path(), &addresses, at, false));
@@ -59,7 +63,8 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
         assert_eq!(executed.reply, count.to_string());
         versions.push(executed.version);
         for consistency in [Consistency::Linearizable, Consistency::LinearizableLocal] {
-            let reads = clients.iter().map(|it| it.with_consistency(consistency).query_blocking("z", ""));
+            let reads =
+                clients.iter().map(|client| client.with_consistency(consistency).query_blocking("z", ""));
             for read in reads {
                 assert_eq!(read.unwrap(), count.to_string());
             }
@@ -82,18 +87,18 @@ fn commands_and_queries_work_through_every_node_and_follow_a_split() {
     let local = alone.client().with_consistency(Consistency::LinearizableLocal);
     assert_eq!(local.query_blocking("z", "").unwrap(), "7");
     drop(others);
-    let hasty = alone.client().with_timeout(Duration::from_millis(200));
-    await_that("without a majority, linearizable queries end", || hasty.query_blocking("z", "").is_err());
+    let impatient = alone.client().with_timeout(Duration::from_millis(200));
+    await_that("without a majority, linearizable queries end", || impatient.query_blocking("z", "").is_err());
     assert_eq!(alone.client().with_consistency(Consistency::ANY_AGE).query_blocking("z", "").unwrap(), "7");
 }
 
 #[test]
-fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
+fn machine_errors_and_oversized_replies_fail_only_that_call() {
     let dir = temp_dir();
     let engine = node(dir.path(), false).listen(address()).open().unwrap();
     for client in [engine.client(), client_of(&engine), client_of(&engine).exactly_once()] {
         let is_refused =
-            |read: ReadError, why: &str| matches!(read, ReadError::Refused(it) if it.contains(why));
+            |read: ReadError, why: &str| matches!(read, ReadError::Refused(reason) if reason.contains(why));
         assert_eq!(client.execute_blocking("a", "a bad"), Err(WriteError::Refused("a bad command".into())));
         assert!(is_refused(client.query_blocking("a", "x").unwrap_err(), "invalid digit"));
         assert!(is_refused(client.get_blocking("a").unwrap_err(), "no rows"));
@@ -116,9 +121,10 @@ fn what_a_machine_refuses_or_makes_too_long_is_an_error_and_the_node_goes_on() {
 }
 
 #[test]
-fn the_built_in_store_refuses_queries() {
+fn built_in_store_rejects_custom_queries() {
     let dir = temp_dir();
-    let engine = Engine::builder(dir.path()).listen(address()).configure(|it| *it = small(it.clone()));
+    let engine =
+        Engine::builder(dir.path()).listen(address()).configure(|config| *config = small(config.clone()));
     let engine = engine.open().unwrap();
     engine.client().put_blocking("a", "1").unwrap();
     for client in [engine.client(), client_of(&engine)] {
@@ -130,7 +136,7 @@ fn the_built_in_store_refuses_queries() {
 }
 
 /// Sends the same exactly-once command on every call, like a client that retries after a lost response.
-fn send_copy(engine: &Engine) -> Answer {
+fn send_duplicate(engine: &Engine) -> Answer {
     let stamp = Some(Stamp { handle: 7, number: u64::MAX / 2, lowest_open: u64::MAX / 2 });
     let command = CommandHead { range_epoch: 1, wants_reply: true, stamp }.join(b"once");
     let request = Request::Write { shard: ShardId(1), command };
@@ -152,28 +158,28 @@ fn send_copy(engine: &Engine) -> Answer {
 }
 
 #[test]
-fn a_repeated_command_returns_its_first_reply_also_after_a_snapshot_and_a_restart() {
-    for has_files in [false, true] {
+fn duplicate_command_returns_first_reply_even_after_snapshot_and_restart() {
+    side_by_side([false, true], |has_files| {
         let dir = temp_dir();
         let open = || node(dir.path(), has_files).listen(address()).open().unwrap();
         let engine = open();
         assert_eq!(client_of(&engine).exactly_once().execute_blocking("a", "a slow").unwrap().reply, "1");
-        let first = send_copy(&engine);
+        let first = send_duplicate(&engine);
         assert!(matches!(&first, Answer::Value(Some(reply)) if reply.value == "1"), "{first:?}");
         assert_eq!(add(&engine.client(), "once"), "2");
-        assert_eq!(send_copy(&engine), first);
+        assert_eq!(send_duplicate(&engine), first);
         fill_log(&engine.client(), "b", 20);
         await_that("the shard is saved", || engine.status().shards[0].flushed > 10);
         drop(engine);
         let engine = open();
         assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 1\nb 20\nonce 2\n");
-        assert_eq!(send_copy(&engine), first);
-    }
+        assert_eq!(send_duplicate(&engine), first);
+    });
 }
 
 #[test]
-fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restart() {
-    for has_files in [false, true] {
+fn follower_state_from_snapshot_survives_split_and_restart() {
+    side_by_side([false, true], |has_files| {
         let dir = temp_dir();
         let addresses = [address(), address(), address()];
         let open = |at| founder(dir.path(), &addresses, at, has_files);
@@ -204,11 +210,11 @@ fn a_follower_catches_up_by_a_snapshot_and_keeps_it_through_a_split_and_a_restar
         for engine in &[0, 1, 2].map(open) {
             assert_eq!([read(engine, "a"), read(engine, "z")], ["a 10\n", "z 61\n"]);
         }
-    }
+    });
 }
 
 #[test]
-fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted() {
+fn machine_with_files_reads_from_disk_and_old_flushes_are_deleted() {
     let dir = temp_dir();
     let open = || node(dir.path(), true).open();
     let shard_dir = dir.path().join("tally/1");
@@ -223,7 +229,7 @@ fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted
     assert_eq!([(); 2].map(|()| client.execute_blocking("a", "a cold").unwrap().reply), ["1", "2"]);
     fill_log(&client, "b", 30);
     await_that("a flush is read", || {
-        client.query_blocking("a", "flushed").is_ok_and(|it| it.starts_with(b"a 2"))
+        client.query_blocking("a", "flushed").is_ok_and(|reply| reply.starts_with(b"a 2"))
     });
     await_that(
         "one flush and `CURRENT` are left",
@@ -240,7 +246,7 @@ fn a_machine_with_files_reads_them_in_the_background_and_old_flushes_are_deleted
 /// A flush becomes the current one before the WAL has its record, so a crash in between leaves the files ahead of the
 /// WAL. The test simulates this by preventing the snapshot from being saved.
 #[test]
-fn files_that_are_ahead_of_the_log_get_no_command_twice() {
+fn commands_are_not_reapplied_to_files_that_are_ahead_of_the_wal() {
     let dir = temp_dir();
     let open = || node(dir.path(), true).listen(address()).open().unwrap();
     let engine = open();
@@ -249,10 +255,10 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
     let saved = engine.status().shards[0].flushed;
     let hidden = dir.path().join("hidden");
     std::fs::create_dir(&hidden).unwrap();
-    let first = send_copy(&engine);
+    let first = send_duplicate(&engine);
     fill_log(&engine.client(), "a", 10);
     let flushed = || engine.client().query_blocking("a", "flushed");
-    await_that("the files have the command", || flushed().is_ok_and(|it| it.ends_with(b"once 1\n")));
+    await_that("the files have the command", || flushed().is_ok_and(|reply| reply.ends_with(b"once 1\n")));
     assert_eq!(engine.status().shards[0].flushed, saved);
     drop(engine);
     std::fs::rename(hidden.join("dump"), dir.path().join("dump")).unwrap();
@@ -260,5 +266,5 @@ fn files_that_are_ahead_of_the_log_get_no_command_twice() {
 
     let engine = open();
     assert_eq!(engine.client().query_blocking("a", "all").unwrap(), "a 15\nonce 1\n");
-    assert_eq!(send_copy(&engine), first);
+    assert_eq!(send_duplicate(&engine), first);
 }

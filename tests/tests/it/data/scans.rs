@@ -61,7 +61,11 @@ fn pages_are_one_snapshot(store: &str) {
             while let Some(page) = pages.next_blocking() {
                 rest.extend(versions(Some(page)));
             }
-            assert_eq!([first, rest].concat(), [version; ROWS as usize], "client {round}: all of one view");
+            assert_eq!(
+                [first, rest].concat(),
+                [version; ROWS as usize],
+                "client {round}: all pages must be from one view"
+            );
             let fresh = versions(client.pages(rows()).next_blocking());
             assert!(fresh[0] != version, "client {round}: another scan sees what was written meanwhile");
         }
@@ -72,17 +76,17 @@ fn pages_are_one_snapshot(store: &str) {
 }
 
 #[test]
-fn pages_of_a_shard_are_one_snapshot_whoever_reads_them() {
+fn memory_store_pages_form_one_snapshot_on_every_read_path() {
     pages_are_one_snapshot("memory");
 }
 
 #[test]
-fn pages_of_a_shard_in_tables_are_one_snapshot() {
+fn lsm_store_pages_form_one_snapshot_on_every_read_path() {
     pages_are_one_snapshot("lsm");
 }
 
 #[test]
-fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
+fn scan_view_survives_leader_change_but_not_stop_of_its_node() {
     let mut cluster = start_cluster(3, |node| node.set("store.kind", "memory"));
     let writer = cluster.client(1);
     write(&writer, 1);
@@ -93,18 +97,18 @@ fn a_snapshot_outlives_its_leader_and_goes_with_its_node() {
     assert_eq!(versions(pages.next_blocking()), [1; 2]);
     cluster.client(leader).admin().transfer_leadership(SHARD, NodeId(other)).wait().unwrap();
     write(&client, 2);
-    assert_eq!(versions(pages.next_blocking()), [1; 2], "who leads doesn't matter");
+    assert_eq!(versions(pages.next_blocking()), [1; 2], "a leader change must not affect the view");
     cluster.stop(leader);
     assert_eq!(pages.next_blocking(), Some(Err(ReadError::SnapshotGone)));
     let mut rest = Vec::new();
     while let Some(page) = pages.next_blocking() {
         rest.extend(versions(Some(page)));
     }
-    assert_eq!(rest, [2; ROWS as usize - 4], "behind the last row, in a newer view");
+    assert_eq!(rest, [2; ROWS as usize - 4], "the scan must continue after the last row, in a newer view");
 }
 
 #[test]
-fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run() {
+fn scan_on_callers_thread_yields_to_executor_between_pages() {
     struct Woken(AtomicU32);
     impl Wake for Woken {
         fn wake(self: Arc<Self>) {
@@ -115,22 +119,22 @@ fn pages_that_are_read_on_the_callers_thread_let_the_executors_other_tasks_run()
     let engine = Engine::builder(dir.path()).open().unwrap();
     let client = engine.client().with_timeout(GUARD);
     write(&client, 1);
-    let asked = || core_requests(&engine);
+    let core_request_count = || core_requests(&engine);
     // Repeat a get until it is served from a published view, without a request to the core.
-    while let before = asked()
+    while let before = core_request_count()
         && client.get_blocking([0]).unwrap().is_some()
-        && asked() > before
+        && core_request_count() > before
     {}
     let woken = Arc::new(Woken(AtomicU32::new(0)));
-    let before = asked();
+    let before = core_request_count();
     let waker = woken.clone().into();
     let mut context = Context::from_waker(&waker);
     let mut pages = client.pages(rows());
     for page in 1..=4 {
         let mut next = pin!(pages.next());
-        assert!(next.as_mut().poll(&mut context).is_pending(), "others go first");
-        assert_eq!(woken.0.load(Ordering::Relaxed), page, "who waits for nobody wakes itself");
+        assert!(next.as_mut().poll(&mut context).is_pending(), "the scan must yield before each page");
+        assert_eq!(woken.0.load(Ordering::Relaxed), page, "a scan that yields must wake itself");
         assert!(matches!(next.poll(&mut context), Poll::Ready(Some(Ok(rows))) if rows.len() == 2));
     }
-    assert_eq!(asked(), before, "no core was asked");
+    assert_eq!(core_request_count(), before, "no request may reach a core");
 }

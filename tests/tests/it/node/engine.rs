@@ -1,7 +1,7 @@
 //! Tests the real engine on real disks and sockets, including with deliberately bad input. Nothing here depends on the
 //! machine's speed, and the engine's own deadlines bound all waits.
 
-use crate::fixture::{address, start_cluster, temp_dir};
+use crate::fixture::{address, put_pipelined, side_by_side, start_cluster, temp_dir};
 use crate::storage::disk_space::has_tables;
 use floe::testing::Cluster;
 use floe::transport::{HelloIdentity, HelloReply, REPLY_LEN};
@@ -55,21 +55,22 @@ fn keys(count: u8) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn write_all(client: &Client, value: &[u8]) {
-    for key in keys(64) {
-        client.put_blocking(&key, value).unwrap();
+    let puts = Vec::from_iter(keys(64).map(|key| client.put(key, value)));
+    for put in puts {
+        put.wait().unwrap();
     }
 }
 
 /// Like `write_all`, but tolerates leader changes. A write whose outcome is unknown because of one is retried, which is
 /// safe here.
-fn write_all_among_changes(client: &Client, value: &[u8]) {
+fn write_all_with_retries(client: &Client, value: &[u8]) {
     for key in keys(64) {
         let mut tries = 0;
         while let Err(error) = client.put_blocking(&key, value) {
             let unknown = WriteError::OutcomeUnknown(UnknownReason::LeadershipLost);
             assert_eq!(error, unknown, "{key:?}: a write waits for the next leader");
             tries += 1;
-            assert!(tries < 100, "{key:?}: {error}, still");
+            assert!(tries < 100, "{key:?}: {error}, after 100 attempts");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -82,7 +83,7 @@ fn read_all(client: &Client, value: &[u8]) {
 }
 
 #[test]
-fn every_operation_works_on_every_node() {
+fn basic_operations_work_through_every_node() {
     let cluster = cluster(1);
     write_all(&cluster.client(1), b"one");
     for engine in cluster.engines() {
@@ -128,7 +129,7 @@ fn local_reads_see_every_write_and_are_not_forwarded() {
 /// With a staleness bound that any healthy replica meets, reads contact no other node. With a bound of zero, they see
 /// every write.
 #[test]
-fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
+fn stale_reads_are_local_within_bound_and_fresh_with_zero_bound() {
     let cluster = cluster(2);
     let client = |engine: &Engine, max| engine.client().with_consistency(Consistency::Stale { max });
     write_all(&cluster.client(1), b"first");
@@ -137,17 +138,17 @@ fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
         read_all(client, b"first");
     }
     let minutes: Vec<_> = cluster.engines().map(|engine| client(engine, Duration::from_secs(120))).collect();
-    let asked = || {
+    let remote_requests = || {
         let sums = cluster.engines().map(|engine| engine.metrics());
         sums.map(|sum| sum.read_rounds + sum.forwarded).sum::<u64>()
     };
-    let before = asked();
+    let before = remote_requests();
     for _ in 0..20 {
         for client in &minutes {
             read_all(client, b"first");
         }
     }
-    assert_eq!(asked(), before);
+    assert_eq!(remote_requests(), before);
     write_all(&cluster.client(2), b"second");
     for client in &exact {
         read_all(client, b"second");
@@ -155,7 +156,7 @@ fn stale_reads_within_their_bound_ask_nobody_and_beyond_it_see_every_write() {
 }
 
 #[test]
-fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine() {
+fn lease_reads_need_no_round_see_every_write_and_fail_after_shutdown() {
     let mut cluster = cluster(2);
     let client = cluster.client(1);
     write_all(&client, b"first");
@@ -183,11 +184,11 @@ fn reads_under_a_lease_take_no_round_and_see_every_write_and_end_with_the_engine
         read(&value);
     }
     cluster.stop(1);
-    assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "nobody is there to read from");
+    assert!(led.iter().all(|key| client.get_blocking(key).is_err()), "reads must fail after the shutdown");
 }
 
 #[test]
-fn a_restart_with_another_core_count_loses_nothing() {
+fn restart_with_different_core_count_loses_no_rows() {
     let mut cluster = cluster(1);
     for (round, cores) in (1..).zip([3, 2, 2, 1]) {
         write_all(&cluster.client(1), &[round; 200]);
@@ -209,20 +210,15 @@ fn change_members(client: &Client, shard: ShardId, changes: &[MemberChange]) {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    panic!("{shard}: {changes:?} is never taken");
+    panic!("{shard}: {changes:?} was never accepted");
 }
 
 #[test]
-fn shards_move_to_another_node_and_stay_there_after_a_restart() {
-    shards_move("memory");
+fn moved_replicas_keep_their_rows_and_survive_restart() {
+    side_by_side(["memory", "lsm"], check_replica_moves);
 }
 
-#[test]
-fn shards_in_tables_move_to_another_node_as_whole_snapshots() {
-    shards_move("lsm");
-}
-
-fn shards_move(store: &str) {
+fn check_replica_moves(store: &str) {
     let mut cluster = cluster_on(4, 1, store);
     let client = cluster.client(1);
     write_all(&client, b"before");
@@ -234,7 +230,7 @@ fn shards_move(store: &str) {
         let swap = [seat(of_founder(3), Seat::Voter), seat(of_founder(1), Seat::Vacant)];
         change_members(&client, shard, &swap);
     }
-    write_all_among_changes(&client, b"after");
+    write_all_with_retries(&client, b"after");
     for engine in cluster.engines() {
         read_all(&engine.client(), b"after");
     }
@@ -245,7 +241,7 @@ fn shards_move(store: &str) {
 }
 
 #[test]
-fn a_leader_sends_its_tables_without_a_flush() {
+fn leader_sends_snapshot_without_flushing_its_memtable() {
     let cluster = start_cluster(4, |node| node.configure(|config| config.flush_log_bytes = 2 << 20));
     let client = cluster.client(1);
     let begun = Instant::now();
@@ -274,7 +270,7 @@ fn a_leader_sends_its_tables_without_a_flush() {
 }
 
 #[test]
-fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling_it() {
+fn installing_large_snapshot_stays_within_write_buffer() {
     let settings = LsmSettings { write_buffer_bytes: 4 << 20, ..LsmSettings::default() };
     let cluster = start_cluster(4, |node| node.configure(|config| config.store = Store::Lsm(settings)));
     let client = cluster.client(1);
@@ -315,14 +311,13 @@ fn a_snapshot_larger_than_the_write_buffer_reaches_a_new_replica_without_filling
 }
 
 #[test]
-fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tables() {
+fn flushed_rows_serve_reads_and_conditions_before_and_after_restart() {
     let dir = temp_dir();
     let mut config = small(Config::embedded(dir.path()));
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
     let mut engine = Engine::open(config.clone()).unwrap();
     let key = |at: u32| format!("key-{at:05}").into_bytes();
-    let versions: Vec<u64> =
-        (0..3000).map(|at| engine.client().put_blocking(key(at), [at as u8; 700]).unwrap()).collect();
+    let versions = put_pipelined(&engine.client(), (0..3000).map(|at| (key(at), [at as u8; 700])));
     for round in 0..2 {
         let client = engine.client();
         let stale = client.with_consistency(Consistency::ANY_AGE);
@@ -352,9 +347,10 @@ fn a_shard_in_tables_answers_cold_conditions_and_reads_and_restarts_from_its_tab
 }
 
 #[test]
-fn random_bytes_on_the_port_stop_nothing() {
+fn random_bytes_on_node_port_do_not_disrupt_cluster() {
     let cluster = cluster(1);
     let mut random = floe_checker::random::Random::new(0xBAD);
+    let mut awaiting_reply = Vec::new();
     for at in 0..40 {
         let mut socket = TcpStream::connect(cluster.address(at % 3 + 1)).unwrap();
         let bytes: Vec<u8> = (0..random.below(300)).map(|_| random.below(256) as u8).collect();
@@ -363,9 +359,12 @@ fn random_bytes_on_the_port_stop_nothing() {
             // This client goes silent but stays connected, which must not block others.
             std::mem::forget(socket);
         } else if at % 4 == 1 {
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            let _ = socket.read(&mut [0; 64]);
+            awaiting_reply.push(socket);
         }
+    }
+    for mut socket in awaiting_reply {
+        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let _ = socket.read(&mut [0; 64]);
     }
     write_all(&cluster.client(3), b"still here");
     read_all(&cluster.client(1), b"still here");
@@ -387,7 +386,7 @@ fn connect_as(dir: &Path, to: &str) -> TcpStream {
 }
 
 #[test]
-fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() {
+fn truncated_peer_frame_closes_only_its_connection() {
     let mut cluster = cluster(1);
     write_all(&cluster.client(3), b"before");
     let first = cluster.dir(1);
@@ -413,12 +412,12 @@ fn a_frame_that_is_cut_anywhere_after_a_valid_hello_ends_its_connection_alone() 
         "closed because they ended, not because they were silent for {silent:?}: {fastest:?}"
     );
     assert!(cluster.engines().all(|engine| engine.status().cores.iter().all(|core| core.runs)));
-    write_all_among_changes(&cluster.client(3), b"after");
+    write_all_with_retries(&cluster.client(3), b"after");
     read_all(&cluster.client(2), b"after");
 }
 
 #[test]
-fn a_node_of_another_cluster_is_kept_out() {
+fn node_of_another_cluster_cannot_form_quorum() {
     let mut cluster = start_cluster(3, |node| node.set("timeout", "10s"));
     let dir = temp_dir();
     cluster.client(1).put_blocking("founded", "v").unwrap();
@@ -434,7 +433,7 @@ fn a_node_of_another_cluster_is_kept_out() {
         for node in [cluster.engine(1), &stranger] {
             let leaders = node.leaders();
             assert!(leaders.values().all(Option::is_none), "no quorum: {leaders:?}");
-            assert_eq!(node.metrics().frames_received, 0, "nothing that a stranger says is heard");
+            assert_eq!(node.metrics().frames_received, 0, "no frame of another cluster may be accepted");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -447,7 +446,7 @@ fn a_node_of_another_cluster_is_kept_out() {
 }
 
 #[test]
-fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
+fn directory_with_other_cluster_node_or_shard_count_is_rejected() {
     let dir = temp_dir();
     Engine::open(small(Config::embedded(dir.path()))).unwrap().shutdown();
     let other = Engine::open(Config { cluster: 7, ..small(Config::embedded(dir.path())) }).err().unwrap();
@@ -462,7 +461,7 @@ fn a_directory_of_another_cluster_or_node_is_refused_by_name() {
 }
 
 #[test]
-fn another_list_of_members_is_refused_and_other_addresses_are_not() {
+fn changed_member_list_is_rejected_but_changed_addresses_are_accepted() {
     let mut cluster = cluster(1);
     write_all(&cluster.client(1), b"founded");
     for node in 1..=3 {
@@ -481,14 +480,12 @@ fn another_list_of_members_is_refused_and_other_addresses_are_not() {
 }
 
 #[test]
-fn tables_without_a_log_are_no_new_node() {
+fn directory_with_sstables_but_no_wal_is_rejected_and_left_intact() {
     let dir = temp_dir();
     let mut config = small(Config::embedded(dir.path()));
     config.store = Store::Lsm(LsmSettings { write_buffer_bytes: 1 << 20, ..LsmSettings::default() });
     let engine = Engine::open(config.clone()).unwrap();
-    for at in 0..2000_u32 {
-        engine.client().put_blocking(at.to_be_bytes(), [1; 700]).unwrap();
-    }
+    put_pipelined(&engine.client(), (0..2000_u32).map(|at| (at.to_be_bytes(), [1; 700])));
     engine.shutdown();
     let trees = || dir.path().join("store").read_dir().unwrap().count();
     let before = trees();
@@ -498,14 +495,15 @@ fn tables_without_a_log_are_no_new_node() {
     // This directory does not exist if all snapshots were in the WAL.
     _ = std::fs::remove_dir_all(dir.path().join("dump"));
     for _ in 0..2 {
-        let error = Engine::open(config.clone()).expect_err("its log is lost").to_string();
+        let error =
+            Engine::open(config.clone()).expect_err("a node without its WAL must not open").to_string();
         assert!(error.contains("node.floe is missing but `store` is there"), "{error}");
         assert_eq!(trees(), before, "nothing is removed");
     }
 }
 
 #[test]
-fn a_second_open_of_a_directory_is_refused_and_names_the_holder() {
+fn second_open_of_directory_fails_and_names_owning_process() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let second = Engine::open(small(Config::embedded(dir.path()))).err().unwrap();
@@ -515,7 +513,7 @@ fn a_second_open_of_a_directory_is_refused_and_names_the_holder() {
 }
 
 #[test]
-fn limits_are_named_and_what_breaks_one_does_nothing() {
+fn invalid_sizes_are_rejected_and_maximum_sizes_survive_restart() {
     let dir = temp_dir();
     let engine = Engine::open(small(Config::embedded(dir.path()))).unwrap();
     let client = engine.client();

@@ -23,7 +23,7 @@
 
 use crate::fixture::{
     GUARD, Process, address, await_cluster, await_rest, await_that, client_of, drain, floe, join, join_at,
-    lacks_io_uring, start_cluster, temp_dir,
+    lacks_io_uring, side_by_side, start_cluster, temp_dir,
 };
 use floe::{
     Client, ClusterVersion, Config, Engine, Member, Mutation, NodeId, ScanOptions, Store, TransactError,
@@ -82,7 +82,7 @@ pub fn unpacked(name: &str) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
+fn first_release_cluster_opens_grows_and_survives_draining_a_founder() {
     let dir = unpacked("directories.tar.gz");
     let mut engines = open_cluster(&dir.path().join("cluster"));
     let newcomer = join(dir.path(), "newcomer", &engines[0]);
@@ -91,9 +91,9 @@ fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
     assert_eq!(
         (cluster.policy.balance, cluster.nodes[3].replicas),
         (floe::Balance::Off, 0),
-        "nothing moves unasked"
+        "no replica may move unless requested"
     );
-    assert_eq!(cluster.policy.split_bytes, 0, "nothing splits unasked");
+    assert_eq!(cluster.policy.split_bytes, 0, "no shard may split unless requested");
     client.split_blocking([0x50]).unwrap();
     drain(&client, engines.remove(0));
     assert_eq!(newcomer.status().shards.len(), 5);
@@ -103,7 +103,7 @@ fn a_cluster_of_the_first_release_is_taken_over_and_outlives_a_founder() {
 }
 
 #[test]
-fn a_registry_from_before_splits_keeps_its_settings() {
+fn registry_from_before_splits_keeps_its_policy() {
     let dir = unpacked("floemet1.tar.gz");
     for shards in [5, 6] {
         let engine = Engine::open(config(Config::embedded(dir.path().join("node-1")))).unwrap();
@@ -119,7 +119,7 @@ fn a_registry_from_before_splits_keeps_its_settings() {
 }
 
 #[test]
-fn a_cluster_of_the_second_release_opens_whole_at_other_addresses() {
+fn second_release_cluster_opens_intact_at_new_addresses() {
     let temp = unpacked("64bff7d.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -141,7 +141,7 @@ fn assert_has_rows_and_pin(client: &Client) {
 }
 
 #[test]
-fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_told() {
+fn third_release_cluster_opens_intact_and_keeps_version_until_upgrade_finish() {
     let temp = unpacked("b15f867.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -155,7 +155,7 @@ fn a_cluster_of_the_third_release_opens_whole_and_keeps_its_version_until_it_is_
 }
 
 #[test]
-fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_newest_version() {
+fn third_release_backup_restores_into_newest_version_cluster() {
     let temp = unpacked("b15f867.tar.gz");
     let cluster = start_cluster(3, |node| node);
     let client = cluster.client(2).with_timeout(GUARD);
@@ -166,7 +166,7 @@ fn a_backup_of_the_third_release_is_restored_into_a_new_cluster_which_has_the_ne
 }
 
 #[test]
-fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor() {
+fn fourth_release_cluster_keeps_ttl_lost_node_and_cursor_and_gates_new_features() {
     let temp = unpacked("891da4f.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -189,7 +189,9 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
 
     let delete_many_ranges = || {
         let tx = client.begin();
-        (0..257).for_each(|at| tx.delete_prefix(format!("absent/{at}/")));
+        for at in 0..257 {
+            tx.delete_prefix(format!("absent/{at}/"));
+        }
         tx.commit_blocking()
     };
     assert!(delete_many_ranges().unwrap_err().to_string().contains("floe upgrade finish"));
@@ -219,7 +221,7 @@ fn a_cluster_of_the_fourth_release_opens_with_its_ttl_its_lost_node_and_a_cursor
 }
 
 #[test]
-fn a_backup_of_the_fourth_release_is_restored() {
+fn fourth_release_backup_can_be_restored() {
     let temp = unpacked("891da4f.tar.gz");
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
@@ -229,7 +231,7 @@ fn a_backup_of_the_fourth_release_is_restored() {
 }
 
 #[test]
-fn a_cluster_of_the_fifth_release_opens_with_its_staged_commits_and_keeps_its_rules_for_mutations() {
+fn fifth_release_cluster_resolves_staged_commits_and_keeps_old_mutation_rules() {
     let temp = unpacked("fa894f9a.tar.gz");
     let dir = temp.path().join("cluster");
     let first = join_at(&dir, "1", &address());
@@ -254,7 +256,7 @@ fn a_cluster_of_the_fifth_release_opens_with_its_staged_commits_and_keeps_its_ru
 }
 
 #[test]
-fn a_backup_of_the_fifth_release_is_restored() {
+fn fifth_release_backup_can_be_restored() {
     let temp = unpacked("fa894f9a.tar.gz");
     let cluster = start_cluster(1, |node| node);
     let client = cluster.client(1).with_timeout(GUARD);
@@ -279,7 +281,7 @@ fn assert_has_rows_of_the_fifth_release(client: &Client) {
 }
 
 #[test]
-fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
+fn embedded_node_finishes_upgrade_automatically_unless_disabled() {
     let temp = unpacked("b15f867.tar.gz");
     let newest = ClusterVersion::NEWEST;
     for (finishes, version) in [(false, ClusterVersion::V0_3), (true, newest), (false, newest)] {
@@ -296,7 +298,7 @@ fn an_embedded_node_finishes_its_upgrade_unless_a_setting_says_no() {
 }
 
 #[test]
-fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
+fn splits_stuck_in_second_release_complete_after_upgrade() {
     let temp = unpacked("64bff7d.tar.gz");
     let listen = Some(address());
     let dir = temp.path().join("stuck/1");
@@ -307,9 +309,9 @@ fn splits_that_the_second_release_was_stuck_in_end_after_the_upgrade() {
 }
 
 #[test]
-fn directories_of_the_first_release_open_whole() {
+fn first_release_directories_open_with_all_rows() {
     let dir = unpacked("directories.tar.gz");
-    for kind in ["tables", "memory", "cluster"] {
+    side_by_side(["tables", "memory", "cluster"], |kind| {
         let dir = dir.path().join(kind);
         let expected = std::fs::read_to_string(dir.join("rows.tsv")).unwrap();
         let mut expected: Vec<String> = expected.lines().map(str::to_owned).collect();
@@ -330,13 +332,15 @@ fn directories_of_the_first_release_open_whole() {
             let last = [0xFF, b'0' + round];
             let version = engines[0].client().put_blocking(last, "new").unwrap();
             expected.push(format!("{}\t{version}\tnew", last.escape_ascii()));
-            engines.into_iter().for_each(Engine::shutdown);
+            for engine in engines {
+                engine.shutdown();
+            }
         }
-    }
+    });
 }
 
 #[test]
-fn every_flag_of_the_first_release_is_there() {
+fn all_first_release_flags_still_exist() {
     let mut flags: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in list("flags.txt") {
         let (command, flag) = line.rsplit_once(' ').unwrap();
@@ -355,7 +359,7 @@ fn every_flag_of_the_first_release_is_there() {
 }
 
 #[test]
-fn a_file_of_settings_of_the_first_release_starts_a_node_with_its_metrics() {
+fn first_release_config_file_starts_node_with_all_old_metrics() {
     let dir = temp_dir();
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);

@@ -1,6 +1,8 @@
 //! A node keeps to the directory that it has opened, and stops if that is gone.
 
-use crate::fixture::{GUARD, Tally, drivers, eventually, holds, on_driver, side_by_side, small, temp_dir};
+use crate::fixture::{
+    GUARD, NamedCounters, drivers, eventually, holds, on_driver, side_by_side, small, temp_dir,
+};
 use floe::machine::Machines;
 use floe::{Config, Engine};
 use std::fs;
@@ -29,7 +31,7 @@ fn assert_filled(dir: &Path) {
 }
 
 #[test]
-fn a_directory_may_be_renamed_while_its_node_runs() {
+fn directory_can_be_renamed_while_node_runs() {
     side_by_side(drivers(), |driver| {
         let parent = temp_dir();
         let [old, new] = ["old", "new"].map(|name| parent.path().join(name));
@@ -51,7 +53,7 @@ fn run_alone(test: &str, dir: &Path) {
 }
 
 #[test]
-fn a_relative_path_does_not_follow_the_working_directory() {
+fn relative_data_path_is_unaffected_by_working_directory_change() {
     let dir = temp_dir();
     run_alone("change_the_working_directory", dir.path());
     assert_filled(&dir.path().join("data"));
@@ -69,7 +71,7 @@ fn change_the_working_directory() {
 }
 
 #[test]
-fn a_forked_child_leaves_the_directory_to_its_parent() {
+fn dropping_engine_in_forked_child_does_not_affect_parent() {
     run_alone("drop_the_engine_in_a_child", temp_dir().path());
 }
 
@@ -97,31 +99,34 @@ fn drop_the_engine_in_a_child() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_wal_or_its_directory_stops_acknowledging_writes() {
-    let harms: [fn(PathBuf); 3] = [
+fn node_stops_acknowledging_writes_when_wal_or_directory_is_removed() {
+    let faults: [fn(PathBuf); 3] = [
         |dir| eventually(|| fs::remove_dir_all(&dir)),
         |dir| eventually(|| fs::remove_dir_all(dir.join("wal"))),
         |dir| fs::rename(dir.join("wal"), dir.join("wal.old")).unwrap(),
     ];
-    side_by_side(drivers().iter().flat_map(|driver| harms.map(|harm| (driver, harm))), |(driver, harm)| {
-        let parent = temp_dir();
-        let dir = parent.path().join("data");
-        let engine = open(&dir, driver);
-        let client = engine.client().with_timeout(GUARD / 10);
-        eventually(|| client.put_blocking("a", "1"));
-        harm(dir.clone());
-        eventually(|| engine.failure().ok_or("the node has not noticed"));
-        assert!(client.put_blocking("a", "2").is_err());
-        assert!(engine.health()[0].text.contains("needs a restart"));
-    });
+    side_by_side(
+        drivers().iter().flat_map(|driver| faults.map(|fault| (driver, fault))),
+        |(driver, fault)| {
+            let parent = temp_dir();
+            let dir = parent.path().join("data");
+            let engine = open(&dir, driver);
+            let client = engine.client().with_timeout(GUARD / 10);
+            eventually(|| client.put_blocking("a", "1"));
+            fault(dir.clone());
+            eventually(|| engine.failure().ok_or("the node has not noticed"));
+            assert!(client.put_blocking("a", "2").is_err());
+            assert!(engine.health()[0].text.contains("needs a restart"));
+        },
+    );
 }
 
 #[test]
-fn a_node_stops_if_its_state_machines_can_no_longer_find_their_directory() {
+fn node_stops_when_custom_machine_directory_is_moved() {
     let parent = temp_dir();
     let [old, new] = ["old", "new"].map(|name| parent.path().join(name));
     let open = |dir: &Path| {
-        let machines = Machines::new(|_| Tally::default()).with_files(dir.join("tally"));
+        let machines = Machines::new(|_| NamedCounters::default()).with_files(dir.join("tally"));
         let builder = Engine::builder(dir).state_machine(machines.build());
         builder.set("flush_log_bytes", "64KiB").open().unwrap()
     };
@@ -131,7 +136,11 @@ fn a_node_stops_if_its_state_machines_can_no_longer_find_their_directory() {
     client.execute_blocking("a", &command).unwrap();
     fs::rename(&old, &new).unwrap();
     let acknowledged = 1 + (0..1000).take_while(|_| client.execute_blocking("a", &command).is_ok()).count();
-    eventually(|| holds(engine.failure(), |it| it.as_ref().is_some_and(|it| it.contains("with_files"))));
+    eventually(|| {
+        holds(engine.failure(), |failure| {
+            failure.as_ref().is_some_and(|reason| reason.contains("with_files"))
+        })
+    });
     engine.shutdown();
 
     assert!(!old.exists());

@@ -60,7 +60,7 @@ fn free(filler: &Path) {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
+fn full_disk_rejects_writes_but_serves_reads_until_space_is_freed() {
     let Some(mount) = Mount::new(6 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
     let client = engine.client().with_timeout(Duration::from_secs(5));
@@ -93,7 +93,7 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_space_again() {
 }
 
 #[test]
-fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_place() {
+fn deleting_rows_frees_space_on_full_disk() {
     let Some(mount) = Mount::new(96 << 20) else { return };
     let engine = Engine::open(small(Config::embedded(mount.path()))).unwrap();
     let client = engine.client().with_timeout(GUARD);
@@ -131,7 +131,7 @@ fn rows_can_be_deleted_from_a_disk_that_they_have_filled_and_others_take_their_p
 }
 
 #[test]
-fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
+fn full_disk_fails_first_start_but_not_restarts() {
     let Some(mount) = Mount::new(16 << 20) else { return };
     let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
     // A new node cannot start on a full disk.
@@ -162,7 +162,7 @@ fn a_full_disk_refuses_a_new_node_by_name_and_keeps_no_other_from_starting() {
 /// Each start uses up a spare segment, so it has to free an old one. The split puts the shards' snapshots into the WAL,
 /// and the later rows would need a file to be saved.
 #[test]
-fn a_node_with_snapshots_in_its_wal_starts_on_a_full_disk_any_number_of_times() {
+fn node_with_snapshots_in_wal_restarts_repeatedly_on_full_disk() {
     let Some(mount) = Mount::new(32 << 20) else { return };
     let data = Path::new(mount.path()).join("data");
     let open = || Engine::builder(&data).set("cores", "1").open().unwrap();
@@ -186,7 +186,7 @@ fn a_node_with_snapshots_in_its_wal_starts_on_a_full_disk_any_number_of_times() 
 }
 
 #[test]
-fn a_start_that_fails_keeps_the_reserve_for_the_next_one() {
+fn failed_start_keeps_reserved_disk_space() {
     let dir = temp_dir();
     let reserve = || fs::metadata(dir.path().join("spare.floe")).map_or(0, |file| file.len());
     Engine::builder(dir.path()).open().unwrap().shutdown();
@@ -197,7 +197,7 @@ fn a_start_that_fails_keeps_the_reserve_for_the_next_one() {
 }
 
 #[test]
-fn a_read_only_directory_is_refused_by_name() {
+fn read_only_directory_fails_start_with_path_and_cause() {
     let Some(mount) = Mount::new(16 << 20) else { return };
     let config = || small(Config::embedded(Path::new(mount.path()).join("data")));
     Engine::open(config()).unwrap().shutdown();
@@ -210,18 +210,23 @@ fn a_read_only_directory_is_refused_by_name() {
 }
 
 #[test]
-fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
+fn status_health_and_metrics_report_full_disk_until_space_is_freed() {
     let Some(mount) = Mount::new(48 << 20) else { return };
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
-    let watched = format!("127.0.0.1:{}", ports[1]);
+    let metrics_address = format!("127.0.0.1:{}", ports[1]);
     let members = vec![Member { node: NodeId(1), address: address.clone() }];
     let data = Path::new(mount.path()).join("data");
     Engine::open(Config::member(&data, NodeId(1), members)).unwrap().shutdown();
     let file = Path::new(mount.path()).join("node.toml");
     fs::write(&file, format!("dir = {data:?}\n[[members]]\nnode = 1\naddress = \"{address}\"\n")).unwrap();
     let mut command = floe();
-    command.env("RUST_LOG", "off").arg("node").arg("--config").arg(&file).args(["--metrics", &watched]);
+    command
+        .env("RUST_LOG", "off")
+        .arg("node")
+        .arg("--config")
+        .arg(&file)
+        .args(["--metrics", &metrics_address]);
     let _node = Process::serving(&mut command);
     let client = client_at(&address);
     let until = Instant::now() + GUARD;
@@ -236,30 +241,30 @@ fn a_full_disk_is_named_by_status_health_and_metrics_until_there_is_room() {
     let why = loop {
         // Refill the disk each time, because the WAL frees any space that it can spare.
         mount.fill();
-        let said = status();
-        let why = String::from_utf8_lossy(&said.stderr).into_owned();
-        if said.status.code() == Some(1) && why.contains("no writes") {
+        let output = status();
+        let why = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.code() == Some(1) && why.contains("no writes") {
             break why;
         }
-        assert!(Instant::now() < until, "{said:?}");
+        assert!(Instant::now() < until, "{output:?}");
     };
     assert!(why.contains("node 1, replicas of shards 1: the node's disk is full"), "{why}");
-    let health = http(&watched, "/health");
+    let health = http(&metrics_address, "/health");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("with 0 MiB left"), "{health}");
-    assert!(http(&watched, "/metrics").contains("\nfloe_disk_full 2\n"));
+    assert!(http(&metrics_address, "/metrics").contains("\nfloe_disk_full 2\n"));
     assert_eq!(client.put_blocking("k", "w"), Err(WriteError::Busy(BusyReason::DiskFull)));
     fs::remove_file(mount.fill()).unwrap();
     while !status().status.success() {
         assert!(Instant::now() < until, "{:?}", status());
     }
-    assert!(http(&watched, "/health").starts_with("HTTP/1.1 200"));
+    assert!(http(&metrics_address, "/health").starts_with("HTTP/1.1 200"));
     client.put_blocking("k", "w").unwrap();
 }
 
 /// Overwriting a file can fail for lack of space on btrfs, and on XFS if files share blocks. The test simulates this by
 /// punching holes into the WAL segments and shrinking the file system.
 #[test]
-fn a_log_whose_overwrites_find_no_room_waits_and_goes_on() {
+fn wal_resumes_after_overwrite_fails_for_lack_of_space() {
     for driver in drivers().iter() {
         overwrite_without_room(driver);
     }
@@ -279,8 +284,8 @@ fn overwrite_without_room(driver: &str) {
         assert!(run("fallocate", &["--dig-holes", segment.to_str().unwrap()]), "{segment:?}");
     }
     let used = || {
-        let said = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
-        String::from_utf8(said.stdout).unwrap().lines().last().unwrap().trim().to_owned()
+        let output = Command::new("df").args(["-B1", "--output=used", mount.path()]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().lines().last().unwrap().trim().to_owned()
     };
     let resize = |bytes: &str| run("mount", &["-o", &format!("remount,size={bytes}"), mount.path()]);
     // With this much free space, the node checks the disk only once per second, so the shrinking takes it by surprise.

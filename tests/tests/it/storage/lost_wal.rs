@@ -1,6 +1,6 @@
 //! Tests that a node refuses to start after losing its WAL's segments, and that it deletes nothing in the attempt.
 
-use crate::fixture::{GUARD, await_that, copy_dir, eventually, holds, temp_dir};
+use crate::fixture::{GUARD, await_that, copy_dir, eventually, holds, side_by_side, temp_dir};
 use floe::{Engine, OpenError};
 use floe_core::boot_record::BootRecord;
 use std::fs;
@@ -47,7 +47,7 @@ fn assert_has_row(dir: &Path) {
 }
 
 #[test]
-fn a_node_without_the_frames_of_one_stream_refuses_to_start_until_they_are_back() {
+fn node_with_lost_wal_stream_refuses_to_start_until_it_is_restored() {
     const HEADER_BYTES: usize = 8 << 10;
     type Loss = fn(&Path);
     let losses: [(&str, Loss); 4] = [
@@ -60,28 +60,32 @@ fn a_node_without_the_frames_of_one_stream_refuses_to_start_until_they_are_back(
         }),
         ("only the headers are left", |file| {
             let mut bytes = fs::read(file).unwrap();
-            bytes.iter_mut().skip(HEADER_BYTES).for_each(|byte| *byte = 0);
+            for byte in bytes.iter_mut().skip(HEADER_BYTES) {
+                *byte = 0;
+            }
             fs::write(file, bytes).unwrap();
         }),
     ];
     let original = temp_dir();
     write_row(original.path());
-    for stream in ["wal/00000001", "wal/00000002"] {
+    side_by_side(["wal/00000001", "wal/00000002"], |stream| {
         for (case, lose) in losses {
             let dir = temp_dir();
             copy_dir(original.path(), dir.path());
-            files_in(&dir.path().join(stream)).iter().for_each(|file| lose(file));
+            for file in files_in(&dir.path().join(stream)).iter() {
+                lose(file);
+            }
             assert!(!floe::offline::survey_directory(dir.path()).unwrap().is_sound(), "{stream}: {case}");
             assert_is_refused(dir.path(), case);
             copy_dir(&original.path().join(stream), &dir.path().join(stream));
             assert_has_row(dir.path());
         }
-    }
+    });
 }
 
 /// The boot record may be outdated, for example because the disk was full when the node settled.
 #[test]
-fn sstables_prove_that_there_was_a_wal_even_if_the_boot_record_does_not() {
+fn lost_wal_is_detected_from_sstables_despite_outdated_boot_record() {
     let dir = temp_dir();
     let aside = temp_dir();
     write_row(dir.path());

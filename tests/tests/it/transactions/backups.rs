@@ -1,7 +1,7 @@
 //! Tests backups and restores, through both the library and the command.
 
 use super::{all_rows, cluster, number};
-use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::backup::{self, BackupError, Options, Progress};
 use floe::{Client, NodeId, RangePin, WriteBatch};
 use std::fs;
@@ -10,13 +10,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Interrupts a backup or restore, as a kill would, once it has processed `files` files in this stage.
-pub(super) fn cut_off<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
+pub(super) fn interrupt_at<T>(stage: &str, files: usize, call: impl FnOnce(&dyn Fn(&Progress)) -> T) {
     let cut = |progress: &Progress| {
         if (progress.stage, progress.files) == (stage, files) {
             resume_unwind(Box::new(()));
         }
     };
-    assert!(catch_unwind(AssertUnwindSafe(|| call(&cut))).is_err(), "it has ended before");
+    assert!(
+        catch_unwind(AssertUnwindSafe(|| call(&cut))).is_err(),
+        "the call ended before it could be interrupted"
+    );
 }
 
 fn account(at: usize) -> String {
@@ -46,21 +49,23 @@ pub(super) fn checkpoints_in(dir: &Path) -> usize {
 /// Threads transfer amounts between 200 accounts. A backup is interrupted, and resumed after a split, a move and
 /// restarts. The restored accounts must add up to the original total, and lack a row that was written later.
 #[test]
-fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
-    for store in ["lsm", "memory"] {
-        let configure = |it: floe::EngineBuilder| {
-            it.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
+fn backup_stays_consistent_through_interruption_split_move_and_restarts() {
+    side_by_side(["lsm", "memory"], |store| {
+        let configure = |builder: floe::EngineBuilder| {
+            builder.boundaries(["g", "n", "t"]).set("store.kind", store).set("flush_log_bytes", "16KiB")
         };
         let mut source = start_cluster(4, configure);
         let dir = temp_dir();
         let is_over = &AtomicBool::new(false);
         let client = &source.connect().unwrap().with_timeout(GUARD).exactly_once();
         let options = &Options::default();
-        (0..200).for_each(|at| _ = client.put_blocking(account(at), format!("{:01000}", 50)).unwrap());
+        for at in 0..200 {
+            client.put_blocking(account(at), format!("{:01000}", 50)).unwrap();
+        }
         client.pin(RangePin::range("g", "n").no_split()).wait().unwrap();
         std::thread::scope(|scope| {
             let _callers = [1, 3, 7].map(|step| scope.spawn(move || transfer_until(is_over, client, step)));
-            cut_off("copying", 1, |cut| backup::create(client, &dir, options, cut));
+            interrupt_at("copying", 1, |cut| backup::create(client, &dir, options, cut));
             client.put_blocking("zz after", "1").unwrap();
             assert!(backup::verify(&dir, |_| {}).unwrap_err().to_string().contains("unfinished"));
             assert!(
@@ -81,7 +86,7 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
             }
             let done = backup::create(client, &dir, options, |_| {});
             is_over.store(true, Relaxed);
-            assert_eq!(done.map(|it| (it.files, it.rows)).unwrap(), (4, 200));
+            assert_eq!(done.map(|progress| (progress.files, progress.rows)).unwrap(), (4, 200));
         });
         eventually(|| {
             holds("checkpoints stay", |_| (1..=4).all(|node| checkpoints_in(&source.dir(node)) == 0))
@@ -92,11 +97,11 @@ fn a_backup_under_transfers_outlasts_a_break_a_split_a_move_and_restarts() {
         assert_eq!((rows.len(), rows.iter().map(|(_, value)| number(value)).sum()), (200, 200 * 50_i64));
         assert_eq!(target.client(1).cluster().wait().unwrap().pins, client.cluster().wait().unwrap().pins);
         assert_eq!(target.client(1).admin().shards().len(), 5);
-    }
+    });
 }
 
 #[test]
-fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest() {
+fn backup_fails_without_manifest_after_repeated_checkpoint_loss() {
     let mut cluster = cluster(1, "lsm");
     let dir = temp_dir();
     let client = cluster.connect().unwrap();
@@ -115,24 +120,26 @@ fn a_backup_whose_checkpoints_are_lost_again_and_again_fails_and_has_no_manifest
 }
 
 #[test]
-fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break() {
+fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption() {
     let [source, target, other] = [(); 3].map(|()| cluster(1, "lsm"));
     let home = temp_dir();
     let dir = home.path().join("all");
     let rows = [&b"a\t\n"[..], b"h\\", b"hh", b"z\xff", b"\xef\xbb\xbf"];
-    rows.iter().for_each(|key| _ = source.client(1).put_blocking(key, &key[2..]).unwrap());
+    for key in rows.iter() {
+        source.client(1).put_blocking(key, &key[2..]).unwrap();
+    }
     let run = |cluster: &floe::testing::Cluster, line: &str| {
         said(cluster.address(1), &format!("{line} {}", dir.display()))
     };
-    let refusal = |line: &str| {
+    let rejection = |line: &str| {
         let output =
             floe().args(line.split(' ')).arg(&dir).env("FLOE_ENDPOINTS", target.address(1)).output().unwrap();
         assert!(!output.status.success(), "{line}");
         String::from_utf8(output.stderr).unwrap()
     };
-    assert!(refusal("restore").contains("is not a backup"));
-    assert!(run(&source, "backup --verify").contains("is intact: 5 rows in 4 files"));
-    assert!(refusal("backup").contains("already contains a complete backup"));
+    assert!(rejection("restore").contains("is not a backup"));
+    assert!(run(&source, "backup --verify").contains("is whole: 5 rows in 4 files"));
+    assert!(rejection("backup").contains("already contains a complete backup"));
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         let whole = fs::read(&path).unwrap();
         let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -150,11 +157,11 @@ fn the_commands_refuse_any_flipped_bit_and_foreign_rows_and_go_on_after_a_break(
     }
     run(&target, "restore --prefix hh");
     assert_eq!(all_rows(&target.client(1)).len(), 1);
-    assert!(refusal("restore").contains("already has the row \"hh\""));
+    assert!(rejection("restore").contains("already has the row \"hh\""));
     target.client(1).put_blocking("o", "").unwrap();
-    assert!(refusal("restore --resume").contains("\"o\" isn't from this backup"));
+    assert!(rejection("restore --resume").contains("\"o\" isn't from this backup"));
     target.client(1).delete_blocking("o").unwrap();
-    cut_off("writing", 1, |cut| backup::restore(&other.client(1), &dir, &Options::default(), cut));
+    interrupt_at("writing", 1, |cut| backup::restore(&other.client(1), &dir, &Options::default(), cut));
     for cluster in [&target, &other] {
         assert!(run(cluster, "restore --resume").contains("5 rows are restored"));
         assert_eq!(all_rows(&cluster.client(1)), all_rows(&source.client(1)));

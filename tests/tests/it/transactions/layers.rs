@@ -34,31 +34,35 @@ fn read_new_row(tx: &Transaction, client: &Client) -> Result<(), TransactError> 
 }
 
 fn conflict_of(tx: &Transaction) -> String {
-    tx.conflict().expect("it has conflicted").to_string()
+    tx.conflict().expect("the transaction must have a conflict").to_string()
 }
 
 #[test]
-fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() {
+fn reads_survive_splits_merges_and_leader_changes_unless_rows_changed() {
     let cluster = cluster(3, "lsm");
     for client in clients(&cluster).map(|client| client.with_timeout(GUARD)) {
         for change in CHANGES {
             let mut rows = WriteBatch::new();
             rows.delete_range("g", "n");
             // There are more rows than a leader reads without a background job.
-            (0..600).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l"][at % 2]), ""));
-            ["j1", "j2", "j3", "k1", "k2", "k3", "m"].into_iter().for_each(|key| _ = rows.put(key, ""));
+            for at in 0..600 {
+                rows.put(format!("{}{at}", ["h", "l"][at % 2]), "");
+            }
+            for key in ["j1", "j2", "j3", "k1", "k2", "k3", "m"] {
+                rows.put(key, "");
+            }
             client.write_across_blocking(&rows).unwrap().committed().unwrap();
 
-            let [unharmed, of_key, of_gap, of_range] = [(); 4].map(|()| client.begin());
-            assert_eq!(unharmed.count_blocking("h".."m"), Ok(606));
-            unharmed.get_many_blocking(["g", "m"]).unwrap();
+            let [unaffected, of_key, of_gap, of_range] = [(); 4].map(|()| client.begin());
+            assert_eq!(unaffected.count_blocking("h".."m"), Ok(606));
+            unaffected.get_many_blocking(["g", "m"]).unwrap();
             of_key.get_many_blocking(["g", "m1"]).unwrap();
             of_gap.count_blocking("m2".."m4").unwrap();
             of_range.count_blocking("j".."l").unwrap();
             change_shard(&cluster, change);
-            read_new_row(&unharmed, &client).unwrap();
-            unharmed.put("a", change);
-            unharmed.commit_blocking().unwrap();
+            read_new_row(&unaffected, &client).unwrap();
+            unaffected.put("a", change);
+            unaffected.commit_blocking().unwrap();
 
             client.write_blocking(WriteBatch::new().put("m1", "").put("m3", "").delete("k2")).unwrap();
             for tx in [&of_key, &of_gap, &of_range] {
@@ -72,27 +76,31 @@ fn reads_survive_splits_merges_and_new_leaders_unless_their_rows_have_changed() 
 }
 
 #[test]
-fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_changed() {
+fn commits_survive_splits_merges_and_leader_changes_unless_scanned_rows_changed() {
     let cluster = cluster(3, "lsm");
     // Every replica checks the smaller scan again, whereas only the leader validates the larger one.
     for (client, count) in clients(&cluster).into_iter().zip([10_200, 10]) {
         let client = client.with_timeout(GUARD);
         let mut rows = WriteBatch::new();
         rows.delete_range("g", "v");
-        (0..count).for_each(|at| _ = rows.put(format!("{}{at}", ["h", "l", "o", "u"][at % 4]), ""));
+        for at in 0..count {
+            rows.put(format!("{}{at}", ["h", "l", "o", "u"][at % 4]), "");
+        }
         client.write_across_blocking(&rows).unwrap().committed().unwrap();
 
         for change in CHANGES {
             let version = client.put_blocking("a", "0").unwrap();
-            let [of_version, unharmed, of_range] = [(); 3].map(|()| client.begin());
-            for tx in [&of_version, &unharmed, &of_range] {
+            let [of_version, unaffected, of_range] = [(); 3].map(|()| client.begin());
+            for tx in [&of_version, &unaffected, &of_range] {
                 assert_eq!(tx.count_blocking("h".."v"), Ok(count as u64));
                 tx.add("a", 1);
             }
             of_version.if_version("a", version + 1);
-            unharmed.if_version("a", version);
+            unaffected.if_version("a", version);
             // Preparing these writes drops the transaction's own locks in the shards that have not changed.
-            ["h0", "l1", "o2", "u3"].into_iter().for_each(|key| unharmed.put(key, change));
+            for key in ["h0", "l1", "o2", "u3"] {
+                unaffected.put(key, change);
+            }
             change_shard(&cluster, change);
 
             assert_eq!(
@@ -100,7 +108,7 @@ fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_
                 Err(TransactError::WrongVersion("a".into())),
                 "{change}"
             );
-            assert_eq!(unharmed.commit_blocking(), Ok(()), "{change}, {count} rows");
+            assert_eq!(unaffected.commit_blocking(), Ok(()), "{change}, {count} rows");
             assert_eq!(of_range.clone().commit_blocking(), Err(TransactError::Conflict), "{change}");
             assert_eq!(of_range.conflict().unwrap().reason, ConflictReason::RangeChanged);
             assert_eq!(client.get_blocking("a"), Ok(Some("1".into())));
@@ -109,7 +117,7 @@ fn commits_survive_splits_merges_and_new_leaders_unless_their_scanned_rows_have_
 }
 
 #[test]
-fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
+fn row_inserted_and_deleted_again_conflicts_only_if_observed() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let [meets_it, misses_it] = [(); 2].map(|()| client.begin());
@@ -123,7 +131,7 @@ fn a_row_that_comes_and_goes_is_a_conflict_only_if_the_transaction_meets_it() {
 }
 
 #[test]
-fn a_version_that_was_read_can_be_required_later() {
+fn if_version_enforces_version_from_earlier_read() {
     let cluster = cluster(1, "lsm");
     for client in clients(&cluster) {
         let version = client.put_blocking("h", "1").unwrap();
@@ -142,7 +150,9 @@ fn a_version_that_was_read_can_be_required_later() {
                 tx.if_version("undone", 1);
                 tx.rollback_to(&savepoint)?;
                 tx.if_version("h", version);
-                writes.iter().for_each(|key| tx.add(*key, 1));
+                for key in writes.iter() {
+                    tx.add(*key, 1);
+                }
                 Ok(())
             })
         };
@@ -154,7 +164,7 @@ fn a_version_that_was_read_can_be_required_later() {
 }
 
 #[test]
-fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
+fn conflicting_key_is_reported_by_commit_and_next_attempt() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let read_and_lose = |tx: &Transaction| {
@@ -180,7 +190,7 @@ fn a_commit_and_the_next_attempt_name_the_key_of_a_conflict() {
 
 /// Nobody has written `i` yet, but a call that is ahead in the queue is about to.
 #[test]
-fn a_transaction_that_is_overtaken_names_the_contended_key() {
+fn overtaken_transaction_reports_contended_key() {
     fn read_and_write(tx: &Transaction) {
         tx.get_many_blocking(["a", "h", "i", "j", "z"]).unwrap();
         tx.put("a", "");
@@ -217,7 +227,7 @@ fn a_transaction_that_is_overtaken_names_the_contended_key() {
 }
 
 #[test]
-fn a_closure_can_ask_for_retries_until_the_timeout() {
+fn closure_can_request_retries_until_timeout() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let mut reasons = Vec::new();
@@ -230,12 +240,12 @@ fn a_closure_can_ask_for_retries_until_the_timeout() {
     assert_eq!(reasons, [None, Some(ConflictReason::Requested), Some(ConflictReason::Requested)]);
     assert_eq!(all_rows(&client), [("run 3".into(), "".into())]);
 
-    let hasty = client.with_timeout(Duration::from_millis(50));
-    assert_eq!(hasty.transact_blocking(|tx| Err::<(), _>(tx.retry())), Err(TransactError::Conflict));
+    let impatient = client.with_timeout(Duration::from_millis(50));
+    assert_eq!(impatient.transact_blocking(|tx| Err::<(), _>(tx.retry())), Err(TransactError::Conflict));
 }
 
 #[test]
-fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
+fn try_write_beyond_limit_fails_and_other_writes_still_commit() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1).with_timeout(GUARD);
     let tx = client.begin();
@@ -264,12 +274,14 @@ fn a_write_that_exceeds_a_limit_returns_an_error_and_the_rest_still_commits() {
 }
 
 #[test]
-fn prefixes_and_ranges_are_deleted_and_counted_by_the_conventions_of_rust() {
+fn transaction_deletes_and_counts_follow_rust_range_semantics() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
     let keys: [&'static [u8]; 6] = [b"a", b"a/1", b"h", b"z", &[0xFF, 1], &[0xFF; floe::KEY_BYTES_MAX]];
     let remaining_after = |delete: &dyn Fn(&Transaction)| {
-        keys.iter().for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+        for key in keys.iter() {
+            client.put_blocking(*key, "").unwrap();
+        }
         let tx = client.begin();
         delete(&tx);
         let counted = block_on(tx.count(..)).unwrap();

@@ -1,8 +1,8 @@
 //! Checks that a restored cluster behaves like the one that was backed up.
 
-use super::backups::cut_off;
+use super::backups::interrupt_at;
 use super::{all_rows, cluster};
-use crate::fixture::{GUARD, eventually, floe, holds, said, start_cluster, temp_dir};
+use crate::fixture::{GUARD, eventually, floe, holds, said, side_by_side, start_cluster, temp_dir};
 use floe::backup::{self, Options, Progress};
 use floe::testing::Cluster;
 use floe::{Bytes, Client, RangePin, WriteBatch};
@@ -37,19 +37,20 @@ fn boundaries(cluster: &Cluster) -> Vec<Bytes> {
 }
 
 #[test]
-fn no_version_comes_again_after_a_restore() {
-    for store in ["lsm", "memory"] {
+fn versions_are_never_reused_after_restore() {
+    side_by_side(["lsm", "memory"], |store| {
         let source = cluster(1, store);
-        let edit =
-            |it: &Cluster| (0..20).map(|_| it.client(1).put_blocking("page", "").unwrap()).max().unwrap();
+        let edit = |cluster: &Cluster| {
+            (0..20).map(|_| cluster.client(1).put_blocking("page", "").unwrap()).max().unwrap()
+        };
         edit(&source);
         let first = backup_of(&source.client(1));
         let mut highest = edit(&source);
         let mut latest = None;
         // Restore the same backup twice, and then a backup of a restored cluster.
         for round in 0..3 {
-            let mut target = start_cluster(1, |it| it.boundaries(["c", "x"]).set("store.kind", store));
-            let dir = latest.as_ref().filter(|_| round == 2).unwrap_or(&first);
+            let mut target = start_cluster(1, |node| node.boundaries(["c", "x"]).set("store.kind", store));
+            let dir = if round == 2 { latest.as_ref().unwrap() } else { &first };
             backup::restore(&target.connect().unwrap(), dir, &Options::default(), |_| {}).unwrap();
             target.restart(1).unwrap();
             let client = target.client(1);
@@ -61,27 +62,27 @@ fn no_version_comes_again_after_a_restore() {
             latest = Some(backup_of(&client));
             highest = edit(&target);
         }
-    }
+    });
 }
 
 #[test]
-fn a_range_that_must_not_split_is_one_pinned_shard_before_its_first_row() {
+fn restore_pins_no_split_range_as_one_shard_before_writing_rows() {
     let source = cluster(1, "lsm");
     let pin = RangePin::range("g", "n").no_split();
     source.client(1).pin(pin.clone()).wait().unwrap();
     let dir = backup_of(&source.client(1));
-    let target = start_cluster(1, |it| it.boundaries(["c", "k"]));
+    let target = start_cluster(1, |node| node.boundaries(["c", "k"]));
     let client = target.client(1);
-    cut_off("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
+    interrupt_at("writing", 0, |cut| backup::restore(&client, &dir, &Options::default(), cut));
     assert_eq!(client.cluster().wait().unwrap().pins, [pin]);
     client.write_blocking(WriteBatch::new().put("h", "").put("m", "")).unwrap();
     assert_eq!(boundaries(&target), ["c", "g", "n", "t"]);
 }
 
 #[test]
-fn a_restore_keeps_the_clusters_own_pins_and_settings_and_says_what_differs() {
+fn restore_keeps_target_pins_and_settings_and_reports_differences() {
     let source = cluster(1, "lsm");
-    let target = start_cluster(1, |it| it.boundaries(["f", "h"]));
+    let target = start_cluster(1, |node| node.boundaries(["f", "h"]));
     for line in ["put user/1 x", "pin user/ --no-split", "balance --split-size 0"] {
         said(source.address(1), line);
     }
@@ -105,8 +106,8 @@ fn long_boundaries_are_restored() {
 }
 
 #[test]
-fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
-    let source = start_cluster(1, |it| it.boundaries(["b"]).set("store.kind", "memory"));
+fn only_automatic_boundaries_merge_automatically_after_restore() {
+    let source = start_cluster(1, |node| node.boundaries(["b"]).set("store.kind", "memory"));
     let mut random = Random::new(1);
     said(source.address(1), "split c");
     said(source.address(1), "balance --split-size 1");
@@ -124,7 +125,7 @@ fn only_the_boundaries_that_came_by_themselves_go_by_themselves() {
 }
 
 #[test]
-fn a_prefix_without_rows_is_no_success() {
+fn prefix_without_rows_fails_restore_and_warns_in_backup() {
     let source = cluster(1, "lsm");
     let dir = temp_dir();
     let dir = dir.path().display();
@@ -137,17 +138,17 @@ fn a_prefix_without_rows_is_no_success() {
 }
 
 #[test]
-fn a_command_empties_the_range_that_a_restore_asks_for() {
+fn delete_command_validates_range_and_clears_it_for_restore() {
     let cluster = cluster(1, "lsm");
     let client = cluster.client(1);
-    ["a", "b1", "b2", "c", "h", "o", "u", "z"]
-        .iter()
-        .for_each(|key| _ = client.put_blocking(*key, "").unwrap());
+    for key in ["a", "b1", "b2", "c", "h", "o", "u", "z"].iter() {
+        client.put_blocking(*key, "").unwrap();
+    }
     let rows = all_rows(&client);
     let dir = backup_of(&client);
     let restore = format!("restore {}", dir.path().display());
     assert!(outcome(&cluster, &restore).1.contains("floe delete"));
-    for slip in [
+    for invalid_options in [
         "",
         " --prefix=",
         " --start=",
@@ -157,9 +158,9 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
         " --all --end c",
     ] {
         assert_eq!(
-            (outcome(&cluster, &format!("delete{slip}")).0, all_rows(&client).len()),
+            (outcome(&cluster, &format!("delete{invalid_options}")).0, all_rows(&client).len()),
             (2, 8),
-            "{slip}"
+            "{invalid_options}"
         );
     }
     for (keys, left) in [
@@ -177,7 +178,7 @@ fn a_command_empties_the_range_that_a_restore_asks_for() {
 }
 
 #[test]
-fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_release_does() {
+fn backup_and_restore_keep_old_format_until_upgrade_is_finished() {
     let temp = crate::releases::released::unpacked("b15f867.tar.gz");
     let options = Options::default();
     let theirs = temp.path().join("backup");
@@ -190,7 +191,7 @@ fn until_an_upgrade_is_finished_backups_and_restores_write_what_the_former_relea
     assert!(done.taken_at.is_none() && done.warnings.concat().contains("floe upgrade finish"), "{done:?}");
     assert!(client.get_versioned_blocking("count").unwrap().unwrap().version < 1_000_000);
 
-    cut_off("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
+    interrupt_at("copying", 1, |cut| backup::create(&client, &ours, &options, cut));
     let taken_at = backup::create(&client, &ours, &options, |_| {}).unwrap().taken_at.unwrap();
     assert_eq!(backup::verify(&ours, |_| {}).unwrap().taken_at, Some(taken_at));
     let shape_and_rows = |dir: &Path| {

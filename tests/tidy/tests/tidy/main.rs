@@ -1,7 +1,7 @@
 //! Textual checks of the source code: the lengths of functions and files, where glommio and `unsafe` may be used, and
 //! which constructs are forbidden.
 
-#![allow(clippy::unwrap_used, reason = "a test that can't go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic shows where the test failed")]
 
 mod modules;
 mod pages;
@@ -59,15 +59,16 @@ fn collect(root: &Path, dir: &Path, into: &mut Vec<Source>) {
                 && !path.starts_with("tests/sim/src/");
             let all = text.lines().map(str::to_owned).enumerate().map(|(at, line)| (at + 1, line));
             // Unit tests are the last item of a file.
-            let lines =
-                all.take_while(|(_, line)| is_test || line != "#[cfg(test)]" || is_followed(&text)).collect();
+            let lines = all
+                .take_while(|(_, line)| is_test || line != "#[cfg(test)]" || has_external_test_module(&text))
+                .collect();
             into.push(Source { path, text, lines, is_test });
         }
     }
 }
 
 /// Whether `#[cfg(test)]` marks a module in another file, so that production code may follow it.
-fn is_followed(text: &str) -> bool {
+fn has_external_test_module(text: &str) -> bool {
     text.contains("#[cfg(test)]\nmod tests;")
 }
 
@@ -89,9 +90,9 @@ fn files_are_short() {
 
 /// Limits the width of comments, and of the documentation's lines outside tables and code blocks.
 #[test]
-fn prose_is_not_wide() {
+fn comment_and_documentation_lines_fit_width_limit() {
     let mut wide = Vec::new();
-    let mut note = |path: &str, at: usize, line: &str| {
+    let mut check_width = |path: &str, at: usize, line: &str| {
         if line.chars().count() > PROSE_CHARS_MAX {
             wide.push(format!("{path}:{}", at + 1));
         }
@@ -104,7 +105,7 @@ fn prose_is_not_wide() {
         };
         let comments = source.text.lines().enumerate().filter(|(_, line)| is_prose(line));
         for (at, line) in comments {
-            note(&source.path, at, line);
+            check_width(&source.path, at, line);
         }
     }
     for page in pages::pages() {
@@ -113,7 +114,7 @@ fn prose_is_not_wide() {
         for (at, line) in text.lines().enumerate() {
             in_code ^= line.trim_start().starts_with("```");
             if !in_code && !line.starts_with('|') {
-                note(&page.to_string_lossy(), at, line);
+                check_width(&page.to_string_lossy(), at, line);
             }
         }
     }
@@ -177,16 +178,18 @@ fn offenders(is_bad: impl Fn(&Source, &str) -> bool) -> Vec<String> {
 }
 
 #[test]
-fn glommio_stays_in_its_driver() {
+fn glommio_is_used_only_in_its_driver() {
     let found = offenders(|source, code| {
-        let names_it = code.contains("glommio::") || code.contains("use glommio");
-        names_it && !source.path.starts_with("engine/src/driver") && !source.path.starts_with("tests/tidy")
+        let uses_glommio = code.contains("glommio::") || code.contains("use glommio");
+        uses_glommio
+            && !source.path.starts_with("engine/src/driver")
+            && !source.path.starts_with("tests/tidy")
     });
     assert!(found.is_empty(), "glommio is imported outside of engine/src/driver: {found:#?}");
 }
 
 #[test]
-fn unsafe_says_why_it_is_safe() {
+fn unsafe_code_has_safety_comment() {
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| !source.path.starts_with("tests/tidy")) {
         for (at, (number, line)) in source.lines.iter().enumerate() {
@@ -209,7 +212,7 @@ fn unsafe_says_why_it_is_safe() {
 }
 
 #[test]
-fn nothing_is_left_to_do_without_a_reason() {
+fn todo_comments_name_an_issue() {
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| !source.path.starts_with("tests/tidy")) {
         for (number, line) in &source.lines {
@@ -235,7 +238,7 @@ fn raft_and_shard_are_deterministic() {
 
 /// Leases rely on `CLOCK_MONOTONIC_RAW`, because time services slew all other clocks.
 #[test]
-fn nodes_read_one_clock() {
+fn nodes_use_only_the_raw_monotonic_clock() {
     // This code uses clocks only for its own waits and measurements, and never passes the time to a core.
     let others = [
         "src/bin/",
@@ -246,19 +249,20 @@ fn nodes_read_one_clock() {
         "examples/",
     ];
     let found = offenders(|source, code| {
-        let Some(path) = source.path.strip_prefix("engine/").filter(|_| !source.is_test) else {
+        if source.is_test {
             return false;
-        };
-        let is_free = others.iter().any(|other| path.starts_with(other));
-        let names_one = code.contains("CLOCK_") && !code.contains("CLOCK_MONOTONIC_RAW");
-        names_one || !is_free && ["Instant", "SystemTime"].iter().any(|clock| code.contains(clock))
+        }
+        let Some(path) = source.path.strip_prefix("engine/") else { return false };
+        let is_exempt = others.iter().any(|other| path.starts_with(other));
+        let uses_other_clock = code.contains("CLOCK_") && !code.contains("CLOCK_MONOTONIC_RAW");
+        uses_other_clock || !is_exempt && ["Instant", "SystemTime"].iter().any(|clock| code.contains(clock))
     });
     assert!(found.is_empty(), "only `clock::now` tells a core the time: {found:#?}");
 }
 
 /// Otherwise a seed that runs the store would not replay exactly.
 #[test]
-fn the_store_takes_its_time_from_the_environment() {
+fn store_gets_time_and_threads_from_environment() {
     let found = offenders(|source, code| {
         let calls = ["Instant::now", ".elapsed()", "UNIX_EPOCH", "thread::sleep", "thread::spawn"];
         let is_simulated =
@@ -269,7 +273,7 @@ fn the_store_takes_its_time_from_the_environment() {
 }
 
 #[test]
-fn planted_bugs_are_never_a_default() {
+fn planted_feature_is_never_enabled_by_default() {
     for member in [
         "raft",
         "shard",

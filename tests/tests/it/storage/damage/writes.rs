@@ -1,21 +1,22 @@
 //! Tests writes that have to read a corrupt row, such as additions and mutations. A replica must neither guess their
 //! result nor stop its shard.
 
-use super::{CORRUPT_ROW, VALUE, assert_heals, filled, flip, key, largest_table, lead};
+use super::{CORRUPT_ROW, VALUE, assert_repaired, filled_cluster, flip_bit, key, largest_table, make_leader};
+use crate::fixture::side_by_side;
 use floe::testing::Cluster;
 use floe::{Mutation, WriteBatch, WriteError};
 
 /// Starts a cluster in which node 1 cannot read [`CORRUPT_ROW`]. The restart empties its cache.
 fn with_corrupt_row(nodes: u64) -> Cluster {
-    let mut cluster = filled(nodes, &[]);
+    let mut cluster = filled_cluster(nodes, &[]);
     cluster.stop(1);
-    flip(&largest_table(&cluster, 1));
+    flip_bit(&largest_table(&cluster, 1));
     cluster.restart(1).unwrap();
     cluster
 }
 
 #[test]
-fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn addition_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let client = cluster.client(1);
 
@@ -33,7 +34,7 @@ fn an_addition_that_meets_a_bad_block_does_not_stop_an_only_copy() {
 }
 
 #[test]
-fn a_transaction_whose_addition_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn transactional_addition_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let transaction = cluster.client(1).begin();
     transaction.add(key(CORRUPT_ROW), 1);
@@ -49,7 +50,7 @@ fn extend_corrupt_row() -> WriteBatch {
 }
 
 #[test]
-fn a_mutation_that_meets_a_bad_block_does_not_stop_an_only_copy() {
+fn mutation_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let error = cluster.client(1).write_blocking(&extend_corrupt_row()).unwrap_err();
     assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
@@ -59,19 +60,19 @@ fn a_mutation_that_meets_a_bad_block_does_not_stop_an_only_copy() {
 }
 
 #[test]
-fn a_mutation_that_meets_a_bad_block_applies_once_and_the_replica_is_repaired() {
+fn mutation_on_corrupt_row_applies_once_and_replica_is_repaired() {
     // The corrupt replica is first the leader, and then a follower.
-    for leader in [1, 2] {
+    side_by_side([1, 2], |leader| {
         let mut cluster = with_corrupt_row(3);
-        lead(&cluster, "a", leader);
+        make_leader(&cluster, "a", leader);
         let client = cluster.connect().unwrap().exactly_once();
         client.write_blocking(&extend_corrupt_row()).unwrap().written().unwrap();
 
-        // Restore the row's usual value only if the mutation's result is right, because `assert_heals` expects it.
+        // Restore the row's usual value only if the mutation's result is right, because `assert_repaired` expects it.
         let extended = [&VALUE[..], b"x"].concat();
         let mut undo = WriteBatch::new();
         undo.if_equals(key(CORRUPT_ROW), extended).put(key(CORRUPT_ROW), VALUE.to_vec());
         client.write_blocking(&undo).unwrap().written().unwrap();
-        assert_heals(&mut cluster);
-    }
+        assert_repaired(&mut cluster);
+    });
 }

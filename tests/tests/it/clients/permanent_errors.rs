@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const AT_ONCE: Duration = Duration::from_secs(4);
 
 #[test]
-fn what_can_never_be_done_is_refused_for_good_by_every_client() {
+fn impossible_requests_fail_at_once_with_their_cause() {
     let cluster = cluster(4);
     for client in [cluster.client(1), cluster.connect().unwrap()] {
         let across = client.write_blocking(WriteBatch::new().delete_range("\x01", "\u{7f}")).unwrap_err();
@@ -30,10 +30,10 @@ fn what_can_never_be_done_is_refused_for_good_by_every_client() {
         ] {
             let begun = Instant::now();
             match change(shard, node, to).unwrap_err() {
-                WriteError::Refused(said) => assert!(said.contains(why), "{said}"),
+                WriteError::Refused(reason) => assert!(reason.contains(why), "{reason}"),
                 other => panic!("{why}: {other:?}"),
             }
-            assert!(begun.elapsed() < AT_ONCE, "it was known at once: {why}");
+            assert!(begun.elapsed() < AT_ONCE, "the rejection must not wait for the deadline: {why}");
         }
         let refused = client.transfer_leadership_blocking(ShardId(1), NodeId(4)).unwrap_err();
         assert!(matches!(refused, TransferError::Refused(_)), "{refused}");
@@ -41,13 +41,13 @@ fn what_can_never_be_done_is_refused_for_good_by_every_client() {
 }
 
 #[test]
-fn a_node_that_the_others_dont_know_is_told_so() {
+fn node_missing_from_member_list_reports_it() {
     let cluster = cluster(3);
     let dir = temp_dir();
     let own = address();
     let founders = (1..).zip(cluster.addresses().into_iter().chain([&*own]));
     let _fourth = Engine::builder(dir.path()).founders(4, founders).set("shards", 8).open().unwrap();
-    await_that("it says so", || {
+    await_that("the node reports that it is not a member", || {
         let notice = ask_notice(&own, GUARD).unwrap();
         notice.is_some_and(|notice| notice.text.contains("n4 is not one of this cluster's members, n1 n2 n3"))
     });
