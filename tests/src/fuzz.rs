@@ -181,8 +181,8 @@ fn short_client_rows() -> Vec<u8> {
 }
 
 fn control_frames() -> [Vec<u8>; 2] {
-    let mut plan = Plan::default();
-    plan.orders.push((1, 2, RecoveryOrder::Found(example_descriptor().encode())));
+    let mut plan = StoredPlan::default();
+    plan.orders.push((1, 2, RecoveryOrder::CreateEmpty(example_descriptor().encode())));
     let request = ControlRequest::Recover(RecoveryRequest::Store(plan.into()));
     let absorb = TransactionRequest::Leader(
         (1, 2),

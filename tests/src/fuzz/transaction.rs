@@ -1,7 +1,7 @@
 //! Fuzzes the transaction messages, and the steps of two-phase commit, which are sent as commands.
 
 use super::{aligned, example_descriptor};
-use floe_core::op::{HeldView, HolderRequest, Line, Op, Transact};
+use floe_core::op::{HeldView, HolderRequest, Op, QueueEntry, Transact};
 use floe_core::protocol::codec::HEADER_LEN;
 use floe_core::protocol::control::ControlMessage;
 use floe_core::protocol::transaction::{

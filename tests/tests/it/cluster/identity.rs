@@ -203,7 +203,7 @@ fn node_waiting_to_join_exits_on_sigint() {
     node.begin();
     let _waits = silent.accept().unwrap();
     node.signal("INT");
-    node.await_line("stopped before it served (SIGINT)");
+    node.await_line("stopped before it started serving (SIGINT)");
     assert!(node.await_exit().1.success());
 }
 

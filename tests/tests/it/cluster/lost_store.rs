@@ -89,7 +89,7 @@ fn wiped_node_is_rejected_until_evicted_and_admitted() {
     cluster[1].kill();
     write_and_read(&cluster, 3);
     let refused = cluster.fails(&["evict", "--patience", "1", "3"]);
-    for part in ["16 shards are left, and there is no progress", "node 1 doesn't answer at", "start it"] {
+    for part in ["16 shards are left, and there is no progress", "node 1 doesn't respond at", "start it"] {
         assert!(refused.contains(part), "the eviction must fail while node 1 is down: {refused}");
     }
     assert!(cluster.fails(&["admit", "1"]).contains("start it first"));

@@ -58,7 +58,7 @@ fn node_exits_with_cause_when_a_core_fails() {
     let (_, status) = node.await_exit();
     let errors = node.log();
     let last = errors.lines().last().unwrap_or_default();
-    assert!(last.starts_with("floe: the node can't go on: core 0 has ended: "), "{errors}");
+    assert!(last.starts_with("floe: the node can't continue: core 0 has ended: "), "{errors}");
     assert!(last.contains(".seg"), "the error must name the file: {last}");
     assert_eq!(status.code(), Some(2));
 }

@@ -117,7 +117,7 @@ fn opening_with_other_state_machine_fails_clearly_and_loses_nothing() {
         }
         for (store, name) in stores() {
             let error = open_error(Engine::open(config(dir.path(), &store)));
-            assert!(error.contains("own state machine") && error.contains(name), "{error}");
+            assert!(error.contains("custom state machine") && error.contains(name), "{error}");
         }
         open(dir.path(), "").expect("a machine may stay unnamed").shutdown();
         open(dir.path(), "counter").expect("an unnamed machine may get a name").shutdown();

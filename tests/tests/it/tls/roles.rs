@@ -262,9 +262,9 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
     let node_infos = |files: &Tls, shown: Vec<NodeInfo>| match send_meta_request(
         &first,
         files,
-        &MetaRequest::Swap(shown, None),
+        &MetaRequest::Gossip(shown, None),
     ) {
-        Ok(ControlReply::Meta(MetaReply::Swap(node_infos, Some(registry)))) => (node_infos, registry),
+        Ok(ControlReply::Meta(MetaReply::Gossip(node_infos, Some(registry)))) => (node_infos, registry),
         other => panic!("{other:?}"),
     };
     let is_gone = |(_, registry): &(_, floe_core::placement::Registry)| {
@@ -273,7 +273,7 @@ fn only_trusted_senders_can_announce_peer_addresses_and_lost_nodes() {
     let registry = eventually(|| holds(node_infos(&files[2], Vec::new()), is_gone)).1;
     let moved = NodeInfo { labels: vec!["told=so".into()], ..registry.nodes[1].node_info.clone() };
     let is_denied = |answer| matches!(answer, Err(ControlError::Denied(_)));
-    assert!(is_denied(send_meta_request(&first, &admin, &MetaRequest::Swap(vec![moved.clone()], None))));
+    assert!(is_denied(send_meta_request(&first, &admin, &MetaRequest::Gossip(vec![moved.clone()], None))));
     for (files, node) in [(&admin, 0), (&admin, 4), (&files[1], 0), (&files[1], 4)] {
         let join = Change::Join(NodeInfo { node, store: 77, ..NodeInfo::default() }, String::new());
         assert!(is_denied(send_meta_request(&first, files, &MetaRequest::Change(join))));

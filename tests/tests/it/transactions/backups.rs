@@ -138,7 +138,7 @@ fn restore_rejects_flipped_bits_and_foreign_rows_and_resumes_after_interruption(
         String::from_utf8(output.stderr).unwrap()
     };
     assert!(rejection("restore").contains("is not a backup"));
-    assert!(run(&source, "backup --verify").contains("is whole: 5 rows in 4 files"));
+    assert!(run(&source, "backup --verify").contains("is intact: 5 rows in 4 files"));
     assert!(rejection("backup").contains("already contains a complete backup"));
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         let whole = fs::read(&path).unwrap();

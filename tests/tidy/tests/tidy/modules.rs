@@ -41,7 +41,7 @@ fn imports(root: &str) -> BTreeMap<String, BTreeSet<String>> {
 fn modules_depend_on_each_other_in_one_direction() {
     assert_no_cycle(imports("engine/src/"), "driver", "mailbox");
     assert_no_cycle(imports(CORE), "worker", "seam");
-    assert_no_cycle(imports("bench/src/"), "cluster", "load");
+    assert_no_cycle(imports("bench/src/"), "read_write", "load");
 }
 
 /// Asserts that the imports have no cycle. `from` is known to import `to`, which confirms that imports are detected.
