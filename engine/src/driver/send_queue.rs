@@ -3,7 +3,7 @@
 //! At 100 Mbit/s, sending a 4 MiB value takes longer than an election timeout, so heartbeats queued behind it would
 //! cost the leader its leadership. Three measures prevent this head-of-line blocking. Heartbeats and votes are sent
 //! as urgent frames. Long frames are cut into pieces, between which urgent frames can be sent. The kernel is
-//! allowed to buffer at most 128 KiB of unsent data ([`sys::watch_connection`](floe_os::sys::watch_connection)).
+//! allowed to buffer at most 128 KiB of unsent data ([`sys::configure_connection`](floe_os::sys::watch_connection)).
 //!
 //! For example, if a heartbeat is queued while the second piece of a long frame is partly sent, the stream is:
 //!

@@ -7,7 +7,7 @@
 //! This is needed because TCP detects a dead peer, but not a stuck connection. If a receiver was short of buffers,
 //! Linux does not send a segment that is larger than its window (loopback segments have up to 64 KiB), and it does
 //! not try a smaller one while the other direction is busy. For the same reason the listener limits the segment
-//! size (`sys::bound_segments`).
+//! size (`sys::limit_tcp_segment_size`).
 //!
 //! Silence is measured in periodic checks instead of elapsed time. A process that was suspended or got no CPU has also
 //! received nothing for a long time, but the data is waiting in its sockets and its connections are healthy.
