@@ -90,7 +90,7 @@ impl<'a> Testbed<'a> {
         self.measure_with(label, plan, |_, _| None)
     }
 
-    /// Like [`Self::measure`], but periodically calls `remark` with the elapsed time and the number of completed
+    /// Like [`Self::measure`], but periodically calls `status_line` with the elapsed time and the number of completed
     /// steps. If that returns a line, it is printed.
     pub fn measure_with(
         &mut self,

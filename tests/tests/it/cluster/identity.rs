@@ -118,7 +118,7 @@ fn recheck_readmits_node_excluded_by_earlier_release() {
     *crc = floe_core::protocol::codec::checksum(body).to_le_bytes();
     fs::write(file, bytes).unwrap();
     nodes[2].start();
-    let notice = nodes[2].await_line("takes no part");
+    let notice = nodes[2].await_line("is excluded from the cluster");
     assert!(notice.contains("`--recheck`"), "{notice}");
     nodes[2].options += " --recheck";
     nodes[2].start();

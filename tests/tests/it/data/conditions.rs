@@ -102,6 +102,6 @@ fn stalled_replica_is_reported_by_status_health_and_metrics() {
             && metrics.contains("\nfloe_damage_found{shard=\"1\"")
     );
     for text in [&*why, &health, &metrics] {
-        assert!(text.contains("/tables/") && text.contains(" is damaged at offset 0"), "{text}");
+        assert!(text.contains("/tables/") && text.contains(" is corrupt at offset 0"), "{text}");
     }
 }

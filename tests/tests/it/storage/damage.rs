@@ -291,11 +291,11 @@ fn without_healthy_copy_intact_rows_are_served_and_errors_name_the_file() {
         }
         let client = cluster.client(1);
         let failed = Vec::from_iter((0..ROWS).filter_map(|row| client.get_blocking(key(row)).err()));
-        let is_named = |error: &ReadError| error.to_string().contains("tables/0 is damaged at offset 1");
+        let is_named = |error: &ReadError| error.to_string().contains("tables/0 is corrupt at offset 1");
         assert!(failed.len() == 1 && failed.iter().all(is_named), "{failed:?}");
         assert!(is_named(&client.scan_blocking(ScanOptions::default()).unwrap_err()));
         assert!(
-            faults(cluster.engine(1)).contains(&format!("{} is damaged at", corrupt_tables[0].display()))
+            faults(cluster.engine(1)).contains(&format!("{} is corrupt at", corrupt_tables[0].display()))
         );
         let refused = client.write(WriteBatch::new().delete_range("a", "b")).wait().unwrap_err();
         assert!(

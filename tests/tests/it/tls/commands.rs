@@ -215,7 +215,7 @@ fn local_tls_cluster_prints_client_variables_and_can_grow() {
     for _ in 0..2 {
         local.await_line("serves on");
     }
-    shell.fails("floe put greeting hello", "takes only TLS");
+    shell.fails("floe put greeting hello", "accepts only TLS");
     shell.run(&(exports.join("\n") + "\nfloe add --timeout 60 visits"));
     let mut added = shell.start("floe local --dir 'i c e' --add");
     added.await_line("serves on");

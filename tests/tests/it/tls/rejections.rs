@@ -217,7 +217,7 @@ fn client_without_certificate_is_rejected() {
 fn plain_text_connection_to_tls_port_is_rejected_with_advice() {
     let target = Target::new(2);
     let message = Client::connect(&[target.address()]).err().unwrap().to_string();
-    assert!(message.contains("takes only TLS: a command needs --ca, --cert and --key"), "{message}");
+    assert!(message.contains("accepts only TLS: a command needs --ca, --cert and --key"), "{message}");
     let released = Hello { protocol_max: 1, ..Hello::of_client(0) };
     for (hello, wanted) in [(hello_of(1), RefusalCode::Tls), (released, RefusalCode::Version)] {
         let reply = exchange(&mut TcpStream::connect(target.address()).unwrap(), &hello).unwrap();

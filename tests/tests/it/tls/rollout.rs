@@ -112,7 +112,7 @@ fn running_cluster_migrates_to_tls_without_failed_requests() {
             Client::connect(&[address])
                 .expect_err("a client without TLS was accepted")
                 .to_string()
-                .contains("takes only TLS")
+                .contains("accepts only TLS")
         );
     }
 }

@@ -26,7 +26,7 @@ fn addition_on_corrupt_row_does_not_stall_sole_replica() {
     first.wait().unwrap();
 
     let error = client.write(WriteBatch::new().add(key(CORRUPT_ROW), 1)).wait().unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
+    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at")), "{error:?}");
     client.put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking(key(0)).unwrap().is_some());
@@ -39,7 +39,7 @@ fn transactional_addition_on_corrupt_row_does_not_stall_sole_replica() {
     let transaction = cluster.client(1).begin();
     transaction.add(key(CORRUPT_ROW), 1);
     let error = transaction.commit_blocking().unwrap_err();
-    assert!(error.to_string().contains("is damaged"), "{error:?}");
+    assert!(error.to_string().contains("is corrupt at"), "{error:?}");
     cluster.client(1).put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking("c").unwrap().is_some());
@@ -53,7 +53,7 @@ fn extend_corrupt_row() -> WriteBatch {
 fn mutation_on_corrupt_row_does_not_stall_sole_replica() {
     let mut cluster = with_corrupt_row(1);
     let error = cluster.client(1).write_blocking(&extend_corrupt_row()).unwrap_err();
-    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is damaged")), "{error:?}");
+    assert!(matches!(&error, WriteError::Unavailable(why) if why.contains("is corrupt at")), "{error:?}");
     cluster.client(1).put_blocking("c", "").unwrap();
     cluster.restart(1).unwrap();
     assert!(cluster.client(1).get_blocking("c").unwrap().is_some());
