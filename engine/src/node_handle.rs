@@ -13,7 +13,7 @@ use crate::config::DriverKind;
 use crate::dispatch;
 use crate::mailbox::{Mailbox, Post, completions};
 use floe_core::op::{Op, OpClass, Reply};
-use floe_core::placement::{ClusterState, MemberState};
+use floe_core::placement::{ClusterFeature, ClusterState, MemberState};
 use floe_core::routing::routing_table;
 use floe_core::routing::slot::Slot;
 use floe_core::routing::task::spawn;
@@ -88,7 +88,7 @@ fn for_embedded(refusal: Refusal) -> Refusal {
 /// Posts a batch with mutations once the placement driver has confirmed the cluster version. This is needed only while
 /// the node's own copy of the registry does not show it, for example in a new cluster. Later writes may
 /// overtake the batch in the meantime, as they may overtake one that is rerouted.
-async fn post_if_upgraded(service: Arc<Service>, mailbox: Arc<Mailbox>, mut post: Post) {
+async fn post_if_mutations_allowed(service: Arc<Service>, mailbox: Arc<Mailbox>, mut post: Post) {
     let slot = Arc::clone(&post.slot);
     let checked = service.check_mutations(post.deadline).await;
     service.upgrade_batch(&mut post.request);
@@ -138,10 +138,10 @@ impl NodeHandle {
         }
 
         let mut post = Post { request, deadline, park_until, slot };
-        if post.request.is_write_of_0_5() {
+        if post.request.required_feature() == Some(ClusterFeature::Mutations) {
             let service = service()?;
             if !service.allows_mutations() {
-                spawn(post_if_upgraded(Arc::clone(service), Arc::clone(mailbox), post));
+                spawn(post_if_mutations_allowed(Arc::clone(service), Arc::clone(mailbox), post));
                 return Ok(());
             }
             service.upgrade_batch(&mut post.request);

@@ -88,8 +88,8 @@ impl LeaderRequest {
         }
     }
 
-    /// Whether the request was introduced in release 0.4.0, so that older nodes do not understand it.
-    pub fn is_of_0_4(&self) -> bool {
+    /// Whether the request came with extended transactions, so that nodes before release 0.4 do not understand it.
+    pub fn requires_extended_transactions(&self) -> bool {
         matches!(
             self,
             Self::RaiseVersions(_)

@@ -107,8 +107,8 @@ pub use request::{
 pub use small_bytes::SmallBytes;
 pub use span::{Access, Span};
 pub(crate) use span_index::SpanIndex;
-pub(crate) use step::STEP_VERSION_OF_0_6;
 pub use step::{
     Cleanup, STEP_VERSION, STEP_VERSION_OF_0_5, TransactionId, TransactionStep, with_precise_mutations,
     witness_of,
 };
+pub(crate) use step::{STEP_VERSION_EXTENDED, STEP_VERSION_PRECISE_MUTATIONS};

@@ -5,10 +5,12 @@
 //! processes.
 
 mod meta;
+mod required_feature;
 mod transaction;
 
 pub use floe_shard::NODE_STOPPED;
 pub use meta::{ControlError, MetaResult};
+pub(crate) use required_feature::feature_of_batch;
 pub use transaction::{HeldView, HolderRequest, QueueEntry, Transact};
 
 use crate::placement::MetaRequest;
@@ -145,13 +147,6 @@ impl Op {
             Self::Leader(_, request) if let LeaderRequest::Propose(_, command) = &**request => Some(command),
             _ => None,
         }
-    }
-
-    /// Whether the op writes a step that needs cluster version 0.5. If it comes from a client, it is a batch with
-    /// mutations.
-    #[inline]
-    pub fn is_write_of_0_5(&self) -> bool {
-        matches!(self, Self::Write { command, .. } if CommandHead::version_of(command) >= STEP_VERSION_OF_0_5)
     }
 
     /// Converts the result of a proposed step that may have appends, because control frames drop the version of

@@ -78,8 +78,8 @@ fn remove_strays(store: &BackgroundGuard, cores: Vec<Arc<CoreMetrics>>) {
 pub fn upgrade_store_formats(stores: &Stores, cluster_state: Arc<ClusterState>) {
     stores.upgrade_when(move || match cluster_state.cluster_version() {
         version if version.has(ClusterFeature::PrefixMarkers) => Formats::V0_6,
-        version if version.has(ClusterFeature::CompactIndexes) => Formats::V0_5,
-        version if version.has(ClusterFeature::NewStoreFormats) => Formats::V0_4,
-        _ => Formats::V0_3,
+        version if version.has(ClusterFeature::CompactIndexes) => Formats::CompactIndexes,
+        version if version.has(ClusterFeature::NewStoreFormats) => Formats::CompressionAndCuts,
+        _ => Formats::Legacy,
     });
 }

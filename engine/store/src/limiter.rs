@@ -89,7 +89,7 @@ impl RateLimiter {
             written: Default::default(),
             wants_compression: true.into(),
             key_version_bytes: 0.into(),
-            formats: (Formats::V0_3 as u8).into(),
+            formats: (Formats::Legacy as u8).into(),
             allowed_formats: OnceLock::new(),
             is_idle: false.into(),
             phase: (ShutdownPhase::Running as u8).into(),
@@ -110,14 +110,19 @@ impl RateLimiter {
 
     /// Returns the format for a new SSTable, which depends on the settings and on the cluster version.
     pub(super) fn table_format(&self) -> TableFormat {
-        let is_upgraded = self.may_write(Formats::V0_4);
-        let has_0_5 = is_upgraded && self.may_write(Formats::V0_5);
+        let may_compress = self.may_write(Formats::CompressionAndCuts);
+        let has_compact_index = may_compress && self.may_write(Formats::CompactIndexes);
         TableFormat {
-            compresses: is_upgraded && self.wants_compression.load(Ordering::Relaxed),
-            layout: if is_upgraded { FilterLayout::OneLine } else { FilterLayout::Spread },
-            has_compact_index: has_0_5,
-            key_version_bytes: if has_0_5 { self.key_version_bytes.load(Ordering::Relaxed) } else { 0 },
-            has_prefix_markers: has_0_5 && self.may_write(Formats::V0_6),
+            compresses: may_compress && self.wants_compression.load(Ordering::Relaxed),
+            // These filters came together with compression.
+            layout: if may_compress { FilterLayout::OneLine } else { FilterLayout::Spread },
+            has_compact_index,
+            key_version_bytes: if has_compact_index {
+                self.key_version_bytes.load(Ordering::Relaxed)
+            } else {
+                0
+            },
+            has_prefix_markers: has_compact_index && self.may_write(Formats::V0_6),
         }
     }
 

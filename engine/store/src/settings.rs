@@ -59,14 +59,16 @@ impl Default for Compaction {
     }
 }
 
-/// The newest release whose file formats the store may write. No older release will read its files.
+/// The newest file formats that the store may write. Each includes the earlier ones, and no release before it will
+/// read the store's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Formats {
-    V0_3,
-    /// Adds LZ4, cache-line filters and a table list that can express cuts.
-    V0_4,
-    /// Adds compact indexes and prefix filters.
-    V0_5,
-    /// Adds markers to prefix filters.
+    /// The formats of release 0.3.
+    Legacy,
+    /// Adds LZ4, cache-line filters and a table list that can express cuts (release 0.4).
+    CompressionAndCuts,
+    /// Adds compact indexes and prefix filters (release 0.5).
+    CompactIndexes,
+    /// Adds markers to prefix filters (release 0.6).
     V0_6,
 }

@@ -147,7 +147,7 @@ impl Stores {
     /// Switches new SSTables and table lists to the formats of 0.4.0, which earlier releases cannot read.
     #[cfg(test)]
     pub(crate) fn finish_upgrade(&self) {
-        self.shared.limiter.upgrade_to(Formats::V0_4);
+        self.shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     }
 
     /// Asks `allowed` for the formats before each write of a file, until it returns the newest ones.

@@ -12,11 +12,13 @@
 use bytes::Bytes;
 
 use crate::cursor::Cursor;
-use crate::transaction::{STEP_VERSION, STEP_VERSION_OF_0_5, STEP_VERSION_OF_0_6};
+use crate::transaction::{
+    STEP_VERSION, STEP_VERSION_EXTENDED, STEP_VERSION_OF_0_5, STEP_VERSION_PRECISE_MUTATIONS,
+};
 
-const IS_STEP_OF_0_6: u64 = 1 << 58;
-const IS_STEP_OF_0_5: u64 = 1 << 59;
-const IS_STEP_OF_0_4: u64 = 1 << 60;
+const IS_PRECISE_STEP: u64 = 1 << 58;
+const IS_MUTATION_STEP: u64 = 1 << 59;
+const IS_EXTENDED_STEP: u64 = 1 << 60;
 const IS_STEP: u64 = 1 << 61;
 const WANTS_REPLY: u64 = 1 << 62;
 const STAMPED: u64 = 1 << 63;
@@ -45,14 +47,14 @@ pub struct CommandHead {
 
 impl CommandHead {
     /// The newest command version that this release can apply.
-    pub const VERSION_MAX: u8 = STEP_VERSION_OF_0_6;
+    pub const VERSION_MAX: u8 = STEP_VERSION_PRECISE_MUTATIONS;
 
     /// Splits a command into its header and its payload. Returns `None` if it is too short.
     #[inline]
     pub fn split(command: &[u8]) -> Option<(Self, &[u8])> {
         let mut cursor = Cursor::new(command);
         let word = cursor.u64()?;
-        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_STEP_OF_0_6 };
+        let lowest_flag = if word & IS_STEP == 0 { IS_STEP } else { IS_PRECISE_STEP };
         let range_epoch = word & (lowest_flag - 1);
         let wants_reply = word & WANTS_REPLY != 0;
         let mut head = Self { range_epoch, wants_reply, stamp: None };
@@ -72,9 +74,9 @@ impl CommandHead {
     pub(crate) fn join_step(self, version: u8, archive: &[u8]) -> Bytes {
         let flags = match version {
             STEP_VERSION => IS_STEP,
-            STEP_VERSION_OF_0_5 => IS_STEP | IS_STEP_OF_0_4 | IS_STEP_OF_0_5,
-            STEP_VERSION_OF_0_6 => IS_STEP | IS_STEP_OF_0_4 | IS_STEP_OF_0_5 | IS_STEP_OF_0_6,
-            _ => IS_STEP | IS_STEP_OF_0_4,
+            STEP_VERSION_OF_0_5 => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP,
+            STEP_VERSION_PRECISE_MUTATIONS => IS_STEP | IS_EXTENDED_STEP | IS_MUTATION_STEP | IS_PRECISE_STEP,
+            _ => IS_STEP | IS_EXTENDED_STEP,
         };
         self.join_with_word(self.word() | flags, archive)
     }
@@ -111,10 +113,10 @@ impl CommandHead {
         match Cursor::new(command).u64().unwrap_or(0) {
             0..IS_STEP => super::COMMAND_VERSION,
             word if word & IS_STEP == 0 => 2,
-            word if word & IS_STEP_OF_0_4 == 0 => STEP_VERSION,
-            word if word & IS_STEP_OF_0_5 == 0 => STEP_VERSION + 1,
-            word if word & IS_STEP_OF_0_6 == 0 => STEP_VERSION_OF_0_5,
-            _ => STEP_VERSION_OF_0_6,
+            word if word & IS_EXTENDED_STEP == 0 => STEP_VERSION,
+            word if word & IS_MUTATION_STEP == 0 => STEP_VERSION_EXTENDED,
+            word if word & IS_PRECISE_STEP == 0 => STEP_VERSION_OF_0_5,
+            _ => STEP_VERSION_PRECISE_MUTATIONS,
         }
     }
 }

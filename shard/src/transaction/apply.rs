@@ -22,7 +22,7 @@ use super::part::{ArchivedPart, Change, Part, check_limits};
 use super::request::{RecoveryKind, TransactionRecovery};
 use super::small_bytes::SmallBytes;
 use super::span::Span;
-use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION_OF_0_6, TransactionId};
+use super::step::{ArchivedTransactionStep, Cleanup, STEP_VERSION_PRECISE_MUTATIONS, TransactionId};
 use crate::archive::owned;
 use crate::changes::{record_write, separate_range_deletes};
 use crate::command::{COMMAND_HEAD_BYTES, Stamp, parse_counter};
@@ -391,7 +391,7 @@ impl Applier<'_, '_> {
         mut changes: Vec<Change>,
     ) -> Result<EvaluatedWrites, StepResult> {
         let mut no_ops = NoOpPolicy::Write;
-        if self.entry.command_version >= STEP_VERSION_OF_0_6 {
+        if self.entry.command_version >= STEP_VERSION_PRECISE_MUTATIONS {
             combine_mutations(&mut changes);
             no_ops = NoOpPolicy::Skip;
         }

@@ -5,7 +5,8 @@ use super::mutation::appended_key;
 use super::part::{ArchivedChange, ArchivedCheck, ArchivedLeaderValidatedRange, ArchivedPart, Check};
 use super::span::{Access, Span, visit_batch};
 use super::step::{
-    ArchivedCleanup, ArchivedTransactionId, ArchivedTransactionStep, STEP_VERSION, STEP_VERSION_OF_0_6,
+    ArchivedCleanup, ArchivedTransactionId, ArchivedTransactionStep, STEP_VERSION,
+    STEP_VERSION_PRECISE_MUTATIONS,
 };
 use crate::archive::Aligned;
 use crate::command::{CommandHead, with_batch};
@@ -207,7 +208,10 @@ impl<'a> Payload<'a> {
             Self::Plain(payload) => visit_batch(payload, on_span),
             Self::Step { step, command_version } => {
                 if let Some(part) = step.part() {
-                    part.visit((command_version >= STEP_VERSION_OF_0_6).then_some(version_min), on_span);
+                    part.visit(
+                        (command_version >= STEP_VERSION_PRECISE_MUTATIONS).then_some(version_min),
+                        on_span,
+                    );
                 }
             }
         }

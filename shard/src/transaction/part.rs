@@ -210,13 +210,13 @@ impl Part {
         }
     }
 
-    /// Whether the part uses features that release 0.3 cannot apply.
-    pub fn is_of_0_4(&self) -> bool {
+    /// Whether the part is large or has a leader-validated range. Release 0.3 cannot apply either.
+    pub fn requires_extended_transactions(&self) -> bool {
         self.validated_ranges().next().is_some() || self.size() > LOCKED_PART_BYTES_MAX
     }
 
-    /// Whether the part uses features that release 0.4 cannot apply.
-    pub fn is_of_0_5(&self) -> bool {
+    /// Whether the part has mutations, appends or many range deletes. Release 0.4 cannot apply any of them.
+    pub fn requires_mutations(&self) -> bool {
         let range_deletes =
             self.changes.iter().filter(|change| matches!(change, Change::DeleteRange(..))).count();
         range_deletes > LEGACY_RANGE_DELETES_MAX || self.has_mutations_or_appends()

@@ -29,10 +29,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The lowest command version that denotes a [`TransactionStep`].
 pub const STEP_VERSION: u8 = 3;
-/// The command version of the steps that need cluster version 0.5.
+/// The command version of large steps, of those with leader-validated ranges, and of `CommitAll` (cluster version 0.4).
+pub(crate) const STEP_VERSION_EXTENDED: u8 = 4;
+/// The command version of the steps with mutations, and of those of a commit in one round (cluster version 0.5).
 pub const STEP_VERSION_OF_0_5: u8 = 5;
-/// The command version of the steps with mutations or appends from cluster version 0.6 on.
-pub(crate) const STEP_VERSION_OF_0_6: u8 = 6;
+/// The command version of the steps that follow the more precise rules for mutations and appends (cluster version 0.6).
+pub(crate) const STEP_VERSION_PRECISE_MUTATIONS: u8 = 6;
 
 /// Identifies one commit attempt. The ids of one coordinator increase, even across its restarts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +73,7 @@ pub enum TransactionStep {
 /// Returns a copy of an encoded step with command version 6. The cluster must have reached version 0.6.
 pub fn with_precise_mutations(step: &Bytes) -> Bytes {
     match CommandHead::split(step) {
-        Some((head, archive)) => head.join_step(STEP_VERSION_OF_0_6, archive),
+        Some((head, archive)) => head.join_step(STEP_VERSION_PRECISE_MUTATIONS, archive),
         // The shard rejects it as malformed.
         None => step.clone(),
     }
@@ -142,9 +144,10 @@ impl TransactionStep {
     fn version(&self) -> u8 {
         match self {
             Self::Stage { .. } | Self::Cleanup(Cleanup::Decide { .. }) => STEP_VERSION_OF_0_5,
-            _ if self.part().is_some_and(Part::is_of_0_5) => STEP_VERSION_OF_0_5,
-            Self::Cleanup(Cleanup::CommitAll(_)) => STEP_VERSION + 1,
-            _ => STEP_VERSION + u8::from(self.part().is_some_and(Part::is_of_0_4)),
+            _ if self.part().is_some_and(Part::requires_mutations) => STEP_VERSION_OF_0_5,
+            Self::Cleanup(Cleanup::CommitAll(_)) => STEP_VERSION_EXTENDED,
+            _ if self.part().is_some_and(Part::requires_extended_transactions) => STEP_VERSION_EXTENDED,
+            _ => STEP_VERSION,
         }
     }
 

@@ -1,6 +1,7 @@
 //! The form that the ops of transactions and snapshots have in release 0.3.
 
-use crate::op::{HolderRequest, Op};
+use crate::op::Op;
+use crate::placement::ClusterFeature;
 use floe_shard::LeaderRequest;
 
 impl Op {
@@ -8,6 +9,10 @@ impl Op {
     /// tickets, and only the first of several reads is sent to it.
     pub fn for_0_3(&self) -> Option<Self> {
         Some(match self {
+            // Mutations do not count here, because they have their own check.
+            Self::Transact(transact, _) if transact.batch.requires_extended_transactions() => return None,
+            Self::Transact(transact, _) => Self::Transact(transact.clone(), None),
+            _ if self.required_feature() == Some(ClusterFeature::ExtendedTransactions) => return None,
             Self::Leader(route, request) if let LeaderRequest::ReadMany(reads) = &**request => {
                 let reader = reads.reader.unwrap_or(0);
                 let span = reads.spans.first()?.0.clone();
@@ -20,10 +25,6 @@ impl Op {
                 };
                 Self::Leader(*route, read.into())
             }
-            Self::Leader(_, request) if request.is_of_0_4() => return None,
-            Self::Holder(_, HolderRequest::Renew(_) | HolderRequest::Share(..)) => return None,
-            Self::Transact(transact, _) if transact.batch.is_of_0_4() => return None,
-            Self::Transact(transact, _) => Self::Transact(transact.clone(), None),
             other => other.clone(),
         })
     }

@@ -14,7 +14,8 @@
 //! | 0.6 | `floe upgrade finish` | the formats that it lists for 0.6 |
 //!
 //! To add a format, add a [`ClusterFeature`] and have the writer ask for it by name, as in
-//! `cluster_state.cluster_version().has(ClusterFeature::Expiry)`.
+//! `cluster_state.cluster_version().has(ClusterFeature::Expiry)`. If clients can request it, also add it to
+//! `Op::required_feature`.
 //!
 //! Invariant: a node's copy of the registry may be stale, so the node may underestimate the version, but never
 //! overestimates it. Readers must therefore accept every format, whatever they think the version is.

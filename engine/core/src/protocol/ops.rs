@@ -8,6 +8,7 @@ use super::control::{ControlMessage, ControlReply, ControlRequest};
 use super::transaction::{QueuedTransact, TransactionMessage, TransactionRequest, result_of};
 use crate::features::{Feature, ProtocolVersion};
 use crate::op::{Op, OpClass, Reply};
+use crate::placement::ClusterFeature;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CommandHead, NodeId, PeerMessage, Query, Request, Route};
 
@@ -130,10 +131,9 @@ pub fn check_protocol(op: &Op, NodeId(node): NodeId, peer: ProtocolVersion) -> R
             UnsupportedOp::ExtendedCommand(node)
         }
         Op::Meta(request) if !request.is_supported_by(peer) => UnsupportedOp::UnfinishedUpgrade(node),
-        Op::Transact(transact, _) if !peer.has(Feature::Mutations) && transact.batch.is_of_0_5() => {
+        _ if !peer.has(Feature::Mutations) && op.required_feature() == Some(ClusterFeature::Mutations) => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }
-        _ if !peer.has(Feature::Mutations) && op.is_write_of_0_5() => UnsupportedOp::UnfinishedUpgrade(node),
         _ if !peer.has(Feature::ExtendedCoordination) && op.for_0_3().is_none() => {
             UnsupportedOp::UnfinishedUpgrade(node)
         }

@@ -116,23 +116,28 @@ impl Coordinator {
         self.resolver.cluster_version.get()
     }
 
-    fn is_upgraded(&self) -> bool {
-        self.cluster_version().has(ClusterFeature::ExtendedTransactions)
+    /// Whether the cluster is known to have the feature.
+    fn has(&self, feature: ClusterFeature) -> bool {
+        self.resolver.cluster_version.has(feature)
     }
 
     /// Serves a commit or a snapshot, and forwards any other transaction request to its shard or node.
     ///
     /// # Errors
     /// The rejection, or the reason why the outcome is unknown. The request is rejected as `Busy` if the node's
-    /// memory budget is exhausted, and as `Disabled` if it needs cluster version 0.4 and the node has not learned
-    /// of it.
+    /// memory budget is exhausted, and as `Disabled` if it requires `ExtendedTransactions` and the cluster is not
+    /// known to have them.
     pub async fn serve(&self, request: Op, deadline: Nanos) -> Outcome {
         let too_new = || {
             Reply::Refused(Refusal::Disabled {
                 reason: "this node has not yet seen `floe upgrade finish` take effect".into(),
             })
         };
-        let request = if self.is_upgraded() { request } else { request.for_0_3().ok_or_else(too_new)? };
+        let request = if self.has(ClusterFeature::ExtendedTransactions) {
+            request
+        } else {
+            request.for_0_3().ok_or_else(too_new)?
+        };
 
         let bytes = REQUEST_BYTES + request.size();
         // Every request is charged, even one that is then rejected, and the charge is returned below.
@@ -147,7 +152,7 @@ impl Coordinator {
                 result
             }
             Op::Snapshot { spans, backup } => {
-                let may_share = self.is_upgraded() && backup.is_none();
+                let may_share = self.has(ClusterFeature::ExtendedTransactions) && backup.is_none();
                 let batcher = may_share.then_some(&self.snapshot_batcher);
                 Box::pin(snapshot::take(&*self.port, batcher, spans, backup, deadline)).await
             }
@@ -182,8 +187,7 @@ impl Coordinator {
         let mut backoff = Backoff::default();
         let mut time_to_live_ms = TIME_TO_LIVE_MS;
         let mut rejections = 0;
-        let mut may_stage =
-            self.cluster_version().has(ClusterFeature::StagedCommits) && can_be_staged(transact);
+        let mut may_stage = self.has(ClusterFeature::StagedCommits) && can_be_staged(transact);
         let mut claims = CommitClaims::new(&*self.port, queue_entry.is_some(), self.cluster_version());
         loop {
             let plan = self.plan(transact);
@@ -201,7 +205,9 @@ impl Coordinator {
             let mut is_first_in_queue = false;
             // A lock, a claim or a pause is in the way, and `attempt` has started to abort the prepared parts.
             // Queue in every shard of the batch, so that a stream of newer transactions cannot starve this one.
-            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. }))) && self.is_upgraded() {
+            if matches!(result, Err(Reply::Refused(Refusal::Locked { .. })))
+                && self.has(ClusterFeature::ExtendedTransactions)
+            {
                 let ticket = *ticket.get_or_insert_with(|| {
                     queue_entry.map_or_else(|| self.port.draw_ticket(), |entry| entry.ticket)
                 });

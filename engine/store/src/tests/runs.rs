@@ -131,7 +131,7 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
         let mut tree = Tree::create(&data_path(&path), &shared).unwrap();
         for pass in 0..24 {
             if pass > 8 * (seed % 3) {
-                shared.limiter.upgrade_to(Formats::V0_4);
+                shared.limiter.upgrade_to(Formats::CompressionAndCuts);
             }
             std::thread::scope(|scope| {
                 let compactors = [(); 2]
@@ -149,7 +149,7 @@ fn tree_matches_model_during_concurrent_compactions_and_flushes() {
                 shared.files.remover.finish();
                 let files = std::fs::read_dir(path.join("tables")).unwrap().count();
                 assert_eq!(tables_of_tree(&path).unwrap().len(), files, "seed {seed}");
-                if !shared.limiter.may_write(Formats::V0_4) {
+                if !shared.limiter.may_write(Formats::CompressionAndCuts) {
                     visit_by_lsm_tree(&path, &model);
                 }
                 tree = Tree::open(&data_path(&path), &shared).unwrap();
@@ -189,7 +189,7 @@ fn table_is_compressed_only_if_upgraded_enabled_and_compressible() {
         tree.tables().size.disk_bytes != tree.tables().size.bytes
     };
     assert!(!is_compressed("before the upgrade", 2));
-    shared.limiter.upgrade_to(Formats::V0_4);
+    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     assert!(is_compressed("half", 2) && !is_compressed("noise", 1));
     shared.limiter.tune(u64::MAX, Compaction { compression: Compression::None, ..Compaction::default() });
     assert!(!is_compressed("turned off", 2));
@@ -247,7 +247,7 @@ fn overwritten_rows_are_sampled_after_delay_even_in_previously_idle_tree() {
 fn requested_rewrite_runs_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    shared.limiter.upgrade_to(Formats::V0_4);
+    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, Vec::new);
     assert_eq!(tree.rewrite_up_to(1), Ok(false));
@@ -296,7 +296,7 @@ fn running_compaction_respects_concurrent_range_delete_or_widened_range() {
 fn range_delete_within_table_writes_no_tombstones_and_reclaims_space() {
     let dir = tempfile::tempdir().unwrap();
     let shared = resources(64 << 20);
-    shared.limiter.upgrade_to(Formats::V0_4);
+    shared.limiter.upgrade_to(Formats::CompressionAndCuts);
     let tree = Tree::create(&data_path(&dir.path().join("tree")), &shared).unwrap();
     fill(&tree, 0..KEYS, || vec![7; 2000]);
     let written = shared.limiter.written();

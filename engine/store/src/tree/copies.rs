@@ -18,7 +18,7 @@ impl Tree {
     /// Creates an empty tree in `dir`, which must not exist. The tree is not durable until its first flush.
     pub(crate) fn create(dir: &DataPath, shared: &TreeResources) -> Result<Self, StoreError> {
         let empty = TreeVersion {
-            list: (0, list::empty(shared.limiter.may_write(Formats::V0_4))),
+            list: (0, list::empty(shared.limiter.may_write(Formats::CompressionAndCuts))),
             tables: Vec::new(),
         };
         dir.create_dir()

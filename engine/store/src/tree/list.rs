@@ -158,7 +158,7 @@ impl TableList {
 
     /// Whether the next list can refer to arbitrary parts of an SSTable, which the old format cannot.
     pub(super) fn supports_cuts(&self, tree: &Tree) -> bool {
-        matches!(self.format, ListFormat::Pair(_)) || tree.limiter.may_write(Formats::V0_4)
+        matches!(self.format, ListFormat::Pair(_)) || tree.limiter.may_write(Formats::CompressionAndCuts)
     }
 
     /// Trims runs to the shard's key range, giving the extents that startup would derive from a list in this
@@ -179,7 +179,7 @@ impl TableList {
         head: Option<FlushRecord>,
     ) -> Result<(), StoreError> {
         match (&self.format, &head) {
-            (ListFormat::Legacy(_), _) if tree.limiter.may_write(Formats::V0_4) => {
+            (ListFormat::Legacy(_), _) if tree.limiter.may_write(Formats::CompressionAndCuts) => {
                 self.format = ListFormat::Pair(ListFilePair::new())
             }
             // The old format has no field for the snapshot, so it is stored as a row in a run of its own.
@@ -304,8 +304,8 @@ pub(super) fn check_order(list: &DataPath, runs: &[Run]) -> Result<(), StoreErro
 }
 
 /// Returns the serialized form of an empty list.
-pub(super) fn empty(is_upgraded: bool) -> Vec<u8> {
-    if is_upgraded { encode(&[], None).into() } else { compat::encode(&[]) }
+pub(super) fn empty(may_have_cuts: bool) -> Vec<u8> {
+    if may_have_cuts { encode(&[], None).into() } else { compat::encode(&[]) }
 }
 
 /// Writes the list of a new tree, without syncing it.

@@ -44,7 +44,7 @@ impl Tree {
         let folder = TreeFolder::new(dir, &shared.files);
         let tree = Self::from_list(&folder, TableList::open(&folder, &0.into())?, shared);
         if tree.list.lock().supports_cuts(&tree) {
-            shared.limiter.upgrade_to(Formats::V0_4);
+            shared.limiter.upgrade_to(Formats::CompressionAndCuts);
         }
         Ok(tree)
     }

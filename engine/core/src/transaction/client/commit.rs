@@ -22,7 +22,8 @@ use super::conflict::Conflict;
 use super::reader::Reader;
 use super::reread::reread_scans;
 use crate::error::{TransactError, WriteError};
-use crate::op::{QueueEntry, Reply, Transact};
+use crate::op::{QueueEntry, Reply, Transact, feature_of_batch};
+use crate::placement::ClusterFeature;
 use crate::routing::task::block_on;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Check, LOCKED_PART_BYTES_MAX, Part, SmallBytes, Span};
@@ -212,7 +213,9 @@ impl Transaction {
                     .failure_of(condition as usize - reads.len())
                     .unwrap_or_else(|| read_state.on_conflict(Conflict::overtaken(None))),
             }),
-            Reply::Refused(Refusal::Disabled { reason }) if batch.is_of_0_4() && !batch.is_of_0_5() => {
+            Reply::Refused(Refusal::Disabled { reason })
+                if feature_of_batch(batch) == ClusterFeature::ExtendedTransactions =>
+            {
                 let rows = caller.rechecked_rows_max;
                 let limits =
                     format!("may scan at most {rows} rows and have at most {LOCKED_PART_BYTES_MAX} bytes");

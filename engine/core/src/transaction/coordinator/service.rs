@@ -28,6 +28,8 @@ pub struct Service {
     coordinator: Arc<Coordinator>,
     cores: Arc<dyn Port>,
     cluster_state: Arc<ClusterState>,
+    /// Whether [`Service::await_enabled`] has succeeded. The cached cluster version cannot replace this, because a
+    /// cluster with a custom state machine has no transactions at any version.
     is_enabled: AtomicBool,
 }
 
@@ -49,7 +51,9 @@ impl Service {
 
     /// Whether the op needs neither the coordinator nor any check, and may be sent directly to its core.
     pub fn may_bypass(&self, op: &Op) -> bool {
-        self.is_enabled.load(Relaxed) && matches!(op, Op::Leader(..)) && self.coordinator.is_upgraded()
+        self.is_enabled.load(Relaxed)
+            && matches!(op, Op::Leader(..))
+            && self.coordinator.has(ClusterFeature::ExtendedTransactions)
     }
 
     fn refresh_cluster_version(&self) {
@@ -76,9 +80,9 @@ impl Service {
         if !self.is_enabled.load(Relaxed) {
             Box::pin(self.await_enabled(deadline)).await?;
         }
-        if let Op::Transact(transact, _) = &op
-            && transact.batch.is_of_0_5()
-            && !self.allows_mutations()
+        // The version comes first, so that an up-to-date cluster does not inspect the batch.
+        if !self.coordinator.has(ClusterFeature::Mutations)
+            && op.required_feature() == Some(ClusterFeature::Mutations)
         {
             Box::pin(self.check_mutations(deadline)).await?;
         }
@@ -88,19 +92,19 @@ impl Service {
     /// Whether the cluster is already known to support mutations. If not, [`Service::check_mutations`] finds out.
     pub fn allows_mutations(&self) -> bool {
         self.refresh_cluster_version();
-        self.coordinator.cluster_version().has(ClusterFeature::Mutations)
+        self.coordinator.has(ClusterFeature::Mutations)
     }
 
     /// Gives a client's batch with mutations the newest command version that the cluster supports.
     pub fn upgrade_batch(&self, op: &mut Op) {
         if let Op::Write { command, .. } = op
-            && self.coordinator.cluster_version().has(ClusterFeature::PreciseMutations)
+            && self.coordinator.has(ClusterFeature::PreciseMutations)
         {
             *command = with_precise_mutations(command);
         }
     }
 
-    /// Fails if the cluster does not support mutations and the other writes of version 0.5.
+    /// Fails if the cluster does not have [`ClusterFeature::Mutations`].
     pub async fn check_mutations(&self, deadline: Nanos) -> Outcome<()> {
         // This waits for a new cluster to get its version. Finishing the upgrade also enables transactions, so the
         // same error applies if they are disabled.
@@ -123,13 +127,13 @@ impl Service {
     /// driver is asked before the answer is no.
     async fn cluster_has(&self, feature: ClusterFeature, deadline: Nanos) -> bool {
         self.refresh_cluster_version();
-        if !self.coordinator.cluster_version().has(feature) {
+        if !self.coordinator.has(feature) {
             let reply = self.cores.send(Op::Meta(MetaRequest::Status.into()), deadline).await.into_meta();
             if let Ok(MetaReply::Status(status)) = reply {
                 self.coordinator.on_cluster_version(status.version);
             }
         }
-        self.coordinator.cluster_version().has(feature)
+        self.coordinator.has(feature)
     }
 
     /// Waits until transactions are enabled, and asks the placement driver to enable them if necessary. The node's
