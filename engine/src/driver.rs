@@ -12,7 +12,7 @@
 //! The first two share the event loop in `proactor`, and `choice` selects a node's driver. The simulator has its
 //! own driver in `tests/sim`. All three real drivers share these modules:
 //!
-//! - `core_host` runs the worker and handles its mailbox, with `backlog`, `pacer` and `batch_windows` to batch writes.
+//! - `core_host` runs the worker and handles its mailbox, from which `mailbox::admission` lets writes in.
 //! - `requests` tracks the callers that are waiting for a response.
 //! - `links` holds the peer connections, with `send_queue` for outgoing and `assembler` for incoming frames.
 //! - `background` runs blocking file calls on other threads. `floe-directory` carries them out.
@@ -23,8 +23,6 @@
 
 mod assembler;
 mod background;
-mod backlog;
-mod batch_windows;
 mod choice;
 mod core_host;
 mod direct;
@@ -33,7 +31,6 @@ mod epoll;
 pub mod glommio;
 mod hosted;
 mod links;
-mod pacer;
 mod proactor;
 pub mod probe;
 mod requests;

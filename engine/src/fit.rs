@@ -9,7 +9,7 @@
 
 use crate::config::budgets::MachineResources;
 use crate::config::{CORES_MAX, Config, Settings, Store};
-use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
+use crate::mailbox::admission::BACKLOG_BYTES_MAX;
 use floe_os::sys;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::{Path, PathBuf};

@@ -12,16 +12,16 @@
 //! lost.
 //!
 //! Only the sender of the first *due* request wakes the core. Writes are not due while the core is holding them
-//! back to form a larger batch (`driver/pacer.rs`). Any other request is due immediately.
+//! back to form a larger batch (`mailbox/admission.rs`). Any other request is due immediately.
 
+pub(crate) mod admission;
 pub(crate) mod completions;
-pub(crate) mod load_shedder;
 pub(crate) mod writes;
 
 pub use floe_core::routing::slot::{Slot, Wait};
 
+use crate::mailbox::admission::LoadShedder;
 use crate::mailbox::completions::{Completion, CompletionAllocator, PLACES};
-use crate::mailbox::load_shedder::LoadShedder;
 use crate::mailbox::writes::Writes;
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Cipher;

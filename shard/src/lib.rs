@@ -55,7 +55,7 @@
 //! steps each affected replica once. The log records of all replicas form one group commit, and all messages for
 //! one peer core form one [`PeerBatch`]. This crate has no batching timer: a batch is whatever the caller has
 //! passed in since the last turn. To get larger batches under load, the engine holds new writes back for a bounded
-//! time before it submits them (`Pacer` in `engine/src/driver`).
+//! time before it submits them (`engine/src/mailbox/admission.rs`).
 //!
 //! Floe's own worker calls hidden variants of these methods: `submit_write` and its siblings, `receive_in_place`,
 //! and `collect_into`, which lends the entries to an encoder instead of cloning them. The public methods are thin

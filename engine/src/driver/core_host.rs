@@ -11,11 +11,9 @@
 //! 6. Unless [`CoreHost::has_pending_work`] is true, call [`CoreHost::end_turn`] and sleep.
 
 use super::background::Background;
-use super::backlog::Backlog;
-use super::pacer::WritePacer;
 use super::requests::{RequestGroup, Requests};
 use super::{CoreSetup, Hosted};
-use crate::mailbox::load_shedder::{AdmissionController, Arrival};
+use crate::mailbox::admission::{Arrival, WriteAdmission};
 use crate::mailbox::{Control, Mailbox, PeerSocket, Post, Posting, TaskRunner, core_stopped};
 use crate::session::client_poller::PollerLoan;
 use crate::tls::Keyring;
@@ -54,14 +52,10 @@ pub(super) struct CoreHost {
     requests: Requests,
     /// Runs the worker's background tasks. Until it is set, they stay in `effects`.
     task_runner: Option<TaskRunner>,
-    admission: AdmissionController,
-    backlog: Backlog,
-    pacer: WritePacer,
+    admission: WriteAdmission,
     /// A reusable buffer that is empty between turns.
     postings: Vec<Posting>,
     worker: Box<dyn Hosted>,
-    /// The maximum number of requests taken from the mailbox in one turn.
-    posts_max: usize,
     /// Pending status requests, each with the part of its response that has been collected.
     status_requests: VecDeque<(Sender<Vec<ShardStatus>>, Vec<ShardStatus>)>,
     pub(super) inputs: Vec<Input>,
@@ -93,12 +87,9 @@ impl CoreHost {
         Self {
             requests: Requests::new(setup.requests_max),
             task_runner: None,
-            admission: AdmissionController::default(),
-            backlog: Backlog::default(),
-            pacer: WritePacer::new(CoreTuning::default().write_wait_ns_max),
+            admission: WriteAdmission::new(&CoreTuning::default()),
             postings: Vec::new(),
             worker,
-            posts_max: CoreTuning::default().turn_requests_max,
             status_requests: VecDeque::new(),
             inputs: Vec::new(),
             effects,
@@ -119,7 +110,7 @@ impl CoreHost {
         }
     }
 
-    /// Turns completed file calls, control messages and up to about `posts_max` requests into inputs for the
+    /// Turns completed file calls, control messages and the requests that admission allows into inputs for the
     /// worker.
     pub(super) fn collect(&mut self) -> Collected {
         let mut collected = Collected::default();
@@ -133,7 +124,7 @@ impl CoreHost {
                     if let Op::Leader(_, request) = &post.request
                         && let LeaderRequest::Cleanup(_) = **request
                     {
-                        self.pacer.on_cleanup(clock::now());
+                        self.admission.on_cleanup(clock::now());
                     }
                     self.admit_one(post, None);
                 }
@@ -156,14 +147,13 @@ impl CoreHost {
                 }
                 Control::Status(reply) => self.status_requests.push_back((reply, Vec::new())),
                 Control::Tune(tuning) => {
-                    self.posts_max = tuning.turn_requests_max;
-                    self.pacer.wait_ns_max = tuning.write_wait_ns_max;
+                    self.admission.tune(&tuning);
                     self.inputs.push(Input::Tune(tuning));
                 }
                 Control::Shutdown => {
                     // Writes that were submitted before the shutdown are still executed.
                     self.take_requests(clock::now(), usize::MAX);
-                    self.backlog.release(usize::MAX, &mut self.inputs);
+                    self.admission.release_backlog(&mut self.inputs);
                     self.inputs.push(Input::Shutdown);
                 }
             }
@@ -171,15 +161,11 @@ impl CoreHost {
 
         self.collect_statuses();
         let now = clock::now();
-        if self.mailbox.is_full() {
-            self.admission.on_bound_reached(now);
-        }
-        // Writes from the backlog go first, so that new writes cannot overtake them.
-        self.backlog.release(self.worker_room(), &mut self.inputs);
-        self.pace(now);
-        if self.mailbox.has_requests_due() {
-            self.take_requests(now, self.posts_max);
-            self.pacer.on_taken(now, self.writes_in_worker());
+        let in_flight = self.in_flight();
+        let due = self.admission.begin_turn(now, in_flight, &self.mailbox, &self.siblings, &mut self.inputs);
+        if let Some(count) = due {
+            self.take_requests(now, count);
+            self.admission.on_taken(now, self.in_flight());
         }
 
         collected
@@ -189,21 +175,6 @@ impl CoreHost {
     /// the core and must not hold back others.
     fn in_flight(&self) -> usize {
         self.requests.len().saturating_sub(self.worker.blocked_requests())
-    }
-
-    fn writes_in_worker(&self) -> usize {
-        self.admission.in_worker(self.in_flight(), self.backlog.len())
-    }
-
-    /// Publishes this core's load to the other cores, and decides whether new writes stay in the mailbox.
-    fn pace(&mut self, now: Nanos) {
-        let in_worker = self.writes_in_worker();
-        self.mailbox.in_worker.store(in_worker, Ordering::Relaxed);
-        let others = self.siblings.iter().filter(|other| !Arc::ptr_eq(other, &self.mailbox));
-        self.pacer.maybe_count_others(now, || {
-            others.map(|other| other.in_worker.load(Ordering::Relaxed) + other.len()).sum()
-        });
-        self.mailbox.hold_writes_until(self.pacer.decide(now, in_worker, self.mailbox.len()));
     }
 
     fn take_requests(&mut self, now: Nanos, count: usize) {
@@ -237,13 +208,12 @@ impl CoreHost {
     fn on_posting(&mut self, now: Nanos, posting: Posting) {
         let offered = posting.count();
         let is_write = posting.is_write();
-        let count = if is_write && self.backlog.is_full() { 0 } else { offered.min(self.requests.room()) };
+        let count = self.admission.accept(now, &posting, self.requests.room());
         if count < offered {
-            self.admission.on_bound_reached(now);
             self.metrics.busy.fetch_add((offered - count) as u64, Ordering::Relaxed);
         }
         let Some(posting) = posting.keep(count, &Refusal::Busy(BusyReason::Requests)) else { return };
-        let arrival = Some(self.admission.on_requests(now, if is_write { count } else { 0 }));
+        let arrival = Some(self.admission.on_accepted(now, if is_write { count } else { 0 }));
         match posting {
             Posting::One(post) => self.admit_one(post, arrival),
             Posting::Writes(writes) => {
@@ -280,16 +250,11 @@ impl CoreHost {
             let bytes = request.size();
             let input = Input::Request { id, deadline, park_until, request };
             if is_write {
-                self.backlog.pass(input, bytes, &mut self.inputs);
+                self.admission.pass(input, bytes, &mut self.inputs);
             } else {
                 self.inputs.push(input);
             }
         }
-    }
-
-    /// Returns how many writes the worker may be given in the next turn.
-    fn worker_room(&self) -> usize {
-        self.admission.worker_room(self.in_flight(), self.backlog.len()).min(self.posts_max)
     }
 
     /// Starts a dialer for every peer with a higher id that does not have one yet.
@@ -388,19 +353,11 @@ impl CoreHost {
 
     fn adjust_admission(&mut self, now: Nanos) {
         for (id, answer) in &self.effects.answers {
-            match (answer, self.requests.arrival(*id)) {
-                (Reply::Written { .. } | Reply::ConditionFailed { .. } | Reply::Value(_), Some(arrival)) => {
-                    self.admission.on_written(now, arrival)
-                }
-                (
-                    Reply::Refused(Refusal::Busy(BusyReason::Requests | BusyReason::UncommittedBytes)),
-                    Some(_),
-                ) => self.admission.on_bound_reached(now),
-                _ => {}
+            if let Some(arrival) = self.requests.arrival(*id) {
+                self.admission.on_reply(now, arrival, answer);
             }
         }
-        let refused =
-            self.admission.adjust(&self.mailbox.load_shedder, now, self.mailbox.len(), self.backlog.len());
+        let refused = self.admission.adjust_shedding(now, &self.mailbox);
         self.metrics.busy.fetch_add(refused + self.mailbox.take_overflowed(), Ordering::Relaxed);
     }
 
@@ -416,7 +373,7 @@ impl CoreHost {
             self.requests.reroute(id, misrouted);
         }
 
-        self.pace(now);
+        self.admission.pace(now, self.in_flight(), &self.mailbox, &self.siblings);
         if let Some(run) = &self.task_runner {
             for task in self.effects.tasks.drain(..) {
                 run(task);
@@ -444,14 +401,14 @@ impl CoreHost {
             || !self.inputs.is_empty()
             || !self.status_requests.is_empty()
             || self.mailbox.has_due()
-            || self.backlog.len() > 0 && self.worker_room() > 0
+            || self.admission.has_backlog() && self.admission.worker_room(self.in_flight()) > 0
             || self.background.has_done()
             || self.worker.has_work()
     }
 
     /// Returns when the core needs a turn even without input, or `Nanos::MAX` for never.
     pub(super) fn deadline(&self) -> Nanos {
-        self.worker.deadline().min(self.pacer.deadline())
+        self.worker.deadline().min(self.admission.deadline())
     }
 
     /// Called after the worker has stopped. Stops accepting requests and dialing peers, and rejects the writes in
@@ -460,7 +417,7 @@ impl CoreHost {
         self.mailbox.close();
         self.dialers.clear();
         let mut unstarted = Vec::new();
-        self.backlog.release(usize::MAX, &mut unstarted);
+        self.admission.release_backlog(&mut unstarted);
         for write in unstarted {
             if let Input::Request { id, .. } = write {
                 self.requests.answer(id, Reply::Refused(core_stopped()));

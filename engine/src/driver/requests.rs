@@ -7,7 +7,7 @@
 //! the entry's generation (32 bits) | the entry's index | the request's offset in its group (OFFSET_BITS)
 //! ```
 
-use crate::mailbox::load_shedder::Arrival;
+use crate::mailbox::admission::Arrival;
 use crate::mailbox::writes::WRITES_MAX;
 use crate::mailbox::{Recipient, core_stopped};
 use floe_core::op::Reply;

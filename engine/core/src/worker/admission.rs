@@ -13,10 +13,9 @@
 //! slows writers down early, so that `backpressure` rarely has to reject anything. `node_budgets` rejects nothing
 //! itself, but computes this core's share of the node's limits, including the WAL size that `backpressure` enforces.
 //!
-//! Writes from this node's callers have already passed the mailbox and the driver, which are in the crate `floe`
-//! because they involve threads. There, `LoadShedder` and `AdmissionController` reject writes under sustained
-//! overload, `Pacer` and `Rounds` briefly leave them in the mailbox so that they form larger batches, and `Backlog`
-//! passes a burst to the core a few thousand writes at a time.
+//! Writes from this node's callers have already passed `mailbox/admission.rs`, which is in the crate `floe` because it
+//! involves threads. It rejects writes under sustained overload, briefly leaves them in the mailbox so that they form
+//! larger batches, and passes a burst to the core a few thousand writes at a time.
 
 pub(super) mod backpressure;
 pub(super) mod command_gate;

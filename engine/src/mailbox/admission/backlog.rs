@@ -4,9 +4,11 @@
 //! would queue up in the connections, and a follower would hear nothing from some of its Raft groups for longer
 //! than an election timeout. A burst is therefore passed to the worker a few thousand writes at a time, in order.
 
-use crate::mailbox::load_shedder::BACKLOG_BYTES_MAX;
 use floe_core::seam::Input;
 use std::collections::VecDeque;
+
+/// The maximum bytes of writes in the backlog, between a core's mailbox and its worker.
+pub(crate) const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 
 /// The queue of admitted writes that have not been passed to the worker yet.
 #[derive(Default)]

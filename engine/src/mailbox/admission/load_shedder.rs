@@ -23,10 +23,8 @@ const TARGET_LATENCY_NS: Nanos = 10 * MS;
 const FASTEST_WRITE_MULTIPLE: u64 = 4;
 /// The minimum queue limit. A shorter queue would make batches inefficient.
 const LIMIT_MIN: u64 = if cfg!(test) { 2 } else { 768 };
-/// The maximum bytes of writes in the driver's backlog, between a core's mailbox and its worker.
-pub const BACKLOG_BYTES_MAX: usize = if cfg!(test) { 8 << 10 } else { 64 << 20 };
 /// Even without overload, the worker is given at most this multiple of the queue limit. Further writes wait in the
-/// driver's backlog.
+/// backlog.
 const WORKER_LIMIT_MULTIPLE: u64 = 5;
 /// The window over which the core's throughput is measured.
 const WINDOW_NS: Nanos = 100 * MS;
@@ -44,7 +42,7 @@ pub struct LoadShedder {
 }
 
 impl LoadShedder {
-    pub(super) fn new() -> Self {
+    pub(in crate::mailbox) fn new() -> Self {
         Self { room: AtomicI64::new(UNLIMITED), refused: AtomicU64::new(0) }
     }
 
@@ -58,7 +56,7 @@ impl LoadShedder {
     }
 
     /// Admits a write, if the budget allows it.
-    pub(super) fn enter(&self) -> bool {
+    pub(in crate::mailbox) fn enter(&self) -> bool {
         let take = |room| (1..UNLIMITED).contains(&room).then(|| room - 1);
         self.room.fetch_update(Relaxed, Relaxed, take).is_ok() || !self.refuses()
     }
