@@ -145,7 +145,7 @@ pub use writer::Wal;
 use crate::disk::DiskPath;
 use bytes::Bytes;
 use floe_raft::{Entry, HardState, Mark, Nanos, ReplicaId};
-use floe_shard::ShardId;
+use floe_shard::{LogWrite, ShardId};
 
 /// A frame's sequence number, counted from 1 over the whole life of its stream. No number is used twice.
 pub type FrameSeq = u64;
@@ -200,6 +200,10 @@ impl WalConfig {
 }
 
 /// One change that the caller appends to the WAL.
+///
+/// Six of the variants repeat [`LogWrite`], which converts into this type. They cannot share a definition, because both
+/// enums have been released. `LogWrite` is exhaustive, so it cannot gain `SnapshotReset` and `Promise`. And this type
+/// cannot wrap a `LogWrite`, because its own variants are part of the first release's API (`floe::wal::Record`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Replaces the suffix of a shard's log from the first entry's index on.
@@ -295,6 +299,24 @@ impl Record {
             | Self::ShardTombstone { shard, .. } => Some(*shard),
             Self::ShardReset(state) | Self::SnapshotReset(state, _) => Some(state.shard),
             Self::Promise { .. } => None,
+        }
+    }
+}
+
+impl From<LogWrite> for Record {
+    #[inline]
+    fn from(write: LogWrite) -> Self {
+        match write {
+            LogWrite::Entries { shard, replica, entries } => Self::Entries { shard, replica, entries },
+            LogWrite::HardState { shard, replica, state } => Self::HardState { shard, replica, state },
+            LogWrite::TruncatePrefix { shard, replica, flushed, generation } => {
+                Self::TruncatePrefix { shard, replica, flushed, generation }
+            }
+            LogWrite::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix } => {
+                Self::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix }
+            }
+            LogWrite::Tombstone { shard, lowest_replica } => Self::ShardTombstone { shard, lowest_replica },
+            LogWrite::Reset(state) => Self::ShardReset(state),
         }
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct EncodingSink<'a> {
 
 impl Sink for EncodingSink<'_> {
     fn write(&mut self, write: LogWrite) {
-        self.wal.append(record(write));
+        self.wal.append(Record::from(write));
     }
 
     fn write_with_snapshot(&mut self, state: Box<ShardState>, snapshot: Bytes) {
@@ -43,20 +43,5 @@ impl Sink for EncodingSink<'_> {
 
     fn send_append(&mut self, peer: CoreAddr, shard: ShardId, epoch: Epoch, append: LentAppend<'_>) {
         self.outbox.send_append(peer, shard, epoch, append);
-    }
-}
-
-fn record(write: LogWrite) -> Record {
-    match write {
-        LogWrite::Entries { shard, replica, entries } => Record::Entries { shard, replica, entries },
-        LogWrite::HardState { shard, replica, state } => Record::HardState { shard, replica, state },
-        LogWrite::TruncatePrefix { shard, replica, flushed, generation } => {
-            Record::TruncatePrefix { shard, replica, flushed, generation }
-        }
-        LogWrite::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix } => {
-            Record::SnapshotInstall { shard, replica, mark, generation, descriptor, keep_suffix }
-        }
-        LogWrite::Tombstone { shard, lowest_replica } => Record::ShardTombstone { shard, lowest_replica },
-        LogWrite::Reset(state) => Record::ShardReset(state),
     }
 }
