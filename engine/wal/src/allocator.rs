@@ -104,7 +104,7 @@ impl SegmentAllocator {
     ) -> Self {
         assert!(config.segment_bytes_min <= config.segment_bytes_max, "{config:?}");
         let are_all_small =
-            recovered.used.iter().chain(&recovered.unused).all(|file| file.bytes <= LIGHT_BYTES);
+            recovered.live.iter().chain(&recovered.reusable_now).all(|file| file.bytes <= LIGHT_BYTES);
         Self {
             is_light: are_all_small && config.segment_bytes_min > LIGHT_BYTES,
             config,
@@ -115,7 +115,7 @@ impl SegmentAllocator {
             growth_limit_bytes: u64::MAX,
             first_id_since_shrink: 0,
             ready: VecDeque::new(),
-            pool: recovered.unused.clone(),
+            pool: recovered.reusable_now.clone(),
             step: AllocationStep::Idle,
             step_started_at: 0,
             waiting_frame_bytes: 0,
@@ -481,7 +481,7 @@ mod tests {
         let config = crate::tests::crash::config(1);
         let spare =
             SegmentFile { id: 1, path: segment_path(&config.dir, 1), bytes: config.segment_bytes_max };
-        let recovered = RecoveredSegments { unused: vec![spare], ..RecoveredSegments::default() };
+        let recovered = RecoveredSegments { reusable_now: vec![spare], ..RecoveredSegments::default() };
         let mut allocator = SegmentAllocator::new(config, 2, StreamEnd::START, &recovered);
         let mut ops = Ops::default();
         let mut calls = DiskCalls::default();

@@ -326,7 +326,7 @@ pub use floe_shard::ShardState;
 /// The position after the last valid frame of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamEnd {
-    /// The segment; 0 if there is none yet.
+    /// The segment's id; 0 if there is none yet.
     pub segment: u64,
     /// The offset of the first byte after the last frame.
     pub offset: u64,

@@ -99,8 +99,8 @@ pub struct Recovered {
 impl Recovered {
     /// Returns all files of the stream. They are removed once every shard has moved to another stream.
     pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
-        let RecoveredSegments { used, unused, discarded, .. } = &self.segments;
-        used.iter().chain(unused).chain(discarded).map(|file| &file.path)
+        let RecoveredSegments { live, reusable_now, reusable_later, .. } = &self.segments;
+        live.iter().chain(reusable_now).chain(reusable_later).map(|file| &file.path)
     }
 }
 
@@ -108,12 +108,12 @@ impl Recovered {
 #[derive(Clone, Debug)]
 pub struct RecoveredSegments {
     /// Segments that hold a part of the log, ascending.
-    pub(super) used: Vec<SegmentFile>,
+    pub(super) live: Vec<SegmentFile>,
     /// Files that can be reused at once.
-    pub(super) unused: Vec<SegmentFile>,
+    pub(super) reusable_now: Vec<SegmentFile>,
     /// Files with discarded frames. They can be reused only after a header of the next boot has recorded where the
     /// log ends, because until then another recovery must find either all of them or none.
-    pub(super) discarded: Vec<SegmentFile>,
+    pub(super) reusable_later: Vec<SegmentFile>,
     /// The id of the next segment, above that of every file.
     pub(super) next_id: u64,
     pub(super) pins: Pins,
@@ -124,9 +124,9 @@ pub struct RecoveredSegments {
 impl Default for RecoveredSegments {
     fn default() -> Self {
         Self {
-            used: Vec::new(),
-            unused: Vec::new(),
-            discarded: Vec::new(),
+            live: Vec::new(),
+            reusable_now: Vec::new(),
+            reusable_later: Vec::new(),
             next_id: 1,
             pins: Pins::default(),
             bases: Bases::default(),

@@ -8,9 +8,9 @@
 //!    numbers. A header proves that `s` had been durable if it records a durable sequence of at least `s`, or if it
 //!    is K or more frames after `s`, by the K that it records. In that case the log is corrupt. Otherwise `s` is a
 //!    torn write: the frames after it were in flight and never acknowledged, and the log ends before `s`.
-//! 4. It *settles* the tail. Frames that are not known to be durable may have been read from the device's volatile
-//!    cache, so they are rewritten in place, byte for byte, before anything relies on them. Missing header copies
-//!    are rewritten too.
+//! 4. It rewrites the *unproven* frames, which are part of the log although no later header proves them durable. They
+//!    may have been read from the device's volatile cache, so they are written again in place, byte for byte, before
+//!    anything relies on them. Missing header copies are rewritten too.
 //!
 //! Recovery writes only after it has decided where the log ends, and it writes no new data. It can therefore crash
 //! at any point, and the next attempt reaches the same result.
@@ -43,7 +43,7 @@ enum RecoveryPhase {
     Headers(usize),
     Scanning,
     LookingAhead(LookAhead),
-    Settling(TailRewrites),
+    Rewriting(PendingRewrites),
     Done,
 }
 
@@ -55,6 +55,8 @@ struct LookAhead {
     remaining: VecDeque<(usize, u64)>,
 }
 
+/// A position that does not hold the expected frame. That alone is no fault, because the frames of every segment and
+/// of every log end at such a position.
 #[derive(Clone)]
 struct BadFrame {
     file_index: usize,
@@ -62,18 +64,32 @@ struct BadFrame {
     seq: FrameSeq,
     reason: &'static str,
     shards: Vec<ShardId>,
-    bytes: u64,
+    /// The frame's length if it has the expected header and fits into the file, but its records are damaged. Otherwise
+    /// it is 0.
+    damaged_bytes: u64,
 }
 
-/// The writes that remain to make the tail durable.
-struct TailRewrites {
+impl BadFrame {
+    /// Takes the place of the first bad frame in a stream that has no log. Its sequence is below that of every real
+    /// frame, so any frame that the search finds proves that a log has been lost.
+    const BEFORE_ANY_FRAME: Self =
+        Self { file_index: 0, offset: 0, seq: 0, reason: "", shards: Vec::new(), damaged_bytes: 0 };
+
+    /// Whether the expected frame is at this position, but with damaged records.
+    fn has_damaged_records(&self) -> bool {
+        self.damaged_bytes > 0
+    }
+}
+
+/// The calls that remain to make the recovered log durable.
+struct PendingRewrites {
     calls: VecDeque<DiskCall>,
-    frames: VecDeque<TailFrame>,
+    frames: VecDeque<UnprovenFrame>,
 }
 
-/// A frame that is not known to be durable.
+/// A valid frame that is part of the log, but is not known to be durable.
 #[derive(Clone)]
-struct TailFrame {
+struct UnprovenFrame {
     file_index: usize,
     offset: u64,
     header: FrameHeader,
@@ -84,7 +100,8 @@ enum FrameProbe {
     /// These bytes have to be read first.
     NeedsRead(FileRange),
     Valid(FrameHeader, Vec<Item>),
-    Bad(BadFrame),
+    /// The segment's frames end here, either normally or because the next one is torn or corrupt.
+    NoValidFrame(BadFrame),
 }
 
 /// A byte range of a segment file.
@@ -118,8 +135,9 @@ pub struct Recovery {
     bad_at_cursor: Option<BadFrame>,
     pending_read: Option<FileRange>,
     replay: Replay,
-    /// Frames of the newest run above `durable_known`.
-    tail: VecDeque<TailFrame>,
+    /// The replayed frames of the newest run above `durable_known`. Torn frames are never among them.
+    unproven_frames: VecDeque<UnprovenFrame>,
+    /// The highest sequence that a frame header of the newest run has recorded as durable.
     durable_known: FrameSeq,
     /// Segments below this id are not needed, according to what was read so far.
     oldest: u64,
@@ -141,12 +159,12 @@ impl Recovery {
             phase: RecoveryPhase::Listing,
             scanned: Vec::new(),
             runs: Vec::new(),
-            cursor: ScanCursor { run: 0, segment: 0, offset: FRAMES_AT, seq: None, link: None },
+            cursor: ScanCursor { run: 0, index_in_run: 0, offset: FRAMES_AT, seq: None, link: None },
             buffer: None,
             bad_at_cursor: None,
             pending_read: None,
             replay: Replay::default(),
-            tail: VecDeque::new(),
+            unproven_frames: VecDeque::new(),
             durable_known: 0,
             oldest: 0,
             frames: 0,
@@ -161,15 +179,15 @@ impl Recovery {
     fn issue(&mut self, call: DiskCall, calls: &mut DiskCalls) {
         assert!(
             matches!(call, DiskCall::List { .. } | DiskCall::Read { .. })
-                || matches!(self.phase, RecoveryPhase::Settling(_)),
+                || matches!(self.phase, RecoveryPhase::Rewriting(_)),
             "recovery issues {call:?} before it knows where the log ends"
         );
         self.last_op_number += 1;
         calls.push((OpId { owner: OpOwner::Recovery(self.stream), number: self.last_op_number }, call));
     }
 
-    /// Handles the result of a disk call. Returns the recovered stream once it has been read completely and its
-    /// tail is durable.
+    /// Handles the result of a disk call. Returns the recovered stream once it has been read completely and all
+    /// its frames are durable.
     ///
     /// # Errors
     /// The stream cannot be used, and this recovery must not be continued.
@@ -191,12 +209,12 @@ impl Recovery {
                 self.become_scanning()?;
             }
             (
-                RecoveryPhase::Scanning | RecoveryPhase::LookingAhead(_) | RecoveryPhase::Settling(_),
+                RecoveryPhase::Scanning | RecoveryPhase::LookingAhead(_) | RecoveryPhase::Rewriting(_),
                 DiskDone::Read(bytes),
             ) => {
                 self.on_read(bytes)?;
             }
-            (RecoveryPhase::Settling(_), DiskDone::Done) => {}
+            (RecoveryPhase::Rewriting(_), DiskDone::Done) => {}
             (_, done) => panic!("recovery did not ask for {done:?}"),
         }
         self.advance(calls)
@@ -256,9 +274,16 @@ impl Recovery {
     }
 
     fn become_scanning(&mut self) -> Result<(), RecoveryError> {
-        // Only frames free segments, and a spare may be removed later, so a spare's `oldest` counts only if no
-        // segment holds a frame. The `oldest` in a boot's first segment does count, because that boot may have
-        // discarded the torn segment from whose header it took the value.
+        // Find the oldest segment that the log needs. A value that is too high would skip needed segments, and one that
+        // is too low would report freed segments as missing. Each header has the writer's value at the time, but only
+        // a durable frame allows the writer to act on that value. So a header is trusted in these cases:
+        //
+        // - Its segment holds a frame, which has confirmed the value.
+        // - It begins a boot. That boot may have freed segments because of the header of a torn segment, and then
+        //   reused the torn one, which leaves this header as the only record of the value.
+        // - No segment holds a frame, so there is nothing to skip.
+        //
+        // That excludes unused spares. One may be removed later, and the next recovery would then find a lower value.
         let has_frames = self.scanned.iter().any(|scanned| scanned.holds_frames);
         let begins_boot = |scanned: &ScannedSegment| {
             scanned.header.as_ref().is_some_and(|header| header.boot_start.is_some())
@@ -288,7 +313,7 @@ impl Recovery {
 
     fn enter_run(&mut self, run: usize) {
         self.bad_at_cursor = None;
-        self.cursor = ScanCursor { run, segment: 0, offset: FRAMES_AT, seq: None, link: None };
+        self.cursor = ScanCursor { run, index_in_run: 0, offset: FRAMES_AT, seq: None, link: None };
         if let Some(run) = self.runs.get(run) {
             let header =
                 self.scanned[run.files[0]].header.as_ref().expect("segments in a run have valid headers");
@@ -333,7 +358,7 @@ impl Recovery {
                 RecoveryPhase::Listing | RecoveryPhase::Headers(_) => return Ok(None),
                 RecoveryPhase::Scanning => self.scan()?,
                 RecoveryPhase::LookingAhead(_) => self.look_ahead()?,
-                RecoveryPhase::Settling(_) => self.settle()?,
+                RecoveryPhase::Rewriting(_) => self.next_rewrite()?,
                 RecoveryPhase::Done => return self.finish().map(Some),
             };
             if let Some(call) = call {
@@ -367,24 +392,24 @@ impl Recovery {
         let file = &self.scanned[file_index].file;
         let first_seq = self.scanned[file_index].header.as_ref().map_or(0, |header| header.first_seq);
         let seq = self.cursor.seq.unwrap_or(first_seq);
-        let bad = |reason, bytes| BadFrame { file_index, offset, seq, reason, shards: Vec::new(), bytes };
+        let bad = |reason| BadFrame { file_index, offset, seq, reason, shards: Vec::new(), damaged_bytes: 0 };
         if offset + BLOCK as u64 > file.bytes {
-            return Ok(FrameProbe::Bad(bad("unexpected end of the segment", 0)));
+            return Ok(FrameProbe::NoValidFrame(bad("unexpected end of the segment")));
         }
 
         let block = FileRange { file_index, offset, len: BLOCK as u64 };
         let Some(bytes) = self.buffered(block) else { return Ok(FrameProbe::NeedsRead(block)) };
         let salt = self.salt(file_index);
         let Some(header) = parse_frame_header(salt, offset, &bytes[..FRAME_HEAD]) else {
-            return Ok(FrameProbe::Bad(bad("no valid frame header", 0)));
+            return Ok(FrameProbe::NoValidFrame(bad("no valid frame header")));
         };
         if !self.is_expected(&header, file_index, seq) {
-            return Ok(FrameProbe::Bad(bad("the frame is out of sequence", 0)));
+            return Ok(FrameProbe::NoValidFrame(bad("the frame is out of sequence")));
         }
 
         let len = header.frame_bytes();
         if len > file.bytes - offset {
-            return Ok(FrameProbe::Bad(bad("the file ends in the middle of a frame", 0)));
+            return Ok(FrameProbe::NoValidFrame(bad("the file ends in the middle of a frame")));
         }
 
         let whole = FileRange { file_index, offset, len };
@@ -394,7 +419,7 @@ impl Recovery {
         {
             Ok(items) => Ok(FrameProbe::Valid(header, items)),
             Err(FrameFault { fault: RecordFault::Damaged(reason), shards }) => {
-                Ok(FrameProbe::Bad(BadFrame { shards, ..bad(reason, len) }))
+                Ok(FrameProbe::NoValidFrame(BadFrame { shards, damaged_bytes: len, ..bad(reason) }))
             }
             Err(FrameFault { fault: RecordFault::Unknown(what), .. }) => {
                 Err(RecoveryError::UnknownFormat { file: file.path.clone(), offset, what })
@@ -412,7 +437,8 @@ impl Recovery {
         };
         // If the start of this run was freed, its first remaining frame can only be checked against the lower bound
         // in the segment header.
-        let in_sequence = if self.cursor.seq.is_some() { header.seq == seq } else { header.seq >= seq };
+        let in_sequence =
+            if self.cursor.follows_freed_segments() { header.seq >= seq } else { header.seq == seq };
         let linked = self.cursor.link.is_none_or(|link| link == header.previous);
         if_planted!(Planted::StaleFramesReplayed => return true);
         header.segment == file.id && header.boot_epoch == segment.boot_epoch && in_sequence && linked
@@ -422,13 +448,13 @@ impl Recovery {
     fn scan(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
         let Some(run) = self.runs.get(self.cursor.run) else {
             // The stream has no valid header. All files are unused, unless one of them holds frames.
-            self.become_looking_ahead(None);
+            self.become_looking_ahead(BadFrame::BEFORE_ANY_FRAME);
             return Ok(None);
         };
 
-        let file_index = run.files[self.cursor.segment];
+        let file_index = run.files[self.cursor.index_in_run];
         let offset = self.cursor.offset;
-        let next = run.files.get(self.cursor.segment + 1).copied();
+        let next = run.files.get(self.cursor.index_in_run + 1).copied();
         // An earlier boot's log stops where the next boot says, even if discarded frames follow.
         if let (Some(end), Some(seq)) = (run.end, self.cursor.seq)
             && seq == end.seq
@@ -439,13 +465,13 @@ impl Recovery {
 
         let mut moves_to_next = None;
         let mut probe = match self.bad_at_cursor.clone() {
-            Some(bad) => FrameProbe::Bad(bad),
+            Some(bad) => FrameProbe::NoValidFrame(bad),
             None => self.probe(file_index, offset)?,
         };
-        if let (FrameProbe::Bad(here), Some(next)) = (&probe, next) {
+        if let (FrameProbe::NoValidFrame(here), Some(next)) = (&probe, next) {
             // The writer moves to the next segment when a frame does not fit, so the log may continue there.
             let here = here.clone();
-            if self.cursor.seq.is_none() && self.scanned[next].holds_frames {
+            if self.cursor.follows_freed_segments() && self.scanned[next].holds_frames {
                 // The log before this segment was freed, so this segment's first frame must have been durable.
                 // Continuing without it would silently lose whole shards.
                 return Err(self.corrupt_frame(here, next));
@@ -454,9 +480,9 @@ impl Recovery {
             self.bad_at_cursor = Some(here.clone());
             probe = self.probe(next, FRAMES_AT)?;
             moves_to_next = Some(next);
-            // If the next segment does not start with the expected header either, report the original position.
-            if matches!(&probe, FrameProbe::Bad(there) if there.bytes == 0) {
-                probe = FrameProbe::Bad(here);
+            // If the expected frame is not at the start of the next segment either, report the original position.
+            if matches!(&probe, FrameProbe::NoValidFrame(there) if !there.has_damaged_records()) {
+                probe = FrameProbe::NoValidFrame(here);
             }
         }
 
@@ -464,14 +490,14 @@ impl Recovery {
             FrameProbe::NeedsRead(range) => Ok(Some(self.read(range))),
             FrameProbe::Valid(header, items) => {
                 if let Some(next) = moves_to_next {
-                    self.cursor.segment += 1;
+                    self.cursor.index_in_run += 1;
                     self.on_frame(next, FRAMES_AT, header, items)?;
                 } else {
                     self.on_frame(file_index, offset, header, items)?;
                 }
                 Ok(None)
             }
-            FrameProbe::Bad(bad) => {
+            FrameProbe::NoValidFrame(bad) => {
                 self.on_bad_frame(bad)?;
                 Ok(None)
             }
@@ -508,18 +534,18 @@ impl Recovery {
         self.cursor.seq = Some(header.seq + 1);
         self.cursor.link = Some(header.link(self.salt(file_index), offset));
 
-        // Keep the newest boot's frames until a later header proves them durable. Those that remain are settled.
+        // Keep the newest boot's frames until a later header proves them durable. The rest are rewritten.
         if self.cursor.run + 1 == self.runs.len() {
             self.durable_known = self.durable_known.max(header.durable);
-            self.tail.push_back(TailFrame { file_index, offset, header });
-            self.trim_tail();
+            self.unproven_frames.push_back(UnprovenFrame { file_index, offset, header });
+            self.forget_proven_frames();
         }
         Ok(())
     }
 
-    fn trim_tail(&mut self) {
-        while self.tail.front().is_some_and(|frame| frame.header.seq <= self.durable_known) {
-            self.tail.pop_front();
+    fn forget_proven_frames(&mut self) {
+        while self.unproven_frames.front().is_some_and(|frame| frame.header.seq <= self.durable_known) {
+            self.unproven_frames.pop_front();
         }
     }
 
@@ -535,7 +561,7 @@ impl Recovery {
 
     fn on_bad_frame(&mut self, bad: BadFrame) -> Result<(), RecoveryError> {
         if self.cursor.run + 1 == self.runs.len() {
-            self.become_looking_ahead(Some(bad));
+            self.become_looking_ahead(bad);
             return Ok(());
         }
         // A later boot has recorded that the log continues beyond this frame, so it cannot be a torn write.
@@ -566,7 +592,7 @@ impl Recovery {
 
     fn end(&self) -> StreamEnd {
         let Some(run) = self.runs.last() else { return StreamEnd::START };
-        let scanned = &self.scanned[run.files[self.cursor.segment]];
+        let scanned = &self.scanned[run.files[self.cursor.index_in_run]];
         let first_seq = scanned.header.as_ref().map_or(1, |header| header.first_seq);
         StreamEnd {
             segment: scanned.file.id,
@@ -576,8 +602,9 @@ impl Recovery {
         }
     }
 
-    /// Returns the newest segment that was in use according to the headers of the spares.
-    fn last_in_use(&self) -> u64 {
+    /// Returns the newest segment that the writer is known to have reached. The header of each spare names the segment
+    /// that was being written when the spare was prepared.
+    fn newest_segment_reached(&self) -> u64 {
         self.scanned.iter().filter_map(|scanned| Some(scanned.header.as_ref()?.in_use)).max().unwrap_or(0)
     }
 }

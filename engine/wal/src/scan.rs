@@ -107,13 +107,21 @@ fn first_of_run(headers: &[(usize, &SegmentHeader)], last: usize, oldest: u64) -
 #[derive(Clone, Debug)]
 pub(super) struct ScanCursor {
     pub run: usize,
-    /// Position in the run's files.
-    pub segment: usize,
+    /// An index into [`BootRun::files`].
+    pub index_in_run: usize,
     pub offset: u64,
-    /// The frame's sequence; `None` if the beginning of the run was freed.
+    /// The frame's sequence. It is `None` while [`ScanCursor::follows_freed_segments`].
     pub seq: Option<FrameSeq>,
     /// The link that the frame must have as its `previous`.
     pub link: Option<u32>,
+}
+
+impl ScanCursor {
+    /// Whether the run's first segments were freed and none of its remaining frames has been read yet. The sequence
+    /// and the link of the next frame are then unknown.
+    pub(super) fn follows_freed_segments(&self) -> bool {
+        self.seq.is_none()
+    }
 }
 
 #[cfg(test)]

@@ -149,7 +149,7 @@ pub struct Wal {
     tombstones: BTreeMap<ShardId, u64>,
     promise: Option<u64>,
     /// Files with frames that recovery discarded. They can be reused once this boot's first segment is ready.
-    discarded: Vec<SegmentFile>,
+    reusable_later: Vec<SegmentFile>,
     /// How many resets of each shard are appended but not durable.
     resets_pending: BTreeMap<ShardId, u32>,
     /// The last frame with rewritten tombstones or promises. None are rewritten again until it is durable.
@@ -191,8 +191,8 @@ impl Wal {
             commit_delay_ends_at: None,
             ops: Ops::default(),
             allocator: SegmentAllocator::new(config.clone(), next_id, end, &recovered_segments),
-            oldest: recovered_segments.used.first().map_or(next_id, |file| file.id),
-            segments: recovered_segments.used.into(),
+            oldest: recovered_segments.live.first().map_or(next_id, |file| file.id),
+            segments: recovered_segments.live.into(),
             current: None,
             open: None,
             last_copied_bytes: 0,
@@ -205,7 +205,7 @@ impl Wal {
             bases: recovered_segments.bases,
             tombstones: recovered.map(|recovered| recovered.tombstones.clone()).unwrap_or_default(),
             promise: recovered.map(|recovered| recovered.promise_ns),
-            discarded: recovered_segments.discarded,
+            reusable_later: recovered_segments.reusable_later,
             resets_pending: BTreeMap::new(),
             last_rewrite_seq: 0,
             queued_bytes: 0,
@@ -320,7 +320,7 @@ impl Wal {
 
         // A header of this boot now records where the old log ends, so files with discarded frames can safely be
         // overwritten.
-        self.allocator.recycle(self.discarded.drain(..));
+        self.allocator.recycle(self.reusable_later.drain(..));
         self.segments.push_back(file.clone());
         self.current = Some(CurrentSegment { file, salt, offset: FRAMES_AT });
         true
@@ -619,13 +619,13 @@ impl Wal {
 
     /// Bytes of all files of the stream, spares included.
     pub fn bytes_used(&self) -> u64 {
-        let files = self.segments.iter().chain(&self.discarded);
+        let files = self.segments.iter().chain(&self.reusable_later);
         files.map(|file| file.bytes).sum::<u64>() + self.allocator.bytes()
     }
 
     /// Every file that the stream needs or is going to use.
     pub fn files(&self) -> impl Iterator<Item = &DiskPath> {
-        let files = self.segments.iter().chain(&self.discarded).chain(self.allocator.files());
+        let files = self.segments.iter().chain(&self.reusable_later).chain(self.allocator.files());
         files.map(|file| &file.path)
     }
 

@@ -10,24 +10,24 @@ impl Recovery {
     /// boot has recorded where the log ends.
     fn classify_files(&self, end: StreamEnd) -> RecoveredSegments {
         let in_runs: Vec<usize> = self.runs.iter().flat_map(|run| run.files.iter().copied()).collect();
-        let named_by_spares = end.segment + 1..=self.last_in_use();
+        let named_by_spares = end.segment + 1..=self.newest_segment_reached();
         let mut segments = RecoveredSegments::default();
         for (at, scanned) in self.scanned.iter().enumerate() {
             let file = scanned.file.clone();
             let is_in_run = in_runs.contains(&at);
-            let is_discarded = if is_in_run {
+            let must_wait = if is_in_run {
                 file.id > end.segment
             } else {
                 // A torn file has lost its first frame. With a new header in front of the remaining frames, it would
                 // look corrupt. And a file that a spare names would be reported as missing.
                 self.torn_files.contains(&at) || named_by_spares.contains(&file.id)
             };
-            if is_in_run && self.is_used(&file) {
-                segments.used.push(file);
-            } else if is_discarded {
-                segments.discarded.push(file);
+            if is_in_run && self.is_live(&file) {
+                segments.live.push(file);
+            } else if must_wait {
+                segments.reusable_later.push(file);
             } else {
-                segments.unused.push(file);
+                segments.reusable_now.push(file);
             }
         }
         segments.next_id = self.scanned.last().map_or(1, |scanned| scanned.file.id + 1);
@@ -40,7 +40,7 @@ impl Recovery {
         let boot_epoch = headers.map(|header| header.boot_epoch).max().unwrap_or(0);
         // The last boot may have issued up to K frames beyond the end, whose sequence numbers must not be reused.
         let last_boot = self.runs.last().and_then(|run| self.scanned[run.files[0]].header.as_ref());
-        let in_flight = last_boot.map_or(0, |header| u64::from(header.frames_in_flight));
+        let frames_in_flight_max = last_boot.map_or(0, |header| u64::from(header.frames_in_flight));
 
         let mut segments = self.classify_files(end);
         let replay = std::mem::take(&mut self.replay);
@@ -68,7 +68,7 @@ impl Recovery {
             promise_ns: replay.promise.map_or(0, |promise| promise.largest_ns),
             boot_epoch,
             end,
-            seq_next: end.seq + in_flight,
+            seq_next: end.seq + frames_in_flight_max,
             segments,
             frames: self.frames,
             bytes: self.bytes,

@@ -1,7 +1,7 @@
 //! Steps 3 and 4 of recovery: deciding whether the first bad frame is a torn write or corruption, and making the
 //! log before it durable.
 
-use super::{BadFrame, FileRange, LookAhead, Recovery, RecoveryPhase, TailFrame, TailRewrites};
+use super::{BadFrame, FileRange, LookAhead, PendingRewrites, Recovery, RecoveryPhase, UnprovenFrame};
 use crate::RecoveryError;
 use crate::disk::{BLOCK, DiskCall};
 use crate::frame::{FRAME_HEAD, FrameHeader, parse_frame, parse_frame_header};
@@ -10,18 +10,10 @@ use floe_raft::if_planted;
 use std::collections::VecDeque;
 
 impl Recovery {
-    pub(super) fn become_looking_ahead(&mut self, bad: Option<BadFrame>) {
-        let bad = bad.unwrap_or(BadFrame {
-            file_index: 0,
-            offset: 0,
-            seq: 0,
-            reason: "",
-            shards: Vec::new(),
-            bytes: 0,
-        });
-        self.torn_bytes += bad.bytes;
+    pub(super) fn become_looking_ahead(&mut self, bad: BadFrame) {
+        self.torn_bytes += bad.damaged_bytes;
         // The log ends at the cursor, even if the bad frame is in the next segment.
-        let last = self.runs.last().map(|run| run.files[self.cursor.segment]);
+        let last = self.runs.last().map(|run| run.files[self.cursor.index_in_run]);
         let mut remaining = VecDeque::new();
         if let Some(at) = last {
             remaining.push_back((at, self.cursor.offset));
@@ -32,12 +24,14 @@ impl Recovery {
         self.phase = RecoveryPhase::LookingAhead(LookAhead { bad, remaining });
     }
 
+    /// Passes each frame header in the rest of one file to [`Recovery::on_later_frame`], or returns the read that is
+    /// needed to continue.
     pub(super) fn look_ahead(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
         let RecoveryPhase::LookingAhead(look_ahead) = &self.phase else {
             unreachable!("only called while looking ahead")
         };
         let Some(&(file_index, offset)) = look_ahead.remaining.front() else {
-            self.become_settling()?;
+            self.become_rewriting()?;
             return Ok(None);
         };
 
@@ -53,7 +47,7 @@ impl Recovery {
                 return Ok(Some(self.read(block)));
             };
             if let Some(header) = parse_frame_header(salt, at, &bytes[..FRAME_HEAD]) {
-                self.check_later_frame(&bad, file_index, at, &header)?;
+                self.on_later_frame(&bad, file_index, at, &header)?;
             }
             at += BLOCK as u64;
         }
@@ -73,9 +67,10 @@ impl Recovery {
         }
     }
 
-    /// Checks whether a valid frame header after the bad frame proves that the bad frame had been durable, and
-    /// fails if it does.
-    fn check_later_frame(
+    /// Handles a valid frame header at or after the bad frame. Fails if it proves that the bad frame had been durable.
+    /// Otherwise its frame is torn: this adds it to `torn_files` and `torn_bytes`, and raises `durable_known` to what
+    /// the header records.
+    fn on_later_frame(
         &mut self,
         bad: &BadFrame,
         file_index: usize,
@@ -109,9 +104,9 @@ impl Recovery {
         Ok(())
     }
 
-    fn become_settling(&mut self) -> Result<(), RecoveryError> {
+    fn become_rewriting(&mut self) -> Result<(), RecoveryError> {
         self.check_complete()?;
-        self.trim_tail();
+        self.forget_proven_frames();
 
         // The previous process may have crashed before it synced the directory.
         let mut calls = VecDeque::new();
@@ -122,20 +117,23 @@ impl Recovery {
         // Rewrite headers that have lost a copy. Also rewrite the newest boot's first header if no frame follows
         // it, because nothing then proves that it is durable.
         let newest = self.runs.last().map(|run| run.files[0]);
-        let has_no_frames = self.cursor.offset == FRAMES_AT && self.cursor.segment == 0;
+        let has_no_frames = self.cursor.offset == FRAMES_AT && self.cursor.index_in_run == 0;
         for &at in self.runs.iter().flat_map(|run| &run.files) {
             let scanned = &self.scanned[at];
             let Some(header) = &scanned.header else { continue };
             let may_not_be_durable = has_no_frames && Some(at) == newest;
             let has_lost_copy = scanned.copies != [true; 2];
-            if self.is_used(&scanned.file) && (may_not_be_durable || has_lost_copy) {
+            if self.is_live(&scanned.file) && (may_not_be_durable || has_lost_copy) {
                 let data = Box::new(HeaderRecipe(header.clone()));
                 calls.push_back(DiskCall::Write { path: scanned.file.path.clone(), offset: 0, data });
             }
         }
 
-        if_planted!(Planted::TailNotSettled => self.tail.clear());
-        self.phase = RecoveryPhase::Settling(TailRewrites { calls, frames: std::mem::take(&mut self.tail) });
+        if_planted!(Planted::TailNotSettled => self.unproven_frames.clear());
+        self.phase = RecoveryPhase::Rewriting(PendingRewrites {
+            calls,
+            frames: std::mem::take(&mut self.unproven_frames),
+        });
         Ok(())
     }
 
@@ -149,7 +147,7 @@ impl Recovery {
         };
 
         // Only a spare's header can reveal that the entire newest segment is missing.
-        let last = self.last_in_use();
+        let last = self.newest_segment_reached();
         if last > self.end().segment
             && !self
                 .scanned
@@ -177,20 +175,21 @@ impl Recovery {
         Ok(())
     }
 
-    pub(super) fn is_used(&self, file: &SegmentFile) -> bool {
+    /// Whether the file holds a part of the log that is still needed.
+    pub(super) fn is_live(&self, file: &SegmentFile) -> bool {
         (self.oldest..=self.end().segment).contains(&file.id)
     }
 
-    /// Returns the next disk call that is needed to make the tail durable.
-    pub(super) fn settle(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
-        let RecoveryPhase::Settling(settle) = &mut self.phase else {
-            unreachable!("only called while settling")
+    /// Returns the next disk call that is needed to make the recovered log durable.
+    pub(super) fn next_rewrite(&mut self) -> Result<Option<DiskCall>, RecoveryError> {
+        let RecoveryPhase::Rewriting(rewrites) = &mut self.phase else {
+            unreachable!("only called while rewriting")
         };
-        if let Some(call) = settle.calls.pop_front() {
+        if let Some(call) = rewrites.calls.pop_front() {
             return Ok(Some(call));
         }
 
-        let Some(TailFrame { file_index, offset, header }) = settle.frames.front().cloned() else {
+        let Some(UnprovenFrame { file_index, offset, header }) = rewrites.frames.front().cloned() else {
             self.phase = RecoveryPhase::Done;
             return Ok(None);
         };
@@ -210,8 +209,8 @@ impl Recovery {
             ));
         }
 
-        if let RecoveryPhase::Settling(settle) = &mut self.phase {
-            settle.frames.pop_front();
+        if let RecoveryPhase::Rewriting(rewrites) = &mut self.phase {
+            rewrites.frames.pop_front();
         }
         let path = self.scanned[file_index].file.path.clone();
         Ok(Some(DiskCall::Write { path, offset, data: Box::new(bytes) }))

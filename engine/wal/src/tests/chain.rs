@@ -111,7 +111,7 @@ fn spare_segment_header_frees_no_segment() {
         header.encode(copy, &mut bytes[copy * BLOCK..][..BLOCK]);
     }
     let recovered = recover(&mut node.disk).expect("the log is intact");
-    let used: Vec<u64> = recovered.segments.used.iter().map(|file| file.id).collect();
+    let used: Vec<u64> = recovered.segments.live.iter().map(|file| file.id).collect();
     let expected: Vec<u64> = segments.iter().map(|(id, _)| *id).collect();
     assert_eq!(used, expected, "no frame says that any is free");
 }
@@ -167,7 +167,7 @@ fn recycled_segment_with_lost_rename_is_ignored_only_if_it_was_freed() {
         }
         match recover(&mut node.disk) {
             Ok(recovered) if is_free => {
-                assert_eq!(recovered.segments.used.len(), 2, "the log ends before it")
+                assert_eq!(recovered.segments.live.len(), 2, "the log ends before it")
             }
             Err(RecoveryError::Corruption { file, .. }) if !is_free => assert_eq!(*file, *path),
             other => panic!("freed: {is_free}: {other:?}"),

@@ -462,7 +462,7 @@ fn tombstone_and_promise_survive_freeing_of_their_segments() {
         node.settle();
     }
     let recovered = recover(&mut node.disk).expect("the log is intact");
-    assert!(recovered.segments.used[0].id > 2, "the first segments are gone");
+    assert!(recovered.segments.live[0].id > 2, "the first segments are gone");
     assert_eq!(recovered.promise_ns, 77);
     assert_eq!(recovered.tombstones[&ShardId(2)], 5);
     node.check(&recovered);

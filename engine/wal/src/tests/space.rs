@@ -255,7 +255,7 @@ fn new_segments_have_minimum_size_on_nearly_full_disk() {
         node.wal.set_disk_nearly_full(is_disk_nearly_full);
         write_entries(&mut node, 300, u64::MAX);
         let recovered = recover(&mut node.disk).expect("the log is intact");
-        recovered.segments.used.iter().map(|file| file.bytes).max()
+        recovered.segments.live.iter().map(|file| file.bytes).max()
     };
     assert_eq!([longest(false), longest(true)], [192 << 10, 48 << 10].map(Some));
 }
@@ -265,10 +265,10 @@ fn recovery_reports_any_missing_segment_before_the_newest() {
     let mut node = Node::boot(Disk::default(), config);
     write_entries(&mut node, 300, 500 << 10);
     let recovered = recover(&mut node.disk).expect("the log is intact");
-    for file in &recovered.segments.used {
+    for file in &recovered.segments.live {
         let mut disk = node.disk.clone();
         disk.remove(&file.path);
-        let newest = Some(file) == recovered.segments.used.last();
+        let newest = Some(file) == recovered.segments.live.last();
         match recover(&mut disk) {
             Err(RecoveryError::Corruption { .. }) => {}
             Ok(_) => assert!(newest, "{file:?}"),
