@@ -72,8 +72,14 @@ struct BadFrame {
 impl BadFrame {
     /// Takes the place of the first bad frame in a stream that has no log. Its sequence is below that of every real
     /// frame, so any frame that the search finds proves that a log has been lost.
-    const BEFORE_ANY_FRAME: Self =
-        Self { file_index: 0, offset: 0, seq: 0, reason: "", shards: Vec::new(), damaged_bytes: 0 };
+    const BEFORE_ANY_FRAME: Self = Self {
+        file_index: 0,
+        offset: 0,
+        seq: 0,
+        reason: "no segment has a valid header",
+        shards: Vec::new(),
+        damaged_bytes: 0,
+    };
 
     /// Whether the expected frame is at this position, but with damaged records.
     fn has_damaged_records(&self) -> bool {

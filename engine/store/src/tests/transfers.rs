@@ -235,7 +235,7 @@ fn mismatched_manifest_and_out_of_bounds_pull_are_rejected() {
     let mut leader = Node::leader();
     let offer = Offer { head: head(99), ..leader.offer(head(200)) };
     assert!(Node::empty().install(&offer).unwrap_err().contains("has offered"));
-    for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30)] {
+    for (file, offset) in [(2, 0), (1, 1 << 30), (0, 1 << 30), (0, u64::MAX)] {
         assert!(
             offer
                 .export

@@ -130,7 +130,11 @@ impl Export for TreeExport {
     fn read(&self, place: FilePosition, len: u32) -> Result<Bytes, String> {
         let OfferedFiles { manifest, tables, unflushed } =
             self.offered.get().expect("the manifest is written before any file is read");
-        if manifest.files().nth(place.file).is_none_or(|file| place.offset + u64::from(len) > file.len) {
+        if manifest
+            .files()
+            .nth(place.file)
+            .is_none_or(|file| place.offset.saturating_add(len.into()) > file.len)
+        {
             return Err(format!("a follower requested {place:?}, which is outside the offered files"));
         }
         let Some(&table) = manifest.tree.tables.get(place.file) else {
@@ -145,7 +149,7 @@ impl Export for TreeExport {
         let lens = || {
             self.offered.get().into_iter().flat_map(|offered| offered.manifest.files()).map(|file| file.len)
         };
-        let before = lens().take(place.file).sum::<u64>() + place.offset;
-        (before * 100 / lens().sum::<u64>().max(1)).min(100) as u8
+        let before = lens().take(place.file).sum::<u64>().saturating_add(place.offset);
+        (before.saturating_mul(100) / lens().sum::<u64>().max(1)).min(100) as u8
     }
 }
