@@ -11,7 +11,6 @@
 //!
 //! The first violation is recorded by `record_violation`, and ends the run when control returns to `run_until`.
 
-use crate::addresses::Addresses;
 use crate::checker::Violation;
 use crate::checker::ages::AgeChecker;
 use crate::checker::protocol::ProtocolChecker;
@@ -19,25 +18,26 @@ use crate::checker::raft_safety::RaftSafetyChecker;
 use crate::checker::ranges::RangeChecker;
 use crate::checker::recovery::CrashRecoveryChecker;
 use crate::checker::votes::VoteChecker;
-use crate::client::{Call, ClientId, Clients};
-use crate::clock::{MS, Queue, US};
-use crate::coverage::Coverage;
-use crate::disk::{Crash, Disk};
-use crate::elastic::{Elastic, JOINER};
-pub use crate::event::Event;
 use crate::fault::MultiStageFault;
-pub use crate::found::RareEvents;
-use crate::network::{Delivery, NetEvent, Network};
-use crate::node::{Core, Node};
+use crate::fault::wipe::Wipes;
+use crate::operator::elastic::{Elastic, JOINER};
+use crate::operator::splits::Splits;
+use crate::operator::upgrade::Upgrade;
 use crate::plan::{FaultKind, RunPlan};
-use crate::routed_requests::RoutedRequests;
+use crate::record::coverage::Coverage;
+pub use crate::record::found::RareEvents;
+use crate::record::trace::Trace;
 use crate::run::FAULTS_MIN;
-use crate::splits::Splits;
-use crate::store::StoreWorld;
-use crate::trace::Trace;
-use crate::transactions::{TRANSACTION_CLIENTS, Transactions};
-use crate::upgrade::Upgrade;
-use crate::wipe::Wipes;
+use crate::workload::client::{Call, ClientId, Clients};
+use crate::workload::routed_requests::RoutedRequests;
+use crate::workload::transactions::{TRANSACTION_CLIENTS, Transactions};
+use crate::world::addresses::Addresses;
+use crate::world::clock::{MS, Queue, US};
+use crate::world::disk::{Crash, Disk};
+pub use crate::world::event::Event;
+use crate::world::network::{Delivery, NetEvent, Network};
+use crate::world::node::{Core, Node};
+use crate::world::store::StoreContext;
 use floe_checker::random::Random;
 use floe_core::op::{OpClass, Reply};
 use floe_core::seam::{DisconnectReason, Input};
@@ -110,12 +110,12 @@ pub struct Cluster {
     pub(crate) wipes: Wipes,
     pub(crate) elastic: Elastic,
     pub(crate) splits: Splits,
-    pub(crate) merges: super::merges::Merges,
-    pub(crate) disaster: super::disaster::Disaster,
+    pub(crate) merges: crate::operator::merges::Merges,
+    pub(crate) disaster: crate::operator::disaster::Disaster,
     pub(crate) upgrade: Upgrade,
     pub(crate) transactions: Transactions,
     pub(crate) routed_requests: RoutedRequests,
-    pub(crate) stores: StoreWorld,
+    pub(crate) stores: StoreContext,
     violation: Option<Violation>,
     /// Whether the last call of each probe or operator client was executed.
     pub(crate) probes: BTreeMap<ClientId, bool>,
@@ -185,7 +185,7 @@ impl Cluster {
             addresses: Addresses::default(),
             wipes: Wipes::default(),
             elastic: Elastic::default(),
-            stores: StoreWorld::new(&plan),
+            stores: StoreContext::new(&plan),
             violation: None,
             probes: BTreeMap::new(),
             steps: 0,
@@ -447,7 +447,7 @@ impl Cluster {
         let me = CoreAddr { node: id, core };
 
         for (op, call) in effects.disk.drain(..) {
-            let number = crate::disk::op_number(op);
+            let number = crate::world::disk::op_number(op);
             self.trace.record_on_core(now, me, &[3, number], || format!("-> {op:?} {call:?}"));
             let delay = if self.faults_enabled { self.splits.delay_ns(now, node, &call) } else { 0 };
             let delay = delay + writes.wait_ns(now, &call, self.plan.write_every_ns);

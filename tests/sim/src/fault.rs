@@ -11,21 +11,24 @@
 mod ambush;
 mod disks;
 mod lost_files;
+pub(crate) mod older_copy;
 mod plot;
 mod spoil;
 mod support;
+pub mod trial;
+pub mod wipe;
 
 pub(crate) use plot::MultiStageFault;
 
-use crate::client::ClientId;
-use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, Event, FIRST_BURST_CLIENT, FIRST_OPERATOR_CLIENT};
-use crate::coverage::Role;
-use crate::damage::Corruption;
-use crate::disk::Crash;
-use crate::network::receive;
-use crate::node::Node;
 use crate::plan::FaultKind;
+use crate::record::coverage::Role;
+use crate::workload::client::ClientId;
+use crate::world::clock::{MS, SEC};
+use crate::world::damage::Corruption;
+use crate::world::disk::Crash;
+use crate::world::network::receive;
+use crate::world::node::Node;
 use floe_core::seam::Input;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
@@ -440,7 +443,7 @@ impl Cluster {
     /// Makes the connections from one node to another drop everything until they are replaced. See
     /// [`Network::blackhole`].
     ///
-    /// [`Network::blackhole`]: crate::network::Network::blackhole
+    /// [`Network::blackhole`]: crate::world::network::Network::blackhole
     pub fn blackhole(&mut self, from: usize, to: usize) {
         self.network.blackhole(self.nodes[from].id, self.nodes[to].id);
     }

@@ -50,54 +50,19 @@
 //! - A *retired* node is permanently gone, for example because its disk is corrupt or because it was drained.
 //! - A *planted* bug is a deliberate one, behind the Cargo feature `planted`, that tests the checkers themselves.
 
-mod addresses;
-mod calls;
 pub mod checker;
-pub mod client;
-pub mod clock;
 pub mod cluster;
-mod content;
-mod counter;
-pub mod coverage;
-pub mod damage;
-mod directory;
-mod disaster;
-pub mod disk;
-mod elastic;
-mod environment;
-mod event;
 pub mod explorer;
 pub mod fault;
-mod found;
-mod hash;
-mod hellos;
-mod idle;
-mod leaks;
-mod lifecycle;
-pub mod load;
-pub mod machine;
-mod members;
-mod merges;
-pub mod network;
-pub mod node;
-mod offline;
-mod older_copy;
+pub mod inspection;
+mod operator;
 pub mod plan;
-mod routed_requests;
+pub mod record;
 pub mod run;
-mod splits;
-mod step_checks;
-pub mod store;
-pub mod support;
 #[cfg(test)]
 mod tests;
-mod theme;
-pub mod trace;
-mod transactions;
-pub mod trial;
-mod tuning;
-mod upgrade;
-pub mod wipe;
+pub mod workload;
+pub mod world;
 
 /// Pins the signature of the released function that plants a bug. The program that pins the rest of the API cannot
 /// do so, because it is built without this feature.

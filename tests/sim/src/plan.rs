@@ -6,10 +6,13 @@
 //! `RunPlan::draw` builds the basic plan of a seed, and methods such as `make_elastic` apply the command line's modes
 //! on top of it. Scenario tests start from `RunPlan::quiet`.
 
+pub mod load;
+pub(crate) mod theme;
+
 use crate::checker::durability::REPLY;
-use crate::clock::{MS, SEC, US};
-use crate::disk::DiskProfile;
-use crate::network::NetworkProfile;
+use crate::world::clock::{MS, SEC, US};
+use crate::world::disk::DiskProfile;
+use crate::world::network::NetworkProfile;
 use floe_checker::random::Random;
 use floe_core::boot_record::Founding;
 use floe_core::tuning::{CoreTuning, Shortcuts};
@@ -18,11 +21,11 @@ use floe_shard::{NodeId, SessionLimits, ShardConfig};
 use floe_wal::WalSettings;
 use std::collections::BTreeSet;
 
-use crate::machine::Machine;
-use crate::support::OlderNodes;
-use crate::theme::Theme;
+use crate::inspection::support::OlderNodes;
+use crate::plan::theme::Theme;
+use crate::world::machine::Machine;
 
-pub use crate::load::Load;
+pub use crate::plan::load::Load;
 pub use floe_raft::Bug;
 
 /// Kinds of faults.

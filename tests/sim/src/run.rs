@@ -12,12 +12,12 @@
 
 use crate::checker::Violation;
 use crate::checker::durability::{Changes, value_at};
-use crate::client::{ClientId, Counts};
-use crate::clock::{MS, SEC};
 use crate::cluster::{Cluster, FIRST_PROBE_CLIENT, RareEvents, Traffic, index};
-use crate::coverage::Coverage;
-use crate::node::Process;
 use crate::plan::{MetaShardMode, RunPlan};
+use crate::record::coverage::Coverage;
+use crate::workload::client::{ClientId, Counts};
+use crate::world::clock::{MS, SEC};
+use crate::world::node::Process;
 use floe_checker::linearizability::{BUDGET, Verdict, check_keys};
 use floe_raft::{Bug, Index, Mark, Nanos};
 use floe_shard::{MultiRaft, NodeId, ReplicaPlace, ShardId};
@@ -216,7 +216,7 @@ impl Cluster {
     fn probe(
         &mut self,
         client: ClientId,
-        call: impl FnOnce(&mut crate::client::Clients, Nanos, ClientId) -> crate::client::Call,
+        call: impl FnOnce(&mut crate::workload::client::Clients, Nanos, ClientId) -> crate::workload::client::Call,
     ) -> bool {
         if self.probes.get(&client) == Some(&true) {
             return true;
@@ -339,7 +339,7 @@ impl Cluster {
     }
 
     /// Returns every running core that has recovered its replicas, with its node.
-    pub fn multis(&self) -> impl Iterator<Item = (&crate::node::Node, &MultiRaft)> {
+    pub fn multis(&self) -> impl Iterator<Item = (&crate::world::node::Node, &MultiRaft)> {
         self.nodes.iter().flat_map(|node| {
             let cores = node.process.iter().flat_map(|process| &process.cores);
             cores.filter_map(move |core| Some((node, core.worker.multi()?)))
@@ -392,7 +392,7 @@ impl Cluster {
 
     /// Returns the node whose replica currently leads the shard in the highest term.
     pub fn leader(&self, shard: ShardId) -> Option<usize> {
-        let leads = |(node, multi): (&crate::node::Node, &MultiRaft)| {
+        let leads = |(node, multi): (&crate::world::node::Node, &MultiRaft)| {
             let raft = multi.raft(shard).filter(|raft| raft.is_leader())?;
             Some((raft.term(), index(node.id)))
         };

@@ -2,12 +2,12 @@
 //! own limits on faults, or that a checker misses nothing.
 
 use crate::checker::Violation;
-use crate::clock::SEC;
 use crate::cluster::{Cluster, Traffic};
-use crate::disk::Crash;
-use crate::elastic::OPERATOR;
-use crate::machine::Machine;
+use crate::operator::elastic::OPERATOR;
 use crate::plan::{MetaShardMode, RunPlan};
+use crate::world::clock::SEC;
+use crate::world::disk::Crash;
+use crate::world::machine::Machine;
 use floe_core::placement::{Balance, Change, MetaRequest};
 use floe_raft::FeedState;
 use floe_shard::{MemberChange, MemoryStore, NodeId, Seat, ShardId};

@@ -19,7 +19,7 @@
 mod lineage;
 
 use crate::checker::Violation;
-use crate::hash::Hash64;
+use crate::record::hash::Hash64;
 use floe_raft::{Entry, EntryKind, Index, Mark, Membership, Raft, ReplicaId, Term};
 use floe_shard::{Expiry, NodeId, ShardId};
 use std::collections::BTreeMap;

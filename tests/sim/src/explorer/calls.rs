@@ -4,9 +4,9 @@
 use super::port::{ExplorerPort, Mail};
 use super::scenario::{CLIENTS_MAX, Features, random_for};
 use super::{Explorer, NODES};
-use crate::clock::{MS, SEC};
-use crate::transactions::workload::start;
-use crate::transactions::{ClientPort, buffering, calls, consumers, expiry, queue, rare, workload};
+use crate::workload::transactions::workload::start;
+use crate::workload::transactions::{ClientPort, buffering, calls, consumers, expiry, queue, rare, workload};
+use crate::world::clock::{MS, SEC};
 use bytes::Bytes;
 use floe_core::expiry::{ExpiryTask, Sweep};
 use floe_core::op::Op;

@@ -3,8 +3,8 @@
 
 use super::requests::step_of;
 use crate::checker::transactions::{CommittedState, writer_of};
-use crate::machine::Applied;
-use crate::transactions::{Checkers, expiry};
+use crate::workload::transactions::{Checkers, expiry};
+use crate::world::machine::Applied;
 use floe_core::op::Op;
 use floe_raft::Nanos;
 use floe_shard::transaction::{Change, Cleanup, TransactionId, TransactionStep};

@@ -9,7 +9,7 @@ use super::node::Node;
 use super::operator::Task;
 use super::scenario::Features;
 use crate::checker::gaps::GapCauses;
-use crate::clock::{NodeClock, SEC};
+use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
 use floe_core::op::{HeldView, Op, Reply};
 use floe_core::views::read_cell::ReadCells;

@@ -3,8 +3,8 @@
 use super::operator::Task;
 use super::port::{ExplorerPort, Mail, Mailbox};
 use super::scenario::{Features, random_for};
-use crate::clock::{NodeClock, SEC};
-use crate::transactions::ClientPort;
+use crate::workload::transactions::ClientPort;
+use crate::world::clock::{NodeClock, SEC};
 use floe_checker::random::Random;
 use floe_core::merge;
 use floe_core::op::{Op, Reply};

@@ -6,8 +6,8 @@
 use super::requests::Request;
 use super::scenario::Features;
 use crate::checker::gaps::GapCauses;
-use crate::clock::{MS, NodeClock};
-use crate::transactions::{Checkers, ClientPort, ClientState, expiry};
+use crate::workload::transactions::{Checkers, ClientPort, ClientState, expiry};
+use crate::world::clock::{MS, NodeClock};
 use bytes::Bytes;
 use floe_checker::random::Random;
 use floe_core::op::{Op, Reply};

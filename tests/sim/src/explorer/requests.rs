@@ -7,7 +7,7 @@
 use super::leader::Input;
 use super::scheduler::{Lane, Target};
 use super::{Event, Explorer};
-use crate::clock::MS;
+use crate::world::clock::MS;
 use floe_core::op::{Op, Reply};
 use floe_core::routing::slot::Slot;
 use floe_raft::Nanos;

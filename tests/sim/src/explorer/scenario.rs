@@ -7,8 +7,8 @@
 use super::NODES;
 use super::calls::CallKind;
 use super::scheduler::DisturbanceKind;
-use crate::clock::{MS, SEC, US};
-use crate::hash::Hash64;
+use crate::record::hash::Hash64;
+use crate::world::clock::{MS, SEC, US};
 use floe_checker::random::Random;
 use floe_core::placement::ClusterVersion;
 use floe_raft::{Bug, Nanos};

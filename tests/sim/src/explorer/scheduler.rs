@@ -10,8 +10,8 @@
 
 use super::scenario::{CLIENTS_MAX, Features, Focus, NUMBERS, Scenario, log_uniform, random_for};
 use super::{Counts, Event};
-use crate::clock::{MS, Queue, US};
-use crate::hash::{Hash64, hash_bytes};
+use crate::record::hash::{Hash64, hash_bytes};
+use crate::world::clock::{MS, Queue, US};
 use floe_checker::random::Random;
 use floe_raft::Nanos;
 use floe_shard::ShardId;

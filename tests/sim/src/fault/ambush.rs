@@ -2,10 +2,10 @@
 //! `step_checks.rs` detects these events after each step.
 
 use super::FAULTS_MAX;
-use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
-use crate::disk::Crash;
 use crate::plan::FaultKind;
+use crate::world::clock::MS;
+use crate::world::disk::Crash;
 
 impl Cluster {
     pub(crate) fn maybe_fail_new_leader(&mut self, node: usize) {

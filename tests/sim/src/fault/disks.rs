@@ -1,10 +1,10 @@
 //! Faults that make a disk temporarily slow, stuck, failing or full.
 
 use super::{DURATION_NS_MAX, Fault};
-use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
-use crate::disk::CallKind;
 use crate::plan::FaultKind;
+use crate::world::clock::MS;
+use crate::world::disk::CallKind;
 use floe_os::space::Fill;
 use floe_raft::Nanos;
 

@@ -8,8 +8,8 @@
 //! Floe does not promise to detect that.
 
 use crate::cluster::Cluster;
-use crate::disk::Crash;
 use crate::plan::FaultKind;
+use crate::world::disk::Crash;
 use floe_directory::peers;
 use floe_raft::Nanos;
 use std::collections::BTreeSet;

@@ -10,9 +10,9 @@ mod disk;
 mod loan;
 mod start;
 
-use crate::clock::{SEC, US};
 use crate::cluster::{Cluster, Event};
 use crate::plan::FaultKind;
+use crate::world::clock::{SEC, US};
 use floe_raft::{Nanos, Raft};
 use floe_shard::ShardId;
 

@@ -2,10 +2,10 @@
 //! report of corruption or of lost entries is explained by an injected fault.
 
 use crate::checker::Violation;
-use crate::clock::MS;
 use crate::cluster::{Cluster, index};
-use crate::disk::Crash;
 use crate::plan::FaultKind;
+use crate::world::clock::MS;
+use crate::world::disk::Crash;
 use floe_shard::{MultiRaft, ShardId};
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -19,9 +19,9 @@ use floe_shard::peer::{ALL_OTHERS, PeerBatch, PeerMessage};
 use floe_shard::{
     Answer, CoreAddr, MemoryStore, NodeId, Refusal, Request, RequestId, ShardConfig, ShardId, pre_split,
 };
-use floe_sim::clock::{MS, SEC};
-use floe_sim::disk::{Disk, DiskProfile};
-use floe_sim::network::receive_any;
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::{Disk, DiskProfile};
+use floe_sim::world::network::receive_any;
 use floe_wal::WalSettings;
 use std::sync::Arc;
 

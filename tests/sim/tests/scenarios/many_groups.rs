@@ -1,11 +1,11 @@
 //! Runs ten thousand Raft groups on three nodes. Idle groups must cause no traffic, and the failure of a node must
 //! not cause a burst of elections.
 
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
-use floe_sim::disk::Crash;
-use floe_sim::network::SentStats;
 use floe_sim::plan::RunPlan;
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::Crash;
+use floe_sim::world::network::SentStats;
 
 const GROUPS: u32 = 10_000;
 

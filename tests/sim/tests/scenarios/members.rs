@@ -4,10 +4,10 @@ use crate::scenarios::{heal_and_check, load, on_plans, on_seeds};
 use floe_core::placement::Change;
 use floe_shard::{MemberChange, NodeId, Seat, ShardId};
 use floe_sim::checker::Violation;
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
-use floe_sim::disk::Crash;
 use floe_sim::plan::{MetaShardMode, RunPlan};
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::Crash;
 
 /// The shard that the scenarios use. It is bootstrapped on the first three nodes.
 pub(crate) fn shard(cluster: &Cluster) -> ShardId {

@@ -6,10 +6,10 @@ use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_core::placement::{Change, MemberState};
 use floe_shard::{NodeId, PeerMessage, Seat, ShardId};
 use floe_sim::checker::Violation;
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
-use floe_sim::disk::Crash;
 use floe_sim::plan::{MetaShardMode, RunPlan};
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::Crash;
 
 const CHILD: ShardId = ShardId(2);
 

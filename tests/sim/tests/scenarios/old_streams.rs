@@ -5,10 +5,10 @@ use crate::members::{set_seat, shard};
 use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_shard::Seat;
 use floe_sim::checker::Violation;
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::Cluster;
-use floe_sim::disk::Crash;
 use floe_sim::plan::{Load, RunPlan};
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::Crash;
 use std::collections::BTreeSet;
 
 /// A plan with four nodes and few clients, because these scenarios mostly wait.

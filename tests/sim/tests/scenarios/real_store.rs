@@ -1,9 +1,9 @@
 //! Seeds that run the real durable store.
 
 use floe_sim::cluster::RareEvents;
-use floe_sim::machine::Machine;
 use floe_sim::plan::RunPlan;
 use floe_sim::run::run;
+use floe_sim::world::machine::Machine;
 
 #[test]
 fn seeds_compact_transfer_and_restore_trees() {

@@ -6,10 +6,10 @@ use floe_core::placement::{Change, RangePin};
 use floe_raft::Nanos;
 use floe_shard::NodeId;
 use floe_sim::checker::Violation;
-use floe_sim::clock::{MS, SEC, US};
 use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
-use floe_sim::disk::Crash;
 use floe_sim::plan::{MetaShardMode, RunPlan};
+use floe_sim::world::clock::{MS, SEC, US};
+use floe_sim::world::disk::Crash;
 
 type Outcome = Result<(), Violation>;
 

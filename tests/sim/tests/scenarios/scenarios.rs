@@ -6,11 +6,11 @@ use floe_core::seam::Input;
 use floe_raft::Nanos;
 use floe_shard::{Answer, CoreAddr, NodeId, PeerMessage, Rest, ShardConfig};
 use floe_sim::checker::Violation;
-use floe_sim::client::{Call, ClientId, Clients};
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
-use floe_sim::disk::{CallKind, Crash};
 use floe_sim::plan::{FaultKind, RunPlan};
+use floe_sim::workload::client::{Call, ClientId, Clients};
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::{CallKind, Crash};
 use floe_wal::WalSettings;
 
 /// Runs the workload until a total of `operations` operations have started.

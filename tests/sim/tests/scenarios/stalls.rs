@@ -5,11 +5,11 @@ use crate::scenarios::{heal_and_check, load, on_plans};
 use floe_raft::Nanos;
 use floe_shard::{Liveness, NodeId};
 use floe_sim::checker::Violation;
-use floe_sim::clock::{MS, SEC};
 use floe_sim::cluster::{Cluster, FIRST_PROBE_CLIENT};
-use floe_sim::disk::Crash;
+use floe_sim::inspection::support::OlderNodes;
 use floe_sim::plan::RunPlan;
-use floe_sim::support::OlderNodes;
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::disk::Crash;
 
 /// 48 shards on three nodes of one core, under a light load.
 fn plan(seed: u64) -> RunPlan {

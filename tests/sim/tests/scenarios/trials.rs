@@ -2,11 +2,11 @@
 //! suitable shard. These tests make sure that every trial runs.
 
 use crate::scenarios::{heal_and_check, load, on_plans, on_seeds};
-use floe_sim::clock::{MS, SEC};
 use floe_sim::fault::Fault;
-use floe_sim::network::NetworkProfile;
+use floe_sim::fault::trial::Trial;
 use floe_sim::plan::RunPlan;
-use floe_sim::trial::Trial;
+use floe_sim::world::clock::{MS, SEC};
+use floe_sim::world::network::NetworkProfile;
 
 #[test]
 fn idle_groups_pass_every_trial() {

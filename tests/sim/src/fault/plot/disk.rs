@@ -3,9 +3,9 @@
 
 use super::FaultStage;
 use crate::cluster::{Cluster, Event};
-use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::plan::FaultKind;
+use crate::world::disk::Crash;
 use floe_raft::{Index, Raft, Term};
 use floe_shard::ShardId;
 

@@ -2,11 +2,11 @@
 //! then spread over the WAL streams of two or three different core counts.
 
 use super::FaultStage;
-use crate::clock::MS;
 use crate::cluster::{Cluster, Event};
-use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::plan::FaultKind;
+use crate::world::clock::MS;
+use crate::world::disk::Crash;
 use floe_raft::Nanos;
 use floe_shard::{MemberChange, Seat, ShardId};
 

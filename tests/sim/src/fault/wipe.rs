@@ -1,0 +1,358 @@
+//! The fault that wipes a node's data directory, and the operator's procedure to readmit that node.
+//!
+//! The node restarts under its old id with an empty directory, and must not bootstrap any shard on its own. Its
+//! peers reject it until the operator has removed it from every shard (`floe evict`), and they have forgotten its
+//! former directory. It may then be given new replicas (`floe admit`). Sometimes the operator does none of this.
+//!
+//! With a meta shard, the operator also frees the node's id in the registry, and continues after healing. Before
+//! the node gets new replicas, it is asked to create the ones that it has lost, as it would be by replicas that
+//! have not heard of the eviction. It must not create them.
+//!
+//! So that every shard keeps a quorum, a node with replicas is wiped only while all others are running and no
+//! membership change is in progress. No further such node is wiped until the first has been removed from every
+//! shard.
+
+use crate::checker::Violation;
+use crate::cluster::{Cluster, Event, index};
+use crate::operator::elastic::REPORT_EVERY_NS;
+use crate::plan::{FaultKind, MetaShardMode};
+use crate::world::clock::{MS, SEC};
+use crate::world::disk::{Crash, Disk};
+use floe_core::placement::{Change, MemberState};
+use floe_raft::{Nanos, ReplicaId};
+use floe_shard::{
+    CoreAddr, Descriptor, MemberChange, MultiRaft, PeerBatch, PeerMessage, ReplicaRole, Seat, ShardId, Split,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The time between two steps of the operator's procedure.
+const POLL_INTERVAL_NS: Nanos = 50 * MS;
+/// How long a wipe waits for a moment at which the cluster can tolerate it.
+const TIMEOUT_NS: Nanos = 500 * MS;
+/// The same limit for runs with a meta shard, whose members change whenever a node is away.
+const TIMEOUT_WITH_META_NS: Nanos = 3 * SEC;
+/// How long a node is asked to create its lost replicas. A node waits two report intervals before it creates one.
+const REQUEST_LOST_REPLICAS_FOR_NS: Nanos = 4 * REPORT_EVERY_NS;
+/// How long the operator may take after healing.
+const READMISSION_NS_MAX: Nanos = 60 * SEC;
+
+/// The stage of the operator's procedure for a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReadmissionStage {
+    /// The node is removed from all shards, and its peers forget its directory.
+    Evict,
+    /// The node is admitted in the registry, so that it may get replicas.
+    Admit,
+    /// Until this time, the node is asked to create the replicas that it has lost.
+    RequestLostReplicas(Nanos),
+    /// The node gets new replicas.
+    AddReplicas,
+}
+
+/// The lost directories, and the state of their nodes' readmission.
+#[derive(Debug, Default)]
+pub struct Wipes {
+    /// The replicas that were lost with the directories.
+    lost: BTreeSet<(ShardId, ReplicaId)>,
+    /// The descriptors that were in force when each node last lost its directory.
+    outdated: BTreeMap<usize, Vec<Descriptor>>,
+    /// The nodes that the operator is readmitting.
+    readmitting: BTreeMap<usize, ReadmissionStage>,
+    /// The deadline of a wipe that is waiting for a safe moment.
+    pending_wipe_until: Nanos,
+}
+
+impl Wipes {
+    /// Records that a child's replicas are lost if the corresponding replicas of its parent are.
+    pub(crate) fn on_split(&mut self, child: &Descriptor, split: &Split) {
+        let replicas = child.replicas.iter().map(|place| place.replica);
+        let lost = Vec::from_iter(replicas.filter(|&replica| self.lost.contains(&(split.shard, replica))));
+        self.lost.extend(lost.into_iter().map(|replica| (split.child, replica)));
+    }
+}
+
+impl Cluster {
+    /// Wipes directories as soon as that is safe. See [`Self::try_wipe`].
+    pub(crate) fn wipe_when_safe(&mut self, node: usize, duration_ns: Nanos) {
+        let patience =
+            if self.plan.meta == MetaShardMode::Absent { TIMEOUT_NS } else { TIMEOUT_WITH_META_NS };
+        self.wipes.pending_wipe_until = self.now() + patience;
+        self.try_wipe(node, duration_ns);
+    }
+
+    /// Wipes one node's directory, or those of all nodes without replicas at once. If neither becomes safe in time,
+    /// only kills the node's process.
+    pub(crate) fn try_wipe(&mut self, node: usize, duration_ns: Nanos) {
+        // Bootstrapping needs every node, so nothing is wiped before the first election.
+        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let is_busy = has_meta && !self.wipes.readmitting.is_empty();
+        let may_wipe =
+            self.safety.elections > 0 && !self.may_corrupt_disks() && self.faults_enabled && !is_busy;
+        let is_spare = |node: &usize| may_wipe && !has_meta && self.is_spare(*node);
+        let spare: Vec<usize> = (0..self.nodes.len()).filter(is_spare).collect();
+        if !spare.is_empty() && self.random.percent(60) {
+            self.count_fault(FaultKind::WipeDirectory, spare[0]);
+            for node in spare {
+                self.forget_directory(node);
+                self.wipe(node, duration_ns);
+            }
+        } else if may_wipe && self.is_safe_to_wipe(node) {
+            self.count_fault(FaultKind::WipeDirectory, node);
+            self.wipe(node, duration_ns);
+            if has_meta || self.random.percent(80) {
+                self.readmit(node);
+            }
+        } else if may_wipe && self.now() < self.wipes.pending_wipe_until {
+            return self.queue.after(5 * MS, Event::WipeDirectory(node, duration_ns));
+        } else if self.faults_enabled {
+            self.inject_fault_at(FaultKind::Kill, node);
+        }
+        self.wipes.pending_wipe_until = 0;
+    }
+
+    /// Whether a shard's members may change. They may not while a wipe is pending, or while one of them is a lost
+    /// replica.
+    pub(crate) fn may_change_members(&self, descriptor: &Descriptor) -> bool {
+        self.wipes.pending_wipe_until <= self.now() && !self.has_lost_member(descriptor)
+    }
+
+    /// Starts the operator's procedure to readmit a node that has lost its directory.
+    pub fn readmit(&mut self, node: usize) {
+        self.wipes.readmitting.insert(node, ReadmissionStage::Evict);
+        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
+    }
+
+    /// Ends a node's process, empties its directory, and starts it again after `downtime_ns`.
+    pub fn wipe(&mut self, node: usize, downtime_ns: Nanos) {
+        let id = self.nodes[node].id;
+        let outdated = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
+        self.wipes.outdated.insert(node, outdated);
+        for shard in self.shard_ids() {
+            let here = self.multis().filter(|(host, _)| host.id == id);
+            let replicas: Vec<_> = here.filter_map(|(_, multi)| Some(multi.raft(shard)?.id())).collect();
+            let initial_shards = self.shards.iter().find(|initial_shards| initial_shards.shard == shard);
+            let descriptor = self.newest_descriptor(shard).or(initial_shards);
+            let placed =
+                descriptor.and_then(|descriptor| descriptor.replica_on(id)).map(|place| place.replica);
+            self.wipes.lost.extend(replicas.into_iter().chain(placed).map(|replica| (shard, replica)));
+        }
+
+        self.end_node(node, Crash::Process);
+        if let Some(stage) = self.wipes.readmitting.get_mut(&node) {
+            // The peers may have recorded this directory as well, so the procedure starts over.
+            *stage = ReadmissionStage::Evict;
+        }
+        let now = self.now();
+        self.trace.note(now, &[26, id.0], || format!("{id} has lost its directory"));
+
+        let Disk { random, profile, .. } = &mut self.nodes[node].disk;
+        let empty = Disk::new(random.fork(), profile.clone());
+        let full = std::mem::replace(&mut self.nodes[node].disk, empty);
+        // Completion events of the old disk are still queued, so their tickets must not be reused.
+        self.nodes[node].disk.ticket_next = full.ticket_next;
+        self.nodes[node].disk.errors = full.errors;
+        self.nodes[node].boot_epoch.clear();
+        self.recovery.forget(id);
+        self.nodes[node].papers.wipe();
+        let incarnation = self.nodes[node].incarnation;
+        self.queue.after(downtime_ns, Event::Restart(node, incarnation));
+    }
+
+    /// Whether this replica was lost with its node's directory.
+    pub(crate) fn is_lost(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.wipes.lost.contains(&(shard, replica))
+    }
+
+    /// Whether a shard still counts on a replica that is lost.
+    pub(crate) fn has_lost_member(&self, descriptor: &Descriptor) -> bool {
+        descriptor.replicas.iter().any(|place| self.is_lost(descriptor.shard, place.replica))
+    }
+
+    /// Takes the next step in readmitting a node, which corresponds to one pass of `floe evict` or `floe admit`.
+    pub(crate) fn advance_readmission(&mut self, node: usize) {
+        let Some(&stage) = self.wipes.readmitting.get(&node) else { return };
+        let id = self.nodes[node].id.0;
+        let has_meta = self.plan.meta != MetaShardMode::Absent;
+        let standing =
+            self.elastic.registry.as_ref().and_then(|registry| registry.node(id)).map(|record| record.state);
+        let next = match stage {
+            _ if !self.faults_enabled && (!has_meta || stage == ReadmissionStage::AddReplicas) => None,
+            ReadmissionStage::Evict if self.request_evict_or_add(node, false) => Some(stage),
+            ReadmissionStage::Evict if has_meta && standing != Some(MemberState::Evicted) => {
+                self.request_change(Change::Evict(id));
+                Some(stage)
+            }
+            ReadmissionStage::Evict if !self.forget_directory(node) => Some(stage),
+            ReadmissionStage::Evict => {
+                Some(if has_meta { ReadmissionStage::Admit } else { ReadmissionStage::AddReplicas })
+            }
+            ReadmissionStage::Admit if standing != Some(MemberState::Active) => {
+                self.request_change(Change::Admit(id));
+                Some(stage)
+            }
+            ReadmissionStage::Admit => {
+                Some(ReadmissionStage::RequestLostReplicas(self.now() + REQUEST_LOST_REPLICAS_FOR_NS))
+            }
+            ReadmissionStage::RequestLostReplicas(until) if self.now() < until => {
+                self.request_lost_replicas(node);
+                Some(stage)
+            }
+            ReadmissionStage::RequestLostReplicas(_) => Some(ReadmissionStage::AddReplicas),
+            ReadmissionStage::AddReplicas => {
+                self.record_directory(node);
+                self.request_evict_or_add(node, true).then_some(stage)
+            }
+        };
+        let Some(next) = next else {
+            self.wipes.readmitting.remove(&node);
+            return;
+        };
+        self.wipes.readmitting.insert(node, next);
+        self.queue.after(POLL_INTERVAL_NS, Event::Readmit(node));
+    }
+
+    /// Waits until the operator has readmitted all nodes, in runs in which that continues after healing.
+    pub(crate) fn require_readmissions(&mut self) -> Result<(), Violation> {
+        if self.run_until(READMISSION_NS_MAX, |cluster| cluster.wipes.readmitting.is_empty())? {
+            return Ok(());
+        }
+        let detail =
+            format!("nodes are not readmitted: {:?}\n{:?}", self.wipes.readmitting, self.elastic.registry);
+        Err(Violation::new("liveness", detail))
+    }
+
+    /// Sends the node the outdated descriptor of each replica that it has lost, as if from a former member of that
+    /// shard.
+    fn request_lost_replicas(&mut self, node: usize) {
+        let id = self.nodes[node].id;
+        let now = self.now();
+        for descriptor in
+            self.wipes.outdated[&node].iter().filter(|descriptor| descriptor.replica_on(id).is_some())
+        {
+            let shard = descriptor.shard;
+            let sender = *self.random.pick(&descriptor.replicas);
+            let core = |node| {
+                let cores = self.nodes[index(node)].process.as_ref()?.cores.len() as u16;
+                Some(CoreAddr { node, core: shard.core(cores) })
+            };
+            let Some((from, to)) = core(sender.node).zip(core(id)) else { continue };
+            let descriptor = Box::new(descriptor.clone());
+            let messages =
+                vec![PeerMessage::Placement { shard, from: sender.replica, to: sender.replica, descriptor }];
+            let frame = floe_core::protocol::codec::encode(&PeerBatch { messages, ..PeerBatch::default() });
+            self.network.send(now, from, to, &frame, false);
+        }
+        self.pump_network();
+    }
+
+    /// Asks for a node to be removed from every shard or, if `is_adding`, to be added to those that lack a voter.
+    /// Returns whether there was anything to ask for.
+    fn request_evict_or_add(&mut self, node: usize, is_adding: bool) -> bool {
+        let id = self.nodes[node].id;
+        let descriptors: Vec<_> = self.shards.iter().map(|shard| self.descriptor(shard.shard)).collect();
+        let replication = self.plan.replication;
+        let mut has_requested = false;
+        for descriptor in descriptors {
+            let place = descriptor.replica_on(id);
+            let to = match place.map(|place| place.role) {
+                Some(_) if !is_adding => Seat::Vacant,
+                Some(ReplicaRole::Learner) => Seat::Voter,
+                None if is_adding && descriptor.replicas.len() < replication => Seat::Learner,
+                _ => continue,
+            };
+            has_requested = true;
+            let recipient = self.leader(descriptor.shard).unwrap_or(node);
+            self.request_membership_change(
+                recipient,
+                descriptor.shard,
+                vec![MemberChange { node: id, to }],
+                false,
+            );
+        }
+        has_requested
+    }
+
+    /// Makes each other node forget this node's directory, unless one of its replicas still counts on it. Returns
+    /// whether all of them have forgotten it.
+    pub fn forget_directory(&mut self, node: usize) -> bool {
+        let id = self.nodes[node].id;
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
+        let can_forget = |cluster: &Self, other: usize| {
+            cluster.nodes[other].is_started()
+                && !cluster.has_descriptor_matching(other, |descriptor| descriptor.replica_on(id).is_some())
+        };
+        let mut have_all_forgotten = true;
+        for other in others {
+            if can_forget(self, other) {
+                self.nodes[other].papers.incarnations.forget(id);
+                self.nodes[other].save_peers();
+            } else {
+                have_all_forgotten = false;
+            }
+        }
+        have_all_forgotten
+    }
+
+    /// Whether any replica on a node has a descriptor that satisfies `wanted`.
+    fn has_descriptor_matching(&self, node: usize, wanted: impl Fn(&Descriptor) -> bool) -> bool {
+        let here = self.multis().filter(|(host, _)| index(host.id) == node);
+        let mut descriptors =
+            here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| multi.descriptor(shard)));
+        descriptors.any(wanted)
+    }
+
+    /// Whether all nodes are running, and no replica anywhere considers this node a member.
+    fn is_spare(&self, node: usize) -> bool {
+        let id = self.nodes[node].id;
+        self.nodes.iter().all(|other| other.is_started())
+            && !self.has_descriptor_matching(node, |_| true)
+            && (0..self.nodes.len())
+                .all(|other| !self.has_descriptor_matching(other, |shard| shard.replica_on(id).is_some()))
+            && !self.is_membership_changing()
+    }
+
+    /// Whether every shard keeps a quorum without this node, regardless of what is elected or committed next.
+    fn is_safe_to_wipe(&self, node: usize) -> bool {
+        let id = self.nodes[node].id;
+        let keeps_quorum = |descriptor: &Descriptor| {
+            let voters = descriptor.replicas.iter().filter(|place| place.role == ReplicaRole::Voter).count();
+            !self.has_lost_member(descriptor) && (descriptor.replica_on(id).is_none() || voters > 2)
+        };
+        self.nodes.iter().all(|other| other.is_started())
+            && !self.is_membership_changing()
+            && self.shards.iter().all(|shard| keeps_quorum(&self.descriptor(shard.shard)))
+            && (self.plan.meta == MetaShardMode::Absent
+                || self.is_meta_shard_settled()
+                    && self.newest_descriptor(ShardId::META).is_some_and(keeps_quorum))
+    }
+
+    /// Whether the meta shard has all its replicas, and neither a move nor a split is ordered.
+    fn is_meta_shard_settled(&self) -> bool {
+        let (Some(registry), Some(meta)) = (&self.elastic.registry, self.newest_descriptor(ShardId::META))
+        else {
+            return false;
+        };
+        let is_current = |(_, multi): &(_, &MultiRaft)| multi.descriptor(ShardId::META) == Some(meta);
+        registry.moves().next().is_none()
+            && registry.splits().next().is_none()
+            && self.multis().filter(is_current).count() == meta.replicas.len()
+    }
+
+    /// Whether a membership change is requested or waiting, or is in some log but not yet applied everywhere.
+    pub(crate) fn is_membership_changing(&self) -> bool {
+        let epoch = |shard| self.descriptor(shard).epoch.membership;
+        let is_behind = |shard: ShardId| {
+            let epoch = epoch(shard);
+            self.multis().any(|(_, multi)| {
+                let (Some(raft), Some(descriptor)) = (multi.raft(shard), multi.descriptor(shard)) else {
+                    return false;
+                };
+                let applied = multi.status(shard).map_or(0, |status| status.applied.index);
+                descriptor.epoch.membership < epoch
+                    || raft.membership_index() > applied
+                    || multi.has_waiting_change(shard)
+            })
+        };
+        self.has_operator_requests_in_flight() || self.shards.iter().any(|shard| is_behind(shard.shard))
+    }
+}

@@ -1,0 +1,84 @@
+//! Checks that every shard gets a leader without any client asking for one. Clients would hide a bug here, because
+//! a request wakes a quiet Raft group.
+
+use crate::checker::Violation;
+use crate::cluster::{Cluster, Traffic, index};
+use crate::run::LIVENESS_TIMEOUTS;
+use crate::world::clock::{MS, SEC};
+use crate::world::disk::Crash;
+use floe_raft::Nanos;
+use floe_shard::{ReplicaPlace, ReplicaRole, ShardId};
+
+/// How long groups may take to go quiet.
+const QUIET_NS_MAX: Nanos = 2 * SEC;
+/// How often to check whether they are quiet.
+const POLL_INTERVAL_NS: Nanos = 20 * MS;
+
+impl Cluster {
+    /// Waits until every shard has a leader.
+    pub(crate) fn require_leaders(&mut self, within: Nanos) -> Result<(), Violation> {
+        let shards: Vec<ShardId> = self.shards.iter().map(|shard| shard.shard).collect();
+        let leaderless_shard =
+            |cluster: &Self| shards.iter().copied().find(|shard| cluster.leader(*shard).is_none());
+        self.run_until(within, |cluster| leaderless_shard(cluster).is_none())?;
+        leaderless_shard(self).map_or(Ok(()), |shard| Err(self.no_leader_violation(shard, within)))
+    }
+
+    fn no_leader_violation(&self, shard: ShardId, for_ns: Nanos) -> Violation {
+        let detail = format!("{shard} got no leader in {} ms:\n{}", for_ns / MS, self.describe(shard));
+        Violation::new("no leader", detail)
+    }
+
+    /// Restarts a node that leads quiet groups again and again, too quickly for it to be reelected. The other nodes
+    /// must elect new leaders rather than wait for it.
+    ///
+    /// # Errors
+    /// Returns a violation if a shard gets no leader.
+    pub fn require_leaders_despite_restarts(&mut self) -> Result<(), Violation> {
+        self.traffic = Traffic::None;
+        let quiet_by = self.now() + QUIET_NS_MAX;
+        while self.now() < quiet_by && !self.is_quiet() {
+            self.run_for(POLL_INTERVAL_NS)?;
+        }
+
+        let shard = self.shards[self.random.index(self.shards.len())].shard;
+        if !self.is_fully_connected() {
+            return Ok(());
+        }
+        let Some(node) = self.leader(shard) else { return Ok(()) };
+        let shards = self.shards_that_can_replace_leader(node);
+        let timeout_min_ns = self.plan.shard.raft.election_timeout_min_ns;
+        let within = LIVENESS_TIMEOUTS * self.plan.election_timeout_ns();
+        let end = self.now() + within;
+
+        loop {
+            self.crash_node(node, Crash::Process, MS);
+            self.run_until(SEC, |cluster| cluster.nodes[node].is_started())?;
+            self.run_for(timeout_min_ns / 2)?;
+            match shards.iter().copied().find(|shard| self.leader(*shard).is_none()) {
+                None => return Ok(()),
+                Some(shard) if self.now() >= end => return Err(self.no_leader_violation(shard, within)),
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.multis().all(|(_, multi)| multi.quiet_replicas() == multi.shards().count())
+    }
+
+    /// Returns the shards that a node leads, and whose other voters form a quorum.
+    fn shards_that_can_replace_leader(&self, node: usize) -> Vec<ShardId> {
+        let shards = self.shards.iter().map(|descriptor| descriptor.shard);
+        let has_others = |shard: &ShardId| {
+            let places = self.descriptor(*shard).replicas;
+            let voters = places.iter().filter(|place| place.role != ReplicaRole::Learner);
+            let others = voters.clone().filter(|place| index(place.node) != node);
+            let serves =
+                |place: &&ReplicaPlace| !self.is_lost(*shard, place.replica) && !self.is_rejected(place.node);
+            let live = others.filter(serves).count();
+            live > voters.count() / 2
+        };
+        shards.filter(|shard| self.leader(*shard) == Some(node)).filter(has_others).collect()
+    }
+}

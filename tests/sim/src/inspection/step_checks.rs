@@ -1,0 +1,326 @@
+//! Feeds the checkers after each step of a core.
+//!
+//! `check_core` passes the core's replicas to the checkers one by one. It also checks across nodes that nobody can
+//! read under a lease while another replica leads a later term, and it triggers the faults that wait for an
+//! election or a snapshot install.
+//!
+//! With many shards, checking every replica after every step would take quadratic time. In that case only the
+//! replicas that took a turn are checked, because nothing else changes a replica, and all of them are checked
+//! periodically.
+
+use crate::checker::moves::CoreReplicas;
+use crate::checker::votes::Ballot;
+use crate::checker::{Violation, recovery};
+use crate::cluster::{Cluster, Event, index};
+use crate::plan::{FaultKind, MetaShardMode};
+use crate::record::coverage::Role;
+use crate::world::node::{Node, Process};
+use floe_raft::{Index, Mark, Raft};
+use floe_shard::{MultiRaft, ShardId};
+
+/// With up to this many shards, every replica of a core is checked after each of its steps. No seed draws more.
+const ALWAYS_CHECKED_SHARDS_MAX: usize = 64;
+/// With more shards, all replicas are checked only once in this many steps. The same holds in runs with splits,
+/// which also check all of them when the core has received support or has work left.
+const STEPS_PER_FULL_CHECK: u64 = 256;
+
+/// Checks that a leader accepts a membership change only after the previous one is committed (§4.1 of the Raft
+/// thesis).
+fn check_one_change_at_a_time(shard: ShardId, raft: &Raft) -> Result<(), Violation> {
+    let mut open = raft.membership_entries(raft.commit()).map(|entry| entry.mark);
+    let first = open.next();
+    let last = open.last();
+    match (first, last) {
+        (Some(first), Some(last)) if raft.is_leader() && last.term == raft.term() => {
+            let detail = format!("{shard}: {} took the change at {last} while {first} was open", raft.id());
+            Err(Violation::new("one change at a time", detail))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Cluster {
+    /// Runs the checkers on a core that has taken a step. `has_received_support` matters because support can extend
+    /// the leases of replicas that took no turn.
+    pub(crate) fn check_core(&mut self, node: usize, core: u16, has_received_support: bool) {
+        if self.disaster.is_recovery_started {
+            return;
+        }
+        let elections = self.safety.elections;
+        // A replica that waits for its turn may have committed entries, which that turn applies and drops.
+        let has_work = self.nodes[node]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.cores[usize::from(core)].worker.has_work());
+        let checks_all = self.shards.len() <= ALWAYS_CHECKED_SHARDS_MAX
+            && (has_received_support || has_work || !self.plan.splits)
+            || self.steps.is_multiple_of(STEPS_PER_FULL_CHECK);
+
+        if let Err(violation) = self
+            .observe_merges(node, core)
+            .and_then(|()| self.observe_registry(node))
+            .and_then(|()| self.observe_upgrade(node))
+            .and_then(|()| self.check_log_losses_are_explained(node, core))
+            .and_then(|()| self.check_replicas(node, core, checks_all))
+            .and_then(|()| self.protocol.check_if_complete())
+        {
+            self.record_violation(violation);
+        }
+        if self.plan.splits
+            && let Err(violation) = self.observe_splits(node)
+        {
+            self.record_violation(violation);
+        }
+
+        // Trigger the faults that wait for a particular event.
+        if self.safety.elections > elections {
+            self.maybe_request_competing_change(node);
+            self.maybe_fail_new_leader(node);
+        }
+        self.maybe_fail_leader_after_first_commit(node);
+        let installs = self.nodes[node].process.as_ref().map_or(0, Process::installs)
+            + self.nodes[node].disk.machine_files.removed()
+            + self.nodes[node].disk.store_files.removed_dirs();
+        if installs > std::mem::replace(&mut self.nodes[node].installs_seen, installs) {
+            self.maybe_crash_after_snapshot_install(node);
+        }
+        if self.fault_awaiting_candidate.is_some() && self.roles(node).contains(&Role::Candidate) {
+            self.queue.after(0, Event::InjectAtCandidate(node));
+        }
+    }
+
+    /// Finds a leader on this node that has not yet committed an entry of its own term. Returns the node, the shard
+    /// and its commit index.
+    pub(crate) fn find_new_leader(&self, node: usize) -> Option<(usize, ShardId, Index)> {
+        let here = self.multis().filter(|(host, _)| index(host.id) == node);
+        let rafts =
+            here.flat_map(|(_, multi)| multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?))));
+        let is_new = |raft: &Raft| raft.is_leader() && raft.term_at(raft.commit()) != Some(raft.term());
+        rafts.filter(|(_, raft)| is_new(raft)).map(|(shard, raft)| (node, shard, raft.commit())).next()
+    }
+
+    /// Strikes a spared new leader once its commit index advances. The first entries that it commits may be from an
+    /// older term, while its own entries are not replicated anywhere yet.
+    fn maybe_fail_leader_after_first_commit(&mut self, node: usize) {
+        let Some((_, shard, before)) = self.watched_new_leader.filter(|(host, ..)| *host == node) else {
+            return;
+        };
+        let commits = |(host, multi): (&Node, &MultiRaft)| {
+            index(host.id) == node && multi.raft(shard).is_some_and(|raft| raft.commit() > before)
+        };
+        if self.multis().any(commits) {
+            self.watched_new_leader = None;
+            self.queue.after(0, Event::FailNewLeader(node));
+        }
+    }
+
+    /// Runs the checkers on every replica.
+    ///
+    /// # Errors
+    /// Returns the first violation that is found.
+    pub fn check_all_replicas(&mut self) -> Result<(), Violation> {
+        for node in 0..self.nodes.len() {
+            let cores = self.nodes[node].process.as_ref().map_or(0, |process| process.cores.len());
+            for core in 0..cores as u16 {
+                self.check_replicas(node, core, true)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A lost replica must never be recreated. An older copy of the directory does bring it back, but peers reject
+    /// that.
+    fn check_not_recreated(&self, node: usize, shard: ShardId, raft: &Raft) -> Result<(), Violation> {
+        let Node { id, papers, .. } = &self.nodes[node];
+        if self.is_lost(shard, raft.id()) && !papers.is_copy {
+            let detail =
+                format!("{id} has lost {} of {shard} with its directory, and recreated it", raft.id());
+            return Err(Violation::new("lost replica recreated", detail));
+        }
+        Ok(())
+    }
+
+    fn check_replicas(&mut self, node: usize, core: u16, checks_all: bool) -> Result<(), Violation> {
+        self.maybe_retire_unrepairable_node(node);
+        let Node { id, incarnation, ref process, .. } = self.nodes[node];
+        let Some(process) = process else { return Ok(()) };
+        let worker = &process.cores[usize::from(core)].worker;
+        let Some(multi) = worker.multi() else { return Ok(()) };
+        let elections = self.safety.elections;
+        let shards: Vec<ShardId> =
+            if checks_all { multi.shards().collect() } else { worker.turned().to_vec() };
+        for &shard in &shards {
+            self.check_corruption_is_explained(node, multi, shard)?;
+            let (Some(raft), Some((applied, hash))) = (multi.raft(shard), state_of(multi, shard)) else {
+                continue;
+            };
+            if self.safety.is_at_creating_split(shard, applied.index)?
+                && has_failed_before_writing(multi, shard, raft, applied)
+            {
+                continue;
+            }
+            self.check_not_recreated(node, shard, raft)?;
+
+            if self.plan.load.has_transactions && shard != ShardId(0) && hash.is_some() {
+                self.protocol.observe(shard, multi);
+            }
+            self.safety.observe_raft(id, shard, raft, (applied, hash))?;
+            check_one_change_at_a_time(shard, raft)?;
+            if let Some(published_by) = multi.published_by(shard) {
+                self.ages.observe(id, shard, applied.index, published_by)?;
+            }
+            let term = raft.hard_state().term;
+            let vote = raft.hard_state().vote;
+            let replica = raft.id();
+            let leader_membership = raft.is_leader().then(|| raft.membership());
+            self.votes.observe(shard, Ballot { replica, incarnation, term, vote, leader_membership })?;
+            if !self.may_have_lost_wal_data(node) {
+                let view = recovery::DurableView {
+                    replica,
+                    incarnation,
+                    ballot: (term, vote),
+                    durable_ballot: raft.durable_ballot(),
+                    durable: multi.durable_index(shard).expect("the replica exists"),
+                    first: raft.first_index(),
+                    term_at: &|index| raft.term_at(index),
+                };
+                self.recovery.observe(id, shard, &view)?;
+            }
+
+            if hash.is_none() {
+                continue;
+            }
+            let Some(descriptor) = multi.descriptor(shard) else { continue };
+            if shard != ShardId::META {
+                self.ranges.observe(descriptor)?;
+            }
+            if shard == ShardId::META
+                || self.plan.meta == MetaShardMode::Elastic && !self.merges.absorbed.contains(&shard)
+            {
+                self.elastic.moves.observe(descriptor, raft, applied.index)?;
+            }
+        }
+
+        let seen = || CoreReplicas {
+            incarnation,
+            splits: self.rare_events.splits,
+            replicas: multi.shards().filter_map(|shard| Some((shard, multi.raft(shard)?.id()))).collect(),
+        };
+        if self.plan.meta == MetaShardMode::Elastic
+            && !self.damaged.contains(&node)
+            && self.elastic.moves.has_changed((id, core), seen())
+        {
+            let is_own = |shard: &ShardId| shard.core(process.cores.len() as u16) == core;
+            for shard in self.shard_ids().filter(is_own) {
+                self.elastic
+                    .moves
+                    .observe_replica((id, incarnation, shard), multi.raft(shard).map(Raft::id))?;
+            }
+        }
+
+        check_no_message_was_rejected(id, core, multi)?;
+        let has_new_leader = self.safety.elections > elections;
+        self.check_leases(node, multi, &shards, has_new_leader)
+    }
+
+    fn check_leases(
+        &self,
+        node: usize,
+        multi: &MultiRaft,
+        shards: &[ShardId],
+        has_new_leader: bool,
+    ) -> Result<(), Violation> {
+        for &shard in shards {
+            self.check_supporters_are_bound(node, multi, shard)?;
+            self.check_lease_is_exclusive(node, multi, shard)?;
+            // A new leader may be elected while another node still serves reads, even from a view that a destroyed
+            // replica has published.
+            if has_new_leader {
+                for (host, other) in self.multis() {
+                    self.check_lease_is_exclusive(index(host.id), other, shard)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that if this node holds a lease, no later term has a leader, and the node has applied everything that
+    /// was committed in earlier terms.
+    fn check_lease_is_exclusive(
+        &self,
+        node: usize,
+        multi: &MultiRaft,
+        shard: ShardId,
+    ) -> Result<(), Violation> {
+        let Some(term) = self.leased_term(node, multi, shard) else { return Ok(()) };
+        let (latest, committed) = self.safety.leadership(shard, term);
+        let lacks_entries = multi.state_hash(shard).is_some_and(|(applied, _)| applied.index < committed);
+        if term < latest || lacks_entries {
+            let detail = format!(
+                "{} reads {shard} under a lease of term {term}, though {latest} has a leader; \
+                 it must have applied {committed}, and lacks it: {lacks_entries}",
+                self.nodes[node].id,
+            );
+            return Err(Violation::new("lease", detail));
+        }
+        Ok(())
+    }
+
+    /// Whether a node may start without some of what was durable in its WAL. Lost files do not justify that, because
+    /// the node must notice them.
+    fn may_have_lost_wal_data(&self, node: usize) -> bool {
+        let corrupts = |(kind, _): &(FaultKind, u64)| kind.destroys_data() && *kind != FaultKind::LostFiles;
+        self.damaged.contains(&node)
+            && (!self.nodes[node].disk.has_lost_files || self.plan.faults.iter().any(corrupts))
+    }
+
+    /// Called when all cores of a node have started. Checks that every replica that was durable there is back,
+    /// unless it was removed.
+    pub(crate) fn check_started(&mut self, node: usize) {
+        let Node { id, incarnation, .. } = self.nodes[node];
+        if self.may_have_lost_wal_data(node) || self.disaster.is_recovery_started {
+            return self.recovery.forget(id);
+        }
+        let is_here =
+            |shard: ShardId| self.multis().any(|(host, multi)| host.id == id && multi.raft(shard).is_some());
+        let was_removed =
+            |shard, replica| self.safety.members(shard).is_some_and(|now| !now.contains(replica));
+        let is_lost = |&(shard, replica): &_| {
+            !is_here(shard) && !was_removed(shard, replica) && !self.merges.absorbed.contains(&shard)
+        };
+        let lost = self.recovery.missing(id, incarnation).find(is_lost);
+        if let Some((shard, replica)) = lost {
+            let detail = format!("{replica} of {shard} is not on {id} any more");
+            self.record_violation(Violation::new("durable state", detail));
+        }
+    }
+}
+
+/// Returns a replica's applied mark, and its state hash unless the state is lost.
+fn state_of(multi: &MultiRaft, shard: ShardId) -> Option<(Mark, Option<u64>)> {
+    let known = multi.state_hash(shard).map(|(applied, hash)| (applied, Some(hash)));
+    known.or_else(|| Some((multi.status(shard)?.applied, None)))
+}
+
+/// Whether a new split child has failed before its first WAL record. Nothing of it is durable, so it is not checked.
+fn has_failed_before_writing(multi: &MultiRaft, shard: ShardId, raft: &Raft, applied: Mark) -> bool {
+    raft.last_mark() == applied
+        && raft.hard_state().vote.is_none()
+        && !multi.is_damaged(shard)
+        && multi.status(shard).is_some_and(|status| status.fault.is_some())
+}
+
+/// Checks that a core has rejected no message as invalid. All nodes run the same code, so that would be a bug in
+/// the sender or in the validation.
+fn check_no_message_was_rejected(
+    id: floe_shard::NodeId,
+    core: u16,
+    multi: &MultiRaft,
+) -> Result<(), Violation> {
+    let refused = multi.stats().messages_refused;
+    if refused > 0 {
+        let detail = format!("{id} core {core} rejected {refused} messages from healthy replicas");
+        return Err(Violation::new("invalid message", detail));
+    }
+    Ok(())
+}
